@@ -21,9 +21,15 @@ impl Hash {
     pub fn mix_bytes(&mut self, bytes: &[u8]) {
         self.mix_u64(bytes.len() as u64);
         let (words, rest) = bytes.as_chunks();
-        words.iter().for_each(|word| self.mix_u64(u64::from_le_bytes(*word)));
+        words
+            .iter()
+            .for_each(|word| self.mix_u64(u64::from_le_bytes(*word)));
         if !rest.is_empty() {
-            self.mix_u64(rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)));
+            self.mix_u64(
+                rest.iter()
+                    .rev()
+                    .fold(0, |word, byte| word << 8 | u64::from(*byte)),
+            );
         }
     }
 }

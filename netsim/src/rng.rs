@@ -19,9 +19,9 @@ impl Rng {
     /// Creates the stream for a seed and a purpose. Changing the `purpose` string changes the
     /// stream.
     pub fn for_purpose(seed: u64, purpose: &str) -> Self {
-        let name = purpose
-            .bytes()
-            .fold(0xcbf2_9ce4_8422_2325u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0000_0100_0000_01b3));
+        let name = purpose.bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
+            (h ^ u64::from(b)).wrapping_mul(0x0000_0100_0000_01b3)
+        });
         let mut state = seed ^ name.rotate_left(17);
         Self(std::array::from_fn(|_| split_mix(&mut state)))
     }
@@ -73,6 +73,10 @@ impl Rng {
 
     /// Returns a random item, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
-        if items.is_empty() { None } else { items.get(self.index(items.len())) }
+        if items.is_empty() {
+            None
+        } else {
+            items.get(self.index(items.len()))
+        }
     }
 }

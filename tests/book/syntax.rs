@@ -12,13 +12,18 @@ use std::path::{Path, PathBuf};
 /// Splits the first line of a shell script into the words of its simple commands, without
 /// redirections and comments.
 fn split(script: &str) -> Vec<Vec<String>> {
-    let script = script.replace("\\\n", " ").replace("|\n", "| ").replace("2>&1", "");
+    let script = script
+        .replace("\\\n", " ")
+        .replace("|\n", "| ")
+        .replace("2>&1", "");
     let (mut commands, mut words) = (Vec::new(), Vec::new());
     let (mut word, mut is_redirection) = (None::<String>, false);
     let mut chars = script.chars().take_while(|c| *c != '\n').chain([' ']);
     while let Some(c) = chars.next() {
         match c {
-            '\'' | '"' => word.get_or_insert_default().extend(chars.by_ref().take_while(|next| *next != c)),
+            '\'' | '"' => word
+                .get_or_insert_default()
+                .extend(chars.by_ref().take_while(|next| *next != c)),
             '#' if word.is_none() => break,
             ' ' | '<' | '>' | '|' | ';' | '&' | '(' | ')' => {
                 if let Some(word) = word.take()
@@ -43,13 +48,19 @@ fn split(script: &str) -> Vec<Vec<String>> {
 fn check(definition: &mut clap::Command, script: &str, is_complete: bool) -> Vec<String> {
     let mut errors = Vec::new();
     for words in split(script) {
-        let start = words.iter().position(|word| !word.contains('=') && !["sudo", "do"].contains(&word.as_str()));
+        let start = words
+            .iter()
+            .position(|word| !word.contains('=') && !["sudo", "do"].contains(&word.as_str()));
         let words = &words[start.unwrap_or_default()..];
         if words.first().is_none_or(|program| program != "peer") {
             continue;
         }
-        let Err(error) = definition.try_get_matches_from_mut(words) else { continue };
-        let has_placeholder = words.iter().any(|word| word.contains('$') || word.ends_with("..."));
+        let Err(error) = definition.try_get_matches_from_mut(words) else {
+            continue;
+        };
+        let has_placeholder = words
+            .iter()
+            .any(|word| word.contains('$') || word.ends_with("..."));
         let is_accepted = match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => true,
             ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument => false,
@@ -57,7 +68,11 @@ fn check(definition: &mut clap::Command, script: &str, is_complete: bool) -> Vec
             _ => !is_complete,
         };
         if !is_accepted {
-            errors.push(format!("`{}`: {}", words.join(" "), error.to_string().lines().next().unwrap_or_default()));
+            errors.push(format!(
+                "`{}`: {}",
+                words.join(" "),
+                error.to_string().lines().next().unwrap_or_default()
+            ));
         }
     }
     errors
@@ -66,7 +81,12 @@ fn check(definition: &mut clap::Command, script: &str, is_complete: bool) -> Vec
 fn check_page(definition: &mut clap::Command, page: &str) -> Vec<String> {
     let mut errors = Vec::new();
     for block in blocks::parse(page) {
-        errors.extend(block.commands.iter().flat_map(|command| check(definition, command, true)));
+        errors.extend(
+            block
+                .commands
+                .iter()
+                .flat_map(|command| check(definition, command, true)),
+        );
     }
     for text in page.split("```").step_by(2) {
         let spans = text.split('`').skip(1).step_by(2);
@@ -77,7 +97,9 @@ fn check_page(definition: &mut clap::Command, page: &str) -> Vec<String> {
 
 fn find_pages(path: PathBuf) -> Vec<PathBuf> {
     match path.read_dir() {
-        Ok(entries) => entries.flat_map(|entry| find_pages(entry.unwrap().path())).collect(),
+        Ok(entries) => entries
+            .flat_map(|entry| find_pages(entry.unwrap().path()))
+            .collect(),
         Err(_) if path.extension().is_some_and(|extension| extension == "md") => vec![path],
         Err(_) => Vec::new(),
     }
@@ -87,12 +109,18 @@ fn find_pages(path: PathBuf) -> Vec<PathBuf> {
 fn documented_commands_parse() {
     let mut definition = peer_cli::command::<crate::LocalCommand>();
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let pages = ["README.md", "docs", "examples"].map(|path| find_pages(root.join(path))).concat();
+    let pages = ["README.md", "docs", "examples"]
+        .map(|path| find_pages(root.join(path)))
+        .concat();
     assert!(pages.len() > 30, "the book was not found");
     let mut errors = Vec::new();
     for page in pages {
         let found = check_page(&mut definition, &std::fs::read_to_string(&page).unwrap());
-        errors.extend(found.iter().map(|error| format!("{}: {error}", page.display())));
+        errors.extend(
+            found
+                .iter()
+                .map(|error| format!("{}: {error}", page.display())),
+        );
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
@@ -101,10 +129,16 @@ fn documented_commands_parse() {
 fn mistakes_in_commands_are_reported() {
     let mut definition = peer_cli::command::<crate::LocalCommand>();
     for (page, count) in [
-        ("```console\n$ peer node ls -q > nodes # --comment\npeer is output\n```", 0),
+        (
+            "```console\n$ peer node ls -q > nodes # --comment\npeer is output\n```",
+            0,
+        ),
         ("Run `peer node rm`.", 0),
         ("```console\n$ peer node rm\n```", 1),
-        ("```console\nnode1# echo | A=1 sudo peer node ls \\\n  --typo\n```", 1),
+        (
+            "```console\nnode1# echo | A=1 sudo peer node ls \\\n  --typo\n```",
+            1,
+        ),
         ("```sh\ntoken=$(peer tokn)\n```", 1),
         ("Run `peer node\nls --typo`.", 1),
     ] {
@@ -115,6 +149,15 @@ fn mistakes_in_commands_are_reported() {
 #[test]
 fn marked_block_has_machines_and_whole_commands() {
     let page = "1. Step\n\n   <!-- run: node1 node3 -->\n   ```console\n   $ cat <<'END'\n   # text\n   END\n   output\n   $ a \\\n    b\n   ```\n";
-    let commands = ["cat <<'END'\n# text\nEND", "a \\\n b"].map(str::to_owned).into();
-    assert_eq!(blocks::parse(page), [blocks::Block { line: 4, machines: vec![1, 3], commands }]);
+    let commands = ["cat <<'END'\n# text\nEND", "a \\\n b"]
+        .map(str::to_owned)
+        .into();
+    assert_eq!(
+        blocks::parse(page),
+        [blocks::Block {
+            line: 4,
+            machines: vec![1, 3],
+            commands
+        }]
+    );
 }

@@ -39,11 +39,16 @@ fn key(n: u64) -> Vec<u8> {
 
 /// Returns batch `n`, which writes its own key and a key shared by all batches.
 fn batch(n: u64) -> Writes {
-    vec![(key(n), Some(n.to_be_bytes().to_vec())), (b"last".to_vec(), Some(n.to_be_bytes().to_vec()))]
+    vec![
+        (key(n), Some(n.to_be_bytes().to_vec())),
+        (b"last".to_vec(), Some(n.to_be_bytes().to_vec())),
+    ]
 }
 
 fn last_batch(contents: &Contents) -> u64 {
-    contents.get(b"last".as_slice()).map_or(0, |bytes| u64::from_be_bytes(bytes.as_slice().try_into().unwrap()))
+    contents.get(b"last".as_slice()).map_or(0, |bytes| {
+        u64::from_be_bytes(bytes.as_slice().try_into().unwrap())
+    })
 }
 
 fn await_done(disk: &mut impl DiskDriver, ids: std::ops::RangeInclusive<u64>) {
@@ -68,19 +73,38 @@ pub fn crash_keeps_reported_writes_and_prefix_of_others(disk: &mut impl DiskDriv
     await_done(disk, 1..=40);
     let contents = disk.crash();
     let stored = last_batch(&contents);
-    assert!((40..=300).contains(&stored), "40 batches were reported as done, but {stored} are on disk");
-    let keys: Vec<Vec<u8>> = contents.keys().filter(|k| k.starts_with(b"key")).cloned().collect();
-    assert!(keys.into_iter().eq((1..=stored).map(key)), "batches are complete and have no gaps");
+    assert!(
+        (40..=300).contains(&stored),
+        "40 batches were reported as done, but {stored} are on disk"
+    );
+    let keys: Vec<Vec<u8>> = contents
+        .keys()
+        .filter(|k| k.starts_with(b"key"))
+        .cloned()
+        .collect();
+    assert!(
+        keys.into_iter().eq((1..=stored).map(key)),
+        "batches are complete and have no gaps"
+    );
 }
 
 /// Overwrites and deletions are durable.
 pub fn overwrites_and_deletions_survive_crash(disk: &mut impl DiskDriver) {
     disk.persist(PersistId(1), batch(1));
-    disk.persist(PersistId(2), vec![(key(1), Some(b"another".to_vec())), (key(2), Some(b"x".to_vec()))]);
+    disk.persist(
+        PersistId(2),
+        vec![
+            (key(1), Some(b"another".to_vec())),
+            (key(2), Some(b"x".to_vec())),
+        ],
+    );
     disk.persist(PersistId(3), vec![(key(2), None), (key(3), None)]);
     await_done(disk, 1..=3);
     let contents = disk.crash();
-    assert_eq!(contents.get(&key(1)).map(Vec::as_slice), Some(b"another".as_slice()));
+    assert_eq!(
+        contents.get(&key(1)).map(Vec::as_slice),
+        Some(b"another".as_slice())
+    );
     assert!(!contents.contains_key(&key(2)) && !contents.contains_key(&key(3)));
 }
 
@@ -101,7 +125,10 @@ pub fn full_disk_fails_writes_until_space_is_freed(disk: &mut impl DiskDriver) {
     disk.persist(PersistId(1), batch(1));
     await_done(disk, 1..=1);
     disk.set_full(true);
-    let large = vec![(key(2), Some(vec![7; 4 << 20])), (b"with it".to_vec(), Some(vec![1]))];
+    let large = vec![
+        (key(2), Some(vec![7; 4 << 20])),
+        (b"with it".to_vec(), Some(vec![1])),
+    ];
     disk.persist(PersistId(2), large);
     assert_eq!(disk.next(), WriteResult::Failed(PersistId(2)));
     disk.set_full(false);
@@ -110,9 +137,14 @@ pub fn full_disk_fails_writes_until_space_is_freed(disk: &mut impl DiskDriver) {
     let contents = disk.crash();
     assert_eq!(last_batch(&contents), 3);
     assert!(contents.contains_key(&key(1)), "earlier data is kept");
-    let (has_first_key, has_second_key) =
-        (contents.contains_key(&key(2)), contents.contains_key(b"with it".as_slice()));
-    assert_eq!(has_first_key, has_second_key, "a failed batch is stored completely or not at all");
+    let (has_first_key, has_second_key) = (
+        contents.contains_key(&key(2)),
+        contents.contains_key(b"with it".as_slice()),
+    );
+    assert_eq!(
+        has_first_key, has_second_key,
+        "a failed batch is stored completely or not at all"
+    );
 }
 
 /// A batch submitted before the core learned of a failure must fail too. It could contain a version

@@ -48,7 +48,10 @@ pub trait EngineDriver {
 
 /// Returns a minimal container configuration.
 pub fn plan(task: TaskId, image: &str) -> ContainerPlan {
-    let container = ContainerSpec { image: image.to_owned(), ..Default::default() };
+    let container = ContainerSpec {
+        image: image.to_owned(),
+        ..Default::default()
+    };
     let spec = TaskSpec {
         container,
         resources: Resources::default(),
@@ -125,7 +128,13 @@ struct Harness<'a, D> {
 impl<'a, D: EngineDriver> Harness<'a, D> {
     fn new(driver: &'a mut D) -> Self {
         let images = driver.images();
-        let mut harness = Self { driver, images, op_count: 0, observed: Vec::new(), list_count: 0 };
+        let mut harness = Self {
+            driver,
+            images,
+            op_count: 0,
+            observed: Vec::new(),
+            list_count: 0,
+        };
         harness.expect_reachable();
         harness
     }
@@ -134,7 +143,10 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
     fn expect_reachable(&mut self) {
         match self.driver.next() {
             EngineEvent::Reachable(info) => {
-                assert!(!info.version.is_empty() && info.nano_cpus > 0 && info.memory_bytes > 0, "{info:?}");
+                assert!(
+                    !info.version.is_empty() && info.nano_cpus > 0 && info.memory_bytes > 0,
+                    "{info:?}"
+                );
             }
             other => panic!("expected Reachable, got {other:?}"),
         }
@@ -159,7 +171,8 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
                 self.list_count += 1;
             }
             EngineEvent::Changed(changes) => {
-                self.observed.retain(|container| !changes.contains_key(&container.task));
+                self.observed
+                    .retain(|container| !changes.contains_key(&container.task));
                 self.observed.extend(changes.into_values().flatten());
                 self.list_count += 1;
             }
@@ -189,7 +202,11 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
     }
 
     fn pull(&mut self, image: &str) {
-        self.run(EngineOp::Pull { image: image.to_owned(), auth: None }).unwrap();
+        self.run(EngineOp::Pull {
+            image: image.to_owned(),
+            auth: None,
+        })
+        .unwrap();
     }
 
     fn create(&mut self, plan: &ContainerPlan) -> Result<(), OpError> {
@@ -197,7 +214,9 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
     }
 
     fn start(&mut self, plan: &ContainerPlan) -> Result<(), OpError> {
-        self.run(EngineOp::Start { name: plan.name.clone() })
+        self.run(EngineOp::Start {
+            name: plan.name.clone(),
+        })
     }
 
     fn pull_and_start(&mut self, plan: &ContainerPlan) {
@@ -206,23 +225,41 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
         self.start(plan).unwrap();
     }
 
-    fn stop(&mut self, plan: &ContainerPlan, signal: Option<&str>, grace: Duration) -> Result<(), OpError> {
-        self.run(EngineOp::Stop { name: plan.name.clone(), signal: signal.map(str::to_owned), grace })
+    fn stop(
+        &mut self,
+        plan: &ContainerPlan,
+        signal: Option<&str>,
+        grace: Duration,
+    ) -> Result<(), OpError> {
+        self.run(EngineOp::Stop {
+            name: plan.name.clone(),
+            signal: signal.map(str::to_owned),
+            grace,
+        })
     }
 
     fn remove(&mut self, plan: &ContainerPlan) -> Result<(), OpError> {
-        self.run(EngineOp::Remove { name: plan.name.clone() })
+        self.run(EngineOp::Remove {
+            name: plan.name.clone(),
+        })
     }
 
     fn probe(&mut self, plan: &ContainerPlan, port: u16, within: Duration) -> Result<(), OpError> {
-        self.run(EngineOp::Probe { name: plan.name.clone(), ports: [port].into(), timeout: within })
+        self.run(EngineOp::Probe {
+            name: plan.name.clone(),
+            ports: [port].into(),
+            timeout: within,
+        })
     }
 
     /// Requests a fresh container list. The list must arrive before the operation's result.
     fn list(&mut self) -> Vec<ObservedContainer> {
         let before = self.list_count;
         self.run(EngineOp::List).unwrap();
-        assert!(self.list_count > before, "the List operation completed before its list arrived");
+        assert!(
+            self.list_count > before,
+            "the List operation completed before its list arrived"
+        );
         self.observed.clone()
     }
 
@@ -235,9 +272,17 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
     }
 
     /// Waits until the driver reports a matching state without a `List` request.
-    fn await_state(&mut self, plan: &ContainerPlan, predicate: impl Fn(&ContainerState) -> bool) -> ContainerState {
+    fn await_state(
+        &mut self,
+        plan: &ContainerPlan,
+        predicate: impl Fn(&ContainerState) -> bool,
+    ) -> ContainerState {
         loop {
-            let state = self.observed.iter().find(|c| c.name == plan.name).map(|c| &c.state);
+            let state = self
+                .observed
+                .iter()
+                .find(|c| c.name == plan.name)
+                .map(|c| &c.state);
             if let Some(state) = state.filter(|state| predicate(state)) {
                 return state.clone();
             }
@@ -256,7 +301,11 @@ pub fn container_lifecycle_operations_are_idempotent(driver: &mut impl EngineDri
     let containers = harness.list();
     assert_eq!(containers.len(), 1, "{containers:?}");
     assert_eq!(
-        (containers[0].task, containers[0].attempt, &containers[0].state),
+        (
+            containers[0].task,
+            containers[0].attempt,
+            &containers[0].state
+        ),
         (plan.task, 0, &ContainerState::Created)
     );
 
@@ -265,17 +314,28 @@ pub fn container_lifecycle_operations_are_idempotent(driver: &mut impl EngineDri
     harness.probe(&plan, PORT, LONG_TIMEOUT).unwrap();
     let running = harness.find(&plan).unwrap();
     assert_eq!(health(&running.state), Some(Health::None));
-    assert!(running.pid.is_some_and(|pid| pid > 0) && running.address.is_some(), "{running:?}");
+    assert!(
+        running.pid.is_some_and(|pid| pid > 0) && running.address.is_some(),
+        "{running:?}"
+    );
 
     harness.stop(&plan, None, LONG_TIMEOUT).unwrap();
     let stopped = harness.find(&plan).unwrap();
-    assert_eq!(exit_code(&stopped.state), Some(0), "the list after a stop shows the exit: {stopped:?}");
+    assert_eq!(
+        exit_code(&stopped.state),
+        Some(0),
+        "the list after a stop shows the exit: {stopped:?}"
+    );
     assert_eq!((stopped.pid, stopped.address), (None, None));
-    harness.stop(&plan, None, LONG_TIMEOUT).expect("stop should be idempotent");
+    harness
+        .stop(&plan, None, LONG_TIMEOUT)
+        .expect("stop should be idempotent");
 
     harness.remove(&plan).unwrap();
     harness.remove(&plan).expect("remove should be idempotent");
-    harness.stop(&plan, None, LONG_TIMEOUT).expect("stopping a removed container should succeed");
+    harness
+        .stop(&plan, None, LONG_TIMEOUT)
+        .expect("stopping a removed container should succeed");
     assert_eq!(harness.list(), []);
     assert!(matches!(harness.start(&plan), Err(OpError::Refused(_))));
 }
@@ -284,11 +344,22 @@ pub fn container_lifecycle_operations_are_idempotent(driver: &mut impl EngineDri
 pub fn missing_image_fails_with_engine_message(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
     let (image, expected) = harness.images.missing.clone();
-    let error = harness.run(EngineOp::Pull { image: image.clone(), auth: None }).unwrap_err();
-    assert!(matches!(&error, OpError::Refused(message) if message.contains(&expected)), "{error:?}");
+    let error = harness
+        .run(EngineOp::Pull {
+            image: image.clone(),
+            auth: None,
+        })
+        .unwrap_err();
+    assert!(
+        matches!(&error, OpError::Refused(message) if message.contains(&expected)),
+        "{error:?}"
+    );
     let plan = harness.plan(&image);
     let error = harness.create(&plan).unwrap_err();
-    assert!(matches!(&error, OpError::Refused(message) if message.contains("No such image")), "{error:?}");
+    assert!(
+        matches!(&error, OpError::Refused(message) if message.contains("No such image")),
+        "{error:?}"
+    );
     assert_eq!(harness.list(), []);
 }
 
@@ -300,8 +371,13 @@ pub fn crash_is_reported_with_exit_code(driver: &mut impl EngineDriver) {
     let error = harness.probe(&plan, PORT, LONG_TIMEOUT).unwrap_err();
     let state = harness.await_state(&plan, |state| exit_code(state).is_some());
     let expected = format!("exited with {}", exit_code(&state).unwrap());
-    assert!(matches!(&error, OpError::Refused(message) if message.contains(&expected)), "{error:?}, not {expected}");
-    harness.start(&plan).expect("an exited container should start again");
+    assert!(
+        matches!(&error, OpError::Refused(message) if message.contains(&expected)),
+        "{error:?}, not {expected}"
+    );
+    harness
+        .start(&plan)
+        .expect("an exited container should start again");
     harness.remove(&plan).unwrap();
 }
 
@@ -312,8 +388,13 @@ pub fn sigkill_and_removal_end_a_running_container(driver: &mut impl EngineDrive
     let (killed, removed) = (harness.plan(&image), harness.plan(&image));
     harness.pull_and_start(&killed);
     harness.pull_and_start(&removed);
-    harness.stop(&killed, Some("SIGKILL"), LONG_TIMEOUT).unwrap();
-    assert_eq!(harness.state(&killed).as_ref().and_then(exit_code), Some(137));
+    harness
+        .stop(&killed, Some("SIGKILL"), LONG_TIMEOUT)
+        .unwrap();
+    assert_eq!(
+        harness.state(&killed).as_ref().and_then(exit_code),
+        Some(137)
+    );
     harness.remove(&removed).unwrap();
     let remaining: Vec<String> = harness.list().into_iter().map(|c| c.name).collect();
     assert_eq!(remaining, std::slice::from_ref(&killed.name));
@@ -339,7 +420,9 @@ pub fn operations_on_different_containers_run_concurrently(driver: &mut impl Eng
         }
     };
     assert_eq!(first, create, "the probe ({probe:?}) delayed the create");
-    let removal = harness.submit(EngineOp::Remove { name: slow.name.clone() });
+    let removal = harness.submit(EngineOp::Remove {
+        name: slow.name.clone(),
+    });
     let mut results = BTreeMap::new();
     while results.len() < 2 {
         if let Some((op, result)) = harness.step() {
@@ -359,14 +442,23 @@ pub fn probe_of_closed_port_times_out(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
     let plan = harness.plan(&harness.images.ok.clone());
     harness.pull_and_start(&plan);
-    let error = harness.probe(&plan, 1, Duration::from_millis(300)).unwrap_err();
+    let error = harness
+        .probe(&plan, 1, Duration::from_millis(300))
+        .unwrap_err();
     assert_eq!(error, OpError::PortsClosed([1].into()));
     for timeout in [LONG_TIMEOUT * 4, Duration::ZERO] {
-        let result = harness.run(EngineOp::Probe { name: plan.name.clone(), ports: [1, PORT].into(), timeout });
+        let result = harness.run(EngineOp::Probe {
+            name: plan.name.clone(),
+            ports: [1, PORT].into(),
+            timeout,
+        });
         assert_eq!(result, Err(OpError::PortsClosed([1].into())));
     }
     harness.remove(&plan).unwrap();
-    assert!(matches!(harness.probe(&plan, PORT, LONG_TIMEOUT), Err(OpError::Refused(_))));
+    assert!(matches!(
+        harness.probe(&plan, PORT, LONG_TIMEOUT),
+        Err(OpError::Refused(_))
+    ));
 }
 
 /// The results of health checks appear in the container list.
@@ -376,7 +468,10 @@ pub fn health_checks_are_reported(driver: &mut impl EngineDriver) {
     let healthy = harness.plan_with_healthcheck(&images.healthy.0, &images.healthy.1);
     let unhealthy = harness.plan_with_healthcheck(&images.unhealthy.0, &images.unhealthy.1);
     harness.pull_and_start(&healthy);
-    assert_eq!(harness.state(&healthy).as_ref().and_then(health), Some(Health::Starting));
+    assert_eq!(
+        harness.state(&healthy).as_ref().and_then(health),
+        Some(Health::Starting)
+    );
     harness.pull_and_start(&unhealthy);
     harness.await_state(&healthy, |state| health(state) == Some(Health::Healthy));
     harness.await_state(&unhealthy, |state| health(state) == Some(Health::Unhealthy));
@@ -388,11 +483,17 @@ pub fn health_checks_are_reported(driver: &mut impl EngineDriver) {
 pub fn new_attempt_with_same_name_conflicts(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
     let first = harness.plan(&harness.images.ok.clone());
-    let second = ContainerPlan { attempt: 1, ..first.clone() };
+    let second = ContainerPlan {
+        attempt: 1,
+        ..first.clone()
+    };
     harness.pull(&first.spec.container.image);
     harness.create(&first).unwrap();
     let error = harness.create(&second).unwrap_err();
-    assert!(matches!(&error, OpError::Refused(message) if message.contains("already in use")), "{error:?}");
+    assert!(
+        matches!(&error, OpError::Refused(message) if message.contains("already in use")),
+        "{error:?}"
+    );
     harness.remove(&first).unwrap();
 }
 
@@ -411,16 +512,24 @@ pub fn outage_is_reported_once_and_driver_recovers(driver: &mut impl EngineDrive
             other => panic!("{other:?}"),
         }
     }
-    let op = harness.submit(EngineOp::Start { name: plan.name.clone() });
+    let op = harness.submit(EngineOp::Start {
+        name: plan.name.clone(),
+    });
     match harness.driver.next() {
-        EngineEvent::Done { op: completed, result: Err(OpError::Unreachable(_)) } => assert_eq!(completed, op),
+        EngineEvent::Done {
+            op: completed,
+            result: Err(OpError::Unreachable(_)),
+        } => assert_eq!(completed, op),
         other => panic!("expected an Unreachable error, got {other:?}"),
     }
 
     harness.driver.set_outage(false);
     harness.expect_reachable();
     assert!(
-        harness.observed.iter().any(|c| c.name == plan.name && health(&c.state).is_some()),
+        harness
+            .observed
+            .iter()
+            .any(|c| c.name == plan.name && health(&c.state).is_some()),
         "{:?}",
         harness.observed
     );

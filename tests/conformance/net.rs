@@ -36,7 +36,10 @@ pub trait NetDriver {
 fn receive_from(net: &mut impl NetDriver, at: usize, from: usize) -> Vec<u8> {
     loop {
         match net.next(at) {
-            LinkEvent::Message { from: sender, bytes } => {
+            LinkEvent::Message {
+                from: sender,
+                bytes,
+            } => {
                 assert_eq!(sender, from);
                 return bytes;
             }
@@ -65,13 +68,18 @@ pub fn messages_arrive_intact_with_sender(net: &mut impl NetDriver) {
 
 /// Each message of a burst arrives exactly once.
 pub fn burst_arrives_completely_without_duplicates(net: &mut impl NetDriver) {
-    let expected: BTreeSet<Vec<u8>> = (0..200).map(|n| format!("message {n}").into_bytes()).collect();
+    let expected: BTreeSet<Vec<u8>> = (0..200)
+        .map(|n| format!("message {n}").into_bytes())
+        .collect();
     for bytes in &expected {
         net.send(0, 1, false, bytes);
     }
     let mut received = BTreeSet::new();
     while received.len() < expected.len() {
-        assert!(received.insert(receive_from(net, 1, 0)), "duplicate message");
+        assert!(
+            received.insert(receive_from(net, 1, 0)),
+            "duplicate message"
+        );
     }
     assert_eq!(received, expected);
 }
@@ -89,7 +97,10 @@ pub fn datagrams_arrive_unmodified(net: &mut impl NetDriver) {
         match receive_from(net, 1, 0) {
             end if end == b"the end" => ended = true,
             packet => {
-                assert!(packet.len() == 900 && packet.iter().all(|b| *b == packet[0]), "a datagram was modified");
+                assert!(
+                    packet.len() == 900 && packet.iter().all(|b| *b == packet[0]),
+                    "a datagram was modified"
+                );
                 received.insert(packet[0]);
             }
         }

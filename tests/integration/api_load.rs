@@ -37,7 +37,10 @@ const LEAK_TOLERANCE: usize = 12;
 const MAX_GROWTH_BYTES: usize = 384 * 1024 * 1024;
 
 fn env_number(name: &str, default: usize) -> usize {
-    env_var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
+    env_var(name).map_or(default, |text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} must be a number"))
+    })
 }
 
 async fn get(socket: &Path, path: &str) -> Value {
@@ -52,7 +55,10 @@ fn spec(name: &str, replicas: usize) -> Value {
 }
 
 async fn create(socket: &Path, name: &str, replicas: usize) -> String {
-    let response = http::post("/services/create", &spec(name, replicas)).send(socket).await.expect_json(201);
+    let response = http::post("/services/create", &spec(name, replicas))
+        .send(socket)
+        .await
+        .expect_json(201);
     response["ID"].as_str().unwrap().to_owned()
 }
 
@@ -95,7 +101,10 @@ impl Load {
                 0 => {
                     let listed = get(socket, "/v1.47/services?status=true").await;
                     let services = listed.as_array().unwrap();
-                    let names: BTreeSet<&str> = services.iter().map(|s| s["Spec"]["Name"].as_str().unwrap()).collect();
+                    let names: BTreeSet<&str> = services
+                        .iter()
+                        .map(|s| s["Spec"]["Name"].as_str().unwrap())
+                        .collect();
                     assert_eq!(
                         (names.len(), services.len()),
                         (SERVICES, SERVICES),
@@ -105,24 +114,35 @@ impl Load {
                         let version = service["Version"]["Index"].as_u64().unwrap();
                         let id = service["ID"].as_str().unwrap().to_owned();
                         let before = versions.insert(id, version).unwrap_or_default();
-                        assert!(version >= before, "the version decreased from {before} to {version}");
+                        assert!(
+                            version >= before,
+                            "the version decreased from {before} to {version}"
+                        );
                     }
                 }
                 1 => {
                     let service = round % SERVICES;
-                    let service_json = get(socket, &format!("/services/{}", self.ids[service])).await;
+                    let service_json =
+                        get(socket, &format!("/services/{}", self.ids[service])).await;
                     assert_eq!(service_json["Spec"]["Name"], format!("s{service}"));
                 }
                 2 => {
                     let service = round % SERVICES;
-                    let filters = format!("/tasks?filters=%7B%22service%22%3A%5B%22s{service}%22%5D%7D");
+                    let filters =
+                        format!("/tasks?filters=%7B%22service%22%3A%5B%22s{service}%22%5D%7D");
                     for task in get(socket, &filters).await.as_array().unwrap() {
                         assert_eq!(task["ServiceID"], self.ids[service]);
                     }
                 }
-                3 => assert_eq!(get(socket, "/nodes").await.as_array().unwrap().len(), self.sockets.len()),
+                3 => assert_eq!(
+                    get(socket, "/nodes").await.as_array().unwrap().len(),
+                    self.sockets.len()
+                ),
                 _ => {
-                    let response = http::get("/services/none").send(socket).await.expect_json(404);
+                    let response = http::get("/services/none")
+                        .send(socket)
+                        .await
+                        .expect_json(404);
                     assert_eq!(response["message"], "service none not found");
                 }
             }
@@ -147,13 +167,24 @@ impl Load {
             for (attempt, may_succeed) in [(spec.clone(), true), (spec, false)] {
                 let response = http::post(&path, &attempt).send(socket).await;
                 if response.status == 200 {
-                    assert!(may_succeed, "{id}: an update with a stale version was accepted");
+                    assert!(
+                        may_succeed,
+                        "{id}: an update with a stale version was accepted"
+                    );
                     let is_first = self.accepted.lock().unwrap().insert((service, version));
-                    assert!(is_first, "{id}: two updates of version {version} were accepted");
+                    assert!(
+                        is_first,
+                        "{id}: two updates of version {version} were accepted"
+                    );
                     self.counts.accepted.fetch_add(1, Ordering::Relaxed);
                     let new_version =
-                        get(socket, &format!("/services/{id}")).await["Version"]["Index"].as_u64().unwrap();
-                    assert!(new_version > version, "a read after an accepted update must return a newer version");
+                        get(socket, &format!("/services/{id}")).await["Version"]["Index"]
+                            .as_u64()
+                            .unwrap();
+                    assert!(
+                        new_version > version,
+                        "a read after an accepted update must return a newer version"
+                    );
                 } else {
                     let error = response.json();
                     let message = error["message"].as_str().unwrap_or_default();
@@ -166,11 +197,22 @@ impl Load {
 
     async fn follow(&self, n: usize) {
         while self.is_running() {
-            let path = format!("/services/s{}/logs?follow=1&stdout=1&stderr=1&tail=5", n % SERVICES);
-            let mut response = http::get(&path).stream(&self.sockets[n % self.sockets.len()]).await;
+            let path = format!(
+                "/services/s{}/logs?follow=1&stdout=1&stderr=1&tail=5",
+                n % SERVICES
+            );
+            let mut response = http::get(&path)
+                .stream(&self.sockets[n % self.sockets.len()])
+                .await;
             assert_eq!(response.status, 200);
-            let bytes = response.next_chunk().await.expect("the response should contain a log line");
-            assert!(bytes[0] <= 3 && bytes[1..4] == [0, 0, 0], "expected a Docker stream frame: {bytes:?}");
+            let bytes = response
+                .next_chunk()
+                .await
+                .expect("the response should contain a log line");
+            assert!(
+                bytes[0] <= 3 && bytes[1..4] == [0, 0, 0],
+                "expected a Docker stream frame: {bytes:?}"
+            );
             // Follow briefly, then drop the connection without a clean shutdown, as real clients
             // do.
             let _ = timeout(Duration::from_millis(200), response.next_chunk()).await;
@@ -190,7 +232,9 @@ impl Load {
         let mut round = n;
         while self.is_running() {
             round += 1;
-            let mut stream = UnixStream::connect(&self.sockets[round % self.sockets.len()]).await.unwrap();
+            let mut stream = UnixStream::connect(&self.sockets[round % self.sockets.len()])
+                .await
+                .unwrap();
             let _ = stream.write_all(payloads[round % payloads.len()]).await;
             // Some clients wait briefly for a response. The others disconnect immediately.
             if round.is_multiple_of(3) {
@@ -228,9 +272,15 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
     }
     for socket in &sockets {
         wait_until("the node reports all services as running", async || {
-            get(socket, "/services?status=true").await.as_array().is_some_and(|all| {
-                all.len() == SERVICES && all.iter().all(|service| service["ServiceStatus"]["RunningTasks"] == 1)
-            })
+            get(socket, "/services?status=true")
+                .await
+                .as_array()
+                .is_some_and(|all| {
+                    all.len() == SERVICES
+                        && all
+                            .iter()
+                            .all(|service| service["ServiceStatus"]["RunningTasks"] == 1)
+                })
         })
         .await;
     }
@@ -260,7 +310,13 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
         result.unwrap();
         peak_bytes = peak_bytes.max(usage().bytes);
     }
-    let Counts { reads, accepted, stale, followed, aborted } = &load.counts;
+    let Counts {
+        reads,
+        accepted,
+        stale,
+        followed,
+        aborted,
+    } = &load.counts;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     println!(
         "in {duration:?}: {} reads, {} updates accepted and {} rejected as stale, {} logs followed, {} connections aborted",
@@ -270,7 +326,12 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
         count(followed),
         count(aborted)
     );
-    for (kind, counter) in [("reads", reads), ("updates", accepted), ("rejections", stale), ("logs", followed)] {
+    for (kind, counter) in [
+        ("reads", reads),
+        ("updates", accepted),
+        ("rejections", stale),
+        ("logs", followed),
+    ] {
         assert!(count(counter) > 0, "the run produced no {kind}");
     }
 
@@ -279,12 +340,23 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
         let current = usage();
         let is_released = current.descriptors <= before.descriptors + LEAK_TOLERANCE
             && current.tasks <= before.tasks + LEAK_TOLERANCE;
-        if is_released { Ok(current) } else { Err(format!("{before:?} before the load, {current:?} after it")) }
+        if is_released {
+            Ok(current)
+        } else {
+            Err(format!("{before:?} before the load, {current:?} after it"))
+        }
     })
     .await;
-    println!("before {before:?}, peak {} MiB, after {after:?}", peak_bytes >> 20);
+    println!(
+        "before {before:?}, peak {} MiB, after {after:?}",
+        peak_bytes >> 20
+    );
     let growth = peak_bytes.max(after.bytes).saturating_sub(before.bytes);
-    assert!(growth < MAX_GROWTH_BYTES, "memory grew by {} MiB", growth >> 20);
+    assert!(
+        growth < MAX_GROWTH_BYTES,
+        "memory grew by {} MiB",
+        growth >> 20
+    );
     demo.shutdown().await;
 }
 
@@ -299,7 +371,11 @@ async fn measure_latencies(socket: &Path, path: &str, entries: usize) -> Vec<Dur
         assert_eq!(response.status, 200);
         latencies.push(started_at.elapsed());
         if latencies.len() == 1 {
-            assert_eq!(response.json().as_array().unwrap().len(), entries, "GET {path}");
+            assert_eq!(
+                response.json().as_array().unwrap().len(),
+                entries,
+                "GET {path}"
+            );
         }
     }
     latencies.sort();
@@ -312,7 +388,10 @@ fn percentile(latencies: &[Duration], percent: usize) -> Duration {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_list_is_fast_with_many_services() {
-    let count = env_number("PEER_LOAD_SERVICES", if cfg!(debug_assertions) { 100 } else { 1_000 });
+    let count = env_number(
+        "PEER_LOAD_SERVICES",
+        if cfg!(debug_assertions) { 100 } else { 1_000 },
+    );
     let demo = start_cluster(1).await;
     let socket = demo.socket(0);
     let mut creations = JoinSet::new();
@@ -334,15 +413,24 @@ async fn service_list_is_fast_with_many_services() {
     );
     // The limit is generous because the test machine may be busy. The target on an idle machine is
     // 50 ms.
-    assert!(percentile(&peer_latencies, 50) < Duration::from_secs(1), "{peer_latencies:?}");
+    assert!(
+        percentile(&peer_latencies, 50) < Duration::from_secs(1),
+        "{peer_latencies:?}"
+    );
     if let Some(docker) = env_var("PEER_DOCKER_SOCKET").map(PathBuf::from) {
         let docker_latencies = measure_docker_latencies(&docker, count).await;
-        let (peer_p99, docker_p99) = (percentile(&peer_latencies, 99), percentile(&docker_latencies, 99));
+        let (peer_p99, docker_p99) = (
+            percentile(&peer_latencies, 99),
+            percentile(&docker_latencies, 99),
+        );
         println!(
             "GET /containers/json of dockerd with {count}: p50 {:?}, p99 {docker_p99:?}",
             percentile(&docker_latencies, 50)
         );
-        println!("p99 ratio of peer to dockerd: {:.2}", peer_p99.as_secs_f64() / docker_p99.as_secs_f64());
+        println!(
+            "p99 ratio of peer to dockerd: {:.2}",
+            peer_p99.as_secs_f64() / docker_p99.as_secs_f64()
+        );
     }
     demo.shutdown().await;
 }
@@ -350,17 +438,23 @@ async fn service_list_is_fast_with_many_services() {
 /// Creates `count` containers without starting them, measures how long the engine takes to list
 /// them, and removes them.
 async fn measure_docker_latencies(socket: &Path, count: usize) -> Vec<Duration> {
-    let image = env_var("PEER_DOCKER_IMAGE").expect("set PEER_DOCKER_IMAGE to an image that exists on the engine");
+    let image = env_var("PEER_DOCKER_IMAGE")
+        .expect("set PEER_DOCKER_IMAGE to an image that exists on the engine");
     let spec = json!({ "Image": image, "Cmd": ["/x"], "Labels": { "peer.load": "1" } });
     let mut container_ids = Vec::new();
     for _ in 0..count {
-        let response = http::post("/containers/create", &spec).send(socket).await.expect_json(201);
+        let response = http::post("/containers/create", &spec)
+            .send(socket)
+            .await
+            .expect_json(201);
         container_ids.push(response["Id"].as_str().unwrap().to_owned());
     }
     let path = "/containers/json?all=1&filters=%7B%22label%22%3A%5B%22peer.load%3D1%22%5D%7D";
     let latencies = measure_latencies(socket, path, count).await;
     for id in container_ids {
-        http::request("DELETE", &format!("/containers/{id}"), None).send(socket).await;
+        http::request("DELETE", &format!("/containers/{id}"), None)
+            .send(socket)
+            .await;
     }
     latencies
 }

@@ -9,7 +9,10 @@ const FORMAT: &str = "{{.Client}}|{{.Node}}|{{.Action}}|{{.Object}}|{{.Revision}
 
 async fn wait_for_entries(agent: &AgentProcess, args: &str, expected: &[&str]) {
     let mut command = agent.peer(&format!("audit --format {FORMAT} {args}"));
-    wait_for_output(&mut command, |text| text.lines().eq(expected.iter().copied())).await;
+    wait_for_output(&mut command, |text| {
+        text.lines().eq(expected.iter().copied())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -19,7 +22,12 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
     let first = AgentProcess::start(dir, 1, "").await;
     let (addr, token) = (first.join_addr().await, first.join_token().await);
     let api = format!("tcp://127.0.0.1:{}", free_port());
-    let second = AgentProcess::start(dir, 2, &format!("--join {addr} --token {token} --api {api}")).await;
+    let second = AgentProcess::start(
+        dir,
+        2,
+        &format!("--join {addr} --token {token} --api {api}"),
+    )
+    .await;
     second.wait_for_ready_nodes(2).await;
 
     std::fs::write(dir.join("password"), "content-of-the-secret").unwrap();
@@ -30,30 +38,62 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
     ] {
         first.peer(args).run().await.expect_success();
     }
-    first.peer("secret create password password").run().await.expect_error("already exists");
+    first
+        .peer("secret create password password")
+        .run()
+        .await
+        .expect_error("already exists");
     let as_ann = |args: &str| {
         let mut command = peer(dir);
-        command.words(&format!("-H {api} --tlscacert ann/ca.pem --tlscert ann/cert.pem --tlskey ann/key.pem {args}"));
+        command.words(&format!(
+            "-H {api} --tlscacert ann/ca.pem --tlscert ann/cert.pem --tlskey ann/key.pem {args}"
+        ));
         command
     };
     wait_for_output(&mut as_ann("service ls"), |text| text.contains("web")).await;
-    as_ann("service scale -d web=2").run().await.expect_success();
+    as_ann("service scale -d web=2")
+        .run()
+        .await
+        .expect_success();
 
     let user = format!("uid {}", rustix::process::geteuid().as_raw());
-    let web = [&*format!("{user}|node1|service.create|web|1|applied"), "ann|node2|service.update|web|2|applied"];
+    let web = [
+        &*format!("{user}|node1|service.create|web|1|applied"),
+        "ann|node2|service.update|web|2|applied",
+    ];
     for agent in [&first, &second] {
         wait_for_entries(agent, "web", &web).await;
     }
     wait_for_entries(&first, "--filter client=ann", &web[1..]).await;
-    wait_for_entries(&second, "--filter type=secret", &[&format!("{user}|node1|secret.create|password||applied")])
-        .await;
-    wait_for_entries(&second, "--filter type=cert", &[&format!("{user}|node1|cert.issue|ann||applied")]).await;
+    wait_for_entries(
+        &second,
+        "--filter type=secret",
+        &[&format!("{user}|node1|secret.create|password||applied")],
+    )
+    .await;
+    wait_for_entries(
+        &second,
+        "--filter type=cert",
+        &[&format!("{user}|node1|cert.issue|ann||applied")],
+    )
+    .await;
     wait_for_entries(&first, "--since 2200-01-01T00:00:00Z", &[]).await;
-    first.peer("audit --filter colour=red").run().await.expect_error("invalid filter");
+    first
+        .peer("audit --filter colour=red")
+        .run()
+        .await
+        .expect_error("invalid filter");
 
-    let history = first.peer("service history --format {{.Author}} web").run().await.expect_success();
+    let history = first
+        .peer("service history --format {{.Author}} web")
+        .run()
+        .await
+        .expect_success();
     let authors: Vec<&str> = history.lines().collect();
-    assert!(authors[0].starts_with("ann (127.0.0.1:") && authors[1] == format!("{user} (socket)"), "{history}");
+    assert!(
+        authors[0].starts_with("ann (127.0.0.1:") && authors[1] == format!("{user} (socket)"),
+        "{history}"
+    );
 
     // The entries of a node outlive it, including the one of its own departure.
     second.peer("leave --force").run().await.expect_success();
@@ -66,11 +106,23 @@ async fn changes_through_socket_and_certificate_are_attributed_on_every_node() {
         }
     })
     .await;
-    let join = log.as_array().unwrap().iter().find(|entry| entry["Action"] == "node.join").unwrap();
+    let join = log
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|entry| entry["Action"] == "node.join")
+        .unwrap();
     assert_eq!(join["Object"], Value::from("node2"));
-    assert!(join["Client"].as_str().unwrap().starts_with("token "), "{join}");
+    assert!(
+        join["Client"].as_str().unwrap().starts_with("token "),
+        "{join}"
+    );
     wait_for_entries(&first, "web", &web).await;
-    for value in ["content-of-the-secret", "value-of-the-variable", token.rsplit('-').next().unwrap()] {
+    for value in [
+        "content-of-the-secret",
+        "value-of-the-variable",
+        token.rsplit('-').next().unwrap(),
+    ] {
         assert!(!log.to_string().contains(value), "{log}");
     }
 }

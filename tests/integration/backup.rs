@@ -1,5 +1,8 @@
 //! Tests of `peer cluster backup` and `peer start --restore`, with real agents.
-#![allow(deprecated, reason = "most installed versions of age-keygen generate only X25519 keys")]
+#![allow(
+    deprecated,
+    reason = "most installed versions of age-keygen generate only X25519 keys"
+)]
 
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::{CliCommand, wait_for_output};
@@ -19,13 +22,21 @@ const ENV_VALUE: &str = "value-of-the-variable-e5a9";
 /// Writes a new age key to the file `name`.
 fn new_key(dir: &Path, name: &str) -> Identity {
     let key = Identity::generate();
-    fs::write(dir.join(name), format!("# a comment\n{}\n", key.to_string().expose_secret())).unwrap();
+    fs::write(
+        dir.join(name),
+        format!("# a comment\n{}\n", key.to_string().expose_secret()),
+    )
+    .unwrap();
     key
 }
 
 /// Starts a node with the hostname of `node{number}` on a fresh machine, whose files are in `dir`.
 async fn join(dir: &Path, number: usize, member: &AgentProcess) -> AgentProcess {
-    let args = format!("--join {} --token {}", member.join_addr().await, member.join_token().await);
+    let args = format!(
+        "--join {} --token {}",
+        member.join_addr().await,
+        member.join_token().await
+    );
     AgentProcess::start(dir, number, &args).await
 }
 
@@ -36,14 +47,21 @@ async fn run_all(agent: &AgentProcess, commands: &[&str]) {
 }
 
 async fn stop(mut agent: AgentProcess) {
-    http::request("POST", "/peer/stop", None).send(&agent.socket).await.expect_json(200);
-    wait_until("the agent exits", async || agent.child.try_wait().unwrap().is_some()).await;
+    http::request("POST", "/peer/stop", None)
+        .send(&agent.socket)
+        .await
+        .expect_json(200);
+    wait_until("the agent exits", async || {
+        agent.child.try_wait().unwrap().is_some()
+    })
+    .await;
 }
 
 async fn wait_for_replicas(agent: &AgentProcess, expected: &str) {
-    wait_for_output(&mut agent.peer("service ls --format {{.Name}}={{.Replicas}}"), |text| {
-        text.split_whitespace().eq(expected.split(' '))
-    })
+    wait_for_output(
+        &mut agent.peer("service ls --format {{.Name}}={{.Replicas}}"),
+        |text| text.split_whitespace().eq(expected.split(' ')),
+    )
     .await;
 }
 
@@ -53,8 +71,14 @@ async fn definitions(agent: &AgentProcess) -> Value {
     all["history"] = agent.get("/peer/services/web/history").await;
     for path in ["/services", "/secrets", "/configs", "/networks"] {
         let list = agent.get(path).await;
-        let pick = |object: &Value| json!(["ID", "Id", "Name", "Spec", "CreatedAt"].map(|field| object[field].clone()));
-        let defined = list.as_array().unwrap().iter().filter(|object| object["Ingress"] != true);
+        let pick = |object: &Value| {
+            json!(["ID", "Id", "Name", "Spec", "CreatedAt"].map(|field| object[field].clone()))
+        };
+        let defined = list
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|object| object["Ingress"] != true);
         all[path] = defined.map(pick).collect();
     }
     all
@@ -62,9 +86,21 @@ async fn definitions(agent: &AgentProcess) -> Value {
 
 /// Returns the plaintext of a new backup, without the parts that name nodes or a time.
 async fn decrypted_backup(agent: &AgentProcess, key: &Identity, file: &Path) -> Value {
-    run_all(agent, &[&format!("cluster backup -o {} --recipient {}", file.display(), key.to_public())]).await;
-    let mut plaintext: Value = serde_json::from_slice(&age::decrypt(key, &fs::read(file).unwrap()).unwrap()).unwrap();
-    plaintext["backup"].as_object_mut().unwrap().retain(|field, _| !["created", "nodes"].contains(&field.as_str()));
+    run_all(
+        agent,
+        &[&format!(
+            "cluster backup -o {} --recipient {}",
+            file.display(),
+            key.to_public()
+        )],
+    )
+    .await;
+    let mut plaintext: Value =
+        serde_json::from_slice(&age::decrypt(key, &fs::read(file).unwrap()).unwrap()).unwrap();
+    plaintext["backup"]
+        .as_object_mut()
+        .unwrap()
+        .retain(|field, _| !["created", "nodes"].contains(&field.as_str()));
     plaintext
 }
 
@@ -77,7 +113,9 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
     first.wait_for_ready_nodes(2).await;
     fs::write(old.join("secret"), SECRET).unwrap();
     fs::write(old.join("config"), CONFIG).unwrap();
-    let web = format!("--env KEY={ENV_VALUE} --secret password --config motd --network front demo/greeter:1");
+    let web = format!(
+        "--env KEY={ENV_VALUE} --secret password --config motd --network front demo/greeter:1"
+    );
     run_all(
         &first,
         &[
@@ -93,15 +131,32 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
     )
     .await;
     wait_for_replicas(&first, "db=1/1 web=1/1").await;
-    wait_for_output(&mut first.peer("service inspect -f {{.UpdateStatus.State}} web"), |s| s.contains("completed"))
-        .await;
-    run_all(&first, &["volume export --live -o data.tar data", "node update --availability pause node1"]).await;
+    wait_for_output(
+        &mut first.peer("service inspect -f {{.UpdateStatus.State}} web"),
+        |s| s.contains("completed"),
+    )
+    .await;
+    run_all(
+        &first,
+        &[
+            "volume export --live -o data.tar data",
+            "node update --availability pause node1",
+        ],
+    )
+    .await;
 
     let (key, file) = (new_key(new, "key"), new.join("backup.age"));
     let plaintext = decrypted_backup(&first, &key, &file).await;
     assert!(plaintext.to_string().contains(ENV_VALUE));
-    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-    let audit = first.peer("audit --filter action=cluster.backup -q").run().await.expect_success();
+    assert_eq!(
+        fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
+    let audit = first
+        .peer("audit --filter action=cluster.backup -q")
+        .run()
+        .await
+        .expect_success();
     assert_eq!(audit.lines().count(), 1);
     let (defined, old_token) = (definitions(&first).await, first.join_token().await);
     drop((first, second));
@@ -109,30 +164,80 @@ async fn restored_cluster_has_same_definitions_and_waits_for_volume_data() {
     let restore = "--restore backup.age --restore-identity key";
     let first = AgentProcess::start(new, 1, restore).await;
     let args = format!("--join {} --token {old_token}", first.join_addr().await);
-    AgentProcess::command(new, 3, &args).stderr(Stdio::piped()).run().await.expect_error("token");
+    AgentProcess::command(new, 3, &args)
+        .stderr(Stdio::piped())
+        .run()
+        .await
+        .expect_error("token");
     let second = join(new, 2, &first).await;
-    let mut nodes = first.peer("node inspect -f {{.Spec.Availability}}{{.Spec.Labels}} node1 node2");
-    wait_for_output(&mut nodes, |text| text == "pausemap[]\nactivemap[disk:ssd]\n").await;
+    let mut nodes =
+        first.peer("node inspect -f {{.Spec.Availability}}{{.Spec.Labels}} node1 node2");
+    wait_for_output(&mut nodes, |text| {
+        text == "pausemap[]\nactivemap[disk:ssd]\n"
+    })
+    .await;
     wait_for_replicas(&second, "db=0/1 web=1/1").await;
     assert_eq!(definitions(&second).await, defined);
-    assert_eq!(decrypted_backup(&second, &key, &new.join("second.age")).await, plaintext);
+    assert_eq!(
+        decrypted_backup(&second, &key, &new.join("second.age")).await,
+        plaintext
+    );
     let state = fs::read(new.join("data1/state.redb")).unwrap();
     let state = String::from_utf8_lossy(&state);
-    assert!(state.contains("demo/greeter:2") && [SECRET, CONFIG, ENV_VALUE].iter().all(|value| !state.contains(value)));
+    assert!(
+        state.contains("demo/greeter:2")
+            && [SECRET, CONFIG, ENV_VALUE]
+                .iter()
+                .all(|value| !state.contains(value))
+    );
 
     // The new node2 has the label, but not the data.
-    wait_for_output(&mut first.peer("service ps --no-trunc db"), |text| text.contains("peer volume import")).await;
-    assert!(first.peer("volume ls").run().await.expect_success().contains("former node2"));
-    first.peer("volume move --no-copy data node2").run().await.expect_failure();
-    run_all(&first, &[&format!("volume import --replace --node node2 data {}", old.join("data.tar").display())]).await;
-    run_all(&first, &["service rollback -d web", "secret create later key"]).await;
+    wait_for_output(&mut first.peer("service ps --no-trunc db"), |text| {
+        text.contains("peer volume import")
+    })
+    .await;
+    assert!(
+        first
+            .peer("volume ls")
+            .run()
+            .await
+            .expect_success()
+            .contains("former node2")
+    );
+    first
+        .peer("volume move --no-copy data node2")
+        .run()
+        .await
+        .expect_failure();
+    run_all(
+        &first,
+        &[&format!(
+            "volume import --replace --node node2 data {}",
+            old.join("data.tar").display()
+        )],
+    )
+    .await;
+    run_all(
+        &first,
+        &["service rollback -d web", "secret create later key"],
+    )
+    .await;
     wait_for_replicas(&first, "db=1/1 web=1/1").await;
 
     // A service manager repeats the flags after the files are gone.
     stop(first).await;
-    [file, new.join("key")].iter().for_each(|path| fs::remove_file(path).unwrap());
+    [file, new.join("key")]
+        .iter()
+        .for_each(|path| fs::remove_file(path).unwrap());
     let first = AgentProcess::start(new, 1, restore).await;
-    assert!(first.peer("secret ls").run().await.expect_success().contains("later"));
+    assert!(
+        first
+            .peer("secret ls")
+            .run()
+            .await
+            .expect_success()
+            .contains("later")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,19 +258,38 @@ async fn failed_restore_gives_one_error_and_changes_nothing() {
     )
     .await;
     let file = fs::read(dir.join("key.age")).unwrap();
-    agent.peer("cluster backup -o key.age -r age1x").run().await.expect_error("--recipient: expected a public key");
-    agent.peer("cluster backup -o key.age").stdin(Stdio::null()).run().await.expect_error("--passphrase-file");
+    agent
+        .peer("cluster backup -o key.age -r age1x")
+        .run()
+        .await
+        .expect_error("--recipient: expected a public key");
+    agent
+        .peer("cluster backup -o key.age")
+        .stdin(Stdio::null())
+        .run()
+        .await
+        .expect_error("--passphrase-file");
     assert_eq!(fs::read(dir.join("key.age")).unwrap(), file);
     stop(agent).await;
 
     let plaintext = String::from_utf8(age::decrypt(&key, &file).unwrap()).unwrap();
-    let changed = |from, to| age::encrypt(&key.to_public(), plaintext.replace(from, to).as_bytes()).unwrap();
-    fs::write(dir.join("later.age"), changed(r#""version":1"#, r#""version":2"#)).unwrap();
+    let changed =
+        |from, to| age::encrypt(&key.to_public(), plaintext.replace(from, to).as_bytes()).unwrap();
+    fs::write(
+        dir.join("later.age"),
+        changed(r#""version":1"#, r#""version":2"#),
+    )
+    .unwrap();
     fs::write(dir.join("invalid.age"), changed("password", "../x")).unwrap();
     fs::write(dir.join("cut.age"), &file[..file.len() - 1]).unwrap();
     let fail = async |number, args: &str| {
         let mut command = AgentProcess::command(dir, number, args);
-        command.stdin(Stdio::null()).stderr(Stdio::piped()).run().await.expect_failure()
+        command
+            .stdin(Stdio::null())
+            .stderr(Stdio::piped())
+            .run()
+            .await
+            .expect_failure()
     };
     for (args, expected) in [
         ("cut.age --restore-identity key", "truncated or damaged"),
@@ -176,19 +300,41 @@ async fn failed_restore_gives_one_error_and_changes_nothing() {
         ("key.age --restore-identity other-key", "wrong key"),
         ("key.age --restore-identity passphrase", "AGE-SECRET-KEY"),
         ("key.age", "--restore-identity"),
-        ("passphrase.age --restore-passphrase-file other-passphrase", "wrong key or passphrase"),
+        (
+            "passphrase.age --restore-passphrase-file other-passphrase",
+            "wrong key or passphrase",
+        ),
         ("passphrase.age", "--restore-passphrase-file"),
     ] {
         let error = fail(2, &format!("--restore {args}")).await;
-        assert!(error.contains(expected) && error.lines().count() <= 2, "{args}: {error}");
+        assert!(
+            error.contains(expected) && error.lines().count() <= 2,
+            "{args}: {error}"
+        );
         assert!(!dir.join("data2").exists(), "{args}");
     }
     let state = fs::read(dir.join("data1/state.redb")).unwrap();
-    assert!(fail(1, "--restore key.age --restore-identity key").await.contains("already belongs to a node"));
+    assert!(
+        fail(1, "--restore key.age --restore-identity key")
+            .await
+            .contains("already belongs to a node")
+    );
     assert!(fs::read(dir.join("data1/state.redb")).unwrap() == state);
 
-    let restored = AgentProcess::start(dir, 2, "--restore passphrase.age --restore-passphrase-file passphrase").await;
-    assert!(restored.peer("secret ls").run().await.expect_success().contains("password"));
+    let restored = AgentProcess::start(
+        dir,
+        2,
+        "--restore passphrase.age --restore-passphrase-file passphrase",
+    )
+    .await;
+    assert!(
+        restored
+            .peer("secret ls")
+            .run()
+            .await
+            .expect_success()
+            .contains("password")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -197,9 +343,15 @@ async fn backup_without_quorum_succeeds_with_warning() {
     let dir = root.path();
     let first = AgentProcess::start(dir, 1, "").await;
     let second = join(dir, 2, &first).await;
-    let command = format!("cluster backup -o backup.age -r {}", new_key(dir, "key").to_public());
+    let command = format!(
+        "cluster backup -o backup.age -r {}",
+        new_key(dir, "key").to_public()
+    );
     wait_for_output(&mut second.peer(&command), |text| text.contains("2 nodes")).await;
     drop(first);
     let output = second.peer(&command).run().await;
-    assert!(output.success() && output.stderr.contains("no quorum"), "{output:?}");
+    assert!(
+        output.success() && output.stderr.contains("no quorum"),
+        "{output:?}"
+    );
 }

@@ -19,8 +19,13 @@ async fn run_module(args: &str) {
     agent.wait_for_ready_nodes(1).await;
     let mut python = command(Path::new(&venv).join("bin/python"), dir.path());
     python.arg("-m").words(args).current_dir(CLIENTS_DIR);
-    python.env("DOCKER_HOST", format!("unix://{}", agent.socket.display())).env("LC_ALL", "C.UTF-8");
-    python.env("ANSIBLE_HOME", dir.path()).env("ANSIBLE_REMOTE_TMP", dir.path()).env("ANSIBLE_PIPELINING", "1");
+    python
+        .env("DOCKER_HOST", format!("unix://{}", agent.socket.display()))
+        .env("LC_ALL", "C.UTF-8");
+    python
+        .env("ANSIBLE_HOME", dir.path())
+        .env("ANSIBLE_REMOTE_TMP", dir.path())
+        .env("ANSIBLE_PIPELINING", "1");
     // Ansible can need more than the usual timeout on a busy machine. nextest ends a test that hangs.
     let output = python.output().await.unwrap();
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);

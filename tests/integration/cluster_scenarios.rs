@@ -40,7 +40,10 @@ struct TestCluster {
 impl TestCluster {
     async fn start(nodes: usize) -> Self {
         let demo = start_cluster(nodes).await;
-        Self { demo, port: free_port() }
+        Self {
+            demo,
+            port: free_port(),
+        }
     }
 
     fn spec(&self, image: &str, replicas: u32, overrides: serde_json::Value) -> String {
@@ -63,17 +66,46 @@ impl TestCluster {
 
     async fn create(&self, image: &str, replicas: u32) -> ServiceId {
         let spec_json = self.spec(image, replicas, serde_json::Value::Null);
-        let receipt = self.request(0, Request::CreateService { spec_json, auth: None }).await.unwrap();
+        let receipt = self
+            .request(
+                0,
+                Request::CreateService {
+                    spec_json,
+                    auth: None,
+                },
+            )
+            .await
+            .unwrap();
         receipt.id.parse().unwrap()
     }
 
     async fn update(&self, node: usize, id: ServiceId, image: &str, replicas: u32) -> WriteReceipt {
         let spec_json = self.spec(image, replicas, serde_json::Value::Null);
-        self.request(node, Request::UpdateService { id, version: None, spec_json, auth: None }).await.unwrap()
+        self.request(
+            node,
+            Request::UpdateService {
+                id,
+                version: None,
+                spec_json,
+                auth: None,
+            },
+        )
+        .await
+        .unwrap()
     }
 
-    async fn query<T: Send + 'static>(&self, node: usize, query_fn: impl FnOnce(&Core) -> T + Send + 'static) -> T {
-        self.demo.agent(node).unwrap().handle.query(query_fn).await.unwrap()
+    async fn query<T: Send + 'static>(
+        &self,
+        node: usize,
+        query_fn: impl FnOnce(&Core) -> T + Send + 'static,
+    ) -> T {
+        self.demo
+            .agent(node)
+            .unwrap()
+            .handle
+            .query(query_fn)
+            .await
+            .unwrap()
     }
 
     /// Waits until the node's core satisfies the predicate.
@@ -87,14 +119,27 @@ impl TestCluster {
     }
 
     async fn wait_until_serving(&self, node: usize, image: &'static str, replicas: usize) {
-        self.wait_until(node, &format!("exactly {replicas} tasks run, all with {image}"), move |core| {
-            let live: Vec<_> = core.query().tasks().into_iter().filter(|t| t.task.desired.is_live()).collect();
-            live.len() == replicas
-                && live.iter().all(|t| {
-                    t.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running)
-                        && t.spec.as_ref().is_some_and(|s| s.task.container.image == image)
-                })
-        })
+        self.wait_until(
+            node,
+            &format!("exactly {replicas} tasks run, all with {image}"),
+            move |core| {
+                let live: Vec<_> = core
+                    .query()
+                    .tasks()
+                    .into_iter()
+                    .filter(|t| t.task.desired.is_live())
+                    .collect();
+                live.len() == replicas
+                    && live.iter().all(|t| {
+                        t.status
+                            .as_ref()
+                            .is_some_and(|s| s.phase == TaskPhase::Running)
+                            && t.spec
+                                .as_ref()
+                                .is_some_and(|s| s.task.container.image == image)
+                    })
+            },
+        )
         .await;
     }
 
@@ -106,7 +151,11 @@ impl TestCluster {
                 .query()
                 .nodes()
                 .into_iter()
-                .find(|n| n.description.as_ref().is_some_and(|d| d.hostname == hostname))
+                .find(|n| {
+                    n.description
+                        .as_ref()
+                        .is_some_and(|d| d.hostname == hostname)
+                })
                 .unwrap()
                 .id;
             core.query()
@@ -122,11 +171,20 @@ impl TestCluster {
     async fn leader(&self) -> usize {
         let hostname = self
             .query(self.any_running_node(), |core| {
-                core.query().nodes().into_iter().find(|n| n.is_leader).and_then(|n| n.description).map(|d| d.hostname)
+                core.query()
+                    .nodes()
+                    .into_iter()
+                    .find(|n| n.is_leader)
+                    .and_then(|n| n.description)
+                    .map(|d| d.hostname)
             })
             .await
             .expect("the cluster should have a leader");
-        self.demo.configs.iter().position(|c| c.hostname == hostname).unwrap()
+        self.demo
+            .configs
+            .iter()
+            .position(|c| c.hostname == hostname)
+            .unwrap()
     }
 
     fn any_running_node(&self) -> usize {
@@ -158,13 +216,18 @@ impl TestCluster {
             tokio::spawn(async move {
                 let mut response_counts: BTreeMap<String, u32> = BTreeMap::new();
                 while !stop.load(Ordering::Relaxed) {
-                    let response = get(ip, port).await.unwrap_or_else(|error| format!("FAILED: {error:#}"));
+                    let response = get(ip, port)
+                        .await
+                        .unwrap_or_else(|error| format!("FAILED: {error:#}"));
                     *response_counts.entry(response).or_default() += 1;
                 }
                 response_counts
             })
         });
-        Load { clients: clients.collect(), stop }
+        Load {
+            clients: clients.collect(),
+            stop,
+        }
     }
 }
 
@@ -191,13 +254,18 @@ impl Load {
 async fn get(ip: IpAddr, port: u16) -> anyhow::Result<String> {
     let exchange = async {
         let mut connection = Connection::open(SocketAddr::new(ip, port)).await?;
-        let response = connection.send(http::get("/").header("connection", "close")).await?;
+        let response = connection
+            .send(http::get("/").header("connection", "close"))
+            .await?;
         connection.closed().await?;
         anyhow::Ok(response)
     };
     let response = timeout(REQUEST_TIMEOUT, exchange).await??;
     let words: Vec<&str> = response.body.split_whitespace().skip(2).take(2).collect();
-    ensure!(response.status == 200 && words.len() == 2, "unexpected response {response:?}");
+    ensure!(
+        response.status == 200 && words.len() == 2,
+        "unexpected response {response:?}"
+    );
     Ok(words.join(" "))
 }
 
@@ -209,7 +277,9 @@ async fn service_survives_scale_update_rollback_and_drain() {
     for node in 0..4 {
         cluster.wait_until_serving(node, "demo/greeter:1", 1).await;
         assert_eq!(
-            get(cluster.demo.configs[node].publish_on, cluster.port).await.unwrap(),
+            get(cluster.demo.configs[node].publish_on, cluster.port)
+                .await
+                .unwrap(),
             "greeter 1",
             "at node {node}"
         );
@@ -222,7 +292,10 @@ async fn service_survives_scale_update_rollback_and_drain() {
     cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
     let response_counts = load.finish().await;
     assert_eq!(
-        response_counts.keys().map(String::as_str).collect::<Vec<_>>(),
+        response_counts
+            .keys()
+            .map(String::as_str)
+            .collect::<Vec<_>>(),
         ["greeter 1", "greeter 2"],
         "{response_counts:?}"
     );
@@ -230,18 +303,32 @@ async fn service_survives_scale_update_rollback_and_drain() {
     cluster.update(0, id, "demo/greeter:bad", 5).await;
     cluster
         .wait_until(1, "the update is paused", move |core| {
-            core.query().service(id).and_then(|s| s.rollout).is_some_and(|r| r.state == RolloutState::Paused)
+            core.query()
+                .service(id)
+                .and_then(|s| s.rollout)
+                .is_some_and(|r| r.state == RolloutState::Paused)
         })
         .await;
     cluster
         .wait_until(1, "the task status reports the failure", |core| {
-            core.query()
-                .tasks()
-                .iter()
-                .any(|t| t.status.as_ref().is_some_and(|s| s.error.contains("non-zero exit (1)")))
+            core.query().tasks().iter().any(|t| {
+                t.status
+                    .as_ref()
+                    .is_some_and(|s| s.error.contains("non-zero exit (1)"))
+            })
         })
         .await;
-    cluster.request(3, Request::RollbackService { id, version: None, to: None }).await.unwrap();
+    cluster
+        .request(
+            3,
+            Request::RollbackService {
+                id,
+                version: None,
+                to: None,
+            },
+        )
+        .await
+        .unwrap();
     cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
 
     let load = cluster.start_load(&[1]);
@@ -249,21 +336,31 @@ async fn service_survives_scale_update_rollback_and_drain() {
     cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
     cluster
         .wait_until(0, "node 1 is empty", |core| {
-            core.query()
-                .tasks()
-                .iter()
-                .all(|t| !t.task.desired.is_live() || Some(core.query().cluster().node) != t.task.node)
+            core.query().tasks().iter().all(|t| {
+                !t.task.desired.is_live() || Some(core.query().cluster().node) != t.task.node
+            })
         })
         .await;
     cluster.set_availability(0, 1, Availability::Drain).await;
     cluster.set_availability(0, 2, Availability::Drain).await;
     wait_until("all tasks move to the last node", async || {
-        if cluster.tasks_on(0, 3).await.len() >= 5 { Ok(()) } else { Err(cluster.query(0, describe).await) }
+        if cluster.tasks_on(0, 3).await.len() >= 5 {
+            Ok(())
+        } else {
+            Err(cluster.query(0, describe).await)
+        }
     })
     .await;
     cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
     let response_counts = load.finish().await;
-    assert_eq!(response_counts.keys().map(String::as_str).collect::<Vec<_>>(), ["greeter 2"], "{response_counts:?}");
+    assert_eq!(
+        response_counts
+            .keys()
+            .map(String::as_str)
+            .collect::<Vec<_>>(),
+        ["greeter 2"],
+        "{response_counts:?}"
+    );
     cluster.demo.shutdown().await;
 }
 
@@ -271,45 +368,96 @@ async fn service_survives_scale_update_rollback_and_drain() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn service_survives_update_with_closed_and_late_ports() {
     let cluster = TestCluster::start(2).await;
-    let (closed_port, late_port, ip) = (free_port(), free_port(), cluster.demo.configs[1].publish_on);
+    let (closed_port, late_port, ip) =
+        (free_port(), free_port(), cluster.demo.configs[1].publish_on);
     let dir = tempfile::tempdir().unwrap();
     let peer = |args: &str| {
         let mut command = crate::support::cli::peer(dir.path());
         command.socket(&cluster.demo.socket(0)).words(args);
         command
     };
-    let ports = format!("--publish {closed_port}:4000 --publish {}:5000", cluster.port);
-    let create = format!("service create --name web --replicas 2 --env LATE_PORT=6000 {ports} demo/greeter:1");
+    let ports = format!(
+        "--publish {closed_port}:4000 --publish {}:5000",
+        cluster.port
+    );
+    let create = format!(
+        "service create --name web --replicas 2 --env LATE_PORT=6000 {ports} demo/greeter:1"
+    );
     peer(&create).run().await.expect_success();
     assert_eq!(get(ip, cluster.port).await.unwrap(), "greeter 1");
-    wait_for_output(&mut peer("service ps web"), |text| text.matches("port 4000 is closed").count() == 2).await;
+    wait_for_output(&mut peer("service ps web"), |text| {
+        text.matches("port 4000 is closed").count() == 2
+    })
+    .await;
 
     let tasks = peer("service ps -q web").run().await.expect_success();
-    peer(&format!("service update --detach --publish-add {late_port}:6000 web")).run().await.expect_success();
+    peer(&format!(
+        "service update --detach --publish-add {late_port}:6000 web"
+    ))
+    .run()
+    .await
+    .expect_success();
     for node in 0..2 {
-        let is_open =
-            |task: &TaskView| task.status.as_ref().is_some_and(|status| status.open_ports == Some([5000, 6000].into()));
-        cluster.wait_until(node, "the added port is open", move |core| core.query().tasks().iter().all(is_open)).await;
+        let is_open = |task: &TaskView| {
+            task.status
+                .as_ref()
+                .is_some_and(|status| status.open_ports == Some([5000, 6000].into()))
+        };
+        cluster
+            .wait_until(node, "the added port is open", move |core| {
+                core.query().tasks().iter().all(is_open)
+            })
+            .await;
     }
-    wait_until("the added port is served", async || get(ip, late_port).await).await;
-    assert_eq!(peer("service ps -q web").run().await.expect_success(), tasks, "no task was replaced");
+    wait_until("the added port is served", async || {
+        get(ip, late_port).await
+    })
+    .await;
+    assert_eq!(
+        peer("service ps -q web").run().await.expect_success(),
+        tasks,
+        "no task was replaced"
+    );
 
-    let loads = [cluster.start_load(&[1]), cluster.start_load_on(late_port, &[1])];
-    peer("service update --detach --image demo/greeter:2 web").run().await.expect_success();
+    let loads = [
+        cluster.start_load(&[1]),
+        cluster.start_load_on(late_port, &[1]),
+    ];
+    peer("service update --detach --image demo/greeter:2 web")
+        .run()
+        .await
+        .expect_success();
     // The last old task stops only when the first new task serves the late port.
     cluster
         .wait_until(1, "the update is complete", |core| {
             let tasks = core.query().tasks();
             let has_late_port = |task: &TaskView| {
-                task.status.as_ref().and_then(|s| s.open_ports.as_ref()).is_some_and(|open| open.contains(&6000))
+                task.status
+                    .as_ref()
+                    .and_then(|s| s.open_ports.as_ref())
+                    .is_some_and(|open| open.contains(&6000))
             };
-            assert!(tasks.iter().any(|task| task.task.desired.is_live() && has_late_port(task)), "{tasks:#?}");
-            tasks.iter().filter(|task| task.up_to_date && has_late_port(task)).count() == 2 && tasks.len() == 4
+            assert!(
+                tasks
+                    .iter()
+                    .any(|task| task.task.desired.is_live() && has_late_port(task)),
+                "{tasks:#?}"
+            );
+            tasks
+                .iter()
+                .filter(|task| task.up_to_date && has_late_port(task))
+                .count()
+                == 2
+                && tasks.len() == 4
         })
         .await;
     for load in loads {
         let response_counts = load.finish().await;
-        assert_eq!(response_counts.keys().collect::<Vec<_>>(), ["greeter 1", "greeter 2"], "{response_counts:?}");
+        assert_eq!(
+            response_counts.keys().collect::<Vec<_>>(),
+            ["greeter 1", "greeter 2"],
+            "{response_counts:?}"
+        );
     }
     cluster.demo.shutdown().await;
 }
@@ -320,33 +468,78 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
     let id = cluster.create("demo/greeter:1", 2).await;
     cluster.wait_until_serving(1, "demo/greeter:1", 2).await;
     let task = serde_json::json!({"ContainerSpec": {"Image": "demo/greeter:1"}, "Placement": {"Constraints": ["node.labels.zone==mars"]}});
-    let spec_json = cluster.spec("demo/greeter:1", 2, serde_json::json!({"TaskTemplate": task}));
-    cluster.request(1, Request::UpdateService { id, version: None, spec_json, auth: None }).await.unwrap();
+    let spec_json = cluster.spec(
+        "demo/greeter:1",
+        2,
+        serde_json::json!({"TaskTemplate": task}),
+    );
+    cluster
+        .request(
+            1,
+            Request::UpdateService {
+                id,
+                version: None,
+                spec_json,
+                auth: None,
+            },
+        )
+        .await
+        .unwrap();
     cluster
         .wait_until(0, "the rollout reports why it is waiting", move |core| {
-            let is_waiting = |m: &str| m.starts_with("update in progress; waiting: ") && m.contains("zone==mars");
-            core.query().service(id).and_then(|s| s.rollout).is_some_and(|r| is_waiting(&r.message))
+            let is_waiting = |m: &str| {
+                m.starts_with("update in progress; waiting: ") && m.contains("zone==mars")
+            };
+            core.query()
+                .service(id)
+                .and_then(|s| s.rollout)
+                .is_some_and(|r| is_waiting(&r.message))
         })
         .await;
     let (running, updated) = cluster
         .query(0, move |core| {
-            let updated = core.query().tasks().iter().filter(|t| t.up_to_date && t.task.node.is_some()).count();
+            let updated = core
+                .query()
+                .tasks()
+                .iter()
+                .filter(|t| t.up_to_date && t.task.node.is_some())
+                .count();
             (core.query().service(id).unwrap().running, updated)
         })
         .await;
     assert_eq!((running, updated), (2, 0));
-    cluster.request(0, Request::RollbackService { id, version: None, to: None }).await.unwrap();
     cluster
-        .wait_until(1, "the rollback is complete and no longer waiting", move |core| {
-            let done = |r: &Rollout| !r.state.is_active() && !r.message.contains("waiting");
-            core.query().service(id).is_some_and(|s| s.running == 2 && s.rollout.as_ref().is_some_and(done))
-        })
+        .request(
+            0,
+            Request::RollbackService {
+                id,
+                version: None,
+                to: None,
+            },
+        )
+        .await
+        .unwrap();
+    cluster
+        .wait_until(
+            1,
+            "the rollback is complete and no longer waiting",
+            move |core| {
+                let done = |r: &Rollout| !r.state.is_active() && !r.message.contains("waiting");
+                core.query()
+                    .service(id)
+                    .is_some_and(|s| s.running == 2 && s.rollout.as_ref().is_some_and(done))
+            },
+        )
         .await;
     cluster.demo.shutdown().await;
 }
 
 /// Sends requests on one connection until `stop` is set. Returns the number of responses.
-async fn run_keep_alive_client(ip: IpAddr, port: u16, stop: Arc<AtomicBool>) -> anyhow::Result<usize> {
+async fn run_keep_alive_client(
+    ip: IpAddr,
+    port: u16,
+    stop: Arc<AtomicBool>,
+) -> anyhow::Result<usize> {
     let mut connection = Connection::open(SocketAddr::new(ip, port)).await?;
     let mut response_count = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -361,29 +554,62 @@ async fn run_keep_alive_client(ip: IpAddr, port: u16, stop: Arc<AtomicBool>) -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
     let cluster = TestCluster::start(3).await;
-    let labels = serde_json::json!({"Labels": {format!("peer.port.{}", cluster.port): "protocol=http"}});
+    let labels =
+        serde_json::json!({"Labels": {format!("peer.port.{}", cluster.port): "protocol=http"}});
     let spec = |image| cluster.spec(image, 3, labels.clone());
-    let request = Request::CreateService { spec_json: spec("demo/greeter:1"), auth: None };
-    let id: ServiceId = cluster.request(0, request).await.unwrap().id.parse().unwrap();
+    let request = Request::CreateService {
+        spec_json: spec("demo/greeter:1"),
+        auth: None,
+    };
+    let id: ServiceId = cluster
+        .request(0, request)
+        .await
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
     for node in 0..3 {
         cluster.wait_until_serving(node, "demo/greeter:1", 3).await;
     }
     let stop = Arc::new(AtomicBool::new(false));
     let clients = [0, 1, 2].map(|node| {
-        tokio::spawn(run_keep_alive_client(cluster.demo.configs[node].publish_on, cluster.port, stop.clone()))
+        tokio::spawn(run_keep_alive_client(
+            cluster.demo.configs[node].publish_on,
+            cluster.port,
+            stop.clone(),
+        ))
     });
     // This container is killed without being deregistered first.
     let task = *cluster.tasks_on(0, 1).await.first().unwrap();
     let attempt = move |core: &Core| {
         let tasks = core.query().tasks();
-        tasks.iter().find(|t| t.task.id == task).and_then(|t| t.status.as_ref()).map(|status| status.attempt)
+        tasks
+            .iter()
+            .find(|t| t.task.id == task)
+            .and_then(|t| t.status.as_ref())
+            .map(|status| status.attempt)
     };
     let first_attempt = cluster.query(0, attempt).await;
     assert!(cluster.demo.engine.kill(task));
-    cluster.wait_until(0, "the container is restarted", move |core| attempt(core) > first_attempt).await;
+    cluster
+        .wait_until(0, "the container is restarted", move |core| {
+            attempt(core) > first_attempt
+        })
+        .await;
     cluster.wait_until_serving(0, "demo/greeter:1", 3).await;
     let spec_json = spec("demo/greeter:2");
-    cluster.request(1, Request::UpdateService { id, version: None, spec_json, auth: None }).await.unwrap();
+    cluster
+        .request(
+            1,
+            Request::UpdateService {
+                id,
+                version: None,
+                spec_json,
+                auth: None,
+            },
+        )
+        .await
+        .unwrap();
     cluster.wait_until_serving(0, "demo/greeter:2", 3).await;
     stop.store(true, Ordering::Relaxed);
     for client in clients {
@@ -398,7 +624,11 @@ async fn update_completes_when_leader_crashes() {
     let mut cluster = TestCluster::start(4).await;
     let id = cluster.create("demo/greeter:1", 4).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 4).await;
-    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
+    cluster
+        .wait_until(0, "three voters", |core| {
+            core.query().cluster().voters.len() == 3
+        })
+        .await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % 4;
     cluster.update(other, id, "demo/greeter:2", 4).await;
@@ -412,7 +642,10 @@ async fn update_completes_when_leader_crashes() {
     cluster.wait_until_serving(other, "demo/greeter:2", 4).await;
     cluster
         .wait_until(other, "the update is completed", move |core| {
-            core.query().service(id).and_then(|s| s.rollout).is_some_and(|r| r.state == RolloutState::Completed)
+            core.query()
+                .service(id)
+                .and_then(|s| s.rollout)
+                .is_some_and(|r| r.state == RolloutState::Completed)
         })
         .await;
     cluster.demo.shutdown().await;
@@ -435,16 +668,28 @@ async fn connection_is_reset_when_backend_node_crashes() {
     let mut client = TcpStream::connect((ip, cluster.port)).await.unwrap();
     // The response to the first request proves that the connection is established. The second
     // request is left incomplete.
-    client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+    client
+        .write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+        .await
+        .unwrap();
     let mut buffer = [0; 1024];
-    assert!(timeout(REACTION_TIMEOUT, client.read(&mut buffer)).await.unwrap().unwrap() > 0);
+    assert!(
+        timeout(REACTION_TIMEOUT, client.read(&mut buffer))
+            .await
+            .unwrap()
+            .unwrap()
+            > 0
+    );
     client.write_all(b"GET / HT").await.unwrap();
     cluster.demo.kill(victim).await;
     let read_to_end = timeout(REACTION_TIMEOUT, async {
         while client.read(&mut buffer).await? > 0 {}
         Ok::<_, std::io::Error>(())
     });
-    assert_eq!(read_to_end.await.unwrap().unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+    assert_eq!(
+        read_to_end.await.unwrap().unwrap_err().kind(),
+        std::io::ErrorKind::ConnectionReset
+    );
     cluster.demo.shutdown().await;
 }
 
@@ -453,18 +698,25 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
     let mut cluster = TestCluster::start(3).await;
     cluster.create("demo/greeter:1", 6).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
-    let tasks_before: Vec<BTreeSet<TaskId>> = vec![cluster.tasks_on(0, 0).await, cluster.tasks_on(0, 1).await];
+    let tasks_before: Vec<BTreeSet<TaskId>> =
+        vec![cluster.tasks_on(0, 0).await, cluster.tasks_on(0, 1).await];
     cluster.demo.kill(2).await;
     cluster
         .wait_until(0, "the third node is down", |core| {
-            core.query().nodes().iter().any(|n| n.liveness == Liveness::Down)
+            core.query()
+                .nodes()
+                .iter()
+                .any(|n| n.liveness == Liveness::Down)
         })
         .await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
     cluster.demo.restart(2).await.unwrap();
     cluster
         .wait_until(0, "the third node is back", |core| {
-            core.query().nodes().iter().all(|n| n.liveness == Liveness::Alive)
+            core.query()
+                .nodes()
+                .iter()
+                .all(|n| n.liveness == Liveness::Alive)
         })
         .await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
@@ -474,7 +726,10 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
         cluster.query(0, describe).await
     );
     for (node, before) in tasks_before.iter().enumerate() {
-        assert!(cluster.tasks_on(0, node).await.is_superset(before), "node {node} should keep its tasks");
+        assert!(
+            cluster.tasks_on(0, node).await.is_superset(before),
+            "node {node} should keep its tasks"
+        );
     }
     cluster.demo.shutdown().await;
 }
@@ -486,9 +741,13 @@ async fn cluster_with_replicas_on_first_node(nodes: usize, replicas: u32) -> Tes
         cluster.set_availability(0, node, Availability::Pause).await;
     }
     cluster.create("demo/greeter:1", replicas).await;
-    cluster.wait_until_serving(nodes - 1, "demo/greeter:1", replicas as usize).await;
+    cluster
+        .wait_until_serving(nodes - 1, "demo/greeter:1", replicas as usize)
+        .await;
     for node in 1..nodes {
-        cluster.set_availability(nodes - 1, node, Availability::Active).await;
+        cluster
+            .set_availability(nodes - 1, node, Availability::Active)
+            .await;
     }
     cluster
 }
@@ -499,19 +758,34 @@ async fn survivor_of_two_nodes_serves_until_leader_returns() {
     assert_eq!(cluster.leader().await, 0);
     cluster.demo.kill(0).await;
     let mut ps = crate::support::cli::peer(cluster.demo.dir());
-    ps.socket(&cluster.demo.socket(1)).words("service ps greeters");
-    let is_provisional = |line: &str| line.matches("Running").count() == 2 && line.contains("(provisional)");
+    ps.socket(&cluster.demo.socket(1))
+        .words("service ps greeters");
+    let is_provisional =
+        |line: &str| line.matches("Running").count() == 2 && line.contains("(provisional)");
     wait_for_output(&mut ps, |table| table.lines().any(is_provisional)).await;
     let survivor = cluster.demo.configs[1].publish_on;
     assert_eq!(get(survivor, cluster.port).await.unwrap(), "greeter 1");
 
     let load = cluster.start_load(&[1]);
     cluster.demo.restart(0).await.unwrap();
-    let is_settled =
-        |core: &Core| core.query().tasks().iter().all(|t| !t.task.is_provisional || !t.task.desired.is_live());
-    cluster.wait_until(1, "the leader has adopted or stopped the replica", is_settled).await;
+    let is_settled = |core: &Core| {
+        core.query()
+            .tasks()
+            .iter()
+            .all(|t| !t.task.is_provisional || !t.task.desired.is_live())
+    };
+    cluster
+        .wait_until(
+            1,
+            "the leader has adopted or stopped the replica",
+            is_settled,
+        )
+        .await;
     cluster.wait_until_serving(1, "demo/greeter:1", 2).await;
-    assert_eq!(load.finish().await.into_keys().collect::<Vec<_>>(), ["greeter 1"]);
+    assert_eq!(
+        load.finish().await.into_keys().collect::<Vec<_>>(),
+        ["greeter 1"]
+    );
     cluster.demo.shutdown().await;
 }
 
@@ -519,44 +793,93 @@ async fn survivor_of_two_nodes_serves_until_leader_returns() {
 async fn rebalance_command_evens_out_tasks_without_failed_request() {
     let cluster = cluster_with_replicas_on_first_node(3, 4).await;
     let peer = async |args: &str| {
-        crate::support::cli::peer(cluster.demo.dir()).socket(&cluster.demo.socket(2)).words(args).run().await
+        crate::support::cli::peer(cluster.demo.dir())
+            .socket(&cluster.demo.socket(2))
+            .words(args)
+            .run()
+            .await
     };
-    let planned = peer("service rebalance --dry-run --all").await.expect_success();
-    assert_eq!((planned.lines().count(), cluster.tasks_on(2, 0).await.len()), (3, 4), "{planned}");
+    let planned = peer("service rebalance --dry-run --all")
+        .await
+        .expect_success();
+    assert_eq!(
+        (planned.lines().count(), cluster.tasks_on(2, 0).await.len()),
+        (3, 4),
+        "{planned}"
+    );
 
     let load = cluster.start_load(&[1]);
-    assert!(peer("service rebalance greeters").await.expect_success().starts_with(&planned));
-    assert_eq!(load.finish().await.into_keys().collect::<Vec<_>>(), ["greeter 1"]);
+    assert!(
+        peer("service rebalance greeters")
+            .await
+            .expect_success()
+            .starts_with(&planned)
+    );
+    assert_eq!(
+        load.finish().await.into_keys().collect::<Vec<_>>(),
+        ["greeter 1"]
+    );
     for (node, expected) in [2, 1, 1].into_iter().enumerate() {
         assert_eq!(cluster.tasks_on(2, node).await.len(), expected);
     }
-    assert_eq!(peer("service rebalance greeters").await.stderr, "greeters is already balanced\n");
-    peer("service rebalance missing").await.expect_error("missing");
+    assert_eq!(
+        peer("service rebalance greeters").await.stderr,
+        "greeters is already balanced\n"
+    );
+    peer("service rebalance missing")
+        .await
+        .expect_error("missing");
 
-    assert_eq!(peer("cluster settings").await.expect_success(), "Rebalance:  spread\nAutolock:   off\n");
-    assert_eq!(peer("cluster settings --rebalance even").await.expect_success(), "Rebalance:  even\nAutolock:   off\n");
+    assert_eq!(
+        peer("cluster settings").await.expect_success(),
+        "Rebalance:  spread\nAutolock:   off\n"
+    );
+    assert_eq!(
+        peer("cluster settings --rebalance even")
+            .await
+            .expect_success(),
+        "Rebalance:  even\nAutolock:   off\n"
+    );
     cluster.demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_updates_of_one_version_acknowledge_exactly_one() {
     let cluster = TestCluster::start(3).await;
-    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
+    cluster
+        .wait_until(0, "three voters", |core| {
+            core.query().cluster().voters.len() == 3
+        })
+        .await;
     let id = cluster.create("demo/greeter:1", 0).await;
-    let mut version = cluster.query(0, move |core| core.query().service(id).unwrap().index).await;
+    let mut version = cluster
+        .query(0, move |core| core.query().service(id).unwrap().index)
+        .await;
     for round in 0..100 {
         let nodes = [round % 3, (round + 1) % 3];
         for node in nodes {
-            let has_version = move |core: &Core| core.query().service(id).is_some_and(|s| s.index == version);
-            cluster.wait_until(node, "the node has the acknowledged version", has_version).await;
+            let has_version =
+                move |core: &Core| core.query().service(id).is_some_and(|s| s.index == version);
+            cluster
+                .wait_until(node, "the node has the acknowledged version", has_version)
+                .await;
         }
         let update = |node: usize| {
             let labels = serde_json::json!({"Labels": {"writer": format!("{round}-{node}")}});
             let spec_json = cluster.spec("demo/greeter:1", 0, labels);
-            cluster.request(node, Request::UpdateService { id, version: Some(version), spec_json, auth: None })
+            cluster.request(
+                node,
+                Request::UpdateService {
+                    id,
+                    version: Some(version),
+                    spec_json,
+                    auth: None,
+                },
+            )
         };
         version = match tokio::join!(update(nodes[0]), update(nodes[1])) {
-            (Ok(receipt), Err(RequestError::OutOfSequence)) | (Err(RequestError::OutOfSequence), Ok(receipt)) => {
+            (Ok(receipt), Err(RequestError::OutOfSequence))
+            | (Err(RequestError::OutOfSequence), Ok(receipt)) => {
                 assert_eq!(receipt.warnings, [], "round {round}");
                 receipt.index
             }
@@ -571,22 +894,42 @@ async fn write_without_quorum_is_pending_and_applied_later() {
     let mut cluster = TestCluster::start(3).await;
     let id = cluster.create("demo/greeter:1", 3).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 3).await;
-    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
+    cluster
+        .wait_until(0, "three voters", |core| {
+            core.query().cluster().voters.len() == 3
+        })
+        .await;
     let local_tasks = cluster.tasks_on(0, 0).await;
     cluster.demo.kill(1).await;
     cluster.demo.kill(2).await;
     cluster
         .wait_until(0, "both are down", |core| {
-            core.query().nodes().iter().filter(|n| n.liveness == Liveness::Down).count() == 2
+            core.query()
+                .nodes()
+                .iter()
+                .filter(|n| n.liveness == Liveness::Down)
+                .count()
+                == 2
         })
         .await;
     // The leader can still make and apply decisions until its lease expires.
-    cluster.wait_until(0, "the cluster has no leader", |core| core.query().nodes().iter().all(|n| !n.is_leader)).await;
+    cluster
+        .wait_until(0, "the cluster has no leader", |core| {
+            core.query().nodes().iter().all(|n| !n.is_leader)
+        })
+        .await;
     let receipt = cluster.update(0, id, "demo/greeter:2", 3).await;
-    assert!(receipt.pending().is_some_and(|w| w.message.contains("pending: stored on 1 of 3 nodes")), "{receipt:?}");
+    assert!(
+        receipt
+            .pending()
+            .is_some_and(|w| w.message.contains("pending: stored on 1 of 3 nodes")),
+        "{receipt:?}"
+    );
     cluster
         .wait_until(0, "the write is shown as pending", move |core| {
-            core.query().service(id).is_some_and(|s| s.pending.is_some())
+            core.query()
+                .service(id)
+                .is_some_and(|s| s.pending.is_some())
         })
         .await;
     // The node restarts a crashed container without a leader, and the port still responds.
@@ -595,31 +938,59 @@ async fn write_without_quorum_is_pending_and_applied_later() {
     cluster
         .wait_until(0, "the container is restarted", move |core| {
             let view = core.query().tasks().into_iter().find(|t| t.task.id == task);
-            view.and_then(|t| t.status).is_some_and(|s| s.attempt == 1 && s.phase == TaskPhase::Running)
+            view.and_then(|t| t.status)
+                .is_some_and(|s| s.attempt == 1 && s.phase == TaskPhase::Running)
         })
         .await;
-    assert_eq!(get(cluster.demo.configs[0].publish_on, cluster.port).await.unwrap(), "greeter 1");
+    assert_eq!(
+        get(cluster.demo.configs[0].publish_on, cluster.port)
+            .await
+            .unwrap(),
+        "greeter 1"
+    );
     cluster.demo.restart(1).await.unwrap();
     cluster.demo.restart(2).await.unwrap();
     cluster.wait_until_serving(1, "demo/greeter:2", 3).await;
     cluster
-        .wait_until(0, "nothing is pending", move |core| core.query().service(id).is_some_and(|s| s.pending.is_none()))
+        .wait_until(0, "nothing is pending", move |core| {
+            core.query()
+                .service(id)
+                .is_some_and(|s| s.pending.is_none())
+        })
         .await;
     // After a restart, the node has no record yet of which peers store its write. The write was
     // applied, so it must not be reported as pending.
     cluster.demo.kill(0).await;
     cluster.demo.restart(0).await.unwrap();
-    assert_eq!(cluster.query(0, move |core| core.query().service(id).map(|s| s.pending)).await, Some(None));
+    assert_eq!(
+        cluster
+            .query(0, move |core| core.query().service(id).map(|s| s.pending))
+            .await,
+        Some(None)
+    );
     cluster.demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn at_most_once_task_stops_when_node_is_isolated() {
     let mut cluster = TestCluster::start(3).await;
-    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
+    cluster
+        .wait_until(0, "three voters", |core| {
+            core.query().cluster().voters.len() == 3
+        })
+        .await;
     let at_most_once = serde_json::json!({"Labels": {"peer.stop-after-disconnect": "10s"}});
     let spec_json = cluster.spec("demo/greeter:1", 1, at_most_once);
-    cluster.request(0, Request::CreateService { spec_json, auth: None }).await.unwrap();
+    cluster
+        .request(
+            0,
+            Request::CreateService {
+                spec_json,
+                auth: None,
+            },
+        )
+        .await
+        .unwrap();
     cluster.wait_until_serving(0, "demo/greeter:1", 1).await;
     let mut task_node = 0;
     while cluster.tasks_on(0, task_node).await.is_empty() {
@@ -631,21 +1002,37 @@ async fn at_most_once_task_stops_when_node_is_isolated() {
     }
     let isolated_at = Instant::now();
     cluster
-        .wait_until(task_node, "the task is stopped and ready to restart", |core| {
-            let status = core.query().tasks().into_iter().find_map(|t| t.status);
-            status.is_some_and(|s| {
-                s.phase == TaskPhase::Ready
-                    && s.past_attempts.iter().any(|p| p.error.contains("no contact with the leader"))
-            })
-        })
+        .wait_until(
+            task_node,
+            "the task is stopped and ready to restart",
+            |core| {
+                let status = core.query().tasks().into_iter().find_map(|t| t.status);
+                status.is_some_and(|s| {
+                    s.phase == TaskPhase::Ready
+                        && s.past_attempts
+                            .iter()
+                            .any(|p| p.error.contains("no contact with the leader"))
+                })
+            },
+        )
         .await;
     // The permit lasts 10 s, and it was last requested at most 2.5 s before the disconnect.
-    assert!(isolated_at.elapsed() > Duration::from_secs(5), "{:?}", isolated_at.elapsed());
-    assert!(get(cluster.demo.configs[task_node].publish_on, cluster.port).await.is_err());
+    assert!(
+        isolated_at.elapsed() > Duration::from_secs(5),
+        "{:?}",
+        isolated_at.elapsed()
+    );
+    assert!(
+        get(cluster.demo.configs[task_node].publish_on, cluster.port)
+            .await
+            .is_err()
+    );
     for node in &others {
         cluster.demo.restart(*node).await.unwrap();
     }
-    cluster.wait_until_serving(task_node, "demo/greeter:1", 1).await;
+    cluster
+        .wait_until_serving(task_node, "demo/greeter:1", 1)
+        .await;
     cluster.demo.shutdown().await;
 }
 
@@ -654,7 +1041,11 @@ async fn graceful_restart_moves_no_task() {
     let mut cluster = TestCluster::start(3).await;
     cluster.create("demo/greeter:1", 6).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
-    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
+    cluster
+        .wait_until(0, "three voters", |core| {
+            core.query().cluster().voters.len() == 3
+        })
+        .await;
     for node in 0..3 {
         let observer = (node + 1) % 3;
         let before = cluster.tasks_on(observer, node).await;
@@ -662,10 +1053,15 @@ async fn graceful_restart_moves_no_task() {
         cluster.demo.restart(node).await.unwrap();
         cluster
             .wait_until(observer, "all alive", |core| {
-                core.query().nodes().iter().all(|n| n.liveness == Liveness::Alive)
+                core.query()
+                    .nodes()
+                    .iter()
+                    .all(|n| n.liveness == Liveness::Alive)
             })
             .await;
-        cluster.wait_until_serving(observer, "demo/greeter:1", 6).await;
+        cluster
+            .wait_until_serving(observer, "demo/greeter:1", 6)
+            .await;
         assert_eq!(
             cluster.tasks_on(observer, node).await,
             before,
@@ -674,7 +1070,10 @@ async fn graceful_restart_moves_no_task() {
         );
         let restarted = cluster
             .query(observer, |core| {
-                core.query().tasks().iter().any(|t| t.status.as_ref().is_some_and(|s| s.attempt > 0))
+                core.query()
+                    .tasks()
+                    .iter()
+                    .any(|t| t.status.as_ref().is_some_and(|s| s.attempt > 0))
             })
             .await;
         assert!(!restarted, "no container should be restarted");
@@ -688,27 +1087,69 @@ async fn removed_node_stops_and_cannot_rejoin() {
     cluster.create("demo/greeter:1", 6).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
     // With only two voters, a quorum needs both.
-    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
+    cluster
+        .wait_until(0, "three voters", |core| {
+            core.query().cluster().voters.len() == 3
+        })
+        .await;
     let removed = cluster.demo.agent(2).unwrap().node;
-    let owner = ContainerOwner { cluster: cluster.demo.agent(2).unwrap().identity.cluster(), node: removed };
+    let owner = ContainerOwner {
+        cluster: cluster.demo.agent(2).unwrap().identity.cluster(),
+        node: removed,
+    };
     assert!(!cluster.demo.engine.containers(owner).is_empty());
-    let result = cluster.request(0, Request::RemoveNode { id: removed, force: false }).await;
-    assert!(matches!(result, Err(RequestError::NodeNotDown { .. })), "{result:?}");
-    cluster.request(0, Request::RemoveNode { id: removed, force: true }).await.unwrap();
+    let result = cluster
+        .request(
+            0,
+            Request::RemoveNode {
+                id: removed,
+                force: false,
+            },
+        )
+        .await;
+    assert!(
+        matches!(result, Err(RequestError::NodeNotDown { .. })),
+        "{result:?}"
+    );
+    cluster
+        .request(
+            0,
+            Request::RemoveNode {
+                id: removed,
+                force: true,
+            },
+        )
+        .await
+        .unwrap();
     let mut removed_agent = cluster.demo.agents[2].take().unwrap();
-    let exit_reason =
-        timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit()).await.expect("the removed agent should exit");
+    let exit_reason = timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit())
+        .await
+        .expect("the removed agent should exit");
     assert_eq!(exit_reason, peer_agent::ExitReason::Removed);
-    assert_eq!(cluster.demo.engine.containers(owner), [], "a removed node should remove its containers");
+    assert_eq!(
+        cluster.demo.engine.containers(owner),
+        [],
+        "a removed node should remove its containers"
+    );
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
     cluster
         .wait_until(0, "no task of the removed node is listed", move |core| {
-            core.query().tasks().iter().all(|t| t.task.node != Some(removed))
+            core.query()
+                .tasks()
+                .iter()
+                .all(|t| t.task.node != Some(removed))
         })
         .await;
-    cluster.wait_until(1, "two nodes are left", |core| core.query().nodes().len() == 2).await;
+    cluster
+        .wait_until(1, "two nodes are left", |core| {
+            core.query().nodes().len() == 2
+        })
+        .await;
     let error = cluster.demo.restart(2).await.unwrap_err();
-    assert!(error.to_string().contains("its keys and state were erased"), "{error}");
+    assert!(
+        error.to_string().contains("its keys and state were erased"),
+        "{error}"
+    );
     assert_eq!(cluster.query(1, |core| core.query().nodes().len()).await, 2);
     cluster.demo.shutdown().await;
 }
@@ -721,12 +1162,27 @@ async fn two_node_cluster_survives_removal_of_only_voter() {
     let voter = cluster.leader().await;
     let survivor = 1 - voter;
     let removed = cluster.demo.agent(voter).unwrap().node;
-    cluster.request(survivor, Request::RemoveNode { id: removed, force: true }).await.unwrap();
+    cluster
+        .request(
+            survivor,
+            Request::RemoveNode {
+                id: removed,
+                force: true,
+            },
+        )
+        .await
+        .unwrap();
     let mut removed_agent = cluster.demo.agents[voter].take().unwrap();
-    timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit()).await.expect("the removed agent should exit");
+    timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit())
+        .await
+        .expect("the removed agent should exit");
     // The remaining node becomes the leader, runs the service and accepts new writes.
-    cluster.wait_until_serving(survivor, "demo/greeter:1", 2).await;
+    cluster
+        .wait_until_serving(survivor, "demo/greeter:1", 2)
+        .await;
     cluster.update(survivor, id, "demo/greeter:2", 2).await;
-    cluster.wait_until_serving(survivor, "demo/greeter:2", 2).await;
+    cluster
+        .wait_until_serving(survivor, "demo/greeter:2", 2)
+        .await;
     cluster.demo.shutdown().await;
 }

@@ -11,24 +11,45 @@ use std::fmt::Write;
 use std::path::Path;
 
 const COMPAT_DOC: &str = include_str!("../../docs/reference/compatibility.md");
-const STACK: &str = "services: {web: {image: 'demo/greeter:1', deploy: {update_config: {monitor: 100ms}}}}\n";
+const STACK: &str =
+    "services: {web: {image: 'demo/greeter:1', deploy: {update_config: {monitor: 100ms}}}}\n";
 
 /// Renders the list of differences as one table for each area.
 fn render_differences() -> String {
     let list: toml::Table = include_str!("../differences.toml").parse().unwrap();
     let entries = list["difference"].as_array().unwrap();
-    let mut text =
-        String::from("\nThese differences are intended. This section is generated from `tests/differences.toml`.\n");
+    let mut text = String::from(
+        "\nThese differences are intended. This section is generated from `tests/differences.toml`.\n",
+    );
     let mut ids = BTreeSet::new();
-    for (area, title) in [("api", "API"), ("runtime", "Tasks and networks"), ("compose", "Compose files")] {
-        let mut header = Some(format!("\n### {title}\n\n| Swarm | peer | Reason |\n|---|---|---|\n"));
-        for entry in entries.iter().filter(|entry| entry["area"].as_str() == Some(area)) {
-            let [id, swarm, peer, reason] = ["id", "swarm", "peer", "reason"].map(|key| entry[key].as_str().unwrap());
+    for (area, title) in [
+        ("api", "API"),
+        ("runtime", "Tasks and networks"),
+        ("compose", "Compose files"),
+    ] {
+        let mut header = Some(format!(
+            "\n### {title}\n\n| Swarm | peer | Reason |\n|---|---|---|\n"
+        ));
+        for entry in entries
+            .iter()
+            .filter(|entry| entry["area"].as_str() == Some(area))
+        {
+            let [id, swarm, peer, reason] =
+                ["id", "swarm", "peer", "reason"].map(|key| entry[key].as_str().unwrap());
             ids.insert(id);
-            writeln!(text, "{}| {swarm} | {peer} | {reason} |", header.take().unwrap_or_default()).unwrap();
+            writeln!(
+                text,
+                "{}| {swarm} | {peer} | {reason} |",
+                header.take().unwrap_or_default()
+            )
+            .unwrap();
         }
     }
-    assert_eq!(ids.len(), entries.len(), "an entry has an unknown area or repeats an id");
+    assert_eq!(
+        ids.len(),
+        entries.len(),
+        "an entry has an unknown area or repeats an id"
+    );
     text
 }
 
@@ -43,7 +64,11 @@ fn differences_section_matches_the_list() {
     if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
         std::fs::write(&path, &current).unwrap();
     } else {
-        assert!(page == current, "{} is out of date; run this test with INSTA_UPDATE=always", path.display());
+        assert!(
+            page == current,
+            "{} is out of date; run this test with INSTA_UPDATE=always",
+            path.display()
+        );
     }
 }
 
@@ -53,7 +78,11 @@ fn documented_flags() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
     for section in COMPAT_DOC.split("\n### docker ").skip(1) {
         let (command, text) = section.split_once('\n').unwrap();
         let text = text.split("\n## ").next().unwrap();
-        let flags = text.split('`').skip(1).step_by(2).filter(|word| word.starts_with("--"));
+        let flags = text
+            .split('`')
+            .skip(1)
+            .step_by(2)
+            .filter(|word| word.starts_with("--"));
         commands.insert(command, flags.collect());
     }
     commands
@@ -62,8 +91,13 @@ fn documented_flags() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
 /// Returns the long options in a help text.
 fn parse_flags(help: &str) -> BTreeSet<&str> {
     // Lines with deeper indentation continue the description of an option.
-    let options = help.lines().filter(|line| line.find('-').is_some_and(|at| at <= 6 && line[..at].trim().is_empty()));
-    options.filter_map(|line| line.split([' ', ',']).find(|word| word.starts_with("--"))).collect()
+    let options = help.lines().filter(|line| {
+        line.find('-')
+            .is_some_and(|at| at <= 6 && line[..at].trim().is_empty())
+    });
+    options
+        .filter_map(|line| line.split([' ', ',']).find(|word| word.starts_with("--")))
+        .collect()
 }
 
 #[tokio::test]
@@ -74,7 +108,10 @@ async fn every_swarm_command_flag_is_documented() {
     let mut flag_count = 0;
     for noun in ["swarm", "node", "service", "stack", "secret", "config"] {
         let help = help(noun).await;
-        let listed = help.split("Commands:").nth(1).unwrap_or_else(|| panic!("no commands in {help}"));
+        let listed = help
+            .split("Commands:")
+            .nth(1)
+            .unwrap_or_else(|| panic!("no commands in {help}"));
         let verbs = listed
             .lines()
             .skip(1)
@@ -89,16 +126,32 @@ async fn every_swarm_command_flag_is_documented() {
             let help = self::help(&command).await;
             let flags = parse_flags(&help);
             flag_count += flags.len();
-            missing.extend(flags.iter().filter(|flag| !known.contains(*flag)).map(|flag| format!("{command} {flag}")));
+            missing.extend(
+                flags
+                    .iter()
+                    .filter(|flag| !known.contains(*flag))
+                    .map(|flag| format!("{command} {flag}")),
+            );
         }
     }
-    assert!(flag_count > 200, "failed to parse the CLI's help: found only {flag_count} flags");
-    assert!(missing.is_empty(), "missing from the compatibility document: {missing:#?}");
+    assert!(
+        flag_count > 200,
+        "failed to parse the CLI's help: found only {flag_count} flags"
+    );
+    assert!(
+        missing.is_empty(),
+        "missing from the compatibility document: {missing:#?}"
+    );
 }
 
 async fn help(command: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
-    docker(dir.path()).words(command).arg("--help").run().await.stdout
+    docker(dir.path())
+        .words(command)
+        .arg("--help")
+        .run()
+        .await
+        .stdout
 }
 
 /// Parses the table of example commands. Each row has the arguments, whether the command succeeds,
@@ -114,7 +167,11 @@ fn documented_examples() -> Vec<(&'static str, bool, &'static str)> {
             "refused" => false,
             other => panic!("unknown outcome {other:?} in row: {row}"),
         };
-        (args, should_succeed, expected_output.trim_end_matches('|').trim())
+        (
+            args,
+            should_succeed,
+            expected_output.trim_end_matches('|').trim(),
+        )
     };
     rows.map(parse_row).collect()
 }
@@ -123,7 +180,11 @@ fn documented_examples() -> Vec<(&'static str, bool, &'static str)> {
 async fn documented_examples_have_the_documented_result() {
     require_program("docker");
     let rows = documented_examples();
-    assert!(rows.len() > 50, "failed to parse the table: found only {} rows", rows.len());
+    assert!(
+        rows.len() > 50,
+        "failed to parse the table: found only {} rows",
+        rows.len()
+    );
     let cli = CliHarness::start("docker", 2).await;
     cli.write_file("token", "content");
     cli.write_file("bad-template", "{{.Service.Nmae}}");

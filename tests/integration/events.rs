@@ -23,14 +23,23 @@ struct EventStream {
 impl EventStream {
     /// Subscribes to events. The stream contains every event that occurs after this call returns.
     async fn open(socket: &Path, query: &str) -> Self {
-        Self { response: http::get(&format!("/v1.47/events?{query}")).stream(socket).await, events: Vec::new() }
+        Self {
+            response: http::get(&format!("/v1.47/events?{query}"))
+                .stream(socket)
+                .await,
+            events: Vec::new(),
+        }
     }
 
     /// Reads events until one satisfies the predicate, and returns that event.
     async fn wait_for(&mut self, description: &str, predicate: impl Fn(&Value) -> bool) -> Value {
         let read_events = async {
             loop {
-                let line = self.response.next_line().await.expect("the stream should stay open");
+                let line = self
+                    .response
+                    .next_line()
+                    .await
+                    .expect("the stream should stay open");
                 if let Ok(event) = serde_json::from_str::<Value>(&line)
                     && event.is_object()
                 {
@@ -43,7 +52,10 @@ impl EventStream {
         };
         match timeout(TIMEOUT, read_events).await {
             Ok(event) => event,
-            Err(_) => panic!("timed out waiting for {description}; received {:#?}", self.events),
+            Err(_) => panic!(
+                "timed out waiting for {description}; received {:#?}",
+                self.events
+            ),
         }
     }
 
@@ -57,28 +69,52 @@ fn is_event(event: &Value, kind: &str, action: &str) -> bool {
 }
 
 fn attribute_of<'a>(event: &'a Value, attribute: &str) -> &'a str {
-    event["Actor"]["Attributes"][attribute].as_str().unwrap_or_default()
+    event["Actor"]["Attributes"][attribute]
+        .as_str()
+        .unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_reports_node_service_task_and_rollout_events() {
     let mut demo = start_cluster(3).await;
     // Subscribe on a node that handles none of the requests below.
-    let mut stream = EventStream::open(&demo.socket(2), "filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D").await;
+    let mut stream = EventStream::open(
+        &demo.socket(2),
+        "filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D",
+    )
+    .await;
     let id = deploy(&demo, 2).await;
-    let is_task_started =
-        |event: &Value| is_event(event, "task", "update") && attribute_of(event, "state.new") == "running";
-    let created = stream.wait_for("the service", |event| is_event(event, "service", "create")).await;
-    assert_eq!((created["Actor"]["ID"].as_str(), attribute_of(&created, "name")), (Some(id.as_str()), "greeters"));
+    let is_task_started = |event: &Value| {
+        is_event(event, "task", "update") && attribute_of(event, "state.new") == "running"
+    };
+    let created = stream
+        .wait_for("the service", |event| is_event(event, "service", "create"))
+        .await;
+    assert_eq!(
+        (
+            created["Actor"]["ID"].as_str(),
+            attribute_of(&created, "name")
+        ),
+        (Some(id.as_str()), "greeters")
+    );
     assert_eq!(attribute_of(&created, "by"), "node1");
     let change = attribute_of(&created, "change").to_owned();
     let running = stream.wait_for("a running task", is_task_started).await;
-    assert_eq!(attribute_of(&running, "com.docker.swarm.service.name"), "greeters");
-    assert_eq!(attribute_of(&running, "change"), change, "the event should name the change that created the task");
+    assert_eq!(
+        attribute_of(&running, "com.docker.swarm.service.name"),
+        "greeters"
+    );
+    assert_eq!(
+        attribute_of(&running, "change"),
+        change,
+        "the event should name the change that created the task"
+    );
     assert!(attribute_of(&running, "name").starts_with("greeters."));
     assert!(!attribute_of(&running, "node.name").is_empty());
     if stream.count(is_task_started) < 2 {
-        stream.wait_for("the second running task", is_task_started).await;
+        stream
+            .wait_for("the second running task", is_task_started)
+            .await;
     }
 
     let spec = json!({
@@ -87,55 +123,130 @@ async fn stream_reports_node_service_task_and_rollout_events() {
         "Mode": {"Replicated": {"Replicas": 3}},
         "UpdateConfig": {"Parallelism": 2, "Order": "start-first", "Monitor": 100_000_000u64},
     });
-    let update =
-        Request::UpdateService { id: id.parse().unwrap(), version: None, spec_json: spec.to_string(), auth: None };
+    let update = Request::UpdateService {
+        id: id.parse().unwrap(),
+        version: None,
+        spec_json: spec.to_string(),
+        auth: None,
+    };
     demo.agent(1).unwrap().handle.request(update).await.unwrap();
-    let updated = stream.wait_for("the update", |event| is_event(event, "service", "update")).await;
-    assert_eq!((attribute_of(&updated, "replicas.old"), attribute_of(&updated, "replicas.new")), ("2", "3"));
+    let updated = stream
+        .wait_for("the update", |event| is_event(event, "service", "update"))
+        .await;
     assert_eq!(
-        (attribute_of(&updated, "image.old"), attribute_of(&updated, "image.new")),
+        (
+            attribute_of(&updated, "replicas.old"),
+            attribute_of(&updated, "replicas.new")
+        ),
+        ("2", "3")
+    );
+    assert_eq!(
+        (
+            attribute_of(&updated, "image.old"),
+            attribute_of(&updated, "image.new")
+        ),
         ("demo/greeter:1", "demo/greeter:2")
     );
-    let completed = stream.wait_for("the completed rollout", |event| is_event(event, "rollout", "completed")).await;
+    let completed = stream
+        .wait_for("the completed rollout", |event| {
+            is_event(event, "rollout", "completed")
+        })
+        .await;
     assert_eq!(
-        (attribute_of(&completed, "change"), attribute_of(&completed, "failed")),
+        (
+            attribute_of(&completed, "change"),
+            attribute_of(&completed, "failed")
+        ),
         (attribute_of(&updated, "change"), "0")
     );
-    let is_docker_completion_event =
-        |event: &Value| is_event(event, "service", "update") && attribute_of(event, "updatestate.new") == "completed";
+    let is_docker_completion_event = |event: &Value| {
+        is_event(event, "service", "update")
+            && attribute_of(event, "updatestate.new") == "completed"
+    };
     assert_eq!(stream.count(is_docker_completion_event), 1);
 
     let node3 = demo.agent(2).unwrap().node;
     let availability = Some(Availability::Drain);
-    let drain = Request::UpdateNode { id: node3, version: None, availability, labels: None, name: None, role: None };
+    let drain = Request::UpdateNode {
+        id: node3,
+        version: None,
+        availability,
+        labels: None,
+        name: None,
+        role: None,
+    };
     demo.agent(0).unwrap().handle.request(drain).await.unwrap();
-    let drained = stream.wait_for("the drain", |event| is_event(event, "node", "update")).await;
+    let drained = stream
+        .wait_for("the drain", |event| is_event(event, "node", "update"))
+        .await;
     assert_eq!(
-        (attribute_of(&drained, "availability.old"), attribute_of(&drained, "availability.new")),
+        (
+            attribute_of(&drained, "availability.old"),
+            attribute_of(&drained, "availability.new")
+        ),
         ("active", "drain")
     );
     assert_eq!(drained["Actor"]["ID"], node3.to_string());
 
     // Do not kill the first node: it may still be the only voter.
     demo.kill(1).await;
-    let is_node_down = |event: &Value| is_event(event, "node", "update") && attribute_of(event, "state.new") == "down";
-    assert_eq!(attribute_of(&stream.wait_for("the crash", is_node_down).await, "name"), "node2");
-    let remove = Request::RemoveService { id: id.parse().unwrap() };
+    let is_node_down = |event: &Value| {
+        is_event(event, "node", "update") && attribute_of(event, "state.new") == "down"
+    };
+    assert_eq!(
+        attribute_of(&stream.wait_for("the crash", is_node_down).await, "name"),
+        "node2"
+    );
+    let remove = Request::RemoveService {
+        id: id.parse().unwrap(),
+    };
     demo.agent(0).unwrap().handle.request(remove).await.unwrap();
-    stream.wait_for("the removal of the service", |event| is_event(event, "service", "remove")).await;
-    stream.wait_for("the removal of a task", |event| is_event(event, "task", "remove")).await;
-    let times: Vec<u64> = stream.events.iter().map(|event| event["timeNano"].as_u64().unwrap()).collect();
-    assert!(times.is_sorted_by(|a, b| a < b), "timestamps should be strictly increasing");
+    stream
+        .wait_for("the removal of the service", |event| {
+            is_event(event, "service", "remove")
+        })
+        .await;
+    stream
+        .wait_for("the removal of a task", |event| {
+            is_event(event, "task", "remove")
+        })
+        .await;
+    let times: Vec<u64> = stream
+        .events
+        .iter()
+        .map(|event| event["timeNano"].as_u64().unwrap())
+        .collect();
+    assert!(
+        times.is_sorted_by(|a, b| a < b),
+        "timestamps should be strictly increasing"
+    );
     assert!(stream.events.iter().all(|event| event["scope"] == "swarm"));
-    assert!(!stream.events.iter().any(|event| event.to_string().contains("SECRET")));
+    assert!(
+        !stream
+            .events
+            .iter()
+            .any(|event| event.to_string().contains("SECRET"))
+    );
 
     // `peer events` returns the same events from the agent's history.
     let mut command = peer(demo.dir());
-    command.socket(&demo.socket(2)).words("events --since 1h --until 0s --filter service=greeters");
-    command.args(["--format", "{{.Type}} {{.Action}} {{.Actor.Attributes.name}}"]);
+    command
+        .socket(&demo.socket(2))
+        .words("events --since 1h --until 0s --filter service=greeters");
+    command.args([
+        "--format",
+        "{{.Type}} {{.Action}} {{.Actor.Attributes.name}}",
+    ]);
     let text = command.run().await.expect_success();
-    for line in ["service create greeters", "rollout completed greeters", "service remove greeters"] {
-        assert!(text.lines().any(|actual| actual == line), "{line} is missing in\n{text}");
+    for line in [
+        "service create greeters",
+        "rollout completed greeters",
+        "service remove greeters",
+    ] {
+        assert!(
+            text.lines().any(|actual| actual == line),
+            "{line} is missing in\n{text}"
+        );
     }
     assert!(!text.contains("node update"), "{text}");
     demo.shutdown().await;
@@ -145,9 +256,15 @@ async fn stream_reports_node_service_task_and_rollout_events() {
 async fn first_start_emits_lease_event_but_no_node_events() {
     let demo = start_cluster(1).await;
     let mut stream = EventStream::open(&demo.socket(0), "since=0").await;
-    let acquired = stream.wait_for("the lease", |event| is_event(event, "lease", "acquire")).await;
+    let acquired = stream
+        .wait_for("the lease", |event| is_event(event, "lease", "acquire"))
+        .await;
     assert_eq!(attribute_of(&acquired, "name"), "node1");
-    assert_eq!(stream.count(|event| event["Type"] == "node"), 0, "the initial state should produce no event");
+    assert_eq!(
+        stream.count(|event| event["Type"] == "node"),
+        0,
+        "the initial state should produce no event"
+    );
     demo.shutdown().await;
 }
 
@@ -156,33 +273,54 @@ async fn restarted_node_emits_only_new_events() {
     let mut demo = start_cluster(2).await;
     let mut stream = EventStream::open(&demo.socket(0), "since=1").await;
     let service_id = deploy(&demo, 1).await;
-    let is_task_started =
-        |event: &Value| is_event(event, "task", "update") && attribute_of(event, "state.new") == "running";
+    let is_task_started = |event: &Value| {
+        is_event(event, "task", "update") && attribute_of(event, "state.new") == "running"
+    };
     stream.wait_for("a running task", is_task_started).await;
     demo.kill(1).await;
     // The stopped node receives this write only after its restart. By then the write is old and
     // must not produce an event.
-    let remove = Request::RemoveService { id: service_id.parse().unwrap() };
+    let remove = Request::RemoveService {
+        id: service_id.parse().unwrap(),
+    };
     demo.agent(0).unwrap().handle.request(remove).await.unwrap();
     demo.restart(1).await.unwrap();
     demo.wait_formed(2).await.unwrap();
     let mut restarted_stream = EventStream::open(&demo.socket(1), "since=1").await;
     let node2 = demo.agent(1).unwrap().node;
     let availability = Some(Availability::Pause);
-    let pause = Request::UpdateNode { id: node2, version: None, availability, labels: None, name: None, role: None };
+    let pause = Request::UpdateNode {
+        id: node2,
+        version: None,
+        availability,
+        labels: None,
+        name: None,
+        role: None,
+    };
     demo.agent(0).unwrap().handle.request(pause).await.unwrap();
-    restarted_stream.wait_for("a new event", |event| is_event(event, "node", "update")).await;
+    restarted_stream
+        .wait_for("a new event", |event| is_event(event, "node", "update"))
+        .await;
     let is_stale = |event: &Value| {
         event["Type"] == "service"
             || is_event(event, "task", "create")
             || is_event(event, "node", "create")
             || is_event(event, "lease", "acquire")
     };
-    assert_eq!(restarted_stream.count(is_stale), 0, "{:#?}", restarted_stream.events);
+    assert_eq!(
+        restarted_stream.count(is_stale),
+        0,
+        "{:#?}",
+        restarted_stream.events
+    );
     // All nodes report the same lease start time, even if they were down when it was acquired.
     wait_until("both nodes report the same lease", async || {
         let leases = (leader_info(&demo, 0).await, leader_info(&demo, 1).await);
-        if leases.0 == leases.1 { Ok(()) } else { Err(format!("{leases:?}")) }
+        if leases.0 == leases.1 {
+            Ok(())
+        } else {
+            Err(format!("{leases:?}"))
+        }
     })
     .await;
     demo.shutdown().await;
@@ -190,8 +328,18 @@ async fn restarted_node_emits_only_new_events() {
 
 /// Returns the leader with its term, and the start of its lease, as reported by one node.
 async fn leader_info(demo: &DemoCluster, index: usize) -> (Option<String>, Option<StartTime>) {
-    let view = demo.agent(index).unwrap().handle.query(|core| core.query().cluster()).await.unwrap();
-    (view.leader.map(|(node, term)| format!("{node} {}", term.round)), view.leader_since)
+    let view = demo
+        .agent(index)
+        .unwrap()
+        .handle
+        .query(|core| core.query().cluster())
+        .await
+        .unwrap();
+    (
+        view.leader
+            .map(|(node, term)| format!("{node} {}", term.round)),
+        view.leader_since,
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -201,12 +349,20 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
         demo.agent(index)
             .unwrap()
             .handle
-            .query(|core| core.query().node(core.query().cluster().node).unwrap().is_leader)
+            .query(|core| {
+                core.query()
+                    .node(core.query().cluster().node)
+                    .unwrap()
+                    .is_leader
+            })
             .await
             .unwrap()
     };
     // Wait for three voters. If the only voter crashes, no other node can acquire the lease.
-    wait_for_core(demo.agent(1).unwrap(), "three voters", |core| core.query().cluster().voters.len() >= 3).await;
+    wait_for_core(demo.agent(1).unwrap(), "three voters", |core| {
+        core.query().cluster().voters.len() >= 3
+    })
+    .await;
     let mut leader = 0;
     while !is_leader(leader).await {
         leader = (leader + 1) % 3;
@@ -215,29 +371,46 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
     let mut stream = EventStream::open(&demo.socket(other), "").await;
     let old_leader_id = demo.agent(leader).unwrap().node;
     demo.kill(leader).await;
-    stream.wait_for("the next leader", |event| is_event(event, "lease", "acquire")).await;
+    stream
+        .wait_for("the next leader", |event| {
+            is_event(event, "lease", "acquire")
+        })
+        .await;
     // A voter emits that event when it grants the lease. The time of the leader change is that of
     // the new leader's first record, so wait until that time has passed.
     let leader_has_changed = async || {
-        let stamp = demo
-            .agent(other)
-            .unwrap()
-            .handle
-            .query(|core| core.inspect().store().record(&Key::VoterSet).map(|r| r.stamp));
+        let stamp = demo.agent(other).unwrap().handle.query(|core| {
+            core.inspect()
+                .store()
+                .record(&Key::VoterSet)
+                .map(|r| r.stamp)
+        });
         let now = UNIX_EPOCH.elapsed().unwrap().as_millis();
-        stamp.await.unwrap().is_some_and(|stamp| stamp.author != old_leader_id && u128::from(stamp.hlc.wall().0) < now)
+        stamp.await.unwrap().is_some_and(|stamp| {
+            stamp.author != old_leader_id && u128::from(stamp.hlc.wall().0) < now
+        })
     };
     wait_until("the new leader's first record", leader_has_changed).await;
     demo.restart(leader).await.unwrap();
     wait_until("both nodes report the same leader", async || {
-        let leaders = (leader_info(&demo, leader).await.0, leader_info(&demo, other).await.0);
-        if leaders.0 == leaders.1 { Ok(()) } else { Err(format!("{leaders:?}")) }
+        let leaders = (
+            leader_info(&demo, leader).await.0,
+            leader_info(&demo, other).await.0,
+        );
+        if leaders.0 == leaders.1 {
+            Ok(())
+        } else {
+            Err(format!("{leaders:?}"))
+        }
     })
     .await;
-    let (restarted_since, other_since) =
-        (leader_info(&demo, leader).await.1.unwrap(), leader_info(&demo, other).await.1.unwrap());
+    let (restarted_since, other_since) = (
+        leader_info(&demo, leader).await.1.unwrap(),
+        leader_info(&demo, other).await.1.unwrap(),
+    );
     assert!(
-        restarted_since == other_since || (!restarted_since.is_exact && restarted_since.at >= other_since.at),
+        restarted_since == other_since
+            || (!restarted_since.is_exact && restarted_since.at >= other_since.at),
         "{restarted_since:?}, and {other_since:?}"
     );
     let mut restarted_stream = EventStream::open(&demo.socket(leader), "since=0").await;
@@ -250,7 +423,12 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
         name: None,
         role: None,
     };
-    demo.agent(other).unwrap().handle.request(pause).await.unwrap();
+    demo.agent(other)
+        .unwrap()
+        .handle
+        .request(pause)
+        .await
+        .unwrap();
     restarted_stream
         .wait_for("a new event", |event| {
             is_event(event, "node", "update") && attribute_of(event, "availability.new") == "pause"
@@ -268,7 +446,11 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
     for index in (0..3).filter(|index| *index != other) {
         demo.kill(index).await;
     }
-    stream.wait_for("the loss of the lease", |event| is_event(event, "lease", "lose")).await;
+    stream
+        .wait_for("the loss of the lease", |event| {
+            is_event(event, "lease", "lose")
+        })
+        .await;
     assert_eq!(leader_info(&demo, other).await, (None, None));
     demo.shutdown().await;
 }
@@ -279,20 +461,40 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
 async fn task_failure_event_precedes_rollout_pause_event() {
     let demo = start_cluster(1).await;
     let id = deploy(&demo, 2).await.parse().unwrap();
-    let service = demo.agent(0).unwrap().handle.query(move |core| core.query().service(id)).await.unwrap().unwrap();
+    let service = demo
+        .agent(0)
+        .unwrap()
+        .handle
+        .query(move |core| core.query().service(id))
+        .await
+        .unwrap()
+        .unwrap();
     let mut stream = EventStream::open(&demo.socket(0), "").await;
     let mut spec: Value = serde_json::from_str(&service.spec_json).unwrap();
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("demo/greeter:bad");
-    let update = Request::UpdateService { id, version: None, spec_json: spec.to_string(), auth: None };
+    let update = Request::UpdateService {
+        id,
+        version: None,
+        spec_json: spec.to_string(),
+        auth: None,
+    };
     demo.agent(0).unwrap().handle.request(update).await.unwrap();
-    stream.wait_for("the pause", |event| is_event(event, "rollout", "paused")).await;
+    stream
+        .wait_for("the pause", |event| is_event(event, "rollout", "paused"))
+        .await;
     let rollout_started = stream
         .events
         .iter()
         .position(|event| is_event(event, "rollout", "updating"))
         .expect("the rollout should have started");
-    let failed =
-        stream.events.iter().position(|event| event["Type"] == "task" && attribute_of(event, "state.new") == "failed");
-    assert!(rollout_started < failed.expect("the failure should precede the pause"), "{:#?}", stream.events);
+    let failed = stream
+        .events
+        .iter()
+        .position(|event| event["Type"] == "task" && attribute_of(event, "state.new") == "failed");
+    assert!(
+        rollout_started < failed.expect("the failure should precede the pause"),
+        "{:#?}",
+        stream.events
+    );
     demo.shutdown().await;
 }

@@ -5,7 +5,11 @@
 //!
 //! Some tests need root, `docker`, `tmux`, `chromedriver`, `promtool`, axe-core or Python packages.
 //! Without them they fail. `scripts/test` installs what it can, and reports the rest as skipped.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the tests use real clocks and I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the tests use real clocks and I/O"
+)]
 
 #[path = "../conformance/mod.rs"]
 mod conformance;

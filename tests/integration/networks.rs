@@ -15,10 +15,24 @@ async fn inspect(cli: &CliHarness, node: usize, args: &str) -> Value {
 async fn created_network_has_its_subnet_at_once_and_can_be_removed() {
     let cli = CliHarness::start(PEER, 2).await;
     for node in 0..2 {
-        let id = cli.run(node, &format!("network create --attachable --label a=b net{node}")).await;
+        let id = cli
+            .run(
+                node,
+                &format!("network create --attachable --label a=b net{node}"),
+            )
+            .await;
         let network = inspect(&cli, node, &format!("network inspect net{node}")).await;
-        assert_eq!((&network["Id"], &network["Attachable"]), (&json!(id.trim()), &json!(true)));
-        assert!(network["IPAM"]["Config"][0]["Subnet"].as_str().unwrap().ends_with("/20"), "{network}");
+        assert_eq!(
+            (&network["Id"], &network["Attachable"]),
+            (&json!(id.trim()), &json!(true))
+        );
+        assert!(
+            network["IPAM"]["Config"][0]["Subnet"]
+                .as_str()
+                .unwrap()
+                .ends_with("/20"),
+            "{network}"
+        );
     }
     cli.run(0, "network create --subnet 10.9.0.0/24 --gateway 10.9.0.9 --aux-address printer=10.9.0.5 back").await;
     assert_eq!(
@@ -26,19 +40,35 @@ async fn created_network_has_its_subnet_at_once_and_can_be_removed() {
         json!([{ "Subnet": "10.9.0.0/24", "Gateway": "10.9.0.9", "AuxiliaryAddresses": { "printer": "10.9.0.5" } }])
     );
     let list = cli.run(0, "network ls").await;
-    let back: Vec<&str> = list.lines().nth(1).unwrap().split_whitespace().skip(1).collect();
+    let back: Vec<&str> = list
+        .lines()
+        .nth(1)
+        .unwrap()
+        .split_whitespace()
+        .skip(1)
+        .collect();
     assert_eq!(back, ["back", "overlay", "swarm", "10.9.0.0/24"], "{list}");
     assert!(list.contains("ingress"), "{list}");
 
-    cli.try_run(0, "network create --subnet 10.9.0.0/16 other").await.expect_error("of network back");
-    cli.run(0, "network create -d macvlan --config-from conf lan").await;
+    cli.try_run(0, "network create --subnet 10.9.0.0/16 other")
+        .await
+        .expect_error("of network back");
+    cli.run(0, "network create -d macvlan --config-from conf lan")
+        .await;
     let lan = inspect(&cli, 0, "network inspect lan").await;
-    assert_eq!((&lan["Driver"], &lan["ConfigFrom"]["Network"]), (&json!("macvlan"), &json!("conf")));
+    assert_eq!(
+        (&lan["Driver"], &lan["ConfigFrom"]["Network"]),
+        (&json!("macvlan"), &json!("conf"))
+    );
     assert_eq!(lan["IPAM"]["Config"], json!([]));
     assert_eq!(cli.run(0, "network rm ingress").await, "ingress\n");
-    cli.try_run(0, "service create -d -p 18080:80 demo/greeter:1").await.expect_error("no ingress network");
+    cli.try_run(0, "service create -d -p 18080:80 demo/greeter:1")
+        .await
+        .expect_error("no ingress network");
     assert_eq!(cli.run(0, "network rm back").await, "back\n");
-    cli.try_run(0, "network rm back").await.expect_error("no such network: back");
+    cli.try_run(0, "network rm back")
+        .await
+        .expect_error("no such network: back");
     assert_eq!(cli.run(0, "network rm --force back").await, "");
     cli.demo.shutdown().await;
 }
@@ -58,23 +88,53 @@ networks:
     ipam: {config: [{subnet: 10.9.0.0/24, aux_addresses: {printer: 10.9.0.5}}]}
 ";
     cli.write_file("stack.yml", stack);
-    let output = cli.try_run(0, "stack deploy -d --resolve-image never -c stack.yml st").await;
-    assert!(output.success() && output.stderr.matches("warning:").count() == 1, "{output:?}");
-    let pretty = cli.wait_for_output(0, "service inspect --pretty st_web", |text| text.contains("Virtual IPs")).await;
-    assert!(pretty.contains("Virtual IPs:\n ingress = 10.") && pretty.contains(" st_front = 10.9.0."), "{pretty}");
+    let output = cli
+        .try_run(0, "stack deploy -d --resolve-image never -c stack.yml st")
+        .await;
+    assert!(
+        output.success() && output.stderr.matches("warning:").count() == 1,
+        "{output:?}"
+    );
+    let pretty = cli
+        .wait_for_output(0, "service inspect --pretty st_web", |text| {
+            text.contains("Virtual IPs")
+        })
+        .await;
+    assert!(
+        pretty.contains("Virtual IPs:\n ingress = 10.") && pretty.contains(" st_front = 10.9.0."),
+        "{pretty}"
+    );
     let network = inspect(&cli, 0, "network inspect st_front").await;
     assert_eq!(network["Internal"], true);
     let local = inspect(&cli, 0, "network inspect st_local").await;
-    assert_eq!((&local["Driver"], &local["Scope"]), (&json!("bridge"), &json!("swarm")));
+    assert_eq!(
+        (&local["Driver"], &local["Scope"]),
+        (&json!("bridge"), &json!("swarm"))
+    );
     let endpoint = inspect(&cli, 0, "service inspect st_web").await["Endpoint"].take();
-    assert_eq!((&endpoint["Spec"]["Mode"], &endpoint["VirtualIPs"][1]["NetworkID"]), (&json!("vip"), &network["Id"]));
-    assert_eq!(inspect(&cli, 0, "service inspect st_db").await["Endpoint"], json!({ "Spec": {} }));
+    assert_eq!(
+        (
+            &endpoint["Spec"]["Mode"],
+            &endpoint["VirtualIPs"][1]["NetworkID"]
+        ),
+        (&json!("vip"), &network["Id"])
+    );
+    assert_eq!(
+        inspect(&cli, 0, "service inspect st_db").await["Endpoint"],
+        json!({ "Spec": {} })
+    );
 
     let link = cli.run(0, "dashboard").await;
     let addr: std::net::SocketAddr = link.split('/').nth(2).unwrap().parse().unwrap();
     let metrics = http::get("/metrics").send(addr).await.body;
-    for line in ["used{network=\"st_front\"} 1\n", "capacity{network=\"st_front\"} 251\n"] {
-        assert!(metrics.contains(&format!("peer_network_addresses_{line}")), "{line} is missing from {metrics}");
+    for line in [
+        "used{network=\"st_front\"} 1\n",
+        "capacity{network=\"st_front\"} 251\n",
+    ] {
+        assert!(
+            metrics.contains(&format!("peer_network_addresses_{line}")),
+            "{line} is missing from {metrics}"
+        );
     }
     cli.demo.shutdown().await;
 }
@@ -82,17 +142,28 @@ networks:
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_settings_apply_to_new_networks_on_every_node() {
     let cli = CliHarness::start(PEER, 2).await;
-    let change = "network settings --default-addr-pool 10.64.0.0/16 --default-addr-pool-mask-length 26";
+    let change =
+        "network settings --default-addr-pool 10.64.0.0/16 --default-addr-pool-mask-length 26";
     assert!(cli.run(0, change).await.starts_with("Encryption:     on"));
-    cli.try_run(0, "network settings --default-addr-pool 10.64.0.0/26").await.expect_error("--default-addr-pool: ");
+    cli.try_run(0, "network settings --default-addr-pool 10.64.0.0/26")
+        .await
+        .expect_error("--default-addr-pool: ");
     cli.run(0, "network settings --encryption off").await;
-    let expected =
-        "Encryption:     off (VXLAN)\nDirect ports:   off\nAddress pools:  10.64.0.0/16\nMask length:    26\n";
-    cli.wait_for_output(1, "network settings", |text| text == expected).await;
+    let expected = "Encryption:     off (VXLAN)\nDirect ports:   off\nAddress pools:  10.64.0.0/16\nMask length:    26\n";
+    cli.wait_for_output(1, "network settings", |text| text == expected)
+        .await;
     let created = cli.try_run(1, "network create --opt encrypted front").await;
-    assert!(created.success() && created.stderr.contains("--encryption on"), "{created:?}");
-    let subnet = cli.run(1, "network ls --filter name=front --format {{.Subnet}}").await;
-    assert!(subnet.starts_with("10.64.") && subnet.ends_with("/26\n"), "{subnet}");
+    assert!(
+        created.success() && created.stderr.contains("--encryption on"),
+        "{created:?}"
+    );
+    let subnet = cli
+        .run(1, "network ls --filter name=front --format {{.Subnet}}")
+        .await;
+    assert!(
+        subnet.starts_with("10.64.") && subnet.ends_with("/26\n"),
+        "{subnet}"
+    );
     cli.demo.shutdown().await;
 }
 
@@ -109,9 +180,17 @@ async fn check_and_status_without_routers_give_the_reason() {
     let output = cli.try_run(0, "network check --format json").await;
     let check: Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(
-        (output.code, &check["Healthy"], &check["Nodes"][0]["Unavailable"]),
+        (
+            output.code,
+            &check["Healthy"],
+            &check["Nodes"][0]["Unavailable"]
+        ),
         (Some(1), &json!(false), &json!(reason))
     );
-    assert!(cli.run(0, "status").await.contains(&format!("Network:    unavailable ({reason})")));
+    assert!(
+        cli.run(0, "status")
+            .await
+            .contains(&format!("Network:    unavailable ({reason})"))
+    );
     cli.demo.shutdown().await;
 }

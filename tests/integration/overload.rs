@@ -16,14 +16,23 @@ use tokio::task::JoinSet;
 /// Longer than a lease, and longer than the detection of a crash.
 const LOAD_DURATION: Duration = Duration::from_secs(6);
 /// The metrics that change if a node is suspected or the leader changes.
-const FAILURE_METRICS: [&str; 4] =
-    ["peer_suspicions_total ", "peer_nodes_down_total ", "peer_leases_lost_total ", "peer_leader_term "];
+const FAILURE_METRICS: [&str; 4] = [
+    "peer_suspicions_total ",
+    "peer_nodes_down_total ",
+    "peer_leases_lost_total ",
+    "peer_leader_term ",
+];
 
 async fn failure_metrics(dashboards: &[SocketAddr]) -> Vec<String> {
     let mut lines = Vec::new();
     for dashboard in dashboards {
         let text = http::get("/metrics").send(*dashboard).await.body;
-        lines.extend(FAILURE_METRICS.map(|name| text.lines().find(|line| line.starts_with(name)).unwrap().to_owned()));
+        lines.extend(FAILURE_METRICS.map(|name| {
+            text.lines()
+                .find(|line| line.starts_with(name))
+                .unwrap()
+                .to_owned()
+        }));
     }
     lines
 }
@@ -31,7 +40,12 @@ async fn failure_metrics(dashboards: &[SocketAddr]) -> Vec<String> {
 /// Repeats a request on new connections until the task is aborted, and counts the successes.
 async fn flood(server: impl Into<Server> + Clone, path: &str, successes: Arc<AtomicUsize>) {
     loop {
-        let response = async { Connection::open(server.clone()).await?.send(http::get(path)).await };
+        let response = async {
+            Connection::open(server.clone())
+                .await?
+                .send(http::get(path))
+                .await
+        };
         if response.await.is_ok_and(|response| response.status == 200) {
             successes.fetch_add(1, Ordering::Relaxed);
         }
@@ -44,7 +58,8 @@ async fn flooded_leader_keeps_lease_and_is_not_suspected() {
     const PENDING_TASKS: usize = 2_000;
     let dir = tempfile::tempdir().unwrap();
     let dashboards = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
-    let mut command = AgentProcess::command(dir.path(), 1, &format!("--dashboard {}", dashboards[0]));
+    let mut command =
+        AgentProcess::command(dir.path(), 1, &format!("--dashboard {}", dashboards[0]));
     // The load must saturate the handlers' threads on a large machine too.
     let leader = AgentProcess::spawn(command.env("TOKIO_WORKER_THREADS", "2"), dir.path(), 1).await;
     let (join_addr, token) = (leader.join_addr().await, leader.join_token().await);
@@ -52,15 +67,21 @@ async fn flooded_leader_keeps_lease_and_is_not_suspected() {
     for number in [2, 3] {
         let args = format!("--dashboard {} --join {join_addr}", dashboards[number - 1]);
         let mut command = AgentProcess::command(dir.path(), number, &args);
-        followers.push(AgentProcess::spawn(command.env("PEER_TOKEN", &token), dir.path(), number).await);
+        followers
+            .push(AgentProcess::spawn(command.env("PEER_TOKEN", &token), dir.path(), number).await);
     }
     let published = SocketAddr::new(peer_demo::address(1), free_port());
     for args in [
-        format!("--name web --constraint node.hostname==node2 --publish {}:5000", published.port()),
+        format!(
+            "--name web --constraint node.hostname==node2 --publish {}:5000",
+            published.port()
+        ),
         format!("--name pending --constraint node.hostname==none --replicas {PENDING_TASKS}"),
     ] {
         leader
-            .peer(&format!("service create -d --no-resolve-image {args} demo/greeter:1"))
+            .peer(&format!(
+                "service create -d --no-resolve-image {args} demo/greeter:1"
+            ))
             .run()
             .await
             .expect_success();
@@ -87,7 +108,10 @@ async fn flooded_leader_keeps_lease_and_is_not_suspected() {
         clients.spawn(flood(published, "/", successes[2].clone()));
     }
     tokio::time::sleep(LOAD_DURATION).await;
-    wait_until("each kind of request succeeds", async || successes.iter().all(|n| n.load(Ordering::Relaxed) > 0)).await;
+    wait_until("each kind of request succeeds", async || {
+        successes.iter().all(|n| n.load(Ordering::Relaxed) > 0)
+    })
+    .await;
     clients.shutdown().await;
     println!("task lists, scrapes and proxied requests: {successes:?}");
     assert_eq!(failure_metrics(&dashboards).await, before);
@@ -99,12 +123,20 @@ async fn blocked_handlers_cause_no_suspicion_and_no_election() {
     let demo = start_cluster(3).await;
     let agents: Vec<_> = demo.agents.iter().flatten().collect();
     for agent in &agents {
-        wait_for_core(agent, "three voters", |core| core.query().cluster().voters.len() == 3).await;
+        wait_for_core(agent, "three voters", |core| {
+            core.query().cluster().voters.len() == 3
+        })
+        .await;
     }
     let observe = async || {
         let mut observations = Vec::new();
         for agent in &agents {
-            let query = |core: &Core| (core.query().cluster().leader, core.query().health().suspicions);
+            let query = |core: &Core| {
+                (
+                    core.query().cluster().leader,
+                    core.query().health().suspicions,
+                )
+            };
             observations.push(agent.handle.query(query).await.unwrap());
         }
         observations
@@ -130,19 +162,33 @@ async fn slow_queries_do_not_take_every_other_turn_of_event_loop() {
     for _ in 0..4 {
         let (handle, queries) = (agent.handle.clone(), queries.clone());
         clients.spawn(async move {
-            while handle.query(|_| std::thread::sleep(QUERY_DURATION)).await.is_ok() {
+            while handle
+                .query(|_| std::thread::sleep(QUERY_DURATION))
+                .await
+                .is_ok()
+            {
                 queries.fetch_add(1, Ordering::Relaxed);
             }
         });
     }
     wait_for_core(agent, "all tasks run", |core| {
-        let statuses = core.query().tasks().into_iter().filter_map(|task| task.status);
-        statuses.filter(|status| status.phase == TaskPhase::Running).count() == TASKS
+        let statuses = core
+            .query()
+            .tasks()
+            .into_iter()
+            .filter_map(|task| task.status);
+        statuses
+            .filter(|status| status.phase == TaskPhase::Running)
+            .count()
+            == TASKS
     })
     .await;
     clients.shutdown().await;
     let queries = queries.load(Ordering::Relaxed);
     println!("{queries} queries");
-    assert!(queries < TASKS, "{queries} queries ran while {TASKS} tasks started");
+    assert!(
+        queries < TASKS,
+        "{queries} queries ran while {TASKS} tasks started"
+    );
     demo.shutdown().await;
 }

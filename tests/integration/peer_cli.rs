@@ -14,12 +14,27 @@ async fn start(nodes: usize) -> CliHarness {
 /// Asserts that `peer` and `docker` print the same output, optionally with a `--format` value.
 async fn assert_matches_docker(cli: &CliHarness, args: &str, format: Option<&str>) {
     require_program("docker");
-    let format_args: Vec<&str> = format.into_iter().flat_map(|format| ["--format", format]).collect();
-    let run_docker =
-        async || docker(cli.dir.path()).socket(&cli.demo.socket(0)).words(args).args(&format_args).run().await.stdout;
+    let format_args: Vec<&str> = format
+        .into_iter()
+        .flat_map(|format| ["--format", format])
+        .collect();
+    let run_docker = async || {
+        docker(cli.dir.path())
+            .socket(&cli.demo.socket(0))
+            .words(args)
+            .args(&format_args)
+            .run()
+            .await
+            .stdout
+    };
     let mut expected = run_docker().await;
     loop {
-        let actual = cli.command(0, args).args(&format_args).run().await.expect_success();
+        let actual = cli
+            .command(0, args)
+            .args(&format_args)
+            .run()
+            .await
+            .expect_success();
         if actual == expected {
             return;
         }
@@ -32,10 +47,23 @@ async fn assert_matches_docker(cli: &CliHarness, args: &str, format: Option<&str
 }
 
 /// Returns the content of the file `target` in each running task of the service.
-async fn file_contents(cli: &CliHarness, service: &'static str, count: usize, target: &str) -> Vec<String> {
+async fn file_contents(
+    cli: &CliHarness,
+    service: &'static str,
+    count: usize,
+    target: &str,
+) -> Vec<String> {
     let tasks = cli.wait_for_running(service, count).await;
-    let read = |task: &TaskView| cli.demo.engine.file(task.task.id, target).unwrap_or_default();
-    tasks.iter().map(|task| String::from_utf8(read(task)).unwrap()).collect()
+    let read = |task: &TaskView| {
+        cli.demo
+            .engine
+            .file(task.task.id, target)
+            .unwrap_or_default()
+    };
+    tasks
+        .iter()
+        .map(|task| String::from_utf8(read(task)).unwrap())
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,7 +71,9 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
     let cli = start(2).await;
     cli.write_file("token", "one");
     cli.write_file("motd", "hello\n");
-    let id = cli.run(0, "secret create --label tier=front token token").await;
+    let id = cli
+        .run(0, "secret create --label tier=front token token")
+        .await;
     assert_eq!(id.trim().len(), 25, "{id}");
     let duplicate_error = cli.run_failing(0, "secret create token token").await;
     let expected = "error: secret token already exists\nhint: to change its content: peer secret update token FILE\n";
@@ -64,12 +94,18 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         ("secret ls", r"table {{.ID}}\t{{.Name}}"),
         ("config ls", r"table {{.Name}}\t{{.ID}}"),
         ("service ls", r"table {{.Name}}\t{{.Mode}}\t{{.Replicas}}"),
-        ("node ls", r"table {{.Hostname}}\t{{.ManagerStatus}}\t{{.Status}}"),
+        (
+            "node ls",
+            r"table {{.Hostname}}\t{{.ManagerStatus}}\t{{.Status}}",
+        ),
         (
             "node ls",
             r#"{{lower .Hostname}}|{{json .Status}}|{{printf "%-8s" .Availability}}|{{if eq .Status "Ready"}}up{{end}}"#,
         ),
-        ("secret ls", r#"{{.Name | upper}}: {{len .ID}}{{if .Labels}}, {{.Label "tier"}}{{end}}"#),
+        (
+            "secret ls",
+            r#"{{.Name | upper}}: {{len .ID}}{{if .Labels}}, {{.Label "tier"}}{{end}}"#,
+        ),
         (
             "secret inspect token",
             r#"{{range $k, $v := .Spec.Labels}}{{$k}}={{$v}} {{end}}{{.Spec.Labels}} {{index .Spec.Labels "no"}}"#,
@@ -77,13 +113,26 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
     ] {
         assert_matches_docker(&cli, args, Some(format)).await;
     }
-    assert!(cli.run_failing(0, "secret inspect nothing").await.contains("no such secret: nothing"));
+    assert!(
+        cli.run_failing(0, "secret inspect nothing")
+            .await
+            .contains("no such secret: nothing")
+    );
 
     let flags = "-q --update-monitor 100ms --update-order start-first";
     cli.run(0, &format!("service create {flags} --name web --replicas 2 --secret token --config source=motd,target=/etc/motd demo/greeter:1")).await;
-    cli.run(1, &format!("service create {flags} --name api --secret source=token,target=/etc/key demo/greeter:1"))
-        .await;
-    cli.run(0, &format!("service create {flags} --name other demo/greeter:1")).await;
+    cli.run(
+        1,
+        &format!(
+            "service create {flags} --name api --secret source=token,target=/etc/key demo/greeter:1"
+        ),
+    )
+    .await;
+    cli.run(
+        0,
+        &format!("service create {flags} --name other demo/greeter:1"),
+    )
+    .await;
     let other_task = cli.wait_for_running("other", 1).await[0].task.id;
 
     // One command on any node updates both services before it returns. The third service is not
@@ -91,9 +140,15 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
     cli.write_file("token", "two");
     let output = cli.run(1, "secret update -q token token").await;
     assert_eq!(output, "token.v2\n");
-    assert_eq!(file_contents(&cli, "web", 2, "/run/secrets/token").await, ["two", "two"]);
+    assert_eq!(
+        file_contents(&cli, "web", 2, "/run/secrets/token").await,
+        ["two", "two"]
+    );
     assert_eq!(file_contents(&cli, "api", 1, "/etc/key").await, ["two"]);
-    assert_eq!(cli.wait_for_running("other", 1).await[0].task.id, other_task);
+    assert_eq!(
+        cli.wait_for_running("other", 1).await[0].task.id,
+        other_task
+    );
     let in_use_error = cli.run_failing(0, "secret rm token.v2").await;
     assert!(
         in_use_error.contains("in use by the following services: ")
@@ -111,7 +166,13 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
             "identical content should create no version"
         );
     }
-    assert_eq!(cli.run(0, "secret ls -q --filter label=tier=front").await.lines().count(), 3);
+    assert_eq!(
+        cli.run(0, "secret ls -q --filter label=tier=front")
+            .await
+            .lines()
+            .count(),
+        3
+    );
     cli.run(0, "service rollback -q web").await;
     assert_eq!(
         file_contents(&cli, "web", 2, "/run/secrets/token").await,
@@ -121,15 +182,29 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
     // The update also applies to services that still use an older version.
     cli.write_file("token", "four");
     cli.run(0, "secret update -q token token").await;
-    assert_eq!(file_contents(&cli, "web", 2, "/run/secrets/token").await, ["four", "four"]);
+    assert_eq!(
+        file_contents(&cli, "web", 2, "/run/secrets/token").await,
+        ["four", "four"]
+    );
     assert_eq!(file_contents(&cli, "api", 1, "/etc/key").await, ["four"]);
 
     cli.write_file("motd", "bye\n");
     assert_eq!(cli.run(0, "config update -q motd motd").await, "motd.v2\n");
-    assert_eq!(file_contents(&cli, "web", 2, "/etc/motd").await, ["bye\n", "bye\n"]);
+    assert_eq!(
+        file_contents(&cli, "web", 2, "/etc/motd").await,
+        ["bye\n", "bye\n"]
+    );
     cli.write_file("empty", "");
-    assert!(cli.run_failing(0, "secret update token empty").await.contains("larger than 0"));
-    assert!(cli.run_failing(0, "secret update nothing token").await.contains("no such secret: nothing"));
+    assert!(
+        cli.run_failing(0, "secret update token empty")
+            .await
+            .contains("larger than 0")
+    );
+    assert!(
+        cli.run_failing(0, "secret update nothing token")
+            .await
+            .contains("no such secret: nothing")
+    );
 
     cli.run(0, "service rm web api other").await;
     cli.run(0, "secret rm token").await;
@@ -144,7 +219,8 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         "token.v5\n",
         "an update should work after the first version is removed"
     );
-    cli.run(0, "secret rm token.v2 token.v3 token.v4 token.v5").await;
+    cli.run(0, "secret rm token.v2 token.v3 token.v4 token.v5")
+        .await;
     cli.run(0, "config rm motd motd.v2").await;
     cli.demo.shutdown().await;
 }
@@ -184,57 +260,104 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         cli.run(1, "stack diff -c compose.yml st").await,
         "+ network st_front\n+ network st_default\n+ secret st_token\n+ config st_motd\n+ service st_worker\n+ service st_web\n"
     );
-    let Output { code, stdout, stderr } = cli.try_run(0, deploy).await;
-    assert!(code == Some(0) && stderr.contains("services.worker.build: not supported"), "{stderr}");
+    let Output {
+        code,
+        stdout,
+        stderr,
+    } = cli.try_run(0, deploy).await;
+    assert!(
+        code == Some(0) && stderr.contains("services.worker.build: not supported"),
+        "{stderr}"
+    );
     let network_warnings = stderr.matches("the cluster network is unavailable").count();
-    assert_eq!(network_warnings, 1, "the warning should be printed once for all networks: {stderr}");
-    let position = |needle: &str| stdout.find(needle).unwrap_or_else(|| panic!("no {needle:?} in {stdout}"));
+    assert_eq!(
+        network_warnings, 1,
+        "the warning should be printed once for all networks: {stderr}"
+    );
+    let position = |needle: &str| {
+        stdout
+            .find(needle)
+            .unwrap_or_else(|| panic!("no {needle:?} in {stdout}"))
+    };
     assert!(
         position("st_worker: converged") < position("Creating service st_web"),
         "the dependency of web should be deployed first: {stdout}"
     );
     assert!(position("Creating service st_web") < position("st_web: converged"));
-    assert_eq!(file_contents(&cli, "st_web", 2, "/run/secrets/token").await, ["one", "one"]);
-    assert_eq!(file_contents(&cli, "st_web", 2, "/etc/motd").await, ["hello", "hello"]);
+    assert_eq!(
+        file_contents(&cli, "st_web", 2, "/run/secrets/token").await,
+        ["one", "one"]
+    );
+    assert_eq!(
+        file_contents(&cli, "st_web", 2, "/etc/motd").await,
+        ["hello", "hello"]
+    );
     for args in ["stack ls", "stack services st", "stack services -q st"] {
         assert_matches_docker(&cli, args, None).await;
     }
     assert!(cli.run(1, "stack ps st").await.contains("st_web.2"));
-    assert!(cli.run_failing(1, "stack ps other").await.contains("no such stack: other"));
+    assert!(
+        cli.run_failing(1, "stack ps other")
+            .await
+            .contains("no such stack: other")
+    );
 
     // Deploying the same file again replaces no task, and the diff is empty.
     let ids = |tasks: Vec<TaskView>| tasks.iter().map(|t| t.task.id).collect::<Vec<_>>();
     let before = ids(cli.wait_for_running("st_web", 2).await);
-    let Output { code, stdout, stderr } = cli.try_run(1, "stack diff --exit-code -c compose.yml st").await;
+    let Output {
+        code,
+        stdout,
+        stderr,
+    } = cli
+        .try_run(1, "stack diff --exit-code -c compose.yml st")
+        .await;
     assert_eq!(
         (code, stdout.as_str(), stderr.as_str()),
         (Some(0), "", NO_CHANGES),
         "an empty diff should write only to stderr"
     );
     let output = cli.run(1, deploy).await;
-    assert!(output.contains("Unchanged service st_web") && output.contains("Unchanged service st_worker"), "{output}");
+    assert!(
+        output.contains("Unchanged service st_web")
+            && output.contains("Unchanged service st_worker"),
+        "{output}"
+    );
     assert_eq!(ids(cli.wait_for_running("st_web", 2).await), before);
 
     // A changed file and a changed secret cause one rollout, and one rollback reverts both.
     let workers = ids(cli.wait_for_running("st_worker", 2).await);
     cli.write_file("compose.yml", &STACK.replace(":-1}", ":-2}"));
     cli.write_file("token", "two");
-    let Output { code, stdout: diff, .. } = cli.try_run(0, "stack diff --exit-code -c compose.yml st").await;
+    let Output {
+        code, stdout: diff, ..
+    } = cli
+        .try_run(0, "stack diff --exit-code -c compose.yml st")
+        .await;
     assert!(code != Some(0), "{diff}");
     assert!(
-        diff.starts_with("~ secret st_token: content changed; replaces the tasks of st_web\n~ service st_web\n"),
+        diff.starts_with(
+            "~ secret st_token: content changed; replaces the tasks of st_web\n~ service st_web\n"
+        ),
         "{diff}"
     );
     assert!(
-        diff.contains("ContainerSpec.Image: \"demo/greeter:1\" -> \"demo/greeter:2\"") && !diff.contains("worker"),
+        diff.contains("ContainerSpec.Image: \"demo/greeter:1\" -> \"demo/greeter:2\"")
+            && !diff.contains("worker"),
         "{diff}"
     );
     cli.run(1, deploy).await;
     assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:2"; 2]);
-    assert_eq!(file_contents(&cli, "st_web", 2, "/run/secrets/token").await, ["two", "two"]);
+    assert_eq!(
+        file_contents(&cli, "st_web", 2, "/run/secrets/token").await,
+        ["two", "two"]
+    );
     cli.run(0, "stack rollback st").await;
     assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
-    assert_eq!(file_contents(&cli, "st_web", 2, "/run/secrets/token").await, ["one", "one"]);
+    assert_eq!(
+        file_contents(&cli, "st_web", 2, "/run/secrets/token").await,
+        ["one", "one"]
+    );
     assert_eq!(
         ids(cli.wait_for_running("st_worker", 2).await),
         workers,
@@ -243,55 +366,110 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
 
     // A failed deploy exits with an error and prints a hint.
     // The task must fail within the monitor period, also on a busy machine.
-    let failing = STACK.replace("greeter:${TAG:-1}", "greeter:bad").replace("100ms, order", "30s, order");
+    let failing = STACK
+        .replace("greeter:${TAG:-1}", "greeter:bad")
+        .replace("100ms, order", "30s, order");
     cli.write_file("bad.yml", &failing);
-    let paused = cli.run_failing(0, "stack deploy --resolve-image never -c bad.yml st").await;
-    assert!(paused.contains("service update paused") && paused.contains("hint: see task errors"), "{paused}");
+    let paused = cli
+        .run_failing(0, "stack deploy --resolve-image never -c bad.yml st")
+        .await;
+    assert!(
+        paused.contains("service update paused") && paused.contains("hint: see task errors"),
+        "{paused}"
+    );
     cli.run(1, "stack rollback -q st").await;
     assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
     // A second rollback does not return to the failed revision.
-    let Output { code, stdout, stderr } = cli.try_run(1, "stack rollback -q st").await;
+    let Output {
+        code,
+        stdout,
+        stderr,
+    } = cli.try_run(1, "stack rollback -q st").await;
     assert_eq!((code, stdout.as_str()), (Some(0), ""));
-    assert!(stderr.starts_with("service st_web was already rolled back: skipped; "), "{stderr}");
+    assert!(
+        stderr.starts_with("service st_web was already rolled back: skipped; "),
+        "{stderr}"
+    );
     assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
 
     // With `--rollback-on-failure`, the deploy rolls back only what it changed.
-    let Output { code, stdout, stderr } =
-        cli.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c bad.yml st").await;
+    let Output {
+        code,
+        stdout,
+        stderr,
+    } = cli
+        .try_run(
+            0,
+            "stack deploy -q --rollback-on-failure --resolve-image never -c bad.yml st",
+        )
+        .await;
     assert!(
-        code != Some(0) && stderr.contains("error: service update paused") && stderr.contains(" (non-zero exit ("),
+        code != Some(0)
+            && stderr.contains("error: service update paused")
+            && stderr.contains(" (non-zero exit ("),
         "{stderr}"
     );
-    assert!(stdout.contains("Updating service st_web\nRolling back service st_web\n"), "{stdout}");
+    assert!(
+        stdout.contains("Updating service st_web\nRolling back service st_web\n"),
+        "{stdout}"
+    );
     assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
-    cli.write_file("typo.yml", &STACK.replace("deploy: {mode", "deploy: {placement: {constraints: [nonsense]}, mode"));
-    let Output { code, stdout, .. } =
-        cli.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml st").await;
+    cli.write_file(
+        "typo.yml",
+        &STACK.replace(
+            "deploy: {mode",
+            "deploy: {placement: {constraints: [nonsense]}, mode",
+        ),
+    );
+    let Output { code, stdout, .. } = cli
+        .try_run(
+            0,
+            "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml st",
+        )
+        .await;
     assert!(
         code != Some(0) && !stdout.contains("Rolling back"),
         "a deploy that changed nothing should not roll back: {stdout}"
     );
-    let Output { stderr, .. } =
-        cli.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml other").await;
-    assert!(stderr.contains("the stack has no services") && stderr.contains("peer stack rm other"), "{stderr}");
+    let Output { stderr, .. } = cli
+        .try_run(
+            0,
+            "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml other",
+        )
+        .await;
+    assert!(
+        stderr.contains("the stack has no services") && stderr.contains("peer stack rm other"),
+        "{stderr}"
+    );
     let removal_output = cli.run(0, "stack rm other").await;
     assert!(
-        removal_output.contains("Removing secret") && removal_output.contains("Removing network other_front"),
+        removal_output.contains("Removing secret")
+            && removal_output.contains("Removing network other_front"),
         "{removal_output}"
     );
-    cli.write_file("unknown.yml", &STACK.replace("image:", "imagge: x\n    image:"));
+    cli.write_file(
+        "unknown.yml",
+        &STACK.replace("image:", "imagge: x\n    image:"),
+    );
     let unknown_key_error = cli.run_failing(0, "stack deploy -c unknown.yml st").await;
     for name in ["web", "worker"] {
         assert!(
-            unknown_key_error.contains(&format!("error: services.{name}.imagge: unknown key; did you mean image?\n")),
+            unknown_key_error.contains(&format!(
+                "error: services.{name}.imagge: unknown key; did you mean image?\n"
+            )),
             "{unknown_key_error}"
         );
     }
     // Errors from the server also refer to the keys of the Compose file.
     let bad = "deploy: {placement: {constraints: [nonsense]}, mode";
     cli.write_file("refused.yml", &STACK.replace("deploy: {mode", bad));
-    let error = cli.run_failing(0, "stack deploy --resolve-image never -c refused.yml st").await;
-    assert!(error.contains("error: services.worker.deploy.placement.constraints[0]: "), "{error}");
+    let error = cli
+        .run_failing(0, "stack deploy --resolve-image never -c refused.yml st")
+        .await;
+    assert!(
+        error.contains("error: services.worker.deploy.placement.constraints[0]: "),
+        "{error}"
+    );
 
     // A service that is no longer in the file is removed only with `--prune`.
     let without_worker = STACK.replace("    depends_on: [worker]\n", "");
@@ -301,22 +479,47 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         STACK.split("\nnetworks").nth(1).unwrap()
     );
     cli.write_file("less.yml", &without_worker);
-    assert!(cli.run(0, "stack diff -c less.yml st").await.contains("- service st_worker"));
-    cli.run(0, "stack deploy -q --resolve-image never -c less.yml st").await;
+    assert!(
+        cli.run(0, "stack diff -c less.yml st")
+            .await
+            .contains("- service st_worker")
+    );
+    cli.run(0, "stack deploy -q --resolve-image never -c less.yml st")
+        .await;
     assert_eq!(cli.wait_for_running("st_worker", 2).await.len(), 2);
     cli.write_file(
         "typo.yml",
-        &without_worker.replace("{replicas: 2, ", "{placement: {constraints: [nonsense]}, replicas: 2, "),
+        &without_worker.replace(
+            "{replicas: 2, ",
+            "{placement: {constraints: [nonsense]}, replicas: 2, ",
+        ),
     );
-    cli.run_failing(0, "stack deploy -q --prune --rollback-on-failure --resolve-image never -c typo.yml st").await;
-    assert_eq!(cli.wait_for_running("st_worker", 2).await.len(), 2, "a failed deploy must not prune services");
-    let output = cli.run(0, "stack deploy -q --prune --resolve-image never -c less.yml st").await;
+    cli.run_failing(
+        0,
+        "stack deploy -q --prune --rollback-on-failure --resolve-image never -c typo.yml st",
+    )
+    .await;
+    assert_eq!(
+        cli.wait_for_running("st_worker", 2).await.len(),
+        2,
+        "a failed deploy must not prune services"
+    );
+    let output = cli
+        .run(
+            0,
+            "stack deploy -q --prune --resolve-image never -c less.yml st",
+        )
+        .await;
     assert!(output.contains("Removing service st_worker"), "{output}");
     cli.wait_for_running("st_worker", 0).await;
 
     cli.run(1, "stack rm st").await;
     for kind in ["service", "secret", "config", "stack"] {
-        let args = if kind == "stack" { "stack ls --format {{.Name}}".to_owned() } else { format!("{kind} ls -q") };
+        let args = if kind == "stack" {
+            "stack ls --format {{.Name}}".to_owned()
+        } else {
+            format!("{kind} ls -q")
+        };
         assert_eq!(cli.run(1, &args).await, "", "{kind}");
     }
     cli.demo.shutdown().await;
@@ -327,51 +530,108 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
 async fn rollback_to_broken_revision_fails_and_suggests_working_one() {
     let cli = start(2).await;
     let flags = "--update-monitor 300ms --rollback-monitor 300ms --no-resolve-image";
-    cli.run(0, &format!("service create -q {flags} --name web --replicas 2 demo/greeter:1")).await;
+    cli.run(
+        0,
+        &format!("service create -q {flags} --name web --replicas 2 demo/greeter:1"),
+    )
+    .await;
     for image in ["bad", "none"] {
-        let paused =
-            cli.run_failing(0, &format!("service update --no-resolve-image --image demo/greeter:{image} web")).await;
-        assert!(paused.contains("service update paused") && paused.contains("rollback --to 1 web"), "{paused}");
+        let paused = cli
+            .run_failing(
+                0,
+                &format!("service update --no-resolve-image --image demo/greeter:{image} web"),
+            )
+            .await;
+        assert!(
+            paused.contains("service update paused") && paused.contains("rollback --to 1 web"),
+            "{paused}"
+        );
         // The slot with the failed task runs the old version again.
         cli.wait_for_running("web", 2).await;
     }
     let failed = cli.run_failing(1, "service rollback --to 2 web").await;
     assert!(
-        failed.contains("service rollback paused") && failed.contains("peer service rollback --to 1 web"),
+        failed.contains("service rollback paused")
+            && failed.contains("peer service rollback --to 1 web"),
         "{failed}"
     );
-    let history = cli.run(1, "service history --format {{.Revision}}|{{.Changes}}|{{.Note}} web").await;
+    let history = cli
+        .run(
+            1,
+            "service history --format {{.Revision}}|{{.Changes}}|{{.Note}} web",
+        )
+        .await;
     assert_eq!(
         history, "3|image|rolled back\n2|image|current, rollback paused\n1||still serving\n",
         "the history should show which revision still runs"
     );
     let output = cli.run(1, "service rollback --to 1 web").await;
-    assert!(output.contains("2 out of 2 tasks") && output.contains("converged"), "{output}");
-    let history = cli.run(0, "service history --format {{.Revision}}|{{.Note}} web").await;
-    assert_eq!(history, "3|\n2|rolled back\n1|current, restored by rollback\n");
+    assert!(
+        output.contains("2 out of 2 tasks") && output.contains("converged"),
+        "{output}"
+    );
+    let history = cli
+        .run(0, "service history --format {{.Revision}}|{{.Note}} web")
+        .await;
+    assert_eq!(
+        history,
+        "3|\n2|rolled back\n1|current, restored by rollback\n"
+    );
     cli.demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_on_down_node_are_not_counted_and_show_reason() {
     let mut cli = start(3).await;
-    cli.run(0, "service create -q --no-resolve-image --name web --replicas 6 demo/greeter:1").await;
+    cli.run(
+        0,
+        "service create -q --no-resolve-image --name web --replicas 6 demo/greeter:1",
+    )
+    .await;
     let third_node = cli.query(2, |core| core.query().cluster().node).await;
-    let lost = cli.wait_for_running("web", 6).await.iter().filter(|t| t.task.node == Some(third_node)).count();
+    let lost = cli
+        .wait_for_running("web", 6)
+        .await
+        .iter()
+        .filter(|t| t.task.node == Some(third_node))
+        .count();
     assert!(lost > 0);
     cli.demo.kill(2).await;
     let down_suffix = format!(", {lost} on nodes that are down");
     wait_until("the lost tasks are replaced", async || {
         let status = cli.run(0, "status").await;
         // As soon as the node is reported as down, its tasks must not count as running.
-        assert!(!status.contains("2 ready, 1 down") || status.contains(&down_suffix), "{status}");
-        if status.contains(&down_suffix) && status.contains("6 running") { Ok(()) } else { Err(status) }
+        assert!(
+            !status.contains("2 ready, 1 down") || status.contains(&down_suffix),
+            "{status}"
+        );
+        if status.contains(&down_suffix) && status.contains("6 running") {
+            Ok(())
+        } else {
+            Err(status)
+        }
     })
     .await;
-    let tasks = cli.run(1, "service ps --format {{.Node}}|{{.DesiredState}}|{{.Error}} web").await;
-    let node3_tasks: Vec<&str> = tasks.lines().filter(|line| line.starts_with("node3|")).collect();
-    assert_eq!(node3_tasks, vec!["node3|Shutdown|\"node node3 is down\""; lost], "{tasks}");
-    assert!(cli.run(1, "service ls --format {{.Replicas}}").await.contains("6/6"));
+    let tasks = cli
+        .run(
+            1,
+            "service ps --format {{.Node}}|{{.DesiredState}}|{{.Error}} web",
+        )
+        .await;
+    let node3_tasks: Vec<&str> = tasks
+        .lines()
+        .filter(|line| line.starts_with("node3|"))
+        .collect();
+    assert_eq!(
+        node3_tasks,
+        vec!["node3|Shutdown|\"node node3 is down\""; lost],
+        "{tasks}"
+    );
+    assert!(
+        cli.run(1, "service ls --format {{.Replicas}}")
+            .await
+            .contains("6/6")
+    );
     cli.demo.shutdown().await;
 }
 
@@ -386,8 +646,14 @@ async fn completions(cli: &CliHarness, node: usize, typed: &str) -> Vec<String> 
     let binaries = std::path::Path::new(PEER).parent().unwrap().display();
     let mut shell = command("bash", cli.dir.path());
     shell.args(["-c", COMPLETION_SCRIPT, "bash", typed]);
-    shell.env("PATH", format!("{binaries}:{}", std::env::var("PATH").unwrap()));
-    shell.env("PEER_HOST", format!("unix://{}", cli.demo.socket(node).display()));
+    shell.env(
+        "PATH",
+        format!("{binaries}:{}", std::env::var("PATH").unwrap()),
+    );
+    shell.env(
+        "PEER_HOST",
+        format!("unix://{}", cli.demo.socket(node).display()),
+    );
     let output = shell.run().await;
     assert!(output.stderr.is_empty(), "{typed}: {}", output.stderr);
     output.stdout.lines().map(str::to_owned).collect()
@@ -399,7 +665,11 @@ async fn shell_completion_offers_existing_names() {
     cli.write_file("token", "one");
     cli.run(0, "secret create token token").await;
     for name in ["web", "worker", "db"] {
-        cli.run(0, &format!("service create -q --name {name} --replicas 0 demo/greeter:1")).await;
+        cli.run(
+            0,
+            &format!("service create -q --name {name} --replicas 0 demo/greeter:1"),
+        )
+        .await;
     }
     for (typed, names) in [
         ("peer service update w", &["web", "worker"][..]),
@@ -412,9 +682,15 @@ async fn shell_completion_offers_existing_names() {
         ("peer secret create to", &[""]),
         ("peer secret create new to", &["token"]),
         ("peer service update --secret-rm t", &["token"]),
-        ("peer service create --mode ", &["replicated", "global", "replicated-job", "global-job"]),
+        (
+            "peer service create --mode ",
+            &["replicated", "global", "replicated-job", "global-job"],
+        ),
         ("peer service upd", &["update"]),
-        ("peer service update --update-par", &["--update-parallelism"]),
+        (
+            "peer service update --update-par",
+            &["--update-parallelism"],
+        ),
         ("peer config inspect --p", &["--pretty"]),
     ] {
         let actual = completions(&cli, 0, typed).await;

@@ -15,7 +15,9 @@ fn archive(content: u8) -> Vec<u8> {
     let mut header = tar::Header::new_gnu();
     header.set_size(data.len() as u64);
     let mut builder = tar::Builder::new(Vec::new());
-    builder.append_data(&mut header, "rows", data.as_slice()).unwrap();
+    builder
+        .append_data(&mut header, "rows", data.as_slice())
+        .unwrap();
     builder.into_inner().unwrap()
 }
 
@@ -30,15 +32,33 @@ fn has_archive(cli: &CliHarness, node: usize, volume: &str, content: u8) -> bool
 /// Starts the service `db` on node2, with `archive(1)` in each of its volumes.
 async fn start_with_db(nodes: usize, volumes: &[&str]) -> CliHarness {
     let cli = CliHarness::start(PEER, nodes).await;
-    let mounts: String = volumes.iter().map(|name| format!(" --mount src={name},dst=/{name}")).collect();
-    cli.run(0, &format!("service create -d --name db --constraint node.hostname==node2{mounts} demo/greeter:1")).await;
+    let mounts: String = volumes
+        .iter()
+        .map(|name| format!(" --mount src={name},dst=/{name}"))
+        .collect();
+    cli.run(
+        0,
+        &format!(
+            "service create -d --name db --constraint node.hostname==node2{mounts} demo/greeter:1"
+        ),
+    )
+    .await;
     wait_for_db(&cli, 0, "node2").await;
-    cli.run(0, "service update -d --constraint-rm node.hostname==node2 db").await;
+    cli.run(
+        0,
+        "service update -d --constraint-rm node.hostname==node2 db",
+    )
+    .await;
     for node in 0..nodes {
-        cli.wait_for_output(node, "service inspect db", |text| text.contains("PreviousSpec")).await;
+        cli.wait_for_output(node, "service inspect db", |text| {
+            text.contains("PreviousSpec")
+        })
+        .await;
         wait_for_db(&cli, node, "node2").await;
     }
-    volumes.iter().for_each(|name| engine(&cli, 1).set_volume(name, &archive(1)));
+    volumes
+        .iter()
+        .for_each(|name| engine(&cli, 1).set_volume(name, &archive(1)));
     cli
 }
 
@@ -46,15 +66,25 @@ async fn start_with_db(nodes: usize, volumes: &[&str]) -> CliHarness {
 async fn wait_for_db(cli: &CliHarness, node: usize, host: &str) {
     cli.wait_for_output(node, "volume inspect data", |text| {
         let volume = &serde_json::from_str::<Value>(text).unwrap()[0];
-        let in_use = volume["Copies"].as_array().unwrap().iter().filter(|copy| copy["InUse"] == true);
-        volume["State"] == "bound" && volume["Hostname"] == host && in_use.map(|copy| &copy["Hostname"]).eq([host])
+        let in_use = volume["Copies"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|copy| copy["InUse"] == true);
+        volume["State"] == "bound"
+            && volume["Hostname"] == host
+            && in_use.map(|copy| &copy["Hostname"]).eq([host])
     })
     .await;
 }
 
 async fn wait_for_three_voters(cli: &CliHarness) {
     cli.wait_for_output(0, "status --format json", |text| {
-        serde_json::from_str::<Value>(text).unwrap()["Voters"].as_array().unwrap().len() == 3
+        serde_json::from_str::<Value>(text).unwrap()["Voters"]
+            .as_array()
+            .unwrap()
+            .len()
+            == 3
     })
     .await;
 }
@@ -62,7 +92,11 @@ async fn wait_for_three_voters(cli: &CliHarness) {
 /// Starts a move to node3 through node1, and returns when it has copied half of the volume.
 async fn start_paused_move(cli: &CliHarness) -> Child {
     cli.demo.engine.set_volume_reads_paused(true);
-    let moving = cli.command(0, "volume move data node3").stderr(Stdio::piped()).spawn().unwrap();
+    let moving = cli
+        .command(0, "volume move data node3")
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     cli.wait_for_output(0, "volume ls", |text| {
         text.contains("Held (being moved)") && text.contains("node3 (incomplete)")
     })
@@ -87,33 +121,72 @@ async fn assert_move_can_be_repeated(cli: &CliHarness) {
 async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
     let cli = start_with_db(3, &["data", "wal"]).await;
     let output = cli.try_run(0, "volume move data node3").await;
-    assert!(output.stderr.contains("wal: copied 3.001MiB to node3") && output.stderr.contains("SHA-256"), "{output:?}");
+    assert!(
+        output.stderr.contains("wal: copied 3.001MiB to node3")
+            && output.stderr.contains("SHA-256"),
+        "{output:?}"
+    );
     assert_eq!(output.expect_success(), "data\n");
     wait_for_db(&cli, 2, "node3").await;
-    assert!(has_archive(&cli, 2, "data", 1) && has_archive(&cli, 2, "wal", 1) && has_archive(&cli, 1, "data", 1));
+    assert!(
+        has_archive(&cli, 2, "data", 1)
+            && has_archive(&cli, 2, "wal", 1)
+            && has_archive(&cli, 1, "data", 1)
+    );
     let list = cli.run(0, "volume ls").await;
-    let rows: Vec<String> =
-        list.lines().skip(1).map(|line| Vec::from_iter(line.split_whitespace()).join(" ")).collect();
-    assert_eq!(rows, ["data node3 Bound db node2", "wal node3 Bound db node2"]);
+    let rows: Vec<String> = list
+        .lines()
+        .skip(1)
+        .map(|line| Vec::from_iter(line.split_whitespace()).join(" "))
+        .collect();
+    assert_eq!(
+        rows,
+        ["data node3 Bound db node2", "wal node3 Bound db node2"]
+    );
     cli.run(0, "volume move data node3").await;
 
     engine(&cli, 2).set_volume("data", &archive(2));
-    cli.try_run(2, "volume move data node2").await.expect_error("node2 already has data in volume data");
+    cli.try_run(2, "volume move data node2")
+        .await
+        .expect_error("node2 already has data in volume data");
     assert!(has_archive(&cli, 1, "data", 1));
     cli.run(2, "volume move --replace data node2").await;
     wait_for_db(&cli, 0, "node2").await;
     assert!(has_archive(&cli, 1, "data", 2));
 
-    cli.run(0, "service update -d --constraint-add node.hostname!=node1 db").await;
-    cli.try_run(0, "volume move data node1").await.expect_error("node1 cannot run the tasks of volume data");
-    cli.try_run(0, "volume move data node9").await.expect_error("no such node: node9");
-    cli.try_run(0, "volume move other node9").await.expect_error("no such volume: other");
-    for args in ["volume move --replace data", "volume release", "volume export", "volume import data - --node"] {
-        cli.command(0, args).arg("").run().await.expect_error("a value is required");
+    cli.run(
+        0,
+        "service update -d --constraint-add node.hostname!=node1 db",
+    )
+    .await;
+    cli.try_run(0, "volume move data node1")
+        .await
+        .expect_error("node1 cannot run the tasks of volume data");
+    cli.try_run(0, "volume move data node9")
+        .await
+        .expect_error("no such node: node9");
+    cli.try_run(0, "volume move other node9")
+        .await
+        .expect_error("no such volume: other");
+    for args in [
+        "volume move --replace data",
+        "volume release",
+        "volume export",
+        "volume import data - --node",
+    ] {
+        cli.command(0, args)
+            .arg("")
+            .run()
+            .await
+            .expect_error("a value is required");
     }
-    cli.try_run(0, "volume release data").await.expect_error("is on node2, which is available");
+    cli.try_run(0, "volume release data")
+        .await
+        .expect_error("is on node2, which is available");
     cli.run(0, "volume release --force data").await;
-    cli.try_run(0, "volume inspect other").await.expect_error("no such volume: other");
+    cli.try_run(0, "volume inspect other")
+        .await
+        .expect_error("no such volume: other");
     cli.demo.shutdown().await;
 }
 
@@ -121,7 +194,10 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
 async fn move_with_killed_client_resumes_task_and_removes_partial_copy() {
     let cli = start_with_db(3, &["data"]).await;
     start_paused_move(&cli).await.kill().await.unwrap();
-    wait_until("the partial copy is removed", async || engine(&cli, 2).volume("data").is_none()).await;
+    wait_until("the partial copy is removed", async || {
+        engine(&cli, 2).volume("data").is_none()
+    })
+    .await;
     assert_move_can_be_repeated(&cli).await;
     cli.demo.shutdown().await;
 }
@@ -160,7 +236,11 @@ async fn move_with_killed_destination_can_be_repeated() {
 async fn task_does_not_start_on_incomplete_copy() {
     let cli = start_with_db(3, &["data"]).await;
     let _moving = start_paused_move(&cli).await;
-    cli.run(0, "service create -d --name all --mode global --mount src=data,dst=/data demo/greeter:1").await;
+    cli.run(
+        0,
+        "service create -d --name all --mode global --mount src=data,dst=/data demo/greeter:1",
+    )
+    .await;
     cli.wait_for_output(0, "service ps --no-trunc all", |text| {
         text.contains("volume data on node3 is an incomplete copy")
     })
@@ -174,7 +254,11 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     let path = |name: &str| cli.dir.path().join(name);
     std::fs::write(path("one.tar"), archive(1)).unwrap();
     cli.run(0, "volume import --node node3 data one.tar").await;
-    cli.run(0, "service create -d --name db --mount src=data,dst=/data demo/greeter:1").await;
+    cli.run(
+        0,
+        "service create -d --name db --mount src=data,dst=/data demo/greeter:1",
+    )
+    .await;
     wait_for_db(&cli, 0, "node3").await;
     let first_task = cli.wait_for_running("db", 1).await[0].task.id;
     assert!(cli.run(0, "volume export --live data").await.as_bytes() == archive(1));
@@ -184,12 +268,20 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     assert_ne!(cli.wait_for_running("db", 1).await[0].task.id, first_task);
 
     // Failed imports keep the data, and a failed export keeps the earlier file.
-    cli.try_run(0, "volume import data one.tar").await.expect_error("add --replace");
+    cli.try_run(0, "volume import data one.tar")
+        .await
+        .expect_error("add --replace");
     std::fs::write(path("cut.tar"), &archive(2)[..(3 << 20) + 512]).unwrap();
-    cli.try_run(0, "volume import --replace data cut.tar").await.expect_error("the tar archive is incomplete");
+    cli.try_run(0, "volume import --replace data cut.tar")
+        .await
+        .expect_error("the tar archive is incomplete");
     std::fs::write(path("image"), [vec![0; 3 << 20], vec![7]].concat()).unwrap();
-    cli.try_run(0, "volume import --replace data image").await.expect_error("other data follows the end marker");
-    cli.try_run(0, "volume import ../data one.tar").await.expect_error("volume name");
+    cli.try_run(0, "volume import --replace data image")
+        .await
+        .expect_error("other data follows the end marker");
+    cli.try_run(0, "volume import ../data one.tar")
+        .await
+        .expect_error("volume name");
     wait_for_db(&cli, 0, "node3").await;
 
     // A file with a wrong start does not stop the task.
@@ -197,23 +289,40 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     for (start, expected) in [
         ([7].as_slice(), "not an uncompressed tar archive"),
         (&[0; 1024], "other data follows the end marker"),
-        (&[0x1f, 0x8b], "decompress it first: gzip -dc FILE | peer volume import --replace --node node3 data -"),
+        (
+            &[0x1f, 0x8b],
+            "decompress it first: gzip -dc FILE | peer volume import --replace --node node3 data -",
+        ),
     ] {
         std::fs::write(path("other"), [start, &vec![7; 3 << 20]].concat()).unwrap();
-        cli.try_run(0, "volume import --replace data other").await.expect_error(expected);
+        cli.try_run(0, "volume import --replace data other")
+            .await
+            .expect_error(expected);
     }
-    cli.try_run(0, "volume import --replace data .").await.expect_error("is a directory");
+    cli.try_run(0, "volume import --replace data .")
+        .await
+        .expect_error("is a directory");
     assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, task);
     assert!(has_archive(&cli, 2, "data", 1));
     engine(&cli, 2).set_volume("data", &archive(2)[..2 << 20]);
-    cli.try_run(0, "volume export -o out.tar data").await.expect_error("the archive of data is incomplete");
-    assert!(std::fs::read(path("out.tar")).unwrap() == archive(1) && !path("out.tar.partial").exists());
+    cli.try_run(0, "volume export -o out.tar data")
+        .await
+        .expect_error("the archive of data is incomplete");
+    assert!(
+        std::fs::read(path("out.tar")).unwrap() == archive(1) && !path("out.tar.partial").exists()
+    );
 
     std::fs::write(path("two.tar"), archive(2)).unwrap();
     let stdin = std::fs::File::open(path("two.tar")).unwrap();
-    cli.command(2, "volume import --replace data -").stdin(stdin).run().await.expect_success();
+    cli.command(2, "volume import --replace data -")
+        .stdin(stdin)
+        .run()
+        .await
+        .expect_success();
     wait_for_db(&cli, 0, "node3").await;
-    assert!(has_archive(&cli, 2, "data", 2) && engine(&cli, 2).volume("peer-import.data").is_none());
+    assert!(
+        has_archive(&cli, 2, "data", 2) && engine(&cli, 2).volume("peer-import.data").is_none()
+    );
     cli.demo.shutdown().await;
 }
 
@@ -224,9 +333,15 @@ async fn task_does_not_start_without_volume_after_killed_import() {
     std::fs::write(cli.dir.path().join("two.tar"), archive(2)).unwrap();
     std::fs::write(cli.dir.path().join("cut.tar"), &archive(2)[..1 << 20]).unwrap();
     cli.demo.engine.set_volume_reads_paused(true);
-    let importing = cli.command(0, "volume import --replace data two.tar").stderr(Stdio::piped()).spawn().unwrap();
+    let importing = cli
+        .command(0, "volume import --replace data two.tar")
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     wait_until("the old volume is removed", async || {
-        engine(&cli, 1).volume("data").is_none_or(|data| data.len() < 1 << 20)
+        engine(&cli, 1)
+            .volume("data")
+            .is_none_or(|data| data.len() < 1 << 20)
     })
     .await;
     cli.demo.kill(1).await;
@@ -235,14 +350,23 @@ async fn task_does_not_start_without_volume_after_killed_import() {
     cli.demo.engine.set_volume_reads_paused(false);
     cli.demo.restart(1).await.unwrap();
     assert!(!importing.wait_with_output().await.unwrap().status.success());
-    cli.wait_for_output(0, "service ps --no-trunc db", |text| text.contains("data on node2 is being replaced")).await;
+    cli.wait_for_output(0, "service ps --no-trunc db", |text| {
+        text.contains("data on node2 is being replaced")
+    })
+    .await;
 
-    cli.try_run(0, "volume import --replace data cut.tar").await.expect_error("the tar archive is incomplete");
-    cli.try_run(0, "volume move data node3").await.expect_error("is an incomplete copy");
+    cli.try_run(0, "volume import --replace data cut.tar")
+        .await
+        .expect_error("the tar archive is incomplete");
+    cli.try_run(0, "volume move data node3")
+        .await
+        .expect_error("is an incomplete copy");
     assert_eq!(engine(&cli, 1).volume("data"), None);
     cli.run(0, "volume import --replace data two.tar").await;
     wait_for_db(&cli, 0, "node2").await;
-    assert!(has_archive(&cli, 1, "data", 2) && engine(&cli, 1).volume("peer-replace.data").is_none());
+    assert!(
+        has_archive(&cli, 1, "data", 2) && engine(&cli, 1).volume("peer-replace.data").is_none()
+    );
     cli.demo.shutdown().await;
 }
 
@@ -251,21 +375,41 @@ async fn old_copy_is_used_only_on_request_after_volume_node_is_lost() {
     let mut cli = start_with_db(3, &["data", "wal"]).await;
     wait_for_three_voters(&cli).await;
     engine(&cli, 2).set_volume("data", &archive(2));
-    cli.try_run(0, "volume move data node3").await.expect_error("`peer volume move --no-copy data node3`");
+    cli.try_run(0, "volume move data node3")
+        .await
+        .expect_error("`peer volume move --no-copy data node3`");
     cli.demo.kill(1).await;
-    cli.wait_for_output(0, "status --format json", |text| text.contains("on node2, which is unavailable: data, wal"))
-        .await;
-    cli.try_run(0, "volume release data").await.expect_error("volume data also exists on node3");
-    cli.try_run(0, "volume move --no-copy data node3").await.expect_error("node3 has no complete copy of volume wal");
+    cli.wait_for_output(0, "status --format json", |text| {
+        text.contains("on node2, which is unavailable: data, wal")
+    })
+    .await;
+    cli.try_run(0, "volume release data")
+        .await
+        .expect_error("volume data also exists on node3");
+    cli.try_run(0, "volume move --no-copy data node3")
+        .await
+        .expect_error("node3 has no complete copy of volume wal");
 
     let removal = cli.try_run(0, "node rm --force node2").await;
-    assert!(removal.success() && removal.stderr.contains("volume wal is on node2, which was removed"), "{removal:?}");
-    cli.try_run(0, "volume move data node1").await.expect_error("which was removed from the cluster");
+    assert!(
+        removal.success()
+            && removal
+                .stderr
+                .contains("volume wal is on node2, which was removed"),
+        "{removal:?}"
+    );
+    cli.try_run(0, "volume move data node1")
+        .await
+        .expect_error("which was removed from the cluster");
     engine(&cli, 2).set_volume("wal", &archive(3));
     cli.run(0, "volume move --no-copy data node3").await;
     wait_for_db(&cli, 0, "node3").await;
     assert!(has_archive(&cli, 2, "data", 2) && has_archive(&cli, 2, "wal", 3));
-    assert!(!cli.run(0, "status --format json").await.contains("waiting for volumes"));
+    assert!(
+        !cli.run(0, "status --format json")
+            .await
+            .contains("waiting for volumes")
+    );
     cli.demo.shutdown().await;
 }
 
@@ -276,14 +420,23 @@ async fn backup_can_be_restored_elsewhere_while_volume_node_is_down() {
     cli.run(0, "volume export -o backup.tar data").await;
     wait_for_db(&cli, 0, "node2").await;
     cli.demo.kill(1).await;
-    cli.wait_for_output(0, "volume ls", |text| text.contains("Unavailable")).await;
+    cli.wait_for_output(0, "volume ls", |text| text.contains("Unavailable"))
+        .await;
     let link = cli.run(0, "dashboard").await;
     let addr: std::net::SocketAddr = link.split('/').nth(2).unwrap().parse().unwrap();
     let metrics = http::get("/metrics").send(addr).await.body;
-    assert!(metrics.contains("peer_volume_unavailable{volume=\"data\",node=\"node2\"} 1\n"), "{metrics}");
-    cli.try_run(0, "volume move data node3").await.expect_error("node2");
-    cli.try_run(0, "volume import --replace data backup.tar").await.expect_error("with --node NODE");
-    cli.run(0, "volume import --replace --node node3 data backup.tar").await;
+    assert!(
+        metrics.contains("peer_volume_unavailable{volume=\"data\",node=\"node2\"} 1\n"),
+        "{metrics}"
+    );
+    cli.try_run(0, "volume move data node3")
+        .await
+        .expect_error("node2");
+    cli.try_run(0, "volume import --replace data backup.tar")
+        .await
+        .expect_error("with --node NODE");
+    cli.run(0, "volume import --replace --node node3 data backup.tar")
+        .await;
     wait_for_db(&cli, 0, "node3").await;
     assert!(has_archive(&cli, 2, "data", 1));
     cli.demo.shutdown().await;
@@ -292,10 +445,26 @@ async fn backup_can_be_restored_elsewhere_while_volume_node_is_down() {
 #[tokio::test(flavor = "multi_thread")]
 async fn drain_names_bound_volume_and_release_starts_task_empty() {
     let cli = start_with_db(2, &["data"]).await;
-    let drain = cli.try_run(0, "node update --availability drain node2").await;
-    assert!(drain.success() && drain.stderr.contains("volume data is bound to node2, so db cannot run"), "{drain:?}");
-    cli.wait_for_output(0, "service ps --no-trunc db", |text| text.contains("peer volume move data")).await;
-    assert!(cli.try_run(0, "status").await.stderr.contains("on node2, which is drained: data; move them"));
+    let drain = cli
+        .try_run(0, "node update --availability drain node2")
+        .await;
+    assert!(
+        drain.success()
+            && drain
+                .stderr
+                .contains("volume data is bound to node2, so db cannot run"),
+        "{drain:?}"
+    );
+    cli.wait_for_output(0, "service ps --no-trunc db", |text| {
+        text.contains("peer volume move data")
+    })
+    .await;
+    assert!(
+        cli.try_run(0, "status")
+            .await
+            .stderr
+            .contains("on node2, which is drained: data; move them")
+    );
     // The export stops the task, which must then resume on the drained node.
     cli.run(0, "volume export -o data.tar data").await;
     wait_for_db(&cli, 0, "node2").await;
@@ -322,7 +491,8 @@ async fn drain_with_move_volumes_moves_data_to_suitable_node() {
     let drain = "node update --availability drain --move-volumes node2";
     let error = cli.try_run(0, drain).await.expect_failure();
     assert!(
-        error.contains("node2 was not drained") && error.contains("`peer volume move --replace wal node3`"),
+        error.contains("node2 was not drained")
+            && error.contains("`peer volume move --replace wal node3`"),
         "{error}"
     );
     assert!(!cli.run(0, "node ls").await.contains("Drain") && has_archive(&cli, 2, "wal", 2));
@@ -341,12 +511,19 @@ async fn changed_volume_options_fail_deploy_and_name_node_and_volume() {
     let deploy = async |device: &str| {
         let service = "db: {image: 'demo/greeter:1', volumes: ['data:/data'], deploy: {placement: {constraints: [node.hostname==node2]}, update_config: {monitor: 100ms}}}";
         let volume = format!("data: {{driver_opts: {{type: none, o: bind, device: {device}}}}}");
-        cli.write_file("stack.yml", &format!("services: {{{service}}}\nvolumes: {{{volume}}}\n"));
-        cli.try_run(0, "stack deploy --resolve-image never -c stack.yml st").await
+        cli.write_file(
+            "stack.yml",
+            &format!("services: {{{service}}}\nvolumes: {{{volume}}}\n"),
+        );
+        cli.try_run(0, "stack deploy --resolve-image never -c stack.yml st")
+            .await
     };
     deploy("/srv/old").await.expect_success();
     let output = deploy("/srv/new").await;
     let expected = "volume st_data already exists on node2 with other options (device)";
-    assert!(!output.success() && output.text().contains(expected), "{output:?}");
+    assert!(
+        !output.success() && output.text().contains(expected),
+        "{output:?}"
+    );
     cli.demo.shutdown().await;
 }

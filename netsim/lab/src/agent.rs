@@ -24,8 +24,15 @@ pub struct AgentUsage {
 
 impl fmt::Display for AgentUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { resident_mib, open_files, disk_kib } = self;
-        write!(f, "{resident_mib} MiB, {open_files} open files, {disk_kib} KiB on disk")
+        let Self {
+            resident_mib,
+            open_files,
+            disk_kib,
+        } = self;
+        write!(
+            f,
+            "{resident_mib} MiB, {open_files} open files, {disk_kib} KiB on disk"
+        )
     }
 }
 
@@ -35,23 +42,43 @@ impl Lab {
     pub fn start_agent(&self, node: usize, token: Option<&str>) -> Result<()> {
         let mut command = self.agent_command(node)?;
         if let Some(token) = token {
-            command.args(["--join", &address(1)]).env("PEER_TOKEN", token);
+            command
+                .args(["--join", &address(1)])
+                .env("PEER_TOKEN", token);
         }
-        self.run_agent(node, command, || self.peer(node, &["status"]).is_ok_and(|o| o.status.success()))
+        self.run_agent(node, command, || {
+            self.peer(node, &["status"])
+                .is_ok_and(|o| o.status.success())
+        })
     }
 
     /// Starts a member's agent with its API on TCP port 2376.
     pub fn start_agent_with_tcp_api(&self, node: usize) -> Result<()> {
         let mut command = self.agent_command(node)?;
         command.args(["--api", &format!("tcp://{}:2376", address(node))]);
-        self.run_agent(node, command, || self.peer(node, &["status"]).is_ok_and(|o| o.status.success()))
+        self.run_agent(node, command, || {
+            self.peer(node, &["status"])
+                .is_ok_and(|o| o.status.success())
+        })
     }
 
     /// Starts an agent that creates a cluster from a backup with the passphrase in a file.
-    pub fn start_agent_from_backup(&self, node: usize, backup: &Path, passphrase: &Path) -> Result<()> {
+    pub fn start_agent_from_backup(
+        &self,
+        node: usize,
+        backup: &Path,
+        passphrase: &Path,
+    ) -> Result<()> {
         let mut command = self.agent_command(node)?;
-        command.arg("--restore").arg(backup).arg("--restore-passphrase-file").arg(passphrase);
-        self.run_agent(node, command, || self.peer(node, &["status"]).is_ok_and(|o| o.status.success()))
+        command
+            .arg("--restore")
+            .arg(backup)
+            .arg("--restore-passphrase-file")
+            .arg(passphrase);
+        self.run_agent(node, command, || {
+            self.peer(node, &["status"])
+                .is_ok_and(|o| o.status.success())
+        })
     }
 
     /// Turns a node into a fresh machine: kills its agent and its network daemon, and deletes its data
@@ -63,7 +90,11 @@ impl Lab {
         let script = "docker ps -aq | xargs -r docker rm -f && docker network prune -f \
             && docker volume ls -q | xargs -r docker volume rm";
         let output = self.exec(node, &["sh", "-c", script].map(str::to_owned))?;
-        ensure!(output.status.success(), "cannot wipe node {node}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "cannot wipe node {node}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 
@@ -72,14 +103,19 @@ impl Lab {
     pub fn start_agent_on_standby(&self, node: usize) -> Result<()> {
         let mut command = self.agent_command(node)?;
         command.arg("--standby");
-        self.run_agent(node, command, || request(&self.socket(node), "GET", "/_ping", None).is_ok())
+        self.run_agent(node, command, || {
+            request(&self.socket(node), "GET", "/_ping", None).is_ok()
+        })
     }
 
     /// Starts a member's agent without `--advertise-addr`, and discards its saved options.
     pub fn start_agent_with_detected_address(&self, node: usize) -> Result<()> {
         let command = self.agent_command_without_address(node)?;
         fs::remove_file(self.agent_data_dir(node).join("settings.json"))?;
-        self.run_agent(node, command, || self.peer(node, &["status"]).is_ok_and(|o| o.status.success()))
+        self.run_agent(node, command, || {
+            self.peer(node, &["status"])
+                .is_ok_and(|o| o.status.success())
+        })
     }
 
     /// Builds the command that starts an agent. Its output goes to [`Lab::log_file`].
@@ -94,11 +130,23 @@ impl Lab {
         if running_pid(&self.agent_pid_file(node)).is_some() {
             bail!("the agent of node {node} is already running");
         }
-        let log = fs::OpenOptions::new().create(true).append(true).open(self.log_file(node))?;
+        let log = fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.log_file(node))?;
         let mut command = self.marked_command("ip");
-        command.args(["netns", "exec", &namespace(node), "setsid"]).arg(peer).arg("start");
-        command.arg("--data-dir").arg(self.agent_data_dir(node)).arg("--socket").arg(self.socket(node));
-        command.arg("--engine").arg(format!("unix://{}", self.engine_socket(node).display()));
+        command
+            .args(["netns", "exec", &namespace(node), "setsid"])
+            .arg(peer)
+            .arg("start");
+        command
+            .arg("--data-dir")
+            .arg(self.agent_data_dir(node))
+            .arg("--socket")
+            .arg(self.socket(node));
+        command
+            .arg("--engine")
+            .arg(format!("unix://{}", self.engine_socket(node).display()));
         command.args(["--hostname", &format!("node{node}")]);
         // The agent persists this setting, so a later start without the flag keeps the setting.
         if let Some(mesh) = &self.agents.mesh {
@@ -115,13 +163,25 @@ impl Lab {
     }
 
     fn agent_binary(&self, node: usize) -> Result<PathBuf> {
-        let overrides = self.agents.binary_overrides.lock().unwrap_or_else(PoisonError::into_inner);
-        overrides.get(&node).or(self.config.peer.as_ref()).cloned().context("this lab has no agents")
+        let overrides = self
+            .agents
+            .binary_overrides
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        overrides
+            .get(&node)
+            .or(self.config.peer.as_ref())
+            .cloned()
+            .context("this lab has no agents")
     }
 
     /// Sets the binary of the node's next start.
     pub fn install(&self, node: usize, binary: &std::path::Path) {
-        self.agents.binary_overrides.lock().unwrap_or_else(PoisonError::into_inner).insert(node, binary.to_owned());
+        self.agents
+            .binary_overrides
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(node, binary.to_owned());
     }
 
     /// Starts an agent that is already a cluster member, without waiting for it.
@@ -139,12 +199,17 @@ impl Lab {
 
     fn run_agent(&self, node: usize, command: Command, responds: impl Fn() -> bool) -> Result<()> {
         self.spawn_agent_process(node, command)?;
-        wait_until(&format!("the agent of node {node} responds"), STARTUP_TIMEOUT, || {
-            responds() || running_pid(&self.agent_pid_file(node)).is_none()
-        })?;
+        wait_until(
+            &format!("the agent of node {node} responds"),
+            STARTUP_TIMEOUT,
+            || responds() || running_pid(&self.agent_pid_file(node)).is_none(),
+        )?;
         if running_pid(&self.agent_pid_file(node)).is_none() {
             let log = fs::read_to_string(self.log_file(node)).unwrap_or_default();
-            bail!("the agent of node {node} exited: {}", log.lines().last().unwrap_or("(empty log)"));
+            bail!(
+                "the agent of node {node} exited: {}",
+                log.lines().last().unwrap_or("(empty log)")
+            );
         }
         Ok(())
     }
@@ -152,12 +217,14 @@ impl Lab {
     /// Sends SIGKILL to the agent and waits for it to exit. The engine and the network daemon keep
     /// running.
     pub fn kill_agent(&self, node: usize) -> Result<()> {
-        kill(&self.agent_pid_file(node), "KILL").with_context(|| format!("the agent of node {node}"))
+        kill(&self.agent_pid_file(node), "KILL")
+            .with_context(|| format!("the agent of node {node}"))
     }
 
     /// Sends SIGTERM to the agent and waits for it to exit.
     pub fn stop_agent(&self, node: usize) -> Result<()> {
-        kill(&self.agent_pid_file(node), "TERM").with_context(|| format!("the agent of node {node}"))
+        kill(&self.agent_pid_file(node), "TERM")
+            .with_context(|| format!("the agent of node {node}"))
     }
 
     /// Sends a signal, such as `STOP` or `CONT`, to the agent.
@@ -184,20 +251,32 @@ impl Lab {
             let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             arguments.split(|byte| *byte == 0).nth(1) == Some(b"net")
         };
-        String::from_utf8_lossy(&output.stdout).lines().filter_map(|line| line.parse().ok()).find(is_daemon)
+        String::from_utf8_lossy(&output.stdout)
+            .lines()
+            .filter_map(|line| line.parse().ok())
+            .find(is_daemon)
     }
 
     /// Sends SIGKILL to the node's network daemon, if it is running, and waits for it to exit. A
     /// running agent then starts a new daemon.
     pub fn kill_network_daemon(&self, node: usize) -> Result<()> {
-        let Some(pid) = self.network_daemon_pid(node) else { return Ok(()) };
+        let Some(pid) = self.network_daemon_pid(node) else {
+            return Ok(());
+        };
         sh(&format!("kill -KILL {pid}"))?;
-        wait_until(&format!("process {pid} has exited"), STARTUP_TIMEOUT, || self.network_daemon_pid(node) != Some(pid))
+        wait_until(
+            &format!("process {pid} has exited"),
+            STARTUP_TIMEOUT,
+            || self.network_daemon_pid(node) != Some(pid),
+        )
     }
 
     /// Returns the pids of the node's agent and network daemon, if they are running.
     pub(super) fn peer_pids(&self, node: usize) -> Vec<u32> {
-        running_pid(&self.agent_pid_file(node)).into_iter().chain(self.network_daemon_pid(node)).collect()
+        running_pid(&self.agent_pid_file(node))
+            .into_iter()
+            .chain(self.network_daemon_pid(node))
+            .collect()
     }
 
     /// Simulates a power cut: takes the link down and kills the agent, the network daemon, the
@@ -216,7 +295,11 @@ impl Lab {
     pub fn power_on(&self, node: usize) -> Result<()> {
         self.set_link(node, true)?;
         self.start_engine(node)?;
-        if self.config.peer.is_some() { self.start_agent(node, None) } else { Ok(()) }
+        if self.config.peer.is_some() {
+            self.start_agent(node, None)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns true if the node's agent process is running.
@@ -240,30 +323,54 @@ impl Lab {
 
     /// Returns the agent's pid. Fails if the agent is not running.
     pub fn agent_pid(&self, node: usize) -> Result<u32> {
-        running_pid(&self.agent_pid_file(node)).with_context(|| format!("the agent of node {node} is not running"))
+        running_pid(&self.agent_pid_file(node))
+            .with_context(|| format!("the agent of node {node} is not running"))
     }
 
     /// Runs `peer ARGS` against a node's agent.
     pub fn peer(&self, node: usize, args: &[&str]) -> Result<Output> {
-        let peer = self.config.peer.as_ref().context("this lab has no agents")?;
+        let peer = self
+            .config
+            .peer
+            .as_ref()
+            .context("this lab has no agents")?;
         let host = format!("unix://{}", self.socket(node).display());
-        Ok(Command::new(peer).args(["-H", &host]).args(args).stdin(Stdio::null()).output()?)
+        Ok(Command::new(peer)
+            .args(["-H", &host])
+            .args(args)
+            .stdin(Stdio::null())
+            .output()?)
     }
 
     /// Like [`Lab::peer`], but kills the command after `seconds`.
     pub fn peer_with_timeout(&self, node: usize, seconds: u64, args: &[&str]) -> Result<Output> {
-        let peer = self.config.peer.as_ref().context("this lab has no agents")?;
+        let peer = self
+            .config
+            .peer
+            .as_ref()
+            .context("this lab has no agents")?;
         let host = format!("unix://{}", self.socket(node).display());
         let mut command = Command::new("timeout");
-        command.args(["-s", "KILL", &seconds.to_string()]).arg(peer).args(["-H", &host]).args(args);
+        command
+            .args(["-s", "KILL", &seconds.to_string()])
+            .arg(peer)
+            .args(["-H", &host])
+            .args(args);
         Ok(command.stdin(Stdio::null()).output()?)
     }
 
     /// Like [`Lab::peer`], but returns stdout and fails on a non-zero exit status.
     pub fn peer_ok(&self, node: usize, args: &[&str]) -> Result<String> {
         let output = self.peer(node, args)?;
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        ensure!(output.status.success(), "peer {} on node {node}: {out}{err}", args.join(" "));
+        let (out, err) = (
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr),
+        );
+        ensure!(
+            output.status.success(),
+            "peer {} on node {node}: {out}{err}",
+            args.join(" ")
+        );
         Ok(out.into_owned())
     }
 
@@ -276,11 +383,29 @@ impl Lab {
     /// Builds the command that [`Lab::exec`] would run.
     pub fn command(&self, node: usize, command: &[String]) -> Command {
         let mut process = Command::new("ip");
-        process.args(["netns", "exec", &namespace(node)]).args(command);
-        let binary_dir = self.config.peer.as_ref().and_then(|p| p.parent()).map(Path::display);
-        process.env("PATH", binary_dir.map_or(search_path(), |binary_dir| format!("{binary_dir}:{}", search_path())));
-        process.env("PEER_HOST", format!("unix://{}", self.socket(node).display()));
-        process.env("DOCKER_HOST", format!("unix://{}", self.engine_socket(node).display()));
+        process
+            .args(["netns", "exec", &namespace(node)])
+            .args(command);
+        let binary_dir = self
+            .config
+            .peer
+            .as_ref()
+            .and_then(|p| p.parent())
+            .map(Path::display);
+        process.env(
+            "PATH",
+            binary_dir.map_or(search_path(), |binary_dir| {
+                format!("{binary_dir}:{}", search_path())
+            }),
+        );
+        process.env(
+            "PEER_HOST",
+            format!("unix://{}", self.socket(node).display()),
+        );
+        process.env(
+            "DOCKER_HOST",
+            format!("unix://{}", self.engine_socket(node).display()),
+        );
         process
     }
 
@@ -289,17 +414,30 @@ impl Lab {
         let pid = self.agent_pid(node)?;
         let resident_mib = super::bench::memory_kib(pid, "Rss")? / 1024;
         let open_files = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
-        Ok(AgentUsage { resident_mib, open_files, disk_kib: self.disk_kib(node)? })
+        Ok(AgentUsage {
+            resident_mib,
+            open_files,
+            disk_kib: self.disk_kib(node)?,
+        })
     }
 
     /// Returns one line per node with the state of its engine, agent and link.
     pub fn status(&self) -> String {
-        let describe =
-            |pid: Result<u32>| pid.map_or("is not running".to_owned(), |pid| format!("is running (pid {pid})"));
+        let describe = |pid: Result<u32>| {
+            pid.map_or("is not running".to_owned(), |pid| {
+                format!("is running (pid {pid})")
+            })
+        };
         let line = |node: usize| {
-            let (engine, agent) = (describe(self.engine_pid(node)), describe(self.agent_pid(node)));
+            let (engine, agent) = (
+                describe(self.engine_pid(node)),
+                describe(self.agent_pid(node)),
+            );
             let link_state = if self.is_link_up(node) { "up" } else { "down" };
-            format!("node {node} {}: engine {engine}, agent {agent}, link {link_state}\n", address(node))
+            format!(
+                "node {node} {}: engine {engine}, agent {agent}, link {link_state}\n",
+                address(node)
+            )
         };
         (1..=self.config.nodes).map(line).collect()
     }

@@ -65,18 +65,33 @@ struct RoundTimes {
 
 /// Runs the idle and creation benchmarks, each in a new lab.
 pub fn run(config: BenchConfig) -> Result<Report> {
-    ensure!(config.rounds > 0 && config.replicas > 0, "--rounds and --replicas must be at least 1");
-    let lab = |nodes| LabConfig { nodes, dir: config.dir.clone(), peer: Some(config.peer.clone()) };
+    ensure!(
+        config.rounds > 0 && config.replicas > 0,
+        "--rounds and --replicas must be at least 1"
+    );
+    let lab = |nodes| LabConfig {
+        nodes,
+        dir: config.dir.clone(),
+        peer: Some(config.peer.clone()),
+    };
     let stopwatch = CpuStopwatch::start()?;
-    eprintln!("Measuring one idle agent for {} s ...", config.idle.as_secs());
+    eprintln!(
+        "Measuring one idle agent for {} s ...",
+        config.idle.as_secs()
+    );
     let mut single_node = Lab::up(lab(1))?;
     let idle = measure_idle(&single_node, config.idle)?;
     single_node.down()?;
 
-    eprintln!("{} replicas on {} nodes, {} rounds ...", config.replicas, config.nodes, config.rounds);
+    eprintln!(
+        "{} replicas on {} nodes, {} rounds ...",
+        config.replicas, config.nodes, config.rounds
+    );
     let mut cluster = Lab::up(lab(config.nodes))?;
     let image = image("1");
-    wait_until("all nodes are ready", TIMEOUT, || count_ready(&cluster).is_ok_and(|count| count == config.nodes))?;
+    wait_until("all nodes are ready", TIMEOUT, || {
+        count_ready(&cluster).is_ok_and(|count| count == config.nodes)
+    })?;
     let mut create = Vec::new();
     // Round 0 warms the caches and is discarded.
     for round in 0..=config.rounds {
@@ -93,12 +108,22 @@ pub fn run(config: BenchConfig) -> Result<Report> {
         }
     }
     cluster.down()?;
-    Ok(Report { config, idle, create, busy_cores: stopwatch.average_busy_cores()? })
+    Ok(Report {
+        config,
+        idle,
+        create,
+        busy_cores: stopwatch.average_busy_cores()?,
+    })
 }
 
 fn count_ready(lab: &Lab) -> Result<usize> {
     let nodes = request_json(&lab.socket(1), "GET", "/nodes", None)?;
-    Ok(nodes.as_array().into_iter().flatten().filter(|node| node["Status"]["State"] == "ready").count())
+    Ok(nodes
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|node| node["Status"]["State"] == "ready")
+        .count())
 }
 
 /// Returns the seconds that an ideal orchestrator with no scheduling delay would take. It sends the
@@ -131,7 +156,12 @@ pub(super) fn remove_containers(lab: &Lab) -> Result<()> {
     for node in 1..=lab.config.nodes {
         let socket = lab.engine_socket(node);
         for container in containers(lab, node)? {
-            request(&socket, "DELETE", &format!("/containers/{container}?force=1"), None)?;
+            request(
+                &socket,
+                "DELETE",
+                &format!("/containers/{container}?force=1"),
+                None,
+            )?;
         }
     }
     Ok(())
@@ -142,7 +172,12 @@ fn start_on_engine(socket: &Path, image: &str, share: usize) -> Result<()> {
         return Ok(());
     }
     if request(socket, "GET", &format!("/images/{image}/json"), None).is_err() {
-        request(socket, "POST", &format!("/images/create?fromImage={image}"), None)?;
+        request(
+            socket,
+            "POST",
+            &format!("/images/create?fromImage={image}"),
+            None,
+        )?;
     }
     let starts: Vec<_> = (0..share)
         .map(|_| {
@@ -160,22 +195,36 @@ fn create_container(socket: &Path, image: &str) -> Result<String> {
 }
 
 fn start_container(socket: &Path, container: &str) -> Result<()> {
-    request(socket, "POST", &format!("/containers/{container}/start"), None).map(drop)
+    request(
+        socket,
+        "POST",
+        &format!("/containers/{container}/start"),
+        None,
+    )
+    .map(drop)
 }
 
 /// Imitates a drain of the last node and returns the elapsed seconds. Stops its containers one at a
 /// time, and after each starts a replacement that was already created on another node.
 pub(super) fn move_on_engines(lab: &Lab, image: &str) -> Result<f64> {
     let last = lab.config.nodes;
-    let moves = containers(lab, last)?.into_iter().enumerate().map(|(index, old)| {
-        let socket = lab.engine_socket(1 + index % (last - 1));
-        let new = create_container(&socket, image)?;
-        Ok((old, socket, new))
-    });
+    let moves = containers(lab, last)?
+        .into_iter()
+        .enumerate()
+        .map(|(index, old)| {
+            let socket = lab.engine_socket(1 + index % (last - 1));
+            let new = create_container(&socket, image)?;
+            Ok((old, socket, new))
+        });
     let moves = moves.collect::<Result<Vec<_>>>()?;
     let started_at = Instant::now();
     for (old, socket, new) in moves {
-        request(&lab.engine_socket(last), "POST", &format!("/containers/{old}/stop"), None)?;
+        request(
+            &lab.engine_socket(last),
+            "POST",
+            &format!("/containers/{old}/stop"),
+            None,
+        )?;
         start_container(&socket, &new)?;
     }
     Ok(started_at.elapsed().as_secs_f64())
@@ -200,7 +249,11 @@ fn time_peer(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
     let mut tasks = serde_json::Value::Null;
     let all_running = || {
         tasks = request_json(&socket, "GET", "/tasks", None)?;
-        let running = tasks.as_array().into_iter().flatten().filter(|task| task["Status"]["State"] == "running");
+        let running = tasks
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|task| task["Status"]["State"] == "running");
         Ok(running.count() == replicas)
     };
     if poll(TIMEOUT, |_| POLL_INTERVAL, all_running)?.is_none() {
@@ -209,7 +262,8 @@ fn time_peer(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
     let elapsed = started_at.elapsed().as_secs_f64();
     request(&socket, "DELETE", &format!("/services/{SERVICE}"), None)?;
     wait_until("the service's containers are gone", TIMEOUT, || {
-        (1..=lab.config.nodes).all(|node| containers(lab, node).is_ok_and(|remaining| remaining.is_empty()))
+        (1..=lab.config.nodes)
+            .all(|node| containers(lab, node).is_ok_and(|remaining| remaining.is_empty()))
     })?;
     Ok(elapsed)
 }
@@ -238,39 +292,61 @@ pub(super) fn running_containers(lab: &Lab, node: usize) -> Result<Vec<String>> 
 fn list_containers(lab: &Lab, node: usize, path: &str) -> Result<Vec<String>> {
     let response = request_json(&lab.engine_socket(node), "GET", path, None)?;
     let ids = response.as_array().context("no list")?.iter();
-    ids.map(|container| container["Id"].as_str().map(str::to_owned).context("no id")).collect()
+    ids.map(|container| container["Id"].as_str().map(str::to_owned).context("no id"))
+        .collect()
 }
 
 fn measure_idle(lab: &Lab, wall: Duration) -> Result<IdleUsage> {
     // The figures for the agent include the network daemon.
     let pids = lab.peer_pids(1);
     let peer_cpu_s = || pids.iter().map(|pid| cpu_s(*pid)).sum::<Result<f64>>();
-    let peer_memory_kib = |key| pids.iter().map(|pid| memory_kib(*pid, key)).sum::<Result<u64>>();
+    let peer_memory_kib = |key| {
+        pids.iter()
+            .map(|pid| memory_kib(*pid, key))
+            .sum::<Result<u64>>()
+    };
     let engine = dockerd_pid(lab, 1)?;
     thread::sleep(WARM_UP);
     let (started_at, agent_before, engine_before) = (Instant::now(), peer_cpu_s()?, cpu_s(engine)?);
     thread::sleep(wall);
     let wall_s = started_at.elapsed().as_secs_f64();
-    let (agent_cpu_s, engine_cpu_s) = (peer_cpu_s()? - agent_before, cpu_s(engine)? - engine_before);
+    let (agent_cpu_s, engine_cpu_s) =
+        (peer_cpu_s()? - agent_before, cpu_s(engine)? - engine_before);
     let (rss_kib, pss_kib) = (peer_memory_kib("Rss")?, peer_memory_kib("Pss")?);
     lab.stop_agent(1)?;
     let before = cpu_s(engine)?;
     thread::sleep(wall);
-    Ok(IdleUsage { rss_kib, pss_kib, agent_cpu_s, engine_cpu_s, engine_alone_cpu_s: cpu_s(engine)? - before, wall_s })
+    Ok(IdleUsage {
+        rss_kib,
+        pss_kib,
+        agent_cpu_s,
+        engine_cpu_s,
+        engine_alone_cpu_s: cpu_s(engine)? - before,
+        wall_s,
+    })
 }
 
 /// Returns the pid of dockerd, which is the child of the engine's init process.
 pub(super) fn dockerd_pid(lab: &Lab, node: usize) -> Result<u32> {
     let init = lab.engine_pid(node)?;
     let children = fs::read_to_string(format!("/proc/{init}/task/{init}/children"))?;
-    children.split_whitespace().next().and_then(|field| field.parse().ok()).context("the engine has no process")
+    children
+        .split_whitespace()
+        .next()
+        .and_then(|field| field.parse().ok())
+        .context("the engine has no process")
 }
 
 /// Returns the user and system CPU seconds of a process, including threads that have exited.
 pub(super) fn cpu_s(pid: u32) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // Skip the command name, which may contain any character.
-    let fields: Vec<&str> = stat.rsplit(") ").next().unwrap_or_default().split_whitespace().collect();
+    let fields: Vec<&str> = stat
+        .rsplit(") ")
+        .next()
+        .unwrap_or_default()
+        .split_whitespace()
+        .collect();
     let ticks: u64 = fields
         .get(11..13)
         .context("/proc/PID/stat has too few fields")?
@@ -284,8 +360,11 @@ pub(super) fn cpu_s(pid: u32) -> Result<f64> {
 /// Returns a field of `/proc/PID/smaps_rollup`, such as `Rss` or `Pss`.
 pub(super) fn memory_kib(pid: u32, key: &str) -> Result<u64> {
     let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
-    let line = rollup.lines().find_map(|line| line.strip_prefix(&format!("{key}:")));
-    line.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).context("cannot parse /proc/PID/smaps_rollup")
+    let line = rollup
+        .lines()
+        .find_map(|line| line.strip_prefix(&format!("{key}:")));
+    line.and_then(|rest| rest.split_whitespace().next()?.parse().ok())
+        .context("cannot parse /proc/PID/smaps_rollup")
 }
 
 /// Stopwatch for the CPU time of the whole machine.
@@ -298,10 +377,17 @@ impl CpuStopwatch {
     pub(super) fn start() -> Result<Self> {
         let stat = fs::read_to_string("/proc/stat")?;
         let line = stat.lines().next().context("/proc/stat is empty")?;
-        let ticks: Vec<u64> = line.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect();
+        let ticks: Vec<u64> = line
+            .split_whitespace()
+            .skip(1)
+            .filter_map(|field| field.parse().ok())
+            .collect();
         // Count all states except idle and iowait.
         let busy = ticks.iter().take(8).sum::<u64>() - ticks.iter().skip(3).take(2).sum::<u64>();
-        Ok(Self { started_at: Instant::now(), ticks: busy })
+        Ok(Self {
+            started_at: Instant::now(),
+            ticks: busy,
+        })
     }
 
     /// Returns the CPU seconds used since the stopwatch started.
@@ -338,19 +424,42 @@ impl Report {
         [
             ("create_engines_alone", alone, "s", None),
             ("create_peer", peer, "s", None),
-            ("create_ratio", median(self.create.iter().map(|round| round.peer_s / round.alone_s)), "x", Some(1.2)),
+            (
+                "create_ratio",
+                median(self.create.iter().map(|round| round.peer_s / round.alone_s)),
+                "x",
+                Some(1.2),
+            ),
             ("idle_rss", idle.rss_kib as f64 / 1024.0, "MiB", Some(30.0)),
             ("idle_pss", idle.pss_kib as f64 / 1024.0, "MiB", None),
-            ("idle_cpu_agent", percent(idle.agent_cpu_s), "% of a core", Some(0.5)),
-            ("idle_cpu_engine_with_agent", percent(idle.engine_cpu_s), "% of a core", None),
-            ("idle_cpu_engine_alone", percent(idle.engine_alone_cpu_s), "% of a core", None),
+            (
+                "idle_cpu_agent",
+                percent(idle.agent_cpu_s),
+                "% of a core",
+                Some(0.5),
+            ),
+            (
+                "idle_cpu_engine_with_agent",
+                percent(idle.engine_cpu_s),
+                "% of a core",
+                None,
+            ),
+            (
+                "idle_cpu_engine_alone",
+                percent(idle.engine_alone_cpu_s),
+                "% of a core",
+                None,
+            ),
             ("machine_busy", self.busy_cores, "cores in total", None),
         ]
     }
 
     /// Renders the results as a plain-text table.
     pub fn table(&self) -> String {
-        let mut text = format!("{:<28} {:>9} {:<18} {}\n", "metric", "median", "unit", "goal");
+        let mut text = format!(
+            "{:<28} {:>9} {:<18} {}\n",
+            "metric", "median", "unit", "goal"
+        );
         for (name, value, unit, goal) in self.metrics() {
             let goal = match goal {
                 Some(goal) if value <= goal => format!("<= {goal} reached"),
@@ -365,8 +474,11 @@ impl Report {
 
     /// Returns the results as JSON, including every round.
     pub fn json(&self) -> Value {
-        let metrics: serde_json::Map<String, Value> =
-            self.metrics().into_iter().map(|(name, value, unit, _)| (name.to_owned(), json!([value, unit]))).collect();
+        let metrics: serde_json::Map<String, Value> = self
+            .metrics()
+            .into_iter()
+            .map(|(name, value, unit, _)| (name.to_owned(), json!([value, unit])))
+            .collect();
         json!({
             "nodes": self.config.nodes,
             "replicas": self.config.replicas,

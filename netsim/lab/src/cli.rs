@@ -406,7 +406,11 @@ impl LabCommand {
 /// not exist.
 fn peer_binary(path: Option<PathBuf>) -> Result<PathBuf> {
     let peer = path.unwrap_or(std::env::current_exe()?.with_file_name("peer"));
-    ensure!(peer.exists(), "{} does not exist: build it, or pass its path with --peer", peer.display());
+    ensure!(
+        peer.exists(),
+        "{} does not exist: build it, or pass its path with --peer",
+        peer.display()
+    );
     Ok(peer)
 }
 
@@ -426,7 +430,11 @@ fn run_watchdog(dir: PathBuf) -> Result<()> {
 /// Returns the `--dir` argument that selects this lab, or an empty string for the default
 /// directory.
 fn dir_arg(dir: &Path) -> String {
-    if dir == Path::new(DEFAULT_DIR) { String::new() } else { format!(" --dir {}", dir.display()) }
+    if dir == Path::new(DEFAULT_DIR) {
+        String::new()
+    } else {
+        format!(" --dir {}", dir.display())
+    }
 }
 
 /// Runs the scale benchmark. Its directory is beside `dir`, so that a lab can exist at the same
@@ -435,7 +443,11 @@ fn run_scale(dir: &Path, args: ScaleArgs) -> Result<()> {
     let report = scale::run(&ScaleConfig {
         dir: format!("{}-scale-{}", dir.display(), std::process::id()).into(),
         peer: std::path::absolute(peer_binary(args.peer)?)?,
-        benchmarks: if args.benchmarks.is_empty() { Benchmark::value_variants().to_vec() } else { args.benchmarks },
+        benchmarks: if args.benchmarks.is_empty() {
+            Benchmark::value_variants().to_vec()
+        } else {
+            args.benchmarks
+        },
         tasks: args.tasks,
         drained_tasks: args.drained_tasks,
         services: args.services,
@@ -450,7 +462,11 @@ fn run_scale(dir: &Path, args: ScaleArgs) -> Result<()> {
         let text = serde_json::to_string_pretty(&report)? + "\n";
         std::fs::write(&path, text).with_context(|| path.display().to_string())?;
     }
-    ensure!(report.unfinished() == 0, "{} rows were not finished", report.unfinished());
+    ensure!(
+        report.unfinished() == 0,
+        "{} rows were not finished",
+        report.unfinished()
+    );
     Ok(())
 }
 
@@ -459,63 +475,207 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
     if let LabCommand::Scale(args) = command {
         return run_scale(&dir, args);
     }
-    if let LabCommand::Chaos { nodes, minutes, seed, peer, out } = command {
+    if let LabCommand::Chaos {
+        nodes,
+        minutes,
+        seed,
+        peer,
+        out,
+    } = command
+    {
         let (peer, duration) = (peer_binary(peer)?, Duration::from_secs(60 * minutes));
-        let outcome = chaos::run(&ChaosConfig { dir, peer, nodes, duration, seed, artifacts_dir: out })?;
-        ensure!(outcome.violations.is_empty(), "{} invariant violations", outcome.violations.len());
+        let outcome = chaos::run(&ChaosConfig {
+            dir,
+            peer,
+            nodes,
+            duration,
+            seed,
+            artifacts_dir: out,
+        })?;
+        ensure!(
+            outcome.violations.is_empty(),
+            "{} invariant violations",
+            outcome.violations.len()
+        );
         return Ok(());
     }
-    if let LabCommand::Faults { scenarios, seed, times, old, peer, out } = command {
-        let is_selected = |scenario: &Scenario| scenarios.is_empty() || scenarios.contains(scenario);
-        let selected: Vec<Scenario> = Scenario::value_variants().iter().copied().filter(is_selected).collect();
+    if let LabCommand::Faults {
+        scenarios,
+        seed,
+        times,
+        old,
+        peer,
+        out,
+    } = command
+    {
+        let is_selected =
+            |scenario: &Scenario| scenarios.is_empty() || scenarios.contains(scenario);
+        let selected: Vec<Scenario> = Scenario::value_variants()
+            .iter()
+            .copied()
+            .filter(is_selected)
+            .collect();
         let old = old.map(|old| peer_binary(Some(old))).transpose()?;
         let results = fault_scenarios::run(
-            &FaultsConfig { dir, peer: peer_binary(peer)?, seed, times, old_binary: old, artifacts_dir: out },
+            &FaultsConfig {
+                dir,
+                peer: peer_binary(peer)?,
+                seed,
+                times,
+                old_binary: old,
+                artifacts_dir: out,
+            },
             &selected,
         )?;
         let violations: usize = results.iter().map(|result| result.violations.len()).sum();
         ensure!(violations == 0, "{violations} invariant violations");
         return Ok(());
     }
-    if let LabCommand::Bench { against: Some(Competitor::Swarm), steps, docs, rounds, peer, .. } = command {
-        return swarm_bench::run(&SwarmBenchConfig { dir, peer: peer_binary(peer)?, rounds, steps, docs });
+    if let LabCommand::Bench {
+        against: Some(Competitor::Swarm),
+        steps,
+        docs,
+        rounds,
+        peer,
+        ..
+    } = command
+    {
+        return swarm_bench::run(&SwarmBenchConfig {
+            dir,
+            peer: peer_binary(peer)?,
+            rounds,
+            steps,
+            docs,
+        });
     }
-    if let LabCommand::Bench { nodes, replicas, rounds, idle, peer, json, .. } = command {
+    if let LabCommand::Bench {
+        nodes,
+        replicas,
+        rounds,
+        idle,
+        peer,
+        json,
+        ..
+    } = command
+    {
         let (peer, idle) = (peer_binary(peer)?, Duration::from_secs(idle));
-        let report = bench::run(BenchConfig { dir, peer, nodes, replicas, rounds, idle })?;
+        let report = bench::run(BenchConfig {
+            dir,
+            peer,
+            nodes,
+            replicas,
+            rounds,
+            idle,
+        })?;
         print!("{}", report.table());
         if let Some(path) = json {
-            std::fs::write(&path, format!("{:#}\n", report.json())).with_context(|| path.display().to_string())?;
+            std::fs::write(&path, format!("{:#}\n", report.json()))
+                .with_context(|| path.display().to_string())?;
         }
         return Ok(());
     }
-    if let LabCommand::Scenarios { nodes, scenarios, tag, mesh, clients, requests, think_time, at_most, peer } = command
+    if let LabCommand::Scenarios {
+        nodes,
+        scenarios,
+        tag,
+        mesh,
+        clients,
+        requests,
+        think_time,
+        at_most,
+        peer,
+    } = command
     {
-        let scenarios = if scenarios.is_empty() { LoadScenario::ALL.to_vec() } else { scenarios };
-        let (think_time, at_most) = (Duration::from_millis(think_time), Duration::from_secs(at_most));
-        let config = ScenarioConfig { tag, clients, think_time, requests, max_duration: at_most };
+        let scenarios = if scenarios.is_empty() {
+            LoadScenario::ALL.to_vec()
+        } else {
+            scenarios
+        };
+        let (think_time, at_most) = (
+            Duration::from_millis(think_time),
+            Duration::from_secs(at_most),
+        );
+        let config = ScenarioConfig {
+            tag,
+            clients,
+            think_time,
+            requests,
+            max_duration: at_most,
+        };
         ensure!(nodes >= 2, "--nodes {nodes}: must be at least 2");
-        let mut lab = Lab::up_with_mesh(LabConfig { nodes, dir, peer: Some(peer_binary(peer)?) }, &mesh)?;
+        let mut lab = Lab::up_with_mesh(
+            LabConfig {
+                nodes,
+                dir,
+                peer: Some(peer_binary(peer)?),
+            },
+            &mesh,
+        )?;
         let results = scenarios::run(&lab, &scenarios, &config)?;
         lab.down()?;
-        let failed = results.iter().filter(|result| result.has_unexpected_failures()).count();
-        ensure!(failed == 0, "requests failed in {failed} of {} loads", results.len());
+        let failed = results
+            .iter()
+            .filter(|result| result.has_unexpected_failures())
+            .count();
+        ensure!(
+            failed == 0,
+            "requests failed in {failed} of {} loads",
+            results.len()
+        );
         return Ok(());
     }
-    if let LabCommand::MeshFaults { nodes, faults, mesh, clients, think_time, peer } = command {
+    if let LabCommand::MeshFaults {
+        nodes,
+        faults,
+        mesh,
+        clients,
+        think_time,
+        peer,
+    } = command
+    {
         ensure!(nodes >= 3, "--nodes {nodes}: must be at least 3");
-        let faults = if faults.is_empty() { Fault::ALL.to_vec() } else { faults };
+        let faults = if faults.is_empty() {
+            Fault::ALL.to_vec()
+        } else {
+            faults
+        };
         let think_time = Duration::from_millis(think_time);
-        let config =
-            ScenarioConfig { tag: "1".to_owned(), clients, think_time, requests: 0, max_duration: Duration::ZERO };
-        let mut lab = Lab::up_with_mesh(LabConfig { nodes, dir, peer: Some(peer_binary(peer)?) }, &mesh)?;
+        let config = ScenarioConfig {
+            tag: "1".to_owned(),
+            clients,
+            think_time,
+            requests: 0,
+            max_duration: Duration::ZERO,
+        };
+        let mut lab = Lab::up_with_mesh(
+            LabConfig {
+                nodes,
+                dir,
+                peer: Some(peer_binary(peer)?),
+            },
+            &mesh,
+        )?;
         let results = faults::run(&lab, &faults, &config)?;
         lab.down()?;
         let missed = results.iter().filter(|result| !result.meets_goal()).count();
-        ensure!(missed == 0, "requests failed too late after the fault in {missed} of {} loads", results.len());
+        ensure!(
+            missed == 0,
+            "requests failed too late after the fault in {missed} of {} loads",
+            results.len()
+        );
         return Ok(());
     }
-    if let LabCommand::MeshBench { mesh, encryption, direct_ports, rounds, requests, seconds, peer, json } = command {
+    if let LabCommand::MeshBench {
+        mesh,
+        encryption,
+        direct_ports,
+        rounds,
+        requests,
+        seconds,
+        peer,
+        json,
+    } = command
+    {
         let peer = peer_binary(peer)?;
         let mut all = Vec::new();
         for mesh in mesh {
@@ -540,12 +700,30 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         }
         return Ok(());
     }
-    if let LabCommand::NetworkBench { rounds, seconds, peer } = command {
-        print!("{}", network_bench::run(dir, peer_binary(peer)?, rounds, seconds)?);
+    if let LabCommand::NetworkBench {
+        rounds,
+        seconds,
+        peer,
+    } = command
+    {
+        print!(
+            "{}",
+            network_bench::run(dir, peer_binary(peer)?, rounds, seconds)?
+        );
         return Ok(());
     }
-    if let LabCommand::Up { nodes, no_agents, mesh, peer } = command {
-        let peer = if no_agents { None } else { Some(peer_binary(peer)?) };
+    if let LabCommand::Up {
+        nodes,
+        no_agents,
+        mesh,
+        peer,
+    } = command
+    {
+        let peer = if no_agents {
+            None
+        } else {
+            Some(peer_binary(peer)?)
+        };
         println!("Starting {nodes} nodes in {} ...", dir.display());
         let dir_arg = dir_arg(&dir);
         let config = LabConfig { nodes, dir, peer };
@@ -553,13 +731,23 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
             Some(mesh) => Lab::up_with_mesh(config, &mesh)?,
             None => Lab::up(config)?,
         };
-        let (first_image, has_agents, socket) = (image("1"), lab.config.peer.is_some(), lab.socket(1));
+        let (first_image, has_agents, socket) =
+            (image("1"), lab.config.peer.is_some(), lab.socket(1));
         lab.detach();
-        let example = if has_agents { "peer node ls" } else { "docker info" };
-        println!("The lab is up. Images: {first_image}, and the tags :2, :crash, :sick, :exit, :slow-stop.");
+        let example = if has_agents {
+            "peer node ls"
+        } else {
+            "docker info"
+        };
+        println!(
+            "The lab is up. Images: {first_image}, and the tags :2, :crash, :sick, :exit, :slow-stop."
+        );
         println!("Try: lab{dir_arg} exec 1 {example}. To stop: lab{dir_arg} down");
         if has_agents {
-            println!("To use a Docker client with node 1: export DOCKER_HOST=unix://{}", socket.display());
+            println!(
+                "To use a Docker client with node 1: export DOCKER_HOST=unix://{}",
+                socket.display()
+            );
         }
         return Ok(());
     }
@@ -568,7 +756,11 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         let dir_arg = dir_arg(&dir);
         let machines = Machines::up(dir.clone(), nodes)?;
         machines.lab.detach();
-        println!("The machines are up. Log in with: {}/bin/ssh root@{}", dir.display(), address(1));
+        println!(
+            "The machines are up. Log in with: {}/bin/ssh root@{}",
+            dir.display(),
+            address(1)
+        );
         println!("Try: lab{dir_arg} exec 1 systemctl status. To stop: lab{dir_arg} down");
         return Ok(());
     }
@@ -599,7 +791,12 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         | LabCommand::NetworkBench { .. }
         | LabCommand::Check
         | LabCommand::Watchdog => {}
-        LabCommand::Load { nodes, port, idle: Some(count), .. } => {
+        LabCommand::Load {
+            nodes,
+            port,
+            idle: Some(count),
+            ..
+        } => {
             let node = nodes.first().copied().unwrap_or(1);
             let (before, after) = scenarios::measure_idle_connections(&lab, node, port, count)?;
             let growth = after.saturating_sub(before);
@@ -607,11 +804,23 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
                 "node {node}: {count} idle connections: resident memory grew from {before} KiB to {after} KiB (+{growth} KiB)"
             );
         }
-        LabCommand::Load { nodes, port, mode, clients, requests, idle: None } => {
-            let nodes = if nodes.is_empty() { (1..=lab.config.nodes).collect() } else { nodes };
+        LabCommand::Load {
+            nodes,
+            port,
+            mode,
+            clients,
+            requests,
+            idle: None,
+        } => {
+            let nodes = if nodes.is_empty() {
+                (1..=lab.config.nodes).collect()
+            } else {
+                nodes
+            };
             let target = |node: &usize| Ok(SocketAddr::new(address(*node).parse()?, port));
             let targets = nodes.iter().map(target).collect::<Result<Vec<_>>>()?;
-            let (timeout, expected_prefix) = (Duration::from_secs(10), "Hello from greeter ".to_owned());
+            let (timeout, expected_prefix) =
+                (Duration::from_secs(10), "Hello from greeter ".to_owned());
             let load = Load::start(LoadConfig {
                 targets,
                 mode,
@@ -625,20 +834,34 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
             }
             let report = load.stop();
             println!("{}\n{report}", load::header());
-            report.failure_messages.iter().for_each(|line| println!("    {line}"));
-            ensure!(report.failures() == 0, "{} requests failed", report.failures());
+            report
+                .failure_messages
+                .iter()
+                .for_each(|line| println!("    {line}"));
+            ensure!(
+                report.failures() == 0,
+                "{} requests failed",
+                report.failures()
+            );
         }
         LabCommand::Status => print!("{}", lab.status()),
         LabCommand::PowerOff { node } => lab.power_off(node)?,
         LabCommand::PowerOn { node } => lab.power_on(node)?,
-        LabCommand::Exec { engine, node, command } => {
+        LabCommand::Exec {
+            engine,
+            node,
+            command,
+        } => {
             let mut process = lab.command(node, &command);
             if let Some(on_machine) = machines::enter(&lab, node) {
                 process = on_machine;
                 process.args(&command);
             }
             if !engine && lab.config.peer.is_some() {
-                process.env("DOCKER_HOST", format!("unix://{}", lab.socket(node).display()));
+                process.env(
+                    "DOCKER_HOST",
+                    format!("unix://{}", lab.socket(node).display()),
+                );
             }
             let status = process.status()?;
             std::process::exit(status.code().unwrap_or(1));

@@ -19,12 +19,16 @@ impl Lab {
             "cd {} && rustc --edition 2024 -O --crate-type cdylib -o libclock.so clock.rs",
             build.display()
         ))?;
-        (1..=self.config.nodes).try_for_each(|node| Ok(fs::write(self.clock_file(node), 0_i64.to_ne_bytes())?))
+        (1..=self.config.nodes)
+            .try_for_each(|node| Ok(fs::write(self.clock_file(node), 0_i64.to_ne_bytes())?))
     }
 
     /// Returns the environment variables that enable the library in a node's agent.
     pub(super) fn clock_env(&self, node: usize) -> [(&'static str, PathBuf); 2] {
-        [("LD_PRELOAD", self.config.dir.join("image/libclock.so")), ("PEERLAB_CLOCK", self.clock_file(node))]
+        [
+            ("LD_PRELOAD", self.config.dir.join("image/libclock.so")),
+            ("PEERLAB_CLOCK", self.clock_file(node)),
+        ]
     }
 
     fn clock_file(&self, node: usize) -> PathBuf {
@@ -36,8 +40,12 @@ impl Lab {
     pub fn set_clock(&self, node: usize, offset_secs: i64) -> Result<()> {
         let file = self.clock_file(node);
         let handle = File::options().write(true).open(&file);
-        let handle =
-            handle.with_context(|| format!("{}: were the agents started with adjustable clocks?", file.display()))?;
+        let handle = handle.with_context(|| {
+            format!(
+                "{}: were the agents started with adjustable clocks?",
+                file.display()
+            )
+        })?;
         // Overwrite in place, because the agent has the file memory-mapped.
         Ok(handle.write_all_at(&offset_secs.to_ne_bytes(), 0)?)
     }

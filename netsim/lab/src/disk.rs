@@ -11,7 +11,10 @@ const SMALL_DISK_MIB: u64 = 48;
 impl Lab {
     /// Moves the agent's data to its own small tmpfs. Fails if the agent is running.
     pub fn shrink_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.is_agent_running(node), "the agent of node {node} is running: stop it before changing its disk");
+        ensure!(
+            !self.is_agent_running(node),
+            "the agent of node {node} is running: stop it before changing its disk"
+        );
         let data = self.agent_data_dir(node).display().to_string();
         self.sh(&format!(
             "mv {data} {data}.was && mkdir -m 700 {data} && mount -t tmpfs -o size={SMALL_DISK_MIB}m,mode=700 peerlab {data} \
@@ -39,7 +42,10 @@ impl Lab {
     pub fn fill_disk(&self, node: usize) -> Result<()> {
         let filler_file = self.filler_file(node).display().to_string();
         // Use page-sized blocks. Larger blocks could leave space for the agent's next write.
-        ensure!(!sh_ok(&format!("dd if=/dev/zero of={filler_file} bs=4k")), "{filler_file}: the disk does not fill up");
+        ensure!(
+            !sh_ok(&format!("dd if=/dev/zero of={filler_file} bs=4k")),
+            "{filler_file}: the disk does not fill up"
+        );
         Ok(())
     }
 
@@ -54,29 +60,42 @@ impl Lab {
 
     /// Saves a snapshot of the data directory. Fails if the agent is running.
     pub fn snapshot_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.is_agent_running(node), "the agent of node {node} is running: stop it before changing its disk");
+        ensure!(
+            !self.is_agent_running(node),
+            "the agent of node {node} is running: stop it before changing its disk"
+        );
         let data = self.agent_data_dir(node).display().to_string();
         self.sh(&format!("rm -rf {data}.copy && cp -a {data} {data}.copy"))
     }
 
     /// Replaces the data directory with its snapshot. Fails if the agent is running.
     pub fn restore_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.is_agent_running(node), "the agent of node {node} is running: stop it before changing its disk");
+        ensure!(
+            !self.is_agent_running(node),
+            "the agent of node {node} is running: stop it before changing its disk"
+        );
         let data = self.agent_data_dir(node).display().to_string();
-        self.sh(&format!("test -d {data}.copy && rm -rf {data} && cp -a {data}.copy {data}"))
+        self.sh(&format!(
+            "test -d {data}.copy && rm -rf {data} && cp -a {data}.copy {data}"
+        ))
     }
 
     /// Deletes the data directory, so that the agent can join as a new node. Fails if the agent is
     /// running.
     pub fn wipe_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.is_agent_running(node), "the agent of node {node} is running: stop it before changing its disk");
+        ensure!(
+            !self.is_agent_running(node),
+            "the agent of node {node} is running: stop it before changing its disk"
+        );
         Ok(std::fs::remove_dir_all(self.agent_data_dir(node))?)
     }
 
     /// Returns the total size of the files in the data directory, in KiB.
     pub fn disk_kib(&self, node: usize) -> Result<u64> {
         let entries = std::fs::read_dir(self.agent_data_dir(node))?;
-        let sizes = entries.map(|entry| Ok(entry?.metadata()?.len())).collect::<Result<Vec<_>>>()?;
+        let sizes = entries
+            .map(|entry| Ok(entry?.metadata()?.len()))
+            .collect::<Result<Vec<_>>>()?;
         Ok(sizes.iter().sum::<u64>() / 1024)
     }
 
@@ -84,7 +103,10 @@ impl Lab {
     pub(super) fn unmount_disks(&self) {
         for node in 1..=self.config.nodes {
             for dir in [self.agent_data_dir(node), self.node_dir(node).join("data")] {
-                sh_ok(&format!("! mountpoint -q {0} || umount -l {0}", dir.display()));
+                sh_ok(&format!(
+                    "! mountpoint -q {0} || umount -l {0}",
+                    dir.display()
+                ));
             }
         }
     }

@@ -23,7 +23,9 @@ const OTHER_ENGINE_ENV: &str = "PEERLAB_OTHER_ENGINE_PATH";
 const CPU_GROUPS: &str = "/sys/fs/cgroup/cpuacct";
 
 fn cpu_group(node: usize) -> PathBuf {
-    PathBuf::from(CPU_GROUPS).join(CGROUP).join(node.to_string())
+    PathBuf::from(CPU_GROUPS)
+        .join(CGROUP)
+        .join(node.to_string())
 }
 
 impl Lab {
@@ -37,7 +39,10 @@ impl Lab {
         if running_pid(&self.engine_pid_file(node)).is_some() {
             bail!("the engine of node {node} is already running");
         }
-        let (node_dir, root) = (self.node_dir(node).display().to_string(), self.config.dir.display().to_string());
+        let (node_dir, root) = (
+            self.node_dir(node).display().to_string(),
+            self.config.dir.display().to_string(),
+        );
         fs::create_dir_all(self.node_dir(node).join("data"))?;
         let pid_file = self.node_dir(node).join("engine.init");
         // Remove the pid file of a previous start, so that it is not mistaken for the new one.
@@ -54,24 +59,44 @@ impl Lab {
              -H unix://{node_dir}/docker.sock --insecure-registry {SUBNET}.0/24 --cgroup-parent /{CGROUP}/{node}"
         );
         let log = fs::File::create(self.engine_log(node))?;
-        let other_engine = std::env::var(OTHER_ENGINE_ENV).ok().filter(|_| node.is_multiple_of(2));
+        let other_engine = std::env::var(OTHER_ENGINE_ENV)
+            .ok()
+            .filter(|_| node.is_multiple_of(2));
         let mut launcher = self
             .marked_command("setsid")
             .envs(other_engine.map(|dirs| ("PATH", format!("{dirs}:{}", search_path()))))
-            .args(["nsenter", &format!("--net=/var/run/netns/{}", namespace(node))])
-            .args(["unshare", "-m", "-u", "-i", "-p", "-f", "--kill-child", "--propagation", "private"])
+            .args([
+                "nsenter",
+                &format!("--net=/var/run/netns/{}", namespace(node)),
+            ])
+            .args([
+                "unshare",
+                "-m",
+                "-u",
+                "-i",
+                "-p",
+                "-f",
+                "--kill-child",
+                "--propagation",
+                "private",
+            ])
             .args(["bash", "-c", &script])
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
             .context("starting dockerd")?;
         // Record the pid first, so that a teardown can find the process.
-        wait_until(&format!("the engine of node {node} has a process"), STARTUP_TIMEOUT, || {
-            fs::read_to_string(&pid_file).is_ok_and(|text| text.ends_with('\n'))
-                || launcher.try_wait().is_ok_and(|s| s.is_some())
-        })?;
+        wait_until(
+            &format!("the engine of node {node} has a process"),
+            STARTUP_TIMEOUT,
+            || {
+                fs::read_to_string(&pid_file).is_ok_and(|text| text.ends_with('\n'))
+                    || launcher.try_wait().is_ok_and(|s| s.is_some())
+            },
+        )?;
         let pid = fs::read_to_string(&pid_file).map_err(|_| self.engine_exit_error(node))?;
-        write_pid_file(&self.engine_pid_file(node), pid.trim().parse()?).map_err(|_| self.engine_exit_error(node))
+        write_pid_file(&self.engine_pid_file(node), pid.trim().parse()?)
+            .map_err(|_| self.engine_exit_error(node))
     }
 
     /// Adds a process to its node's CPU accounting group. Does nothing without cgroup v1. An engine
@@ -96,10 +121,15 @@ impl Lab {
     }
 
     pub(super) fn await_engine(&self, node: usize) -> Result<()> {
-        let ping = format!("curl -sf -m 2 --unix-socket {} http://docker/_ping", self.engine_socket(node).display());
-        wait_until(&format!("the engine of node {node} responds"), STARTUP_TIMEOUT, || {
-            sh_ok(&ping) || running_pid(&self.engine_pid_file(node)).is_none()
-        })?;
+        let ping = format!(
+            "curl -sf -m 2 --unix-socket {} http://docker/_ping",
+            self.engine_socket(node).display()
+        );
+        wait_until(
+            &format!("the engine of node {node} responds"),
+            STARTUP_TIMEOUT,
+            || sh_ok(&ping) || running_pid(&self.engine_pid_file(node)).is_none(),
+        )?;
         if running_pid(&self.engine_pid_file(node)).is_none() {
             return Err(self.engine_exit_error(node));
         }
@@ -110,55 +140,89 @@ impl Lab {
     fn engine_exit_error(&self, node: usize) -> anyhow::Error {
         let log = fs::read_to_string(self.engine_log(node)).unwrap_or_default();
         let last: Vec<&str> = log.lines().rev().take(5).collect();
-        anyhow::anyhow!("the engine of node {node} exited: {}", last.into_iter().rev().collect::<Vec<_>>().join("\n"))
+        anyhow::anyhow!(
+            "the engine of node {node} exited: {}",
+            last.into_iter().rev().collect::<Vec<_>>().join("\n")
+        )
     }
 
     /// Stops the engine with SIGTERM, as an upgrade would. Its containers stop too.
     pub fn stop_engine(&self, node: usize) -> Result<()> {
-        kill(&self.engine_pid_file(node), "TERM").with_context(|| format!("the engine of node {node}"))
+        kill(&self.engine_pid_file(node), "TERM")
+            .with_context(|| format!("the engine of node {node}"))
     }
 
     /// Sends SIGKILL to the engine's pid 1. The kernel then kills every process in its namespace,
     /// including the containers.
     pub fn kill_engine(&self, node: usize) -> Result<()> {
-        kill(&self.engine_pid_file(node), "KILL").with_context(|| format!("the engine of node {node}"))
+        kill(&self.engine_pid_file(node), "KILL")
+            .with_context(|| format!("the engine of node {node}"))
     }
 
     /// Sends a signal, such as `STOP` or `CONT`, to dockerd only. The containers keep running.
     pub fn signal_engine(&self, node: usize, signal: &str) -> Result<()> {
         let init = self.engine_pid(node)?;
         let children = fs::read_to_string(format!("/proc/{init}/task/{init}/children"))?;
-        let is_dockerd =
-            |pid: &&str| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim() == "dockerd");
+        let is_dockerd = |pid: &&str| {
+            fs::read_to_string(format!("/proc/{pid}/comm"))
+                .is_ok_and(|name| name.trim() == "dockerd")
+        };
         let dockerd = children.split_whitespace().find(is_dockerd);
-        sh(&format!("kill -{signal} {}", dockerd.with_context(|| format!("node {node} has no dockerd"))?))
+        sh(&format!(
+            "kill -{signal} {}",
+            dockerd.with_context(|| format!("node {node} has no dockerd"))?
+        ))
     }
 
     /// Saves the goroutine stacks of a hung engine in a file that survives a restart, and returns
     /// its path. Returns `None` if the engine responds.
     pub fn dump_stacks_if_hung(&self, node: usize) -> Result<Option<PathBuf>> {
-        if http::request_with_timeout(RESPONSE_TIMEOUT, &self.engine_socket(node), "GET", "/info", None).is_ok() {
+        if http::request_with_timeout(
+            RESPONSE_TIMEOUT,
+            &self.engine_socket(node),
+            "GET",
+            "/info",
+            None,
+        )
+        .is_ok()
+        {
             return Ok(None);
         }
         self.signal_engine(node, "USR1")?;
         let dump_path = || {
             let log = fs::read_to_string(self.engine_log(node)).ok()?;
-            let path = log.lines().rev().find_map(|line| line.split_once("goroutine stacks written to "))?.1;
+            let path = log
+                .lines()
+                .rev()
+                .find_map(|line| line.split_once("goroutine stacks written to "))?
+                .1;
             Some(PathBuf::from(path.trim_end_matches('"')))
         };
-        wait_until(&format!("the engine of node {node} has written its stack dump"), STARTUP_TIMEOUT, || {
-            dump_path().is_some()
-        })?;
+        wait_until(
+            &format!("the engine of node {node} has written its stack dump"),
+            STARTUP_TIMEOUT,
+            || dump_path().is_some(),
+        )?;
         let saved = self.node_dir(node).join("engine-stacks.log");
-        fs::copy(dump_path().context("the engine's log no longer names the stack dump")?, &saved)?;
+        fs::copy(
+            dump_path().context("the engine's log no longer names the stack dump")?,
+            &saved,
+        )?;
         Ok(Some(saved))
     }
 
     /// Renames the engine's socket so that clients cannot find it, or restores it if `hidden` is
     /// false.
     pub fn set_socket_hidden(&self, node: usize, hidden: bool) -> Result<()> {
-        let (normal_path, hidden_path) = (self.engine_socket(node), self.node_dir(node).join("docker.sock.away"));
-        let (from, to) = if hidden { (normal_path, hidden_path) } else { (hidden_path, normal_path) };
+        let (normal_path, hidden_path) = (
+            self.engine_socket(node),
+            self.node_dir(node).join("docker.sock.away"),
+        );
+        let (from, to) = if hidden {
+            (normal_path, hidden_path)
+        } else {
+            (hidden_path, normal_path)
+        };
         fs::rename(&from, to).with_context(|| from.display().to_string())
     }
 
@@ -183,6 +247,7 @@ impl Lab {
     /// Returns the pid of the engine's init process, the ancestor of dockerd and all containers.
     /// Fails if the engine is not running.
     pub fn engine_pid(&self, node: usize) -> Result<u32> {
-        running_pid(&self.engine_pid_file(node)).with_context(|| format!("the engine of node {node} is not running"))
+        running_pid(&self.engine_pid_file(node))
+            .with_context(|| format!("the engine of node {node} is not running"))
     }
 }

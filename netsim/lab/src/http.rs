@@ -31,7 +31,13 @@ pub enum FailureKind {
 
 impl FailureKind {
     /// All kinds, in the order of the report's columns.
-    pub const ALL: [Self; 5] = [Self::Connect, Self::Reset, Self::Truncated, Self::TimedOut, Self::WrongResponse];
+    pub const ALL: [Self; 5] = [
+        Self::Connect,
+        Self::Reset,
+        Self::Truncated,
+        Self::TimedOut,
+        Self::WrongResponse,
+    ];
 
     /// Returns the name for reports.
     pub fn label(self) -> &'static str {
@@ -58,7 +64,10 @@ pub struct RequestError {
 impl RequestError {
     /// Creates an error of this kind.
     pub fn new(kind: FailureKind, reason: impl ToString) -> Self {
-        Self { kind, reason: reason.to_string() }
+        Self {
+            kind,
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -77,18 +86,25 @@ impl Response {
     /// Returns the value of a header.
     pub fn header(&self, name: &str) -> Option<&str> {
         let mut headers = self.head.lines().filter_map(|line| line.split_once(':'));
-        headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+        headers
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value.trim())
     }
 
     /// Returns whether the server announced that it closes the connection.
     pub fn closes_connection(&self) -> bool {
-        self.head.to_ascii_lowercase().contains("\r\nconnection: close\r\n")
+        self.head
+            .to_ascii_lowercase()
+            .contains("\r\nconnection: close\r\n")
     }
 
     /// Returns the error for a response that the caller did not expect.
     pub fn into_error(self) -> RequestError {
         let line = self.head.lines().next().unwrap_or_default();
-        RequestError::new(FailureKind::WrongResponse, format!("{line}: {}", self.body.trim()))
+        RequestError::new(
+            FailureKind::WrongResponse,
+            format!("{line}: {}", self.body.trim()),
+        )
     }
 }
 
@@ -96,16 +112,26 @@ impl Response {
 /// timeout applies to connecting, and again to the response.
 pub fn get(target: SocketAddr, timeout: Duration) -> Result<String, RequestError> {
     let response = get_on(&mut connect(target, timeout)?, "/", false, timeout)?;
-    if response.status == 200 { Ok(response.body) } else { Err(response.into_error()) }
+    if response.status == 200 {
+        Ok(response.body)
+    } else {
+        Err(response.into_error())
+    }
 }
 
 /// Opens a connection for [`get_on`].
 pub fn connect(target: SocketAddr, timeout: Duration) -> Result<TcpStream, RequestError> {
     let stream = TcpStream::connect_timeout(&target, timeout).map_err(|error| {
-        let kind = if error.kind() == ErrorKind::TimedOut { FailureKind::TimedOut } else { FailureKind::Connect };
+        let kind = if error.kind() == ErrorKind::TimedOut {
+            FailureKind::TimedOut
+        } else {
+            FailureKind::Connect
+        };
         RequestError::new(kind, error)
     })?;
-    let configured = stream.set_nodelay(true).and_then(|()| stream.set_write_timeout(Some(timeout)));
+    let configured = stream
+        .set_nodelay(true)
+        .and_then(|()| stream.set_write_timeout(Some(timeout)));
     configured.map_err(|error| RequestError::new(FailureKind::Connect, error))?;
     Ok(stream)
 }
@@ -117,8 +143,16 @@ pub fn get_on(
     keep_alive: bool,
     timeout: Duration,
 ) -> Result<Response, RequestError> {
-    let close = if keep_alive { "" } else { "Connection: close\r\n" };
-    round_trip(stream, &format!("GET {path} HTTP/1.1\r\nHost: lab\r\n{close}\r\n"), timeout)
+    let close = if keep_alive {
+        ""
+    } else {
+        "Connection: close\r\n"
+    };
+    round_trip(
+        stream,
+        &format!("GET {path} HTTP/1.1\r\nHost: lab\r\n{close}\r\n"),
+        timeout,
+    )
 }
 
 /// Sends a request to a Unix socket and returns the response body. A status other than 2xx is an
@@ -144,7 +178,13 @@ pub fn request_with_timeout(
 }
 
 /// Sends a request to a Unix socket and returns the response, whatever its status is.
-pub fn send(timeout: Duration, socket: &Path, method: &str, path: &str, body: &str) -> Result<Response> {
+pub fn send(
+    timeout: Duration,
+    socket: &Path,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> Result<Response> {
     let request = format!(
         "{method} {path} HTTP/1.0\r\nHost: lab\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
@@ -155,7 +195,12 @@ pub fn send(timeout: Duration, socket: &Path, method: &str, path: &str, body: &s
 }
 
 /// Like [`request`], but parses the body as JSON. An empty body becomes `Null`.
-pub fn request_json(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
+pub fn request_json(
+    socket: &Path,
+    method: &str,
+    path: &str,
+    body: Option<&Value>,
+) -> Result<Value> {
     request_json_with_timeout(DEFAULT_TIMEOUT, socket, method, path, body)
 }
 
@@ -168,7 +213,11 @@ pub fn request_json_with_timeout(
     body: Option<&Value>,
 ) -> Result<Value> {
     let response = request_with_timeout(timeout, socket, method, path, body)?;
-    if response.trim().is_empty() { Ok(Value::Null) } else { Ok(serde_json::from_str(&response)?) }
+    if response.trim().is_empty() {
+        Ok(Value::Null)
+    } else {
+        Ok(serde_json::from_str(&response)?)
+    }
 }
 
 /// A TCP or Unix stream.
@@ -188,9 +237,15 @@ impl Socket for UnixStream {
     }
 }
 
-fn round_trip(stream: &mut impl Socket, request: &str, timeout: Duration) -> Result<Response, RequestError> {
+fn round_trip(
+    stream: &mut impl Socket,
+    request: &str,
+    timeout: Duration,
+) -> Result<Response, RequestError> {
     let deadline = Instant::now() + timeout;
-    stream.write_all(request.as_bytes()).map_err(|error| RequestError::new(classify(&error), error))?;
+    stream
+        .write_all(request.as_bytes())
+        .map_err(|error| RequestError::new(classify(&error), error))?;
     read_response(stream, deadline)
 }
 
@@ -216,7 +271,10 @@ fn read_response(stream: &mut impl Socket, deadline: Instant) -> Result<Response
         match (count, expected) {
             (0, Some((_, None))) => break,
             (0, _) if bytes.is_empty() => {
-                return Err(RequestError::new(FailureKind::Reset, "connection closed without a response"));
+                return Err(RequestError::new(
+                    FailureKind::Reset,
+                    "connection closed without a response",
+                ));
             }
             (0, _) => {
                 return Err(RequestError::new(
@@ -227,22 +285,35 @@ fn read_response(stream: &mut impl Socket, deadline: Instant) -> Result<Response
             (count, _) => bytes.extend(buffer.get(..count).unwrap_or_default()),
         }
         if bytes.len() > MAX_RESPONSE_BYTES {
-            return Err(RequestError::new(FailureKind::WrongResponse, "response too large"));
+            return Err(RequestError::new(
+                FailureKind::WrongResponse,
+                "response too large",
+            ));
         }
         if expected.is_none()
             && let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n")
         {
-            let head = String::from_utf8_lossy(bytes.get(..end + 4).unwrap_or_default()).to_ascii_lowercase();
-            let length = head.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
+            let head = String::from_utf8_lossy(bytes.get(..end + 4).unwrap_or_default())
+                .to_ascii_lowercase();
+            let length = head
+                .lines()
+                .find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
             expected = Some((end + 4, length));
         }
     }
     let body_start = expected.map_or(0, |(head, _)| head);
     let body = bytes.split_off(body_start.min(bytes.len()));
     let head = String::from_utf8_lossy(&bytes).into_owned();
-    let status = head.strip_prefix("HTTP/1.").and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
-    let status = status.ok_or_else(|| RequestError::new(FailureKind::WrongResponse, "no HTTP status line"))?;
-    Ok(Response { status, head, body: String::from_utf8_lossy(&body).into_owned() })
+    let status = head
+        .strip_prefix("HTTP/1.")
+        .and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
+    let status = status
+        .ok_or_else(|| RequestError::new(FailureKind::WrongResponse, "no HTTP status line"))?;
+    Ok(Response {
+        status,
+        head,
+        body: String::from_utf8_lossy(&body).into_owned(),
+    })
 }
 
 fn read(stream: &mut impl Socket, buffer: &mut [u8], deadline: Instant) -> io::Result<usize> {

@@ -20,7 +20,11 @@ const IMAGES: [(&str, &[&str], &str); 6] = [
     ("crash", &["crash", "crash"], ""),
     ("exit", &["1", "exit"], ""),
     ("slow-stop", &["1", "slow"], ""),
-    ("sick", &["sick"], "HEALTHCHECK --interval=500ms --timeout=2s --retries=2 CMD [\"/greeter\", \"--sick\"]\n"),
+    (
+        "sick",
+        &["sick"],
+        "HEALTHCHECK --interval=500ms --timeout=2s --retries=2 CMD [\"/greeter\", \"--sick\"]\n",
+    ),
 ];
 
 /// Returns the full name of the greeter image with this tag.
@@ -36,7 +40,10 @@ pub fn busybox_image() -> String {
 /// Starts the registry and waits until it responds. Its pid is saved in the lab's directory,
 /// because the registry may outlive this process.
 pub fn start_registry(lab: &Lab) -> Result<()> {
-    let (addr, dir) = (format!("{SUBNET}.254:{PORT}"), lab.config.dir.join("registry"));
+    let (addr, dir) = (
+        format!("{SUBNET}.254:{PORT}"),
+        lab.config.dir.join("registry"),
+    );
     fs::create_dir_all(&dir)?;
     let config = format!(
         "version: 0.1\nlog:\n  level: error\nstorage:\n  filesystem:\n    rootdirectory: {}\nhttp:\n  addr: {addr}\n",
@@ -73,7 +80,10 @@ fn pid_file(lab: &Lab) -> PathBuf {
 pub fn compile_greeter(lab: &Lab) -> Result<()> {
     let build = lab.config.dir.join("image");
     fs::create_dir_all(&build)?;
-    fs::write(build.join("greeter.rs"), include_str!("../images/greeter.rs"))?;
+    fs::write(
+        build.join("greeter.rs"),
+        include_str!("../images/greeter.rs"),
+    )?;
     let rustc = "rustc --edition 2021 -O -C target-feature=+crt-static -C strip=symbols -o greeter greeter.rs";
     lab.sh(&format!("cd {} && {rustc}", build.display()))
 }
@@ -84,10 +94,16 @@ pub fn build_and_push(lab: &Lab) -> Result<()> {
     let context_dir = build.display();
     let docker = format!("docker -H unix://{}", lab.engine_socket(1).display());
     for (tag, args, extra_lines) in IMAGES {
-        let args = args.iter().map(|a| format!("\"{a}\"")).collect::<Vec<_>>().join(",");
+        let args = args
+            .iter()
+            .map(|a| format!("\"{a}\""))
+            .collect::<Vec<_>>()
+            .join(",");
         fs::write(
             build.join("Dockerfile"),
-            format!("FROM scratch\nCOPY greeter /greeter\n{extra_lines}ENTRYPOINT [\"/greeter\",{args}]\n"),
+            format!(
+                "FROM scratch\nCOPY greeter /greeter\n{extra_lines}ENTRYPOINT [\"/greeter\",{args}]\n"
+            ),
         )?;
         let image = image(tag);
         lab.sh(&format!("DOCKER_BUILDKIT=0 {docker} build -q -t {image} {context_dir} && {docker} push -q {image}"))?;

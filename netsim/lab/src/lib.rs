@@ -13,7 +13,11 @@
 //!   lab down.
 //! - If the watchdog dies too, the next [`Lab::up`] removes the remains.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the lab uses real clocks and files")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the lab uses real clocks and files"
+)]
 
 mod agent;
 pub mod bench;
@@ -121,7 +125,10 @@ impl Lab {
             "docker-registry",
             "rustc",
         ];
-        if let Some(tool) = tools.iter().find(|tool| !sh_ok(&format!("command -v {tool} >/dev/null"))) {
+        if let Some(tool) = tools
+            .iter()
+            .find(|tool| !sh_ok(&format!("command -v {tool} >/dev/null")))
+        {
             return Some(format!("{tool} is not installed"));
         }
         let is_static = sh_ok("path=$(command -v busybox) && ! ldd $path");
@@ -135,12 +142,24 @@ impl Lab {
 
     /// Starts a lab with engines only. The caller can start agents later.
     pub fn up_without_agents(config: LabConfig) -> Result<Self> {
-        Self::up_with(config, AgentOptions { manual_start: true, ..AgentOptions::default() })
+        Self::up_with(
+            config,
+            AgentOptions {
+                manual_start: true,
+                ..AgentOptions::default()
+            },
+        )
     }
 
     /// Starts a lab whose agents use this data plane: `kernel` or `userspace`.
     pub fn up_with_mesh(config: LabConfig, mesh: &str) -> Result<Self> {
-        Self::up_with(config, AgentOptions { mesh: Some(mesh.to_owned()), ..AgentOptions::default() })
+        Self::up_with(
+            config,
+            AgentOptions {
+                mesh: Some(mesh.to_owned()),
+                ..AgentOptions::default()
+            },
+        )
     }
 
     /// Starts a lab. Fails if a prerequisite is missing, the settings are invalid, or another lab
@@ -156,7 +175,11 @@ impl Lab {
         if let Some(reason) = Self::missing_prerequisite() {
             bail!("the lab cannot run here: {reason}");
         }
-        ensure!((1..=NODES_MAX).contains(&config.nodes), "--nodes {}: must be 1 to {NODES_MAX}", config.nodes);
+        ensure!(
+            (1..=NODES_MAX).contains(&config.nodes),
+            "--nodes {}: must be 1 to {NODES_MAX}",
+            config.nodes
+        );
         let dir = config.dir.display();
         // The path is inserted into shell commands without quoting.
         let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
@@ -168,14 +191,27 @@ impl Lab {
             config.dir.as_os_str().len() < MAX_DIR_LEN,
             "--dir {dir}: too long for the Unix socket paths inside it"
         );
-        ensure!(!config.dir.exists(), "{dir} exists: is a lab up already? Stop it with: lab down");
+        ensure!(
+            !config.dir.exists(),
+            "{dir} exists: is a lab up already? Stop it with: lab down"
+        );
         Self::remove_orphaned_labs()?;
         Self::check_names_unused(config.nodes)?;
         let resources = Self::resource_names(config.nodes).collect();
         fs::create_dir_all(&config.dir)?;
-        let state = LabState { nodes: config.nodes, peer: config.peer.clone(), resources };
+        let state = LabState {
+            nodes: config.nodes,
+            peer: config.peer.clone(),
+            resources,
+        };
         state.save(&config.dir)?;
-        let mut lab = Self { config, agents, resources: state.resources, owned: true, watchdog: None };
+        let mut lab = Self {
+            config,
+            agents,
+            resources: state.resources,
+            owned: true,
+            watchdog: None,
+        };
         lab.watchdog = Some(Watchdog::spawn(&lab.config.dir)?);
         Ok(lab)
     }
@@ -183,9 +219,19 @@ impl Lab {
     /// Returns a handle to the running lab in `dir`. Dropping the handle does not tear the lab
     /// down.
     pub fn attach(dir: PathBuf) -> Result<Self> {
-        let LabState { nodes, peer, resources } = LabState::load(&dir)?;
+        let LabState {
+            nodes,
+            peer,
+            resources,
+        } = LabState::load(&dir)?;
         let config = LabConfig { nodes, dir, peer };
-        Ok(Self { config, agents: AgentOptions::default(), resources, owned: false, watchdog: None })
+        Ok(Self {
+            config,
+            agents: AgentOptions::default(),
+            resources,
+            owned: false,
+            watchdog: None,
+        })
     }
 
     /// Leaves the lab running after this handle is dropped and this process exits.
@@ -217,7 +263,9 @@ impl Lab {
         if self.config.peer.is_some() && !self.agents.manual_start {
             self.start_agent(1, None)?;
             let token = self.peer_ok(1, &["token", "-q"])?;
-            nodes.skip(1).try_for_each(|node| self.start_agent(node, Some(token.trim())))?;
+            nodes
+                .skip(1)
+                .try_for_each(|node| self.start_agent(node, Some(token.trim())))?;
         }
         Ok(())
     }
@@ -225,7 +273,10 @@ impl Lab {
     /// Fails if the lab has no node with this number.
     pub fn check_node(&self, node: usize) -> Result<()> {
         let count = self.config.nodes;
-        ensure!((1..=count).contains(&node), "there is no node {node}: this lab has 1 to {count}");
+        ensure!(
+            (1..=count).contains(&node),
+            "there is no node {node}: this lab has 1 to {count}"
+        );
         Ok(())
     }
 
@@ -233,14 +284,21 @@ impl Lab {
     /// marker.
     fn marked_command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
-        command.env(MARKER_ENV, &self.config.dir).env("PATH", search_path()).stdin(Stdio::null());
+        command
+            .env(MARKER_ENV, &self.config.dir)
+            .env("PATH", search_path())
+            .stdin(Stdio::null());
         command
     }
 
     /// Runs a shell command with the lab's marker. Fails on a non-zero exit status.
     fn sh(&self, command: &str) -> Result<()> {
         let output = self.marked_command("bash").args(["-c", command]).output()?;
-        ensure!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        ensure!(
+            output.status.success(),
+            "{command}: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
         Ok(())
     }
 

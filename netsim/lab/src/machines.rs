@@ -17,8 +17,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/machine");
-const ENVIRONMENT: [&str; 3] =
-    ["HOME=/root", "USER=root", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"];
+const ENVIRONMENT: [&str; 3] = [
+    "HOME=/root",
+    "USER=root",
+    "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+];
 
 /// A lab whose nodes are machines. Dropping it tears the lab down.
 pub struct Machines {
@@ -30,7 +33,9 @@ impl Machines {
     /// Returns the first prerequisite that this host lacks, or `None` if machines can run here.
     pub fn missing_prerequisite() -> Option<String> {
         let is_missing = |tool: &&str| !sh_ok(&format!("command -v {tool} >/dev/null"));
-        let tool = ["systemd-nspawn", "mmdebstrap", "ssh"].into_iter().find(is_missing);
+        let tool = ["systemd-nspawn", "mmdebstrap", "ssh"]
+            .into_iter()
+            .find(is_missing);
         Lab::missing_prerequisite().or(tool.map(|tool| format!("{tool} is not installed")))
     }
 
@@ -40,19 +45,34 @@ impl Machines {
             anyhow::bail!("machines cannot run here: {reason}");
         }
         let built = shell(&format!("'{SCRIPT}' build"))?;
-        ensure!(built.status.success(), "cannot build the machines: {}", String::from_utf8_lossy(&built.stderr));
+        ensure!(
+            built.status.success(),
+            "cannot build the machines: {}",
+            String::from_utf8_lossy(&built.stderr)
+        );
         let root = PathBuf::from(String::from_utf8(built.stdout)?.trim());
 
-        let config = LabConfig { nodes: count, dir, peer: None };
-        let machines = Self { lab: Lab::reserve(config, AgentOptions::default())? };
+        let config = LabConfig {
+            nodes: count,
+            dir,
+            peer: None,
+        };
+        let machines = Self {
+            lab: Lab::reserve(config, AgentOptions::default())?,
+        };
         let lab = &machines.lab;
         lab.create_bridge()?;
-        let launch = |node| lab.create_node_network(node).and_then(|()| machines.launch(node));
+        let launch = |node| {
+            lab.create_node_network(node)
+                .and_then(|()| machines.launch(node))
+        };
         let launchers = (1..=count).map(launch).collect::<Result<Vec<Child>>>()?;
         machines.write_ssh_wrapper(&root)?;
         images::start_registry(lab)?;
         images::compile_greeter(lab)?;
-        (1..).zip(launchers).try_for_each(|(node, launcher)| machines.await_boot(node, launcher))?;
+        (1..)
+            .zip(launchers)
+            .try_for_each(|(node, launcher)| machines.await_boot(node, launcher))?;
         images::build_and_push(lab)?;
         Ok(machines)
     }
@@ -62,32 +82,55 @@ impl Machines {
         fs::create_dir_all(&dir)?;
         let log = fs::File::create(dir.join("console.log"))?;
         let mut command = self.lab.marked_command("setsid");
-        command.args([SCRIPT, "boot", &node.to_string()]).arg(dir.join("disk")).arg(namespace(node));
-        command.stdout(log.try_clone()?).stderr(log).spawn().context("starting systemd-nspawn")
+        command
+            .args([SCRIPT, "boot", &node.to_string()])
+            .arg(dir.join("disk"))
+            .arg(namespace(node));
+        command
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .spawn()
+            .context("starting systemd-nspawn")
     }
 
     fn await_boot(&self, node: usize, mut launcher: Child) -> Result<()> {
         let children = format!("/proc/{0}/task/{0}/children", launcher.id());
-        let is_init = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "systemd\n");
-        let find_init =
-            || fs::read_to_string(&children).ok()?.split_whitespace().filter_map(|pid| pid.parse().ok()).find(is_init);
+        let is_init = |pid: &u32| {
+            fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "systemd\n")
+        };
+        let find_init = || {
+            fs::read_to_string(&children)
+                .ok()?
+                .split_whitespace()
+                .filter_map(|pid| pid.parse().ok())
+                .find(is_init)
+        };
         let console = || {
-            let log = fs::read_to_string(self.lab.node_dir(node).join("console.log")).unwrap_or_default();
+            let log =
+                fs::read_to_string(self.lab.node_dir(node).join("console.log")).unwrap_or_default();
             format!("machine {node} did not boot:\n{log}")
         };
         wait_until("systemd runs", STARTUP_TIMEOUT, || {
             find_init().is_some() || launcher.try_wait().is_ok_and(|status| status.is_some())
         })
         .with_context(console)?;
-        write_pid_file(&pid_file(&self.lab, node), find_init().with_context(console)?)?;
+        write_pid_file(
+            &pid_file(&self.lab, node),
+            find_init().with_context(console)?,
+        )?;
         wait_until("Docker and sshd run", STARTUP_TIMEOUT, || {
-            let check = "systemctl is-active docker && systemctl is-active ssh && test ! -e /run/nologin";
-            self.try_run(node, check).is_ok_and(|output| output.status.success())
+            let check =
+                "systemctl is-active docker && systemctl is-active ssh && test ! -e /run/nologin";
+            self.try_run(node, check)
+                .is_ok_and(|output| output.status.success())
         })
         .with_context(console)?;
         // The link exists already after a previous boot.
         let _ = fs::remove_file(self.lab.engine_socket(node));
-        Ok(symlink(self.path(node, "/run/docker.sock")?, self.lab.engine_socket(node))?)
+        Ok(symlink(
+            self.path(node, "/run/docker.sock")?,
+            self.lab.engine_socket(node),
+        )?)
     }
 
     /// Writes an `ssh` that uses the machines' key and ignores the host's configuration.
@@ -101,17 +144,25 @@ impl Machines {
         let bin = self.lab.config.dir.join("bin");
         fs::create_dir(&bin)?;
         fs::write(bin.join("ssh"), script)?;
-        Ok(fs::set_permissions(bin.join("ssh"), fs::Permissions::from_mode(0o755))?)
+        Ok(fs::set_permissions(
+            bin.join("ssh"),
+            fs::Permissions::from_mode(0o755),
+        )?)
     }
 
     /// Returns a `PATH` for programs on the host. Its `ssh` logs in to the machines by address.
     pub fn ssh_path(&self) -> String {
-        format!("{}:{}", self.lab.config.dir.join("bin").display(), search_path())
+        format!(
+            "{}:{}",
+            self.lab.config.dir.join("bin").display(),
+            search_path()
+        )
     }
 
     /// Builds a command that runs a bash script as root in `/root`. Fails if the machine is off.
     pub fn command(&self, node: usize, script: &str) -> Result<Command> {
-        let mut command = enter(&self.lab, node).with_context(|| format!("machine {node} is off"))?;
+        let mut command =
+            enter(&self.lab, node).with_context(|| format!("machine {node} is off"))?;
         command.args(["bash", "-c", script]);
         Ok(command)
     }
@@ -123,7 +174,8 @@ impl Machines {
 
     /// Returns the path at which the host reaches a file of a running machine.
     pub fn path(&self, node: usize, path: &str) -> Result<PathBuf> {
-        let pid = running_pid(&pid_file(&self.lab, node)).with_context(|| format!("machine {node} is off"))?;
+        let pid = running_pid(&pid_file(&self.lab, node))
+            .with_context(|| format!("machine {node} is off"))?;
         Ok(format!("/proc/{pid}/root{path}").into())
     }
 
@@ -131,7 +183,11 @@ impl Machines {
     pub fn reboot(&self, node: usize) -> Result<()> {
         kill(&pid_file(&self.lab, node), "KILL")?;
         // The network namespace outlives the machine. A real reboot would lose all of its state.
-        self.lab.sh(&format!("ip link del {} && ip netns del {}", super::veth_name(node), namespace(node)))?;
+        self.lab.sh(&format!(
+            "ip link del {} && ip netns del {}",
+            super::veth_name(node),
+            namespace(node)
+        ))?;
         self.lab.create_node_network(node)?;
         self.await_boot(node, self.launch(node)?)
     }
@@ -143,7 +199,9 @@ pub(super) fn enter(lab: &Lab, node: usize) -> Option<Command> {
     let pid = running_pid(&pid_file(lab, node))?;
     let mut command = Command::new("nsenter");
     command.args(["--all", "--root", "--wd", "--target", &pid.to_string()]);
-    command.args(["/usr/bin/env", "-i", "-C", "/root"]).args(ENVIRONMENT);
+    command
+        .args(["/usr/bin/env", "-i", "-C", "/root"])
+        .args(ENVIRONMENT);
     Some(command)
 }
 

@@ -72,8 +72,15 @@ enum RequestPath {
 }
 
 impl RequestPath {
-    const ALL: [Self; 7] =
-        [Self::Direct, Self::Docker, Self::Local, Self::Nat, Self::Remote, Self::Mixed, Self::HttpAware];
+    const ALL: [Self; 7] = [
+        Self::Direct,
+        Self::Docker,
+        Self::Local,
+        Self::Nat,
+        Self::Remote,
+        Self::Mixed,
+        Self::HttpAware,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -128,11 +135,20 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
         config.rounds > 0 && config.requests > 0 && config.seconds > 0,
         "--rounds, --requests and --seconds must be at least 1"
     );
-    let tools =
-        ["ab", "wrk"].into_iter().filter(|tool| !super::process::sh_ok(&format!("command -v {tool} >/dev/null")));
+    let tools = ["ab", "wrk"]
+        .into_iter()
+        .filter(|tool| !super::process::sh_ok(&format!("command -v {tool} >/dev/null")));
     let missing: Vec<&str> = tools.collect();
-    ensure!(missing.is_empty(), "{} not installed (Debian: apache2-utils, wrk)", missing.join(" and "));
-    let lab_config = LabConfig { nodes: NODES, dir: config.dir.clone(), peer: Some(config.peer.clone()) };
+    ensure!(
+        missing.is_empty(),
+        "{} not installed (Debian: apache2-utils, wrk)",
+        missing.join(" and ")
+    );
+    let lab_config = LabConfig {
+        nodes: NODES,
+        dir: config.dir.clone(),
+        peer: Some(config.peer.clone()),
+    };
     let mut lab = Lab::up_with_mesh(lab_config, &config.mesh)?;
     let userspace = is_userspace(&lab)?;
     let container = prepare(&lab, &config)?;
@@ -151,10 +167,17 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
                 RequestPath::HttpAware => format!("{}:{HTTP_AWARE_PORT}", address(1)),
             };
             let from = SOURCE_OCTETS.start()
-                + (number * RequestPath::ALL.len() + round.len()) % (SOURCE_OCTETS.end() - SOURCE_OCTETS.start() + 1);
+                + (number * RequestPath::ALL.len() + round.len())
+                    % (SOURCE_OCTETS.end() - SOURCE_OCTETS.start() + 1);
             let new = new_connections(&lab, &address(from), &target, &config)?;
-            let keep_alive = keep_alive_connections(&lab, &format!("http://{target}/"), CONNECTIONS, &config)?;
-            let bulk = keep_alive_connections(&lab, &format!("http://{target}/large"), BULK_CONNECTIONS, &config)?;
+            let keep_alive =
+                keep_alive_connections(&lab, &format!("http://{target}/"), CONNECTIONS, &config)?;
+            let bulk = keep_alive_connections(
+                &lab,
+                &format!("http://{target}/large"),
+                BULK_CONNECTIONS,
+                &config,
+            )?;
             eprintln!(
                 "  {} round {number}, {:<30} {:>7.0}/s {:.2} s, keep-alive {:>7.0}/s {:.2} s, bulk {:>5.0} MB/s",
                 config.mesh,
@@ -167,14 +190,23 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
             );
             let failed = new.failed + keep_alive.failed + bulk.failed;
             ensure!(failed == 0, "{}: {failed} requests failed", path.name());
-            round.push(PathResult { path, new, keep_alive, bulk });
+            round.push(PathResult {
+                path,
+                new,
+                keep_alive,
+                bulk,
+            });
         }
         if number > 0 {
             rounds.push(round);
         }
     }
     lab.down()?;
-    Ok(MeshReport { config, userspace, rounds })
+    Ok(MeshReport {
+        config,
+        userspace,
+        rounds,
+    })
 }
 
 /// Creates the services and the standalone container for all paths. Returns the container's
@@ -184,39 +216,109 @@ fn prepare(lab: &Lab, config: &MeshBenchConfig) -> Result<String> {
     wait_ready(lab, 1)?;
     lab.peer_ok(
         1,
-        &["network", "settings", "--encryption", &config.encryption, "--direct-ports", &config.direct_ports],
+        &[
+            "network",
+            "settings",
+            "--encryption",
+            &config.encryption,
+            "--direct-ports",
+            &config.direct_ports,
+        ],
     )?;
-    lab.peer_ok(1, &["node", "update", "--availability", "drain", &format!("node{CLIENT_NODE}")])?;
-    let published = |port: u16, protocol: &str| format!("published={port},target=5000,protocol={protocol}");
+    lab.peer_ok(
+        1,
+        &[
+            "node",
+            "update",
+            "--availability",
+            "drain",
+            &format!("node{CLIENT_NODE}"),
+        ],
+    )?;
+    let published =
+        |port: u16, protocol: &str| format!("published={port},target=5000,protocol={protocol}");
     let create = |name: &str, replicas: &str, constraint: &str, ports: &[String]| {
-        let mut args = vec!["service", "create", "-q", "--name", name, "--replicas", replicas];
-        args.extend((!constraint.is_empty()).then_some(["--constraint", constraint]).into_iter().flatten());
-        ports.iter().for_each(|port| args.extend(["--publish", port]));
+        let mut args = vec![
+            "service",
+            "create",
+            "-q",
+            "--name",
+            name,
+            "--replicas",
+            replicas,
+        ];
+        args.extend(
+            (!constraint.is_empty())
+                .then_some(["--constraint", constraint])
+                .into_iter()
+                .flatten(),
+        );
+        ports
+            .iter()
+            .for_each(|port| args.extend(["--publish", port]));
         lab.peer_ok(1, &[&args[..], &[&image]].concat()).map(drop)
     };
-    create("local", "1", "node.hostname==node1", &[published(LOCAL_PORT, "tcp"), published(HTTP_AWARE_PORT, "http")])?;
+    create(
+        "local",
+        "1",
+        "node.hostname==node1",
+        &[
+            published(LOCAL_PORT, "tcp"),
+            published(HTTP_AWARE_PORT, "http"),
+        ],
+    )?;
     create("mixed", "5", "", &[published(MIXED_PORT, "tcp")])?;
     let engine = lab.engine_socket(1);
     let ports = json!({"5000/tcp": [{"HostPort": DOCKER_PORT.to_string()}]});
     let body = json!({"Image": image, "ExposedPorts": {"5000/tcp": {}}, "HostConfig": {"PortBindings": ports}});
-    request(&engine, "POST", &format!("/images/create?fromImage={image}"), None)?;
-    let id = request_json(&engine, "POST", "/containers/create?name=alone", Some(&body))?;
+    request(
+        &engine,
+        "POST",
+        &format!("/images/create?fromImage={image}"),
+        None,
+    )?;
+    let id = request_json(
+        &engine,
+        "POST",
+        "/containers/create?name=alone",
+        Some(&body),
+    )?;
     let id = id["Id"].as_str().context("no id")?.to_owned();
     request(&engine, "POST", &format!("/containers/{id}/start"), None)?;
     let inspected = request_json(&engine, "GET", &format!("/containers/{id}/json"), None)?;
-    let container = inspected["NetworkSettings"]["IPAddress"].as_str().context("no address")?.to_owned();
+    let container = inspected["NetworkSettings"]["IPAddress"]
+        .as_str()
+        .context("no address")?
+        .to_owned();
     // Direct path: node 1 only forwards the packets to the container, without NAT.
-    lab.sh(&format!("ip netns exec {} iptables -I DOCKER-USER -d {container} -j ACCEPT", namespace(1)))?;
-    lab.sh(&format!("ip netns exec {} ip route add {container} via {}", namespace(CLIENT_NODE), address(1)))?;
+    lab.sh(&format!(
+        "ip netns exec {} iptables -I DOCKER-USER -d {container} -j ACCEPT",
+        namespace(1)
+    ))?;
+    lab.sh(&format!(
+        "ip netns exec {} ip route add {container} via {}",
+        namespace(CLIENT_NODE),
+        address(1)
+    ))?;
     let replica_node = address(1);
     for rule in [
-        format!("-t nat -I PREROUTING -p tcp --dport {NAT_PORT} -j DNAT --to {replica_node}:{DOCKER_PORT}"),
-        format!("-t nat -I POSTROUTING -p tcp -d {replica_node} --dport {DOCKER_PORT} -j MASQUERADE"),
+        format!(
+            "-t nat -I PREROUTING -p tcp --dport {NAT_PORT} -j DNAT --to {replica_node}:{DOCKER_PORT}"
+        ),
+        format!(
+            "-t nat -I POSTROUTING -p tcp -d {replica_node} --dport {DOCKER_PORT} -j MASQUERADE"
+        ),
         format!("-I DOCKER-USER -p tcp -m conntrack --ctorigdstport {NAT_PORT} -j ACCEPT"),
     ] {
         lab.sh(&format!("ip netns exec {} iptables {rule}", namespace(2)))?;
     }
-    for (node, port) in [(1, LOCAL_PORT), (2, LOCAL_PORT), (1, MIXED_PORT), (1, HTTP_AWARE_PORT), (2, NAT_PORT)] {
+    for (node, port) in [
+        (1, LOCAL_PORT),
+        (2, LOCAL_PORT),
+        (1, MIXED_PORT),
+        (1, HTTP_AWARE_PORT),
+        (2, NAT_PORT),
+    ] {
         let url = format!("http://{}:{port}/", address(node));
         let responds = || run_on_client(lab, &["curl", "-sf", "-m", "5", &url]).is_ok();
         wait_until(&format!("{url} responds"), TIMEOUT, responds)?;
@@ -226,21 +328,51 @@ fn prepare(lab: &Lab, config: &MeshBenchConfig) -> Result<String> {
 
 fn run_on_client(lab: &Lab, command: &[&str]) -> Result<String> {
     let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
-    let Output { status, stdout, stderr } = lab.exec(CLIENT_NODE, &command)?;
-    ensure!(status.success(), "{}: {}", command.join(" "), String::from_utf8_lossy(&stderr).trim());
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = lab.exec(CLIENT_NODE, &command)?;
+    ensure!(
+        status.success(),
+        "{}: {}",
+        command.join(" "),
+        String::from_utf8_lossy(&stderr).trim()
+    );
     Ok(String::from_utf8_lossy(&stdout).into_owned())
 }
 
-fn new_connections(lab: &Lab, from: &str, target: &str, config: &MeshBenchConfig) -> Result<Measurement> {
+fn new_connections(
+    lab: &Lab,
+    from: &str,
+    target: &str,
+    config: &MeshBenchConfig,
+) -> Result<Measurement> {
     let (requests, url) = (config.requests.to_string(), format!("http://{target}/"));
     // Ignore errors: after many rounds the addresses repeat, so this address may already exist.
-    let _ = run_on_client(lab, &["ip", "addr", "add", &format!("{from}/24"), "dev", "eth0"]);
+    let _ = run_on_client(
+        lab,
+        &["ip", "addr", "add", &format!("{from}/24"), "dev", "eth0"],
+    );
     let stopwatch = CpuStopwatch::start()?;
     // `-l` accepts varying response lengths, because each replica includes its name. ab uses
     // HTTP/1.0 and waits for each connection to close.
     let output = run_on_client(
         lab,
-        &["ab", "-q", "-l", "-B", from, "-H", "Connection: close", "-c", CONNECTIONS, "-n", &requests, &url],
+        &[
+            "ab",
+            "-q",
+            "-l",
+            "-B",
+            from,
+            "-H",
+            "Connection: close",
+            "-c",
+            CONNECTIONS,
+            "-n",
+            &requests,
+            &url,
+        ],
     )?;
     let cpu_s = stopwatch.cpu_seconds()?;
     let completed = number_after(&output, "Complete requests:")?;
@@ -253,17 +385,41 @@ fn new_connections(lab: &Lab, from: &str, target: &str, config: &MeshBenchConfig
     })
 }
 
-fn keep_alive_connections(lab: &Lab, url: &str, connections: &str, config: &MeshBenchConfig) -> Result<Measurement> {
+fn keep_alive_connections(
+    lab: &Lab,
+    url: &str,
+    connections: &str,
+    config: &MeshBenchConfig,
+) -> Result<Measurement> {
     let duration = format!("{}s", config.seconds);
     let stopwatch = CpuStopwatch::start()?;
-    let output = run_on_client(lab, &["wrk", "-t", "1", "-c", connections, "-d", &duration, "--latency", url])?;
+    let output = run_on_client(
+        lab,
+        &[
+            "wrk",
+            "-t",
+            "1",
+            "-c",
+            connections,
+            "-d",
+            &duration,
+            "--latency",
+            url,
+        ],
+    )?;
     let cpu_s = stopwatch.cpu_seconds()?;
     let per_second = number_after(&output, "Requests/sec:")?;
     let completed = per_second * config.seconds as f64;
     // wrk prints this line only if there were errors: "Socket errors: connect 0, read 2, write 0,
     // timeout 0".
-    let errors = output.lines().find_map(|line| line.trim().strip_prefix("Socket errors:")).unwrap_or_default();
-    let failed = errors.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse::<u64>().ok()).sum();
+    let errors = output
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("Socket errors:"))
+        .unwrap_or_default();
+    let failed = errors
+        .split(|c: char| !c.is_ascii_digit())
+        .filter_map(|word| word.parse::<u64>().ok())
+        .sum();
     Ok(Measurement {
         per_second,
         p99_ms: milliseconds_after(&output, "99%")?,
@@ -275,7 +431,8 @@ fn keep_alive_connections(lab: &Lab, url: &str, connections: &str, config: &Mesh
 /// Returns the word after `key` on the first line that starts with `key`.
 fn word_after<'t>(text: &'t str, key: &str) -> Result<&'t str> {
     let rest = text.lines().find_map(|line| line.trim().strip_prefix(key));
-    rest.and_then(|rest| rest.split_whitespace().next()).with_context(|| format!("no {key:?} in: {text}"))
+    rest.and_then(|rest| rest.split_whitespace().next())
+        .with_context(|| format!("no {key:?} in: {text}"))
 }
 
 fn number_after(text: &str, key: &str) -> Result<f64> {
@@ -287,7 +444,9 @@ fn number_after(text: &str, key: &str) -> Result<f64> {
 /// milliseconds.
 fn milliseconds_after(text: &str, key: &str) -> Result<f64> {
     let word = word_after(text, key)?;
-    let unit_start = word.find(|c: char| c.is_ascii_alphabetic()).with_context(|| format!("{key} {word}"))?;
+    let unit_start = word
+        .find(|c: char| c.is_ascii_alphabetic())
+        .with_context(|| format!("{key} {word}"))?;
     let (number, unit) = word.split_at(unit_start);
     let number: f64 = number.parse().with_context(|| format!("{key} {word}"))?;
     match unit {
@@ -315,14 +474,20 @@ impl MeshReport {
     }
 
     /// Like [`Self::median_against`], with the direct path as the baseline.
-    fn median_of(&self, path: RequestPath, metric: impl Fn(&PathResult, &PathResult) -> f64) -> f64 {
+    fn median_of(
+        &self,
+        path: RequestPath,
+        metric: impl Fn(&PathResult, &PathResult) -> f64,
+    ) -> f64 {
         self.median_against(path, RequestPath::Direct, metric)
     }
 
     /// Compares the throughput to a remote replica with that of plain NAT.
     fn remote_summary(&self) -> String {
         let ratio = |load: fn(&PathResult) -> Measurement| {
-            let metric = |remote: &PathResult, nat: &PathResult| load(remote).per_second / load(nat).per_second;
+            let metric = |remote: &PathResult, nat: &PathResult| {
+                load(remote).per_second / load(nat).per_second
+            };
             self.median_against(RequestPath::Remote, RequestPath::Nat, metric)
         };
         format!(
@@ -337,17 +502,28 @@ impl MeshReport {
 
     /// Renders the results as a Markdown table.
     pub fn table(&self) -> String {
-        let plane = if self.userspace { "userspace" } else { "kernel" };
+        let plane = if self.userspace {
+            "userspace"
+        } else {
+            "kernel"
+        };
         let mut text = format!(
             "| {plane} path | new connections: req/s, p99 ms | CPU s / 10k | vs. direct | keep-alive: req/s, p99 ms | CPU s / 10k | vs. direct | bulk: MB/s | goal (CPU of new connections vs. direct) |\n|---|---|---|---|---|---|---|---|---|\n"
         );
         for path in RequestPath::ALL {
-            let path_median = |extract: fn(&PathResult) -> f64| self.median_of(path, |result, _| extract(result));
-            let ratio = self.median_of(path, |result, direct| result.new.cpu_s_per_10k / direct.new.cpu_s_per_10k);
-            let keep_alive_ratio = self
-                .median_of(path, |result, direct| result.keep_alive.cpu_s_per_10k / direct.keep_alive.cpu_s_per_10k);
+            let path_median =
+                |extract: fn(&PathResult) -> f64| self.median_of(path, |result, _| extract(result));
+            let ratio = self.median_of(path, |result, direct| {
+                result.new.cpu_s_per_10k / direct.new.cpu_s_per_10k
+            });
+            let keep_alive_ratio = self.median_of(path, |result, direct| {
+                result.keep_alive.cpu_s_per_10k / direct.keep_alive.cpu_s_per_10k
+            });
             let goal = path.goal(self.userspace).map_or(String::new(), |goal| {
-                format!("<= {goal} {}", if ratio <= goal { "reached" } else { "MISSED" })
+                format!(
+                    "<= {goal} {}",
+                    if ratio <= goal { "reached" } else { "MISSED" }
+                )
             });
             text += &format!(
                 "| {} | {:.0}, {:.1} | {:.2} | {ratio:.2} | {:.0}, {:.1} | {:.2} | {keep_alive_ratio:.2} | {:.0} | {goal} |\n",
@@ -366,8 +542,7 @@ impl MeshReport {
 
     /// Returns the results of every round as JSON.
     pub fn json(&self) -> Value {
-        let to_json =
-            |f: &Measurement| json!({"per_second": f.per_second, "p99_ms": f.p99_ms, "cpu_s_per_10k": f.cpu_s_per_10k});
+        let to_json = |f: &Measurement| json!({"per_second": f.per_second, "p99_ms": f.p99_ms, "cpu_s_per_10k": f.cpu_s_per_10k});
         let path_json = |r: &PathResult| json!({"path": r.path.name(), "new": to_json(&r.new), "keep_alive": to_json(&r.keep_alive), "bulk": to_json(&r.bulk)});
         json!({
             "mesh": if self.userspace { "userspace" } else { "kernel" },
@@ -390,7 +565,12 @@ mod tests {
                   Percentage of the requests served within a certain time (ms)\n  98%      9\n  99%     12\n 100%     30 (longest request)\n";
         assert_eq!(number_after(ab, "Requests per second:").unwrap(), 5757.23);
         assert_eq!(number_after(ab, "99%").unwrap(), 12.0);
-        assert!(number_after(ab, "Non-2xx responses:").unwrap_err().to_string().contains("no \"Non-2xx responses:\""));
+        assert!(
+            number_after(ab, "Non-2xx responses:")
+                .unwrap_err()
+                .to_string()
+                .contains("no \"Non-2xx responses:\"")
+        );
         let wrk = "  Latency Distribution\n     50%  600.00us\n     99%    1.02s\nRequests/sec:  44000.10\n";
         assert_eq!(milliseconds_after(wrk, "99%").unwrap(), 1020.0);
         assert_eq!(milliseconds_after(wrk, "50%").unwrap(), 0.6);

@@ -5,7 +5,9 @@
 //! another lab's alias.
 
 use super::process::{has_processes, sh_ok, shell};
-use super::{AgentOptions, BRIDGE, Lab, LabConfig, NODES_MAX, SUBNET, address, namespace, veth_name};
+use super::{
+    AgentOptions, BRIDGE, Lab, LabConfig, NODES_MAX, SUBNET, address, namespace, veth_name,
+};
 use anyhow::{Result, ensure};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,7 +28,8 @@ struct NetworkResource {
 impl Lab {
     /// Returns the names of all namespaces and links of a lab of this size.
     pub(super) fn resource_names(nodes: usize) -> impl Iterator<Item = String> {
-        std::iter::once(BRIDGE.to_owned()).chain((1..=nodes).flat_map(|node| [namespace(node), veth_name(node)]))
+        std::iter::once(BRIDGE.to_owned())
+            .chain((1..=nodes).flat_map(|node| [namespace(node), veth_name(node)]))
     }
 
     /// Fails if a namespace or link that the lab needs already exists.
@@ -45,7 +48,12 @@ impl Lab {
     /// processes on the machine were killed. The remains would block every later lab.
     pub fn remove_orphaned_labs() -> Result<()> {
         let names: Vec<String> = Self::resource_names(NODES_MAX).collect();
-        let owner_dir = |name: &String| Self::find_resource(name)?.alias?.strip_prefix(ALIAS_PREFIX).map(PathBuf::from);
+        let owner_dir = |name: &String| {
+            Self::find_resource(name)?
+                .alias?
+                .strip_prefix(ALIAS_PREFIX)
+                .map(PathBuf::from)
+        };
         let dirs: BTreeSet<PathBuf> = names.iter().filter_map(owner_dir).collect();
         for dir in dirs.into_iter().filter(|dir| !has_processes(dir)) {
             if let Ok(mut orphan) = Self::attach(dir.clone()) {
@@ -53,10 +61,25 @@ impl Lab {
             } else {
                 // The state file is gone. Remove only the network resources that carry this lab's
                 // alias.
-                let resources = names.iter().filter(|name| owner_dir(name).as_ref() == Some(&dir)).cloned().collect();
-                let config = LabConfig { nodes: 0, dir, peer: None };
+                let resources = names
+                    .iter()
+                    .filter(|name| owner_dir(name).as_ref() == Some(&dir))
+                    .cloned()
+                    .collect();
+                let config = LabConfig {
+                    nodes: 0,
+                    dir,
+                    peer: None,
+                };
                 let agents = AgentOptions::default();
-                Self { config, agents, resources, owned: false, watchdog: None }.remove_network()?;
+                Self {
+                    config,
+                    agents,
+                    resources,
+                    owned: false,
+                    watchdog: None,
+                }
+                .remove_network()?;
             }
         }
         Ok(())
@@ -65,11 +88,21 @@ impl Lab {
     /// Looks up a namespace or link by name.
     fn find_resource(name: &str) -> Option<NetworkResource> {
         let is_namespace = sh_ok(&format!("ip netns list | grep -qE '^{name}( |$)'"));
-        let command = if is_namespace { format!("ip -n {name} link show lo") } else { format!("ip link show {name}") };
+        let command = if is_namespace {
+            format!("ip -n {name} link show lo")
+        } else {
+            format!("ip link show {name}")
+        };
         let output = shell(&command).ok()?;
         let text = String::from_utf8_lossy(&output.stdout);
-        let alias = text.lines().find_map(|line| line.trim().strip_prefix("alias ")).map(str::to_owned);
-        (is_namespace || output.status.success()).then_some(NetworkResource { is_namespace, alias })
+        let alias = text
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("alias "))
+            .map(str::to_owned);
+        (is_namespace || output.status.success()).then_some(NetworkResource {
+            is_namespace,
+            alias,
+        })
     }
 
     fn alias(&self) -> String {
@@ -99,20 +132,34 @@ impl Lab {
     /// lab's alias.
     pub(super) fn remove_network(&self) -> Result<()> {
         for name in &self.resources {
-            let Some(NetworkResource { is_namespace, alias }) = Self::find_resource(name) else { continue };
+            let Some(NetworkResource {
+                is_namespace,
+                alias,
+            }) = Self::find_resource(name)
+            else {
+                continue;
+            };
             // A missing alias means that the creating process died before it could set the alias.
             ensure!(
                 alias.as_ref().is_none_or(|alias| *alias == self.alias()),
                 "{name} belongs to another lab: {alias:?}"
             );
-            sh_ok(&if is_namespace { format!("ip netns del {name}") } else { format!("ip link del {name}") });
+            sh_ok(&if is_namespace {
+                format!("ip netns del {name}")
+            } else {
+                format!("ip link del {name}")
+            });
         }
         Ok(())
     }
 
     /// Sets a node's link up or down.
     pub fn set_link(&self, node: usize, up: bool) -> Result<()> {
-        self.sh(&format!("ip link set {} {}", veth_name(node), if up { "up" } else { "down" }))
+        self.sh(&format!(
+            "ip link set {} {}",
+            veth_name(node),
+            if up { "up" } else { "down" }
+        ))
     }
 
     /// Makes the link of a node silently drop packets of more than `mtu` bytes. The node's own
@@ -120,7 +167,10 @@ impl Lab {
     pub fn set_path_mtu(&self, node: usize, mtu: u16) -> Result<()> {
         // Packets that use segmentation offload would be exempt from the limit.
         for sender in 1..=self.config.nodes {
-            self.sh(&format!("ip -n {} link set eth0 gso_max_segs 1", namespace(sender)))?;
+            self.sh(&format!(
+                "ip -n {} link set eth0 gso_max_segs 1",
+                namespace(sender)
+            ))?;
         }
         self.sh(&format!("ip link set {} mtu {mtu}", veth_name(node)))
     }
@@ -155,7 +205,9 @@ impl Lab {
     /// loss.
     pub fn set_packet_loss(&self, node: usize, percent: u32) -> Result<()> {
         let nft = format!("ip netns exec {} nft", namespace(node));
-        self.sh(&format!("{nft} add table ip {LOSS_TABLE} && {nft} delete table ip {LOSS_TABLE}"))?;
+        self.sh(&format!(
+            "{nft} add table ip {LOSS_TABLE} && {nft} delete table ip {LOSS_TABLE}"
+        ))?;
         if percent == 0 {
             return Ok(());
         }
@@ -185,13 +237,19 @@ impl Lab {
     /// Returns the total bytes sent and received on a node's link.
     pub(super) fn link_bytes(&self, node: usize) -> Result<u64> {
         let count = |name: &str| -> Result<u64> {
-            let text = std::fs::read_to_string(format!("/sys/class/net/{}/statistics/{name}", veth_name(node)))?;
+            let text = std::fs::read_to_string(format!(
+                "/sys/class/net/{}/statistics/{name}",
+                veth_name(node)
+            ))?;
             Ok(text.trim().parse()?)
         };
         Ok(count("rx_bytes")? + count("tx_bytes")?)
     }
 
     pub(super) fn is_link_up(&self, node: usize) -> bool {
-        sh_ok(&format!("ip link show {} | grep -q 'state UP'", veth_name(node)))
+        sh_ok(&format!(
+            "ip link show {} | grep -q 'state UP'",
+            veth_name(node)
+        ))
     }
 }

@@ -28,12 +28,21 @@ struct Measurement {
 /// Runs the benchmark in a new lab and returns the report. `seconds` is the duration of each
 /// throughput measurement.
 pub fn run(dir: PathBuf, peer: PathBuf, rounds: usize, seconds: u64) -> Result<String> {
-    ensure!(rounds > 0 && seconds > 0, "--rounds and --seconds must be at least 1");
+    ensure!(
+        rounds > 0 && seconds > 0,
+        "--rounds and --seconds must be at least 1"
+    );
     example_images::build(&["iperf3"])?;
-    let mut lab = Lab::up(LabConfig { nodes: NODES.len(), dir, peer: Some(peer) })?;
+    let mut lab = Lab::up(LabConfig {
+        nodes: NODES.len(),
+        dir,
+        peer: Some(peer),
+    })?;
     example_images::import(&lab, &NODES, &["iperf3"])?;
     let (swarm_client, peer_client) = (deploy_swarm(&lab)?, deploy(&lab, "peer")?);
-    let daemon = lab.network_daemon_pid(3).context("node 3 has no network daemon")?;
+    let daemon = lab
+        .network_daemon_pid(3)
+        .context("node 3 has no network daemon")?;
     let (rss_kib, pss_kib) = (memory_kib(daemon, "Rss")?, memory_kib(daemon, "Pss")?);
 
     let mut results = Vec::new();
@@ -44,11 +53,17 @@ pub fn run(dir: PathBuf, peer: PathBuf, rounds: usize, seconds: u64) -> Result<S
         set_encrypted(&lab, true)?;
         results.push([swarm, plain, measure(&lab, &peer_client, seconds)?]);
     }
-    let changes_ms = (0..rounds).map(|_| time_backend_change_ms(&lab)).collect::<Result<Vec<_>>>()?;
+    let changes_ms = (0..rounds)
+        .map(|_| time_backend_change_ms(&lab))
+        .collect::<Result<Vec<_>>>()?;
     lab.down()?;
 
     let mut report = format!("Medians of {rounds} rounds\n");
-    writeln!(report, "{:<18}{:>8}{:>10}{:>13}{:>10}", "path", "Gbit/s", "to Swarm", "request, µs", "to Swarm")?;
+    writeln!(
+        report,
+        "{:<18}{:>8}{:>10}{:>13}{:>10}",
+        "path", "Gbit/s", "to Swarm", "request, µs", "to Swarm"
+    )?;
     for (index, path) in PATHS.iter().enumerate() {
         let column = |value: fn(&Measurement, &Measurement) -> f64| {
             median(results.iter().map(|round| value(&round[index], &round[0])))
@@ -62,9 +77,19 @@ pub fn run(dir: PathBuf, peer: PathBuf, rounds: usize, seconds: u64) -> Result<S
             column(|own, swarm| own.request_us - swarm.request_us),
         )?;
     }
-    let (change_ms, mib) = (median(changes_ms.into_iter()), |kib: u64| kib as f64 / 1024.0);
-    writeln!(report, "From a scale-down request until every node's DNS omits the backend: {change_ms:.0} ms")?;
-    writeln!(report, "Memory of an idle network daemon: {:.1} MiB RSS, {:.1} MiB PSS", mib(rss_kib), mib(pss_kib))?;
+    let (change_ms, mib) = (median(changes_ms.into_iter()), |kib: u64| {
+        kib as f64 / 1024.0
+    });
+    writeln!(
+        report,
+        "From a scale-down request until every node's DNS omits the backend: {change_ms:.0} ms"
+    )?;
+    writeln!(
+        report,
+        "Memory of an idle network daemon: {:.1} MiB RSS, {:.1} MiB PSS",
+        mib(rss_kib),
+        mib(pss_kib)
+    )?;
     Ok(report)
 }
 
@@ -72,20 +97,35 @@ pub fn run(dir: PathBuf, peer: PathBuf, rounds: usize, seconds: u64) -> Result<S
 fn run_on(lab: &Lab, node: usize, script: &str) -> Result<String> {
     let output = lab.exec(node, &["bash", "-c", script].map(str::to_owned))?;
     let stdout = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.success(), "{script}: {stdout}{}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "{script}: {stdout}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(stdout.trim().to_owned())
 }
 
 fn deploy_swarm(lab: &Lab) -> Result<String> {
-    run_on(lab, 1, &format!("docker swarm init --advertise-addr {}", address(1)))?;
+    run_on(
+        lab,
+        1,
+        &format!("docker swarm init --advertise-addr {}", address(1)),
+    )?;
     let token = run_on(lab, 1, "docker swarm join-token -q worker")?;
-    run_on(lab, 2, &format!("docker swarm join --token {token} {}:2377", address(1)))?;
+    run_on(
+        lab,
+        2,
+        &format!("docker swarm join --token {token} {}:2377", address(1)),
+    )?;
     deploy(lab, "docker")
 }
 
 /// Deploys the services with the command-line client `cli`. Returns the client container on node 1.
 fn deploy(lab: &Lab, cli: &str) -> Result<String> {
-    let (image, greeter) = (example_images::name("iperf3"), lab.config.dir.join("image/greeter"));
+    let (image, greeter) = (
+        example_images::name("iperf3"),
+        lab.config.dir.join("image/greeter"),
+    );
     let create = format!(
         "{cli} service create -d --no-resolve-image --endpoint-mode dnsrr --stop-signal SIGKILL \
          --mount type=bind,source={},target=/greeter",
@@ -118,12 +158,26 @@ fn container(lab: &Lab, node: usize, service: &str) -> Result<String> {
 
 /// Changes the transport and waits until nodes 1 and 2 use it.
 fn set_encrypted(lab: &Lab, encrypted: bool) -> Result<()> {
-    lab.peer_ok(1, &["network", "settings", "--encryption", if encrypted { "on" } else { "off" }])?;
+    lab.peer_ok(
+        1,
+        &[
+            "network",
+            "settings",
+            "--encryption",
+            if encrypted { "on" } else { "off" },
+        ],
+    )?;
     let uses_it = |node: usize| {
         let status = request_json(&lab.socket(node), "GET", "/peer/status", None);
-        status.is_ok_and(|status| status.to_string().contains(if encrypted { "\"wireguard" } else { "\"vxlan" }))
+        status.is_ok_and(|status| {
+            status
+                .to_string()
+                .contains(if encrypted { "\"wireguard" } else { "\"vxlan" })
+        })
     };
-    wait_until("the nodes use the new transport", TIMEOUT, || uses_it(1) && uses_it(2))
+    wait_until("the nodes use the new transport", TIMEOUT, || {
+        uses_it(1) && uses_it(2)
+    })
 }
 
 fn measure(lab: &Lab, client: &str, seconds: u64) -> Result<Measurement> {
@@ -131,9 +185,16 @@ fn measure(lab: &Lab, client: &str, seconds: u64) -> Result<Measurement> {
     wait_until("the servers respond", TIMEOUT, || {
         exec("/greeter --udp http hello").is_ok() && exec("ping -c1 -W1 iperf").is_ok()
     })?;
-    let iperf: Value = serde_json::from_str(&exec(&format!("iperf3 --client iperf --time {seconds} --json"))?)?;
-    let bit_per_s = iperf["end"]["sum_received"]["bits_per_second"].as_f64().context("iperf3 reported no result")?;
-    Ok(Measurement { gbit_per_s: bit_per_s / 1e9, request_us: exec("/greeter --latency http")?.parse()? })
+    let iperf: Value = serde_json::from_str(&exec(&format!(
+        "iperf3 --client iperf --time {seconds} --json"
+    ))?)?;
+    let bit_per_s = iperf["end"]["sum_received"]["bits_per_second"]
+        .as_f64()
+        .context("iperf3 reported no result")?;
+    Ok(Measurement {
+        gbit_per_s: bit_per_s / 1e9,
+        request_us: exec("/greeter --latency http")?.parse()?,
+    })
 }
 
 /// Removes one of two backends. Returns the time until the last node's DNS server omits it, which
@@ -143,20 +204,33 @@ fn time_backend_change_ms(lab: &Lab) -> Result<f64> {
     let mut watchers = Vec::new();
     for node in NODES {
         let client = container(lab, node, "peer-client")?;
-        let watch = ["docker", "exec", &client, "timeout", "60", "/greeter", "--watch", "http"].map(str::to_owned);
+        let watch = [
+            "docker", "exec", &client, "timeout", "60", "/greeter", "--watch", "http",
+        ]
+        .map(str::to_owned);
         let mut child = lab.command(node, &watch).stdout(Stdio::piped()).spawn()?;
         let mut lines = BufReader::new(child.stdout.take().context("no pipe")?).lines();
-        lines.next().with_context(|| format!("node {node} does not resolve both backends"))??;
+        lines
+            .next()
+            .with_context(|| format!("node {node} does not resolve both backends"))??;
         watchers.push((child, lines));
     }
     let mut service = request_json(&lab.socket(1), "GET", "/services/peer-http", None)?;
     service["Spec"]["Mode"]["Replicated"]["Replicas"] = 1.into();
-    let path = format!("/services/peer-http/update?version={}", service["Version"]["Index"]);
+    let path = format!(
+        "/services/peer-http/update?version={}",
+        service["Version"]["Index"]
+    );
     let requested_at = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64();
     request_json(&lab.socket(1), "POST", &path, Some(&service["Spec"]))?;
     let mut latest = requested_at;
     for (mut child, mut lines) in watchers {
-        latest = latest.max(lines.next().context("a node still resolves the removed backend")??.parse()?);
+        latest = latest.max(
+            lines
+                .next()
+                .context("a node still resolves the removed backend")??
+                .parse()?,
+        );
         child.wait()?;
     }
     Ok((latest - requested_at) * 1e3)

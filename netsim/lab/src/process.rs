@@ -22,7 +22,8 @@ struct PidRecord {
 
 /// Writes the pid file of a process. Fails if the process has already exited.
 pub fn write_pid_file(file: &Path, pid: u32) -> Result<()> {
-    let start_ticks = start_time(pid).with_context(|| format!("process {pid} has already exited"))?;
+    let start_ticks =
+        start_time(pid).with_context(|| format!("process {pid} has already exited"))?;
     Ok(fs::write(file, format!("{pid} {start_ticks}\n"))?)
 }
 
@@ -30,16 +31,22 @@ pub fn write_pid_file(file: &Path, pid: u32) -> Result<()> {
 pub fn running_pid(file: &Path) -> Option<u32> {
     let text = fs::read_to_string(file).ok()?;
     let (pid, ticks) = text.trim().split_once(' ')?;
-    let process = PidRecord { pid: pid.parse().ok()?, start_ticks: ticks.parse().ok()? };
+    let process = PidRecord {
+        pid: pid.parse().ok()?,
+        start_ticks: ticks.parse().ok()?,
+    };
     (start_time(process.pid) == Some(process.start_ticks)).then_some(process.pid)
 }
 
 /// Sends `signal` to the process in the pid file and waits for it to exit. Fails if it is not
 /// running.
 pub fn kill(file: &Path, signal: &str) -> Result<()> {
-    let pid = running_pid(file).with_context(|| format!("{}: the process is not running", file.display()))?;
+    let pid = running_pid(file)
+        .with_context(|| format!("{}: the process is not running", file.display()))?;
     sh(&format!("kill -{signal} {pid}"))?;
-    wait_until(&format!("process {pid} has exited"), EXIT_TIMEOUT, || running_pid(file).is_none())
+    wait_until(&format!("process {pid} has exited"), EXIT_TIMEOUT, || {
+        running_pid(file).is_none()
+    })
 }
 
 /// Returns the start time of a process, or `None` if it does not exist or is a zombie.
@@ -47,7 +54,11 @@ fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // Skip the command name, which may contain any character.
     let fields: Vec<&str> = stat.rsplit(") ").next()?.split_whitespace().collect();
-    if fields.first() == Some(&"Z") { None } else { fields.get(19)?.parse().ok() }
+    if fields.first() == Some(&"Z") {
+        None
+    } else {
+        fields.get(19)?.parse().ok()
+    }
 }
 
 /// Environment variable that marks every process of a lab, including descendants. Its value is the
@@ -60,7 +71,9 @@ pub const WATCHDOG_ENV: &str = "PEERLAB_WATCHDOG";
 
 /// Returns true if any process of the lab in `dir`, or its watchdog, is running.
 pub fn has_processes(dir: &Path) -> bool {
-    [MARKER_ENV, WATCHDOG_ENV].iter().any(|marker| !marked_pids(&format!("{marker}={}", dir.display())).is_empty())
+    [MARKER_ENV, WATCHDOG_ENV]
+        .iter()
+        .any(|marker| !marked_pids(&format!("{marker}={}", dir.display())).is_empty())
 }
 
 /// Kills every process with the lab's marker, including those that have no pid file yet.
@@ -68,35 +81,52 @@ pub fn kill_marked(dir: &Path) -> Result<()> {
     let marker = format!("{MARKER_ENV}={}", dir.display());
     // A process may fork during a scan, so two consecutive scans must find nothing.
     let mut empty_scans = 0;
-    wait_until(&format!("the processes of {} have exited", dir.display()), EXIT_TIMEOUT, || {
-        let pids = marked_pids(&marker);
-        for pid in &pids {
-            // Ignore errors: the process may already have exited.
-            sh_ok(&format!("kill -KILL {pid}"));
-        }
-        empty_scans = if pids.is_empty() { empty_scans + 1 } else { 0 };
-        empty_scans == 2
-    })
+    wait_until(
+        &format!("the processes of {} have exited", dir.display()),
+        EXIT_TIMEOUT,
+        || {
+            let pids = marked_pids(&marker);
+            for pid in &pids {
+                // Ignore errors: the process may already have exited.
+                sh_ok(&format!("kill -KILL {pid}"));
+            }
+            empty_scans = if pids.is_empty() { empty_scans + 1 } else { 0 };
+            empty_scans == 2
+        },
+    )
 }
 
 fn marked_pids(marker: &str) -> Vec<u32> {
-    let Ok(processes) = fs::read_dir("/proc") else { return Vec::new() };
-    let pids = processes.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    let Ok(processes) = fs::read_dir("/proc") else {
+        return Vec::new();
+    };
+    let pids = processes
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let has_marker = |pid: &u32| {
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        environment.split(|byte| *byte == 0).any(|entry| entry == marker.as_bytes())
+        environment
+            .split(|byte| *byte == 0)
+            .any(|entry| entry == marker.as_bytes())
     };
     pids.filter(has_marker).collect()
 }
 
 /// Returns `PATH` plus the `sbin` directories, which contain `dockerd` and `ip`.
 pub fn search_path() -> String {
-    format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default())
+    format!(
+        "{}:/usr/sbin:/sbin",
+        std::env::var("PATH").unwrap_or_default()
+    )
 }
 
 /// Runs a bash command and captures its output.
 pub fn shell(command: &str) -> std::io::Result<Output> {
-    Command::new("bash").args(["-c", command]).env("PATH", search_path()).stdin(Stdio::null()).output()
+    Command::new("bash")
+        .args(["-c", command])
+        .env("PATH", search_path())
+        .stdin(Stdio::null())
+        .output()
 }
 
 /// Runs a bash command and returns true if it succeeded.
@@ -107,7 +137,11 @@ pub fn sh_ok(command: &str) -> bool {
 /// Runs a bash command. A non-zero exit status is an error that includes stderr.
 pub fn sh(command: &str) -> Result<()> {
     let output = shell(command)?;
-    ensure!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    ensure!(
+        output.status.success(),
+        "{command}: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     Ok(())
 }
 

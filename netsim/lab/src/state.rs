@@ -27,19 +27,35 @@ impl LabState {
     /// Reads the state file in `dir`. Fails if it is missing, invalid or of another version.
     pub fn load(dir: &Path) -> Result<Self> {
         let file = dir.join(FILE);
-        let text = fs::read_to_string(&file).with_context(|| format!("no lab in {}", dir.display()))?;
+        let text =
+            fs::read_to_string(&file).with_context(|| format!("no lab in {}", dir.display()))?;
         Self::parse(&text).with_context(|| format!("{} is damaged", file.display()))
     }
 
     fn parse(text: &str) -> Result<Self> {
         let value: Value = serde_json::from_str(text)?;
         let version = value["version"].as_u64().context("no version")?;
-        ensure!(version == VERSION, "unsupported version {version}; this program supports {VERSION}");
+        ensure!(
+            version == VERSION,
+            "unsupported version {version}; this program supports {VERSION}"
+        );
         let nodes = value["nodes"].as_u64().context("no nodes")?.try_into()?;
-        let resources = value["resources"].as_array().context("no list of resources")?.iter();
-        let resources: Result<_> =
-            resources.map(|name| name.as_str().map(str::to_owned).context("a resource name is not a string")).collect();
-        Ok(Self { nodes, peer: value["peer"].as_str().map(PathBuf::from), resources: resources? })
+        let resources = value["resources"]
+            .as_array()
+            .context("no list of resources")?
+            .iter();
+        let resources: Result<_> = resources
+            .map(|name| {
+                name.as_str()
+                    .map(str::to_owned)
+                    .context("a resource name is not a string")
+            })
+            .collect();
+        Ok(Self {
+            nodes,
+            peer: value["peer"].as_str().map(PathBuf::from),
+            resources: resources?,
+        })
     }
 
     fn to_json(&self) -> String {
@@ -65,13 +81,27 @@ mod tests {
     #[test]
     fn state_round_trips_and_invalid_files_are_rejected() {
         let resources = ["peerlab1", "br-peerlab"].map(str::to_owned).into();
-        let state = LabState { nodes: 2, peer: Some("/bin/peer".into()), resources };
+        let state = LabState {
+            nodes: 2,
+            peer: Some("/bin/peer".into()),
+            resources,
+        };
         assert_eq!(LabState::parse(&state.to_json()).unwrap(), state);
-        let without_agents = LabState { peer: None, ..state };
-        assert_eq!(LabState::parse(&without_agents.to_json()).unwrap(), without_agents);
-        for bad in
-            ["", "4 /bin/peer", "{}", r#"{"version": 2, "nodes": 1, "resources": []}"#, r#"{"version":1,"nodes":1}"#]
-        {
+        let without_agents = LabState {
+            peer: None,
+            ..state
+        };
+        assert_eq!(
+            LabState::parse(&without_agents.to_json()).unwrap(),
+            without_agents
+        );
+        for bad in [
+            "",
+            "4 /bin/peer",
+            "{}",
+            r#"{"version": 2, "nodes": 1, "resources": []}"#,
+            r#"{"version":1,"nodes":1}"#,
+        ] {
             assert!(LabState::parse(bad).is_err(), "{bad}");
         }
     }

@@ -20,14 +20,23 @@ impl Lab {
         self.unmount_disks();
         // A cgroup is busy until its last killed process has exited.
         let remove_cgroups = || {
-            let find = format!("find /sys/fs/cgroup/*/{CGROUP} /sys/fs/cgroup/{CGROUP} -depth -type d 2>/dev/null");
+            let find = format!(
+                "find /sys/fs/cgroup/*/{CGROUP} /sys/fs/cgroup/{CGROUP} -depth -type d 2>/dev/null"
+            );
             sh_ok(&format!("{find} -exec rmdir {{}} +; ! {find} | grep -q ."))
         };
-        let remove_dirs =
-            || sh_ok(&format!("! mountpoint -q {dir}/cg && rm -rf --one-file-system {dir} && test ! -e {dir}"));
+        let remove_dirs = || {
+            sh_ok(&format!(
+                "! mountpoint -q {dir}/cg && rm -rf --one-file-system {dir} && test ! -e {dir}"
+            ))
+        };
         // Keep the directory and its state file while any process or network resource remains.
         killed.and(network)?;
-        wait_until("the lab's cgroups are gone", REMOVAL_TIMEOUT, remove_cgroups)?;
+        wait_until(
+            "the lab's cgroups are gone",
+            REMOVAL_TIMEOUT,
+            remove_cgroups,
+        )?;
         wait_until(&format!("{dir} is gone"), REMOVAL_TIMEOUT, remove_dirs)?;
         if let Some(mut watchdog) = self.watchdog.take() {
             watchdog.dismiss();

@@ -4,9 +4,17 @@ use anyhow::{Result, ensure};
 use std::time::{Duration, Instant};
 
 /// Polls until `condition` holds. After `timeout`, returns an error that includes `description`.
-pub fn wait_until(description: &str, timeout: Duration, mut condition: impl FnMut() -> bool) -> Result<()> {
+pub fn wait_until(
+    description: &str,
+    timeout: Duration,
+    mut condition: impl FnMut() -> bool,
+) -> Result<()> {
     let waited = poll(timeout, |_| Duration::from_millis(50), || Ok(condition()))?;
-    ensure!(waited.is_some(), "timed out after {} s waiting until {description}", timeout.as_secs());
+    ensure!(
+        waited.is_some(),
+        "timed out after {} s waiting until {description}",
+        timeout.as_secs()
+    );
     Ok(())
 }
 

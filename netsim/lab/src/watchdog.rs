@@ -16,7 +16,8 @@ impl Watchdog {
     /// Starts a watchdog for the lab in `dir`. The watchdog waits until it is dismissed or this
     /// process exits.
     pub fn spawn(dir: &Path) -> Result<Self> {
-        let lab = lab_program().context("the lab program is not built: cargo build -p netsim-lab")?;
+        let lab =
+            lab_program().context("the lab program is not built: cargo build -p netsim-lab")?;
         // Use a new session, so that Ctrl-C in the terminal does not reach the watchdog.
         let child = Command::new("setsid")
             .arg(lab)
@@ -45,5 +46,10 @@ impl Watchdog {
 /// Returns the `lab` binary next to this executable, or one directory above it.
 fn lab_program() -> Option<PathBuf> {
     let current_exe = std::env::current_exe().ok()?;
-    current_exe.ancestors().skip(1).take(2).map(|dir| dir.join("lab")).find(|lab| lab.is_file())
+    current_exe
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .map(|dir| dir.join("lab"))
+        .find(|lab| lab.is_file())
 }

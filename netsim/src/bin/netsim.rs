@@ -1,6 +1,9 @@
 //! Command line of the simulator and the model checker.
 
-#![allow(clippy::disallowed_types, reason = "the program reads plans and writes reports")]
+#![allow(
+    clippy::disallowed_types,
+    reason = "the program reads plans and writes reports"
+)]
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
@@ -236,7 +239,10 @@ fn inject_bug(name: &str) -> Result<()> {
     use peer_model::injected_bugs::{Bug, inject};
     let Some(bug) = Bug::ALL.iter().find(|bug| bug.name() == name) else {
         let names: Vec<&str> = Bug::ALL.iter().map(|bug| bug.name()).collect();
-        bail!("unknown bug name {name:?}; valid names: {}", names.join(", "));
+        bail!(
+            "unknown bug name {name:?}; valid names: {}",
+            names.join(", ")
+        );
     };
     inject(Some(*bug));
     Ok(())
@@ -254,9 +260,17 @@ fn load_plan(text: &str, plan_args: &PlanArgs) -> Result<Plan> {
     if let Some(name) = &plan_args.inject {
         inject_bug(name)?;
     }
-    let read = || -> Result<Plan> { Ok(Plan::parse(&std::io::read_to_string(std::fs::File::open(text)?)?)?) };
-    let plan = read().with_context(|| format!("{text} is neither a seed nor a readable plan file"))?;
-    Ok(Plan { without_exemption: plan_args.without_exemption.or(plan.without_exemption), ..plan })
+    let read = || -> Result<Plan> {
+        Ok(Plan::parse(&std::io::read_to_string(
+            std::fs::File::open(text)?,
+        )?)?)
+    };
+    let plan =
+        read().with_context(|| format!("{text} is neither a seed nor a readable plan file"))?;
+    Ok(Plan {
+        without_exemption: plan_args.without_exemption.or(plan.without_exemption),
+        ..plan
+    })
 }
 
 fn generate_plan(seed: u64, plan_args: &PlanArgs) -> Result<Plan> {
@@ -264,19 +278,40 @@ fn generate_plan(seed: u64, plan_args: &PlanArgs) -> Result<Plan> {
         inject_bug(name)?;
     }
     let Some(profile) = Profile::parse(&plan_args.profile) else {
-        bail!("--profile {} only works with `netsim sweep`: choose a single profile", plan_args.profile)
+        bail!(
+            "--profile {} only works with `netsim sweep`: choose a single profile",
+            plan_args.profile
+        )
     };
-    let plan =
-        generate::generate_plan(seed, profile, RunSize { nodes: plan_args.nodes as usize, secs: plan_args.secs });
-    Ok(Plan { without_exemption: plan_args.without_exemption, ..plan })
+    let plan = generate::generate_plan(
+        seed,
+        profile,
+        RunSize {
+            nodes: plan_args.nodes as usize,
+            secs: plan_args.secs,
+        },
+    );
+    Ok(Plan {
+        without_exemption: plan_args.without_exemption,
+        ..plan
+    })
 }
 
 fn summarize(outcome: &Outcome) -> String {
     match &outcome.violation {
-        Some(v) => format!("VIOLATION {} at {:.6} s: {}", v.invariant, v.at_us as f64 / 1e6, v.message),
+        Some(v) => format!(
+            "VIOLATION {} at {:.6} s: {}",
+            v.invariant,
+            v.at_us as f64 / 1e6,
+            v.message
+        ),
         None => format!(
             "ok: converged {} s after the faults ended; {} events, {} client requests served, {} unserved (allowed), {} messages",
-            outcome.convergence_secs, outcome.events, outcome.requests, outcome.failed_requests, outcome.messages
+            outcome.convergence_secs,
+            outcome.events,
+            outcome.requests,
+            outcome.failed_requests,
+            outcome.messages
         ),
     }
 }
@@ -287,7 +322,10 @@ fn summarize(outcome: &Outcome) -> String {
 fn exit_on_closed_stdout() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        if panic.payload_as_str().is_some_and(|text| text.starts_with("failed printing to stdout")) {
+        if panic
+            .payload_as_str()
+            .is_some_and(|text| text.starts_with("failed printing to stdout"))
+        {
             std::process::exit(1);
         }
         default_hook(panic);
@@ -299,30 +337,62 @@ fn main() -> Result<()> {
     match Cli::parse().command {
         Command::Run { seed, plan_args } => {
             let outcome = run(&generate_plan(seed, &plan_args)?, TraceLevel::Off);
-            println!("seed {seed} hash {:016x} {}", outcome.hash, summarize(&outcome));
+            println!(
+                "seed {seed} hash {:016x} {}",
+                outcome.hash,
+                summarize(&outcome)
+            );
             exit_if_failed(outcome.violation.is_none())
         }
         Command::Sweep(args) => sweep(&args),
-        Command::Replay { plan, plan_args, verbose } => {
-            let trace_level = if verbose { TraceLevel::Verbose } else { TraceLevel::Events };
+        Command::Replay {
+            plan,
+            plan_args,
+            verbose,
+        } => {
+            let trace_level = if verbose {
+                TraceLevel::Verbose
+            } else {
+                TraceLevel::Events
+            };
             let outcome = run(&load_plan(&plan, &plan_args)?, trace_level);
             print!("{}", outcome.trace_text);
             println!("hash {:016x} {}", outcome.hash, summarize(&outcome));
             exit_if_failed(outcome.violation.is_none())
         }
-        Command::Shrink { plan, plan_args, out, runs } => {
+        Command::Shrink {
+            plan,
+            plan_args,
+            out,
+            runs,
+        } => {
             let plan = load_plan(&plan, &plan_args)?;
             let first = run(&plan, TraceLevel::Off);
-            let Some(violation) = first.violation else { bail!("nothing to shrink: this plan violates no invariant") };
-            // Create the file first, so that a bad path fails before minutes of work.
-            let out =
-                out.map(|path| std::fs::File::create(&path).with_context(|| path.display().to_string())).transpose()?;
-            let mut on_progress = |p: &Plan| {
-                eprintln!("{} faults, {} operations, {} nodes, {} s", p.faults.len(), p.ops.len(), p.nodes, p.secs);
+            let Some(violation) = first.violation else {
+                bail!("nothing to shrink: this plan violates no invariant")
             };
-            let (mut shrunk, runs_used) = shrink(&plan, &violation.invariant, runs, &mut on_progress);
+            // Create the file first, so that a bad path fails before minutes of work.
+            let out = out
+                .map(|path| {
+                    std::fs::File::create(&path).with_context(|| path.display().to_string())
+                })
+                .transpose()?;
+            let mut on_progress = |p: &Plan| {
+                eprintln!(
+                    "{} faults, {} operations, {} nodes, {} s",
+                    p.faults.len(),
+                    p.ops.len(),
+                    p.nodes,
+                    p.secs
+                );
+            };
+            let (mut shrunk, runs_used) =
+                shrink(&plan, &violation.invariant, runs, &mut on_progress);
             shrunk.invariant.clone_from(&violation.invariant);
-            shrunk.description = run(&shrunk, TraceLevel::Off).violation.map(|v| v.message).unwrap_or_default();
+            shrunk.description = run(&shrunk, TraceLevel::Off)
+                .violation
+                .map(|v| v.message)
+                .unwrap_or_default();
             eprintln!("{runs_used} runs");
             let text = shrunk.to_toml()?;
             match out {
@@ -338,55 +408,122 @@ fn main() -> Result<()> {
             exit_if_failed(netsim::model_check::cli::run(&model)?)
         }
         Command::Lifecycle { services, replicas } => Ok(scale::lifecycle::run(services, replicas)?),
-        Command::Scale { nodes, rows, seed, hours, crashes, leader_crashes, losses, json } => {
-            run_scale_benchmark(&nodes, &scale::Options { seed, rows, hours, crashes, leader_crashes, losses }, json)
-        }
-        Command::Injected { bug: Some(bug), seeds, .. } => {
+        Command::Scale {
+            nodes,
+            rows,
+            seed,
+            hours,
+            crashes,
+            leader_crashes,
+            losses,
+            json,
+        } => run_scale_benchmark(
+            &nodes,
+            &scale::Options {
+                seed,
+                rows,
+                hours,
+                crashes,
+                leader_crashes,
+                losses,
+            },
+            json,
+        ),
+        Command::Injected {
+            bug: Some(bug),
+            seeds,
+            ..
+        } => {
             inject_bug(&bug)?;
             println!("{bug}: {}", DetectionRates::measure(seeds));
             Ok(())
         }
-        Command::Injected { bug: None, seeds, jobs } => {
-            run_for_each_bug(&["injected", "--seeds", &seeds.to_string()], jobs).map(drop)
-        }
-        Command::Detect { bug: Some(bug), file, .. } => detect_bug(&bug, &file),
-        Command::Detect { bug: None, file, save, jobs } => detect_all_bugs(&file, save, jobs),
-        Command::Show { plan, plan_args, html: Some(path) } => {
+        Command::Injected {
+            bug: None,
+            seeds,
+            jobs,
+        } => run_for_each_bug(&["injected", "--seeds", &seeds.to_string()], jobs).map(drop),
+        Command::Detect {
+            bug: Some(bug),
+            file,
+            ..
+        } => detect_bug(&bug, &file),
+        Command::Detect {
+            bug: None,
+            file,
+            save,
+            jobs,
+        } => detect_all_bugs(&file, save, jobs),
+        Command::Show {
+            plan,
+            plan_args,
+            html: Some(path),
+        } => {
             let (name, plan) = (plan.clone(), load_plan(&plan, &plan_args)?);
             let outcome = run(&plan, TraceLevel::Events);
-            let title = format!("netsim {name}, profile {}, {} nodes", plan.profile, plan.nodes);
-            let html_page =
-                timeline::render_html(&outcome.trace, &title, &summarize(&outcome), outcome.violation.is_some());
+            let title = format!(
+                "netsim {name}, profile {}, {} nodes",
+                plan.profile, plan.nodes
+            );
+            let html_page = timeline::render_html(
+                &outcome.trace,
+                &title,
+                &summarize(&outcome),
+                outcome.violation.is_some(),
+            );
             use std::io::Write as _;
             std::fs::File::create(path)?.write_all(html_page.as_bytes())?;
             Ok(())
         }
-        Command::Show { plan, plan_args, html: None } => {
+        Command::Show {
+            plan,
+            plan_args,
+            html: None,
+        } => {
             print!("{}", load_plan(&plan, &plan_args)?.to_toml()?);
             Ok(())
         }
     }
 }
 
-fn run_scale_benchmark(sizes: &[scale::ClusterSize], options: &scale::Options, json: bool) -> Result<()> {
-    let mut rows = sizes.iter().flat_map(|size| &size.rows).chain(&options.rows);
+fn run_scale_benchmark(
+    sizes: &[scale::ClusterSize],
+    options: &scale::Options,
+    json: bool,
+) -> Result<()> {
+    let mut rows = sizes
+        .iter()
+        .flat_map(|size| &size.rows)
+        .chain(&options.rows);
     if let Some(row) = rows.find(|row| !scale::ROWS.contains(&row.as_str())) {
-        bail!("unknown row {row:?}; valid rows: {}", scale::ROWS.join(", "));
+        bail!(
+            "unknown row {row:?}; valid rows: {}",
+            scale::ROWS.join(", ")
+        );
     }
     let mut measurements = Vec::new();
     for scale::ClusterSize { nodes, rows } in sizes {
         let rows = if rows.is_empty() { &options.rows } else { rows };
-        let options = &scale::Options { rows: rows.clone(), ..options.clone() };
+        let options = &scale::Options {
+            rows: rows.clone(),
+            ..options.clone()
+        };
         let cpu_start = cpu_seconds();
         let mut on_progress = |f: &scale::Measurement| {
-            eprintln!("{:>7.1} CPU-s  {} nodes, {}: {}", cpu_seconds() - cpu_start, f.nodes, f.row, f.text);
+            eprintln!(
+                "{:>7.1} CPU-s  {} nodes, {}: {}",
+                cpu_seconds() - cpu_start,
+                f.nodes,
+                f.row,
+                f.text
+            );
         };
         if options.rows.is_empty() || options.rows.iter().any(|row| row != "schedule") {
             measurements.extend(scale::measure(*nodes, options, &mut on_progress));
         }
         if options.rows.is_empty() || options.rows.iter().any(|row| row == "schedule") {
-            let measurement =
-                scale::measure_scheduling(*nodes, cpu_seconds).context("scheduler benchmark: a core failed to boot")?;
+            let measurement = scale::measure_scheduling(*nodes, cpu_seconds)
+                .context("scheduler benchmark: a core failed to boot")?;
             on_progress(&measurement);
             measurements.push(measurement);
         }
@@ -396,7 +533,11 @@ fn run_scale_benchmark(sizes: &[scale::ClusterSize], options: &scale::Options, j
     } else {
         print!("{}", scale::table(&measurements));
     }
-    exit_if_failed(measurements.iter().all(|measurement| measurement.row != "VIOLATION"))
+    exit_if_failed(
+        measurements
+            .iter()
+            .all(|measurement| measurement.row != "VIOLATION"),
+    )
 }
 
 /// Returns the injected bugs that the simulator is expected to detect.
@@ -410,7 +551,10 @@ fn detectable_bugs() -> impl Iterator<Item = peer_model::injected_bugs::Bug> {
         netsim::model_check::injected_bugs::needs_model_checker(bug)
             || matches!(bug, NoPromiseRecovery | DeletedStatusNotRewritten)
     };
-    peer_model::injected_bugs::Bug::ALL.iter().copied().filter(move |bug| !is_covered_elsewhere(*bug))
+    peer_model::injected_bugs::Bug::ALL
+        .iter()
+        .copied()
+        .filter(move |bug| !is_covered_elsewhere(*bug))
 }
 
 /// Runs this program with `args` and `--bug NAME` for each detectable bug, in up to `jobs` processes
@@ -431,7 +575,9 @@ fn run_for_each_bug(args: &[&str], jobs: usize) -> Result<String> {
             scope.spawn(|| {
                 while let Some(bug) = bugs.get(next_index.fetch_add(1, Ordering::Relaxed)) {
                     let result = run_for_bug(args, bug);
-                    sender.send((*bug, result)).expect("the receiver outlives the threads");
+                    sender
+                        .send((*bug, result))
+                        .expect("the receiver outlives the threads");
                 }
             });
         }
@@ -448,14 +594,22 @@ fn run_for_each_bug(args: &[&str], jobs: usize) -> Result<String> {
     }
 
     if !errors.is_empty() {
-        bail!("{} of {} bugs failed:\n{}", errors.len(), bugs.len(), errors.join("\n"));
+        bail!(
+            "{} of {} bugs failed:\n{}",
+            errors.len(),
+            bugs.len(),
+            errors.join("\n")
+        );
     }
     Ok(output)
 }
 
 /// Runs this program with `args` and `--bug`. Prints its output, and also returns it.
 fn run_for_bug(args: &[&str], bug: &str) -> Result<String> {
-    let output = std::process::Command::new(std::env::current_exe()?).args(args).args(["--bug", bug]).output()?;
+    let output = std::process::Command::new(std::env::current_exe()?)
+        .args(args)
+        .args(["--bug", bug])
+        .output()?;
 
     // An injected bug can make a core panic, so stderr matters only if the process has failed.
     if !output.status.success() {
@@ -473,8 +627,11 @@ fn run_for_bug(args: &[&str], bug: &str) -> Result<String> {
 fn detect_bug(bug: &str, file: &Path) -> Result<()> {
     inject_bug(bug)?;
 
-    let text = std::io::read_to_string(std::fs::File::open(file).with_context(|| file.display().to_string())?)?;
-    let stored: BTreeMap<String, Detection> = toml::from_str(&text).with_context(|| file.display().to_string())?;
+    let text = std::io::read_to_string(
+        std::fs::File::open(file).with_context(|| file.display().to_string())?,
+    )?;
+    let stored: BTreeMap<String, Detection> =
+        toml::from_str(&text).with_context(|| file.display().to_string())?;
     if let Some(detection) = stored.get(bug)
         && detection.is_reproducible()
     {
@@ -491,7 +648,8 @@ fn detect_bug(bug: &str, file: &Path) -> Result<()> {
 
 /// Checks that some seed detects each bug. With `save`, stores these seeds in `file`.
 fn detect_all_bugs(file: &Path, save: bool, jobs: usize) -> Result<()> {
-    const HEADER: &str = "# A run that detects each injected bug. Update this file with `netsim detect --save`.\n\n";
+    const HEADER: &str =
+        "# A run that detects each injected bug. Update this file with `netsim detect --save`.\n\n";
 
     let path = file.to_str().context("--file must be valid UTF-8")?;
     let lines = run_for_each_bug(&["detect", "--file", path], jobs)?;
@@ -504,13 +662,20 @@ fn detect_all_bugs(file: &Path, save: bool, jobs: usize) -> Result<()> {
 }
 
 fn exit_if_failed(success: bool) -> Result<()> {
-    if success { Ok(()) } else { std::process::exit(1) }
+    if success {
+        Ok(())
+    } else {
+        std::process::exit(1)
+    }
 }
 
 fn parse_seed_range(text: &str) -> Result<Range<u64>> {
-    let (from, to) = text.split_once("..").context("--seeds must have the form A..B (B is excluded)")?;
+    let (from, to) = text
+        .split_once("..")
+        .context("--seeds must have the form A..B (B is excluded)")?;
     let seed = |text: &str| {
-        text.parse::<u64>().with_context(|| format!("{text:?} is not a seed: --seeds must have the form A..B"))
+        text.parse::<u64>()
+            .with_context(|| format!("{text:?} is not a seed: --seeds must have the form A..B"))
     };
     let range = seed(from)?..seed(to)?;
     if range.is_empty() {
@@ -546,10 +711,20 @@ fn sweep(args: &SweepArgs) -> Result<()> {
         "all" => Profile::ALL.iter().map(|p| p.name().to_owned()).collect(),
         name => vec![name.to_owned()],
     };
-    let args_per_profile: Vec<PlanArgs> =
-        profiles.iter().map(|p| PlanArgs { profile: p.clone(), ..plan_args.clone() }).collect();
+    let args_per_profile: Vec<PlanArgs> = profiles
+        .iter()
+        .map(|p| PlanArgs {
+            profile: p.clone(),
+            ..plan_args.clone()
+        })
+        .collect();
     generate_plan(0, &args_per_profile[0])?;
-    println!("seeds {}..{} (end excluded), profiles: {}", range.start, range.end, profiles.join(", "));
+    println!(
+        "seeds {}..{} (end excluded), profiles: {}",
+        range.start,
+        range.end,
+        profiles.join(", ")
+    );
     let next = AtomicU64::new(0);
     let runs = (range.end.saturating_sub(range.start)) * args_per_profile.len() as u64;
     let failures = AtomicU64::new(0);
@@ -559,19 +734,32 @@ fn sweep(args: &SweepArgs) -> Result<()> {
     let work = || {
         loop {
             let number = next.fetch_add(1, Ordering::Relaxed);
-            let out_of_time = args.cpu_secs.is_some_and(|max_secs| cpu_seconds() - cpu_start >= max_secs);
+            let out_of_time = args
+                .cpu_secs
+                .is_some_and(|max_secs| cpu_seconds() - cpu_start >= max_secs);
             if number >= runs || out_of_time || failures.load(Ordering::Relaxed) >= args.failures {
                 return;
             }
             let seed = range.start + number / args_per_profile.len() as u64;
             let plan_args = &args_per_profile[(number % args_per_profile.len() as u64) as usize];
-            let Ok(plan) = generate_plan(seed, plan_args) else { return };
+            let Ok(plan) = generate_plan(seed, plan_args) else {
+                return;
+            };
             let outcome = run(&plan, TraceLevel::Off);
             let replay = || {
-                let PlanArgs { profile, nodes, secs, .. } = plan_args;
-                let without =
-                    plan.without_exemption.map(|e| format!(" --without-exemption {}", e.name())).unwrap_or_default();
-                format!("netsim replay {seed} --profile {profile} --nodes {nodes} --secs {secs}{without}")
+                let PlanArgs {
+                    profile,
+                    nodes,
+                    secs,
+                    ..
+                } = plan_args;
+                let without = plan
+                    .without_exemption
+                    .map(|e| format!(" --without-exemption {}", e.name()))
+                    .unwrap_or_default();
+                format!(
+                    "netsim replay {seed} --profile {profile} --nodes {nodes} --secs {secs}{without}"
+                )
             };
             if outcome.violation.is_some() {
                 failures.fetch_add(1, Ordering::Relaxed);
@@ -582,12 +770,22 @@ fn sweep(args: &SweepArgs) -> Result<()> {
                 && run(&plan, TraceLevel::Off).hash != outcome.hash
             {
                 nondeterministic.fetch_add(1, Ordering::Relaxed);
-                println!("seed {seed} is not deterministic: a second run had a different hash ({})", replay());
+                println!(
+                    "seed {seed} is not deterministic: a second run had a different hash ({})",
+                    replay()
+                );
             }
-            let mut total = total.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut total = total
+                .lock()
+                .unwrap_or_else(std::sync::PoisonError::into_inner);
             total.runs += 1;
-            if total.runs.is_multiple_of(PROGRESS_INTERVAL_RUNS) && std::io::stderr().is_terminal() {
-                eprintln!("{} of {runs} runs, {} failed", total.runs, failures.load(Ordering::Relaxed));
+            if total.runs.is_multiple_of(PROGRESS_INTERVAL_RUNS) && std::io::stderr().is_terminal()
+            {
+                eprintln!(
+                    "{} of {runs} runs, {} failed",
+                    total.runs,
+                    failures.load(Ordering::Relaxed)
+                );
             }
             total.node_secs += outcome.node_secs;
             total.requests += outcome.requests;
@@ -617,11 +815,17 @@ fn sweep(args: &SweepArgs) -> Result<()> {
             }
         });
     }
-    let mut total = total.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut total = total
+        .into_inner()
+        .unwrap_or_else(std::sync::PoisonError::into_inner);
     let cpu = (cpu_seconds() - cpu_start).max(0.01);
     total.convergence_secs.sort_unstable();
     let percentile = |share: f64| {
-        total.convergence_secs.get((total.convergence_secs.len() as f64 * share) as usize).copied().unwrap_or(0)
+        total
+            .convergence_secs
+            .get((total.convergence_secs.len() as f64 * share) as usize)
+            .copied()
+            .unwrap_or(0)
     };
     let (failed, nondeterministic) = (failures.into_inner(), nondeterministic.into_inner());
     println!(
@@ -647,17 +851,23 @@ fn sweep(args: &SweepArgs) -> Result<()> {
             "recovery time after the faults: {invariant} took {median} s (p50), {max_secs} s (max) in {runs} runs"
         );
     }
-    println!("runs that used an exemption (each is a known limitation; see netsim/seeds/limitations):");
+    println!(
+        "runs that used an exemption (each is a known limitation; see netsim/seeds/limitations):"
+    );
     for exemption in Exemption::ALL {
-        let (runs, first) =
-            total.exemptions.get(exemption).map_or((0, "none"), |(runs, first)| (*runs, first.as_str()));
+        let (runs, first) = total
+            .exemptions
+            .get(exemption)
+            .map_or((0, "none"), |(runs, first)| (*runs, first.as_str()));
         println!("{runs:>8} {} (first: {first})", exemption.name());
     }
     println!("coverage probes:");
     for (name, count) in &total.probes.0 {
         println!("{count:>8} {name}");
     }
-    let unreached = total.probes.unreached(profiles.iter().any(|p| p == "rewind"));
+    let unreached = total
+        .probes
+        .unreached(profiles.iter().any(|p| p == "rewind"));
     for name in &unreached {
         println!("       0 {name} (not reached; this fails the sweep only with --probes)");
     }
@@ -666,9 +876,19 @@ fn sweep(args: &SweepArgs) -> Result<()> {
 
 /// Returns the CPU time used by all threads of this process, or 0 if it cannot be read.
 fn cpu_seconds() -> f64 {
-    let Ok(file) = std::fs::File::open("/proc/self/stat") else { return 0.0 };
-    let Ok(text) = std::io::read_to_string(file) else { return 0.0 };
+    let Ok(file) = std::fs::File::open("/proc/self/stat") else {
+        return 0.0;
+    };
+    let Ok(text) = std::io::read_to_string(file) else {
+        return 0.0;
+    };
     let fields = text.rsplit(')').next().unwrap_or_default();
-    let ticks = |n: usize| fields.split_whitespace().nth(n).and_then(|t| t.parse::<f64>().ok()).unwrap_or(0.0);
+    let ticks = |n: usize| {
+        fields
+            .split_whitespace()
+            .nth(n)
+            .and_then(|t| t.parse::<f64>().ok())
+            .unwrap_or(0.0)
+    };
     (ticks(11) + ticks(12)) / 100.0
 }

@@ -34,15 +34,20 @@ impl LeaderHistory {
         let other = others.into_iter().find(|(o, _)| *o != n);
         let before = self.last.replace((term, n));
         if let Some((other, other_term)) = other {
-            let text =
-                format!("two leaders at once: n{n} in term {} and n{other} in term {}", term.round, other_term.round);
+            let text = format!(
+                "two leaders at once: n{n} in term {} and n{other} in term {}",
+                term.round, other_term.round
+            );
             return Some(Violation::new("L1", text));
         }
         let (last, last_leader) = before?;
         (term < last || (term == last && last_leader != n)).then(|| {
             Violation::new(
                 "L2",
-                format!("n{n} leads in term {} after n{last_leader} led in term {}", term.round, last.round),
+                format!(
+                    "n{n} leads in term {} after n{last_leader} led in term {}",
+                    term.round, last.round
+                ),
             )
         })
     }
@@ -61,16 +66,28 @@ impl VoterSetHistory {
         let last = self.last.replace(new.clone())?;
         let (before, after) = (last.id, new.id);
         if after <= before {
-            return Some(Violation::new("L6", format!("voter set committed out of order: {new:?} after {last:?}")));
+            return Some(Violation::new(
+                "L6",
+                format!("voter set committed out of order: {new:?} after {last:?}"),
+            ));
         }
-        (after.epoch == before.epoch && !majorities_intersect(&last.voters, &new.voters)).then(|| {
-            Violation::new("L6", format!("consecutive voter sets have disjoint majorities: {last:?}, then {new:?}"))
-        })
+        (after.epoch == before.epoch && !majorities_intersect(&last.voters, &new.voters)).then(
+            || {
+                Violation::new(
+                    "L6",
+                    format!(
+                        "consecutive voter sets have disjoint majorities: {last:?}, then {new:?}"
+                    ),
+                )
+            },
+        )
     }
 
     /// Returns whether the committed voter set has different members than `first`.
     pub fn voters_differ_from(&self, first: &VoterSet) -> bool {
-        self.last.as_ref().is_some_and(|last| last.voters != first.voters)
+        self.last
+            .as_ref()
+            .is_some_and(|last| last.voters != first.voters)
     }
 }
 
@@ -103,17 +120,21 @@ impl GrantHistory {
     ) -> Option<Violation> {
         let before = self.promised.replace(promised);
         let proposed = grant.is_some_and(|(ballot, _)| ballot == promised);
-        let conflicting_grant =
-            self.last_grant.filter(|(granted, until, _)| *until > now && granted.node != promised.node);
+        let conflicting_grant = self
+            .last_grant
+            .filter(|(granted, until, _)| *until > now && granted.node != promised.node);
         match grant {
             Some((ballot, until)) => self.last_grant = Some((ballot, until, generation)),
-            None if self.last_grant.is_some_and(|(_, _, grant_generation)| grant_generation == generation) => {
+            None if self
+                .last_grant
+                .is_some_and(|(_, _, grant_generation)| grant_generation == generation) =>
+            {
                 self.last_grant = None
             }
             None => {}
         }
-        let (granted, ..) =
-            conflicting_grant.filter(|_| before.is_some_and(|before| before < promised) && !proposed)?;
+        let (granted, ..) = conflicting_grant
+            .filter(|_| before.is_some_and(|before| before < promised) && !proposed)?;
         let text = format!(
             "n{voter} promised round {} while its grant for round {} is still valid",
             promised.round, granted.round
@@ -123,8 +144,15 @@ impl GrantHistory {
 
     /// Records that the voter sent a promise, and checks that it is not lower than an earlier one.
     pub fn check_promise_sent(&mut self, voter: usize, ballot: Term) -> Option<Violation> {
-        let before = self.sent.replace(self.sent.map_or(ballot, |sent| sent.max(ballot)))?;
-        let text = || format!("n{voter} promised round {} after it promised round {}", ballot.round, before.round);
+        let before = self
+            .sent
+            .replace(self.sent.map_or(ballot, |sent| sent.max(ballot)))?;
+        let text = || {
+            format!(
+                "n{voter} promised round {} after it promised round {}",
+                ballot.round, before.round
+            )
+        };
         (before > ballot).then(|| Violation::new("L3", text()))
     }
 
@@ -142,7 +170,10 @@ mod tests {
     use peer_model::ids::NodeId;
 
     fn ballot(round: u64, node: u128) -> Term {
-        Term { round, node: NodeId::from_u128(node) }
+        Term {
+            round,
+            node: NodeId::from_u128(node),
+        }
     }
 
     fn invariant_id(violation: Option<Violation>) -> Option<&'static str> {
@@ -153,8 +184,14 @@ mod tests {
     fn grant_still_binds_voter_after_restart() {
         for (generation, grant) in [(1, Some((ballot(5, 1), 40))), (2, None)] {
             let mut grants = GrantHistory::default();
-            assert_eq!(invariant_id(grants.observe(0, 1, 10, Some((ballot(5, 1), 40)), ballot(5, 1))), None);
-            assert_eq!(invariant_id(grants.observe(0, generation, 20, grant, ballot(5, 1))), None);
+            assert_eq!(
+                invariant_id(grants.observe(0, 1, 10, Some((ballot(5, 1), 40)), ballot(5, 1))),
+                None
+            );
+            assert_eq!(
+                invariant_id(grants.observe(0, generation, 20, grant, ballot(5, 1))),
+                None
+            );
             assert_eq!(
                 invariant_id(grants.observe(0, generation, 30, grant, ballot(6, 2))),
                 Some("L3"),
@@ -179,12 +216,18 @@ mod tests {
     #[test]
     fn lower_promise_after_higher_violates_l3() {
         let mut grants = GrantHistory::default();
-        assert_eq!(invariant_id(grants.check_promise_sent(0, ballot(5, 1))), None);
+        assert_eq!(
+            invariant_id(grants.check_promise_sent(0, ballot(5, 1))),
+            None
+        );
         assert_eq!(
             invariant_id(grants.check_promise_sent(0, ballot(5, 1))),
             None,
             "the same promise may be sent again"
         );
-        assert_eq!(invariant_id(grants.check_promise_sent(0, ballot(4, 2))), Some("L3"));
+        assert_eq!(
+            invariant_id(grants.check_promise_sent(0, ballot(4, 2))),
+            Some("L3")
+        );
     }
 }

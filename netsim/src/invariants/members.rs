@@ -28,7 +28,9 @@ impl GenerationHistory {
         if generation > actual {
             return Some(Violation::new(
                 "M3",
-                format!("reports generation {generation} of {node:?}, whose latest generation is {actual}"),
+                format!(
+                    "reports generation {generation} of {node:?}, whose latest generation is {actual}"
+                ),
             ));
         }
         let latest = self.latest.entry(node).or_insert(generation);
@@ -48,11 +50,20 @@ impl GenerationHistory {
     }
 
     /// Checks M2 when the observer reports this generation of `node` as up.
-    pub fn check_up(&self, own_generation: u64, node: NodeId, generation: u64) -> Option<Violation> {
+    pub fn check_up(
+        &self,
+        own_generation: u64,
+        node: NodeId,
+        generation: u64,
+    ) -> Option<Violation> {
         let (own_generation_then, down_generation) = *self.marked_down.get(&node)?;
-        let text =
-            || format!("{node:?} is up in generation {generation} after generation {down_generation} was marked down");
-        (own_generation_then == own_generation && generation <= down_generation).then(|| Violation::new("M2", text()))
+        let text = || {
+            format!(
+                "{node:?} is up in generation {generation} after generation {down_generation} was marked down"
+            )
+        };
+        (own_generation_then == own_generation && generation <= down_generation)
+            .then(|| Violation::new("M2", text()))
     }
 
     /// Records that the observer has seen `node` up.
@@ -106,7 +117,11 @@ mod tests {
         assert_eq!(invariant_id(history.observe(node, 2, 3)), Some("M1"));
         history.mark_down(1, node, 3);
         assert_eq!(invariant_id(history.check_up(1, node, 3)), Some("M2"));
-        assert_eq!(invariant_id(history.check_up(1, node, 4)), None, "a later generation may be up");
+        assert_eq!(
+            invariant_id(history.check_up(1, node, 4)),
+            None,
+            "a later generation may be up"
+        );
         assert_eq!(
             invariant_id(history.check_up(2, node, 3)),
             None,

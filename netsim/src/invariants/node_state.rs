@@ -56,22 +56,46 @@ impl NodeState {
                 // A machine that left and joined again has a new id, and its old promises no longer
                 // apply.
                 let promised = self.promised.filter(|_| self.id == Some(*node));
-                *self = Self { id: Some(*node), promised, is_truncated: self.is_truncated, ..Self::default() };
+                *self = Self {
+                    id: Some(*node),
+                    promised,
+                    is_truncated: self.is_truncated,
+                    ..Self::default()
+                };
             }
             TraceEvent::LeaseHeld { term, until } => {
                 let until_wall = entry.wall.0 + until.saturating_sub(entry.at) / 1_000;
-                self.lease = Some(LeaseState { term: *term, until: *until, until_wall });
+                self.lease = Some(LeaseState {
+                    term: *term,
+                    until: *until,
+                    until_wall,
+                });
             }
             TraceEvent::LeaseLost { .. } => self.lease = None,
             TraceEvent::Promised { ballot } => self.promised = self.promised.max(Some(*ballot)),
-            TraceEvent::Record { key, stamp, tombstone, value, .. } => {
+            TraceEvent::Record {
+                key,
+                stamp,
+                tombstone,
+                value,
+                ..
+            } => {
                 let version = version(value.as_deref(), *stamp);
-                self.records.insert(key.clone(), StoredRecord { version, tombstone: *tombstone, value: value.clone() });
+                self.records.insert(
+                    key.clone(),
+                    StoredRecord {
+                        version,
+                        tombstone: *tombstone,
+                        value: value.clone(),
+                    },
+                );
             }
             TraceEvent::RecordPurged { key } => drop(self.records.remove(key)),
             TraceEvent::RoutesApplied { tasks } => self.routed.clone_from(tasks),
             TraceEvent::SizeLimitReached => self.is_truncated = true,
-            TraceEvent::WriteAccepted { .. } | TraceEvent::WriteConflict { .. } | TraceEvent::StopRequested { .. } => {}
+            TraceEvent::WriteAccepted { .. }
+            | TraceEvent::WriteConflict { .. }
+            | TraceEvent::StopRequested { .. } => {}
         }
     }
 
@@ -80,57 +104,101 @@ impl NodeState {
     }
 
     fn values(&self) -> impl Iterator<Item = &Value> {
-        self.records.values().filter_map(|stored| stored.value.as_deref())
+        self.records
+            .values()
+            .filter_map(|stored| stored.value.as_deref())
     }
 
     /// Returns the task with this id.
     pub fn task(&self, id: TaskId) -> Option<&Task> {
-        self.value(&Key::Task(id)).and_then(|v| if let Value::Task(task) = v { Some(task) } else { None })
+        self.value(&Key::Task(id)).and_then(|v| {
+            if let Value::Task(task) = v {
+                Some(task)
+            } else {
+                None
+            }
+        })
     }
 
     /// Returns all tasks.
     pub fn tasks(&self) -> impl Iterator<Item = &Task> {
-        self.values().filter_map(|v| if let Value::Task(task) = v { Some(task) } else { None })
+        self.values().filter_map(|v| {
+            if let Value::Task(task) = v {
+                Some(task)
+            } else {
+                None
+            }
+        })
     }
 
     /// Returns the status of a task.
     pub fn status(&self, id: TaskId) -> Option<&TaskStatus> {
         let status = self.value(&Key::TaskStatus(id))?;
-        if let Value::TaskStatus(status) = status { Some(status) } else { None }
+        if let Value::TaskStatus(status) = status {
+            Some(status)
+        } else {
+            None
+        }
     }
 
     /// Returns whether the task's status is `running`.
     pub fn is_reported_running(&self, id: TaskId) -> bool {
-        self.status(id).is_some_and(|s| s.phase == TaskPhase::Running)
+        self.status(id)
+            .is_some_and(|s| s.phase == TaskPhase::Running)
     }
 
     /// Returns all services.
     pub fn services(&self) -> impl Iterator<Item = &Service> {
-        self.values().filter_map(|v| if let Value::Service(service) = v { Some(service) } else { None })
+        self.values().filter_map(|v| {
+            if let Value::Service(service) = v {
+                Some(service)
+            } else {
+                None
+            }
+        })
     }
 
     /// Returns the service with this id.
     pub fn service(&self, id: ServiceId) -> Option<&Service> {
         let service = self.value(&Key::Service(id))?;
-        if let Value::Service(service) = service { Some(service) } else { None }
+        if let Value::Service(service) = service {
+            Some(service)
+        } else {
+            None
+        }
     }
 
     /// Returns the rollout of a service.
     pub fn rollout(&self, id: ServiceId) -> Option<&Rollout> {
         let rollout = self.value(&Key::Rollout(id))?;
-        if let Value::Rollout(rollout) = rollout { Some(rollout) } else { None }
+        if let Value::Rollout(rollout) = rollout {
+            Some(rollout)
+        } else {
+            None
+        }
     }
 
     /// Returns the JSON spec of a service revision.
     pub fn spec_json(&self, service: ServiceId, revision: RevisionId) -> Option<&str> {
         let revision = self.value(&Key::Revision(service, revision))?;
-        if let Value::Revision(revision) = revision { Some(&revision.spec_json) } else { None }
+        if let Value::Revision(revision) = revision {
+            Some(&revision.spec_json)
+        } else {
+            None
+        }
     }
 
     /// Returns the first key whose version differs between the two nodes.
     pub fn first_difference(&self, other: &Self) -> Option<Key> {
         let keys = self.records.keys().chain(other.records.keys());
-        let version = |state: &Self, key: &Key| state.records.get(key).map(|stored| (stored.version, stored.tombstone));
-        keys.into_iter().find(|key| version(self, key) != version(other, key)).cloned()
+        let version = |state: &Self, key: &Key| {
+            state
+                .records
+                .get(key)
+                .map(|stored| (stored.version, stored.tombstone))
+        };
+        keys.into_iter()
+            .find(|key| version(self, key) != version(other, key))
+            .cloned()
     }
 }

@@ -20,7 +20,10 @@ pub type Version = (bool, Stamp);
 
 /// Returns the version of a record with this value and stamp.
 pub fn version(value: Option<&Value>, stamp: Stamp) -> Version {
-    (matches!(value, Some(Value::NodeSpec(spec)) if spec.removed), stamp)
+    (
+        matches!(value, Some(Value::NodeSpec(spec)) if spec.removed),
+        stamp,
+    )
 }
 
 /// Returns the version of a record. Unlike [`version`], it also recognizes the tombstones of a removed
@@ -47,22 +50,48 @@ impl VersionHistory {
     /// Records the node's current version of `key`, and checks that it has not decreased (S2, S4).
     pub fn observe(&mut self, key: &Key, current: Version, tombstone: bool) -> Option<Violation> {
         let Some(state) = self.0.get_mut(key) else {
-            self.0.insert(key.clone(), KeyState { version: current, tombstone, collected: false });
+            self.0.insert(
+                key.clone(),
+                KeyState {
+                    version: current,
+                    tombstone,
+                    collected: false,
+                },
+            );
             return None;
         };
         let before = state.version;
         if before > current {
-            let invariant = if state.tombstone && !tombstone { "S4" } else { "S2" };
-            return Some(Violation::new(invariant, format!("{key:?} went from {before:?} to {current:?}")));
+            let invariant = if state.tombstone && !tombstone {
+                "S4"
+            } else {
+                "S2"
+            };
+            return Some(Violation::new(
+                invariant,
+                format!("{key:?} went from {before:?} to {current:?}"),
+            ));
         }
-        *state = KeyState { version: current, tombstone, collected: false };
+        *state = KeyState {
+            version: current,
+            tombstone,
+            collected: false,
+        };
         None
     }
 
     /// Like [`VersionHistory::observe`], for a whole record. `is_released` returns true if a release
     /// allows the record to follow a version with the given stamp.
-    pub fn observe_record(&mut self, record: &Record, is_released: impl Fn(Stamp) -> bool) -> Option<Violation> {
-        if let Some(state) = self.0.get_mut(&record.key).filter(|state| is_released(state.version.1)) {
+    pub fn observe_record(
+        &mut self,
+        record: &Record,
+        is_released: impl Fn(Stamp) -> bool,
+    ) -> Option<Violation> {
+        if let Some(state) = self
+            .0
+            .get_mut(&record.key)
+            .filter(|state| is_released(state.version.1))
+        {
             state.version = version_of(record);
         }
         self.observe(&record.key, version_of(record), record.value.is_none())
@@ -76,7 +105,10 @@ impl VersionHistory {
         last_deletion: Option<Stamp>,
         may_collect: impl Fn(Stamp) -> bool,
     ) -> Option<Violation> {
-        self.0.get_mut(key).filter(|state| !state.collected)?.mark_collected(key, last_deletion, may_collect)
+        self.0
+            .get_mut(key)
+            .filter(|state| !state.collected)?
+            .mark_collected(key, last_deletion, may_collect)
     }
 
     /// Checks that every key that the node no longer has was deleted (S2), and that its tombstone
@@ -90,7 +122,11 @@ impl VersionHistory {
         last_deletion: impl Fn(&Key) -> Option<Stamp>,
         may_collect: impl Fn(Stamp) -> bool,
     ) -> Option<Violation> {
-        for (key, state) in self.0.iter_mut().filter(|(key, state)| !state.collected && !is_present(key)) {
+        for (key, state) in self
+            .0
+            .iter_mut()
+            .filter(|(key, state)| !state.collected && !is_present(key))
+        {
             let violation = state.mark_collected(key, last_deletion(key), &may_collect);
             if violation.is_some() {
                 return violation;
@@ -134,11 +170,22 @@ impl KeyState {
         };
         // If the node had a tombstone, check the age of that one. A later tombstone may not have
         // reached this node yet.
-        let stamp = if self.tombstone { self.version.1 } else { stamp };
+        let stamp = if self.tombstone {
+            self.version.1
+        } else {
+            stamp
+        };
         if !may_collect(stamp) {
-            return Some(Violation::new("S4", format!("the tombstone of {key:?} was collected too early")));
+            return Some(Violation::new(
+                "S4",
+                format!("the tombstone of {key:?} was collected too early"),
+            ));
         }
-        *self = KeyState { version: self.version.max((false, stamp)), tombstone: true, collected: true };
+        *self = KeyState {
+            version: self.version.max((false, stamp)),
+            tombstone: true,
+            collected: true,
+        };
         None
     }
 }
@@ -147,15 +194,26 @@ impl KeyState {
 /// clock has shown plus the allowed drift.
 pub fn check_timestamp_bound(key: &Key, stamp: Stamp, limit: WallTime) -> Option<Violation> {
     let ahead = stamp.hlc.wall().since(limit);
-    let text = || format!("{key:?} has a timestamp {} s beyond the allowed clock drift", ahead.as_secs());
+    let text = || {
+        format!(
+            "{key:?} has a timestamp {} s beyond the allowed clock drift",
+            ahead.as_secs()
+        )
+    };
     (stamp.hlc.wall() > limit).then(|| Violation::new("S6", text()))
 }
 
 /// Checks P3 for two consecutive versions of a task's status.
 pub fn check_status_progress(old: &TaskStatus, new: &TaskStatus) -> Option<Violation> {
     let text = || {
-        let (before, after) = ((old.attempt, old.phase.as_str()), (new.attempt, new.phase.as_str()));
-        format!("the status of {:?} went from {before:?} to {after:?}", new.task)
+        let (before, after) = (
+            (old.attempt, old.phase.as_str()),
+            (new.attempt, new.phase.as_str()),
+        );
+        format!(
+            "the status of {:?} went from {before:?} to {after:?}",
+            new.task
+        )
     };
     (old.node == new.node && !status_moves_forward(old, new)).then(|| Violation::new("P3", text()))
 }
@@ -172,13 +230,23 @@ mod tests {
     use peer_model::record::Term;
 
     fn version_at(hlc: u64) -> Version {
-        (false, Stamp { term: Term::ZERO, hlc: Hlc(hlc), author: NodeId::from_u128(1) })
+        (
+            false,
+            Stamp {
+                term: Term::ZERO,
+                hlc: Hlc(hlc),
+                author: NodeId::from_u128(1),
+            },
+        )
     }
 
     #[test]
     fn timestamp_beyond_limit_violates_s6() {
         let violation = |ms, limit| {
-            let stamp = Stamp { hlc: Hlc::new(WallTime(ms), 7), ..version_at(0).1 };
+            let stamp = Stamp {
+                hlc: Hlc::new(WallTime(ms), 7),
+                ..version_at(0).1
+            };
             check_timestamp_bound(&Key::Cluster, stamp, WallTime(limit)).map(|v| v.invariant)
         };
         assert_eq!(violation(1_000, 1_000), None);
@@ -191,26 +259,39 @@ mod tests {
         let invariant_id = |violation: Option<Violation>| violation.map(|v| v.invariant);
         let last_deletion = |_: &Key| Some(version_at(2).1);
         let mut versions = VersionHistory::default();
-        assert_eq!(invariant_id(versions.observe(&key, version_at(1), false)), None);
+        assert_eq!(
+            invariant_id(versions.observe(&key, version_at(1), false)),
+            None
+        );
         assert_eq!(
             invariant_id(versions.check_missing_keys(|_| false, |_| None, |_| true)),
             Some("S2"),
             "the key was never deleted"
         );
-        assert_eq!(invariant_id(versions.observe(&key, version_at(2), true)), None);
+        assert_eq!(
+            invariant_id(versions.observe(&key, version_at(2), true)),
+            None
+        );
         assert_eq!(
             invariant_id(versions.check_missing_keys(|_| false, last_deletion, |_| false)),
             Some("S4"),
             "too early"
         );
-        assert_eq!(invariant_id(versions.check_missing_keys(|_| false, last_deletion, |_| true)), None);
+        assert_eq!(
+            invariant_id(versions.check_missing_keys(|_| false, last_deletion, |_| true)),
+            None
+        );
         assert!(versions.is_empty());
         assert_eq!(
             invariant_id(versions.observe(&key, version_at(1), false)),
             Some("S4"),
             "the deleted version reappeared"
         );
-        assert_eq!(invariant_id(versions.observe(&key, version_at(3), false)), None, "created again");
+        assert_eq!(
+            invariant_id(versions.observe(&key, version_at(3), false)),
+            None,
+            "created again"
+        );
     }
 
     #[test]
@@ -219,13 +300,19 @@ mod tests {
         let is_old = |stamp: Stamp| stamp.hlc <= Hlc(1);
         let mut versions = VersionHistory::default();
         assert!(versions.observe(&key, version_at(1), true).is_none());
-        assert!(versions.check_missing_key(&key, Some(version_at(3).1), is_old).is_none());
+        assert!(
+            versions
+                .check_missing_key(&key, Some(version_at(3).1), is_old)
+                .is_none()
+        );
         assert!(
             versions.observe(&key, version_at(2), false).is_none(),
             "the key was created again in between, and that write arrives late"
         );
         assert!(
-            versions.check_missing_key(&key, Some(version_at(3).1), is_old).is_some(),
+            versions
+                .check_missing_key(&key, Some(version_at(3).1), is_old)
+                .is_some(),
             "the later tombstone is too young to collect"
         );
     }

@@ -66,14 +66,23 @@ impl Replay {
         fault_free: Vec<Range<u64>>,
         restored: BTreeSet<usize>,
     ) -> Self {
-        let mut replay = Self { fault_free, restored, ..Self::default() };
+        let mut replay = Self {
+            fault_free,
+            restored,
+            ..Self::default()
+        };
         for _ in traces {
             replay.nodes.push(NodeState::default());
             replay.versions.push(VersionHistory::default());
         }
         let mut order: Vec<(u64, usize, usize)> = Vec::new();
         for (n, entries) in traces.iter().enumerate() {
-            order.extend(entries.iter().enumerate().map(|(i, entry)| (entry.at, n, i)));
+            order.extend(
+                entries
+                    .iter()
+                    .enumerate()
+                    .map(|(i, entry)| (entry.at, n, i)),
+            );
         }
         order.sort_unstable();
         for (_, n, i) in order {
@@ -96,7 +105,9 @@ impl Replay {
     }
 
     fn is_fault_free(&self, entry: &TraceEntry) -> bool {
-        self.fault_free.iter().any(|range| range.contains(&entry.wall.0))
+        self.fault_free
+            .iter()
+            .any(|range| range.contains(&entry.wall.0))
     }
 
     fn step(&mut self, n: usize, entry: &TraceEntry) {
@@ -117,8 +128,9 @@ impl Replay {
         let violation = match event {
             TraceEvent::Boot { node, promised, .. } => {
                 self.versions[n].clear();
-                let sent =
-                    self.nodes[n].promised.filter(|_| self.nodes[n].id == Some(*node) && !self.restored.contains(&n));
+                let sent = self.nodes[n]
+                    .promised
+                    .filter(|_| self.nodes[n].id == Some(*node) && !self.restored.contains(&n));
                 sent.filter(|sent| promised < sent).map(|sent| {
                     let (disk, sent) = (promised.round, sent.round);
                     Violation::new(
@@ -128,23 +140,37 @@ impl Replay {
                 })
             }
             TraceEvent::LeaseHeld { term, .. } => self.check_leader(n, entry, *term),
-            TraceEvent::Record { key, stamp, write, tombstone, value } => {
-                self.written.entry((write.author, write.hlc)).or_default().insert(key.clone());
+            TraceEvent::Record {
+                key,
+                stamp,
+                write,
+                tombstone,
+                value,
+            } => {
+                self.written
+                    .entry((write.author, write.hlc))
+                    .or_default()
+                    .insert(key.clone());
                 self.check_record(n, key, *stamp, *tombstone, value.as_deref())
             }
-            TraceEvent::RecordPurged { key } => {
-                Some(Violation::new("S2", format!("n{n}: {key:?} disappeared without leaving a tombstone")))
-            }
+            TraceEvent::RecordPurged { key } => Some(Violation::new(
+                "S2",
+                format!("n{n}: {key:?} disappeared without leaving a tombstone"),
+            )),
             TraceEvent::WriteAccepted { index, pending } => {
                 // A pending write is only on the disk of the node that accepted it, so a disk
                 // rollback may lose it.
-                if let Some(id) = self.nodes[n].id.filter(|_| !pending || !self.restored.contains(&n)) {
+                if let Some(id) = self.nodes[n]
+                    .id
+                    .filter(|_| !pending || !self.restored.contains(&n))
+                {
                     self.acknowledged.insert((id, *index));
                 }
                 None
             }
             TraceEvent::WriteConflict { index } => {
-                self.conflicts.extend(self.nodes[n].id.map(|id| (id, *index)));
+                self.conflicts
+                    .extend(self.nodes[n].id.map(|id| (id, *index)));
                 None
             }
             TraceEvent::StopRequested { task } => {
@@ -153,10 +179,13 @@ impl Replay {
                 }
                 None
             }
-            TraceEvent::SizeLimitReached => {
-                Some(Violation::new("trace", format!("the trace of n{n} is full: later events were not checked")))
-            }
-            TraceEvent::LeaseLost { .. } | TraceEvent::Promised { .. } | TraceEvent::RoutesApplied { .. } => None,
+            TraceEvent::SizeLimitReached => Some(Violation::new(
+                "trace",
+                format!("the trace of n{n} is full: later events were not checked"),
+            )),
+            TraceEvent::LeaseLost { .. }
+            | TraceEvent::Promised { .. }
+            | TraceEvent::RoutesApplied { .. } => None,
         };
         self.report(entry, violation);
     }
@@ -166,9 +195,20 @@ impl Replay {
             self.terms.push((entry.wall.0, n, term));
         }
         let valid_lease = |(o, state): (usize, &NodeState)| {
-            Some((o, state.lease.filter(|lease| o != n && lease.until > entry.at)?.term))
+            Some((
+                o,
+                state
+                    .lease
+                    .filter(|lease| o != n && lease.until > entry.at)?
+                    .term,
+            ))
         };
-        let others: Vec<(usize, Term)> = self.nodes.iter().enumerate().filter_map(valid_lease).collect();
+        let others: Vec<(usize, Term)> = self
+            .nodes
+            .iter()
+            .enumerate()
+            .filter_map(valid_lease)
+            .collect();
         self.leaders.check_acquired(n, term, others)
     }
 
@@ -181,32 +221,51 @@ impl Replay {
         value: Option<&Value>,
     ) -> Option<Violation> {
         if let Some(Value::Revision(revision)) = value {
-            self.budgets.add_revision(revision.service, revision.id, &revision.spec_json);
+            self.budgets
+                .add_revision(revision.service, revision.id, &revision.spec_json);
         }
         let move_violation = match value {
             Some(Value::Task(task)) => task.node.and_then(|node| {
                 let first_node = *self.task_nodes.entry(task.id).or_insert(node);
-                let text = format!("n{n} has {:?} on {node:?}, which was on {first_node:?}", task.id);
+                let text = format!(
+                    "n{n} has {:?} on {node:?}, which was on {first_node:?}",
+                    task.id
+                );
                 (first_node != node).then(|| Violation::new("P2", text))
             }),
             _ => None,
         };
-        let version_violation = self.versions[n].observe(key, super::records::version(value, stamp), tombstone);
-        let status_violation = match (value, self.nodes[n].records.get(key).and_then(|stored| stored.value.as_deref()))
-        {
-            (Some(Value::TaskStatus(new)), Some(Value::TaskStatus(old))) => check_status_progress(old, new),
+        let version_violation =
+            self.versions[n].observe(key, super::records::version(value, stamp), tombstone);
+        let status_violation = match (
+            value,
+            self.nodes[n]
+                .records
+                .get(key)
+                .and_then(|stored| stored.value.as_deref()),
+        ) {
+            (Some(Value::TaskStatus(new)), Some(Value::TaskStatus(old))) => {
+                check_status_progress(old, new)
+            }
             _ => None,
         };
         version_violation
             .or(status_violation)
-            .map(|Violation { invariant, message: text }| Violation::new(invariant, format!("n{n}: {text}")))
+            .map(
+                |Violation {
+                     invariant,
+                     message: text,
+                 }| Violation::new(invariant, format!("n{n}: {text}")),
+            )
             .or(move_violation)
     }
 
     /// Checks E1 and the disruption budget when node `n` stops a task's container.
     fn check_stop(&mut self, n: usize, entry: &TraceEntry, id: TaskId) -> Vec<Violation> {
         let state = &self.nodes[n];
-        let Some(task) = state.task(id).cloned() else { return Vec::new() };
+        let Some(task) = state.task(id).cloned() else {
+            return Vec::new();
+        };
         if task.desired.is_live() || !self.stopping.insert(id) || !state.is_reported_running(id) {
             return Vec::new();
         }
@@ -214,9 +273,18 @@ impl Replay {
         let mut violations = Vec::new();
         if fault_free {
             self.planned_stops += 1;
-            let routing_node = self.nodes.iter().position(|state| state.routed.contains(&id));
+            let routing_node = self
+                .nodes
+                .iter()
+                .position(|state| state.routed.contains(&id));
             violations.extend(routing_node.map(|other| {
-                Violation::new("E1", format!("n{n} stops {id:?} while n{other} still routes to it: {}", task.message))
+                Violation::new(
+                    "E1",
+                    format!(
+                        "n{n} stops {id:?} while n{other} still routes to it: {}",
+                        task.message
+                    ),
+                )
             }));
         }
         let replaced = is_replaced(&task) && state.service(task.service).is_some();
@@ -231,15 +299,17 @@ impl Replay {
             return violations;
         }
         let mut budgets = std::mem::take(&mut self.budgets);
-        let budget_violations =
-            budgets.check_stop(&task, entry.at, |service, slot| self.is_disruption_over(service, slot));
+        let budget_violations = budgets.check_stop(&task, entry.at, |service, slot| {
+            self.is_disruption_over(service, slot)
+        });
         self.budgets = budgets;
         if fault_free {
-            violations.extend(
-                budget_violations
-                    .into_iter()
-                    .map(|Violation { invariant, message: text }| Violation::new(invariant, format!("n{n}: {text}"))),
-            );
+            violations.extend(budget_violations.into_iter().map(
+                |Violation {
+                     invariant,
+                     message: text,
+                 }| Violation::new(invariant, format!("n{n}: {text}")),
+            ));
         }
         violations
     }
@@ -263,9 +333,14 @@ impl Replay {
     fn is_disruption_over(&self, service: ServiceId, slot: Slot) -> bool {
         self.is_served(service, slot)
             || self.nodes.iter().any(|state| {
-                let is_in_slot = |t: &&Task| t.service == service && t.slot == slot && t.desired.is_live();
-                let failed =
-                    |t: &Task| t.node.is_none() || state.status(t.id).is_some_and(|s| s.ever_failed() || s.has_ended());
+                let is_in_slot =
+                    |t: &&Task| t.service == service && t.slot == slot && t.desired.is_live();
+                let failed = |t: &Task| {
+                    t.node.is_none()
+                        || state
+                            .status(t.id)
+                            .is_some_and(|s| s.ever_failed() || s.has_ended())
+                };
                 let mut live = state.tasks().filter(is_in_slot).peekable();
                 live.peek().is_none() || live.any(failed)
             })
@@ -277,17 +352,30 @@ impl Replay {
         let mut written_tasks = Vec::new();
         let mut violations = Vec::new();
         for event in &entry.events {
-            let TraceEvent::Record { stamp, value: Some(value), .. } = event else { continue };
-            let Value::Task(task) = value.as_ref() else { continue };
+            let TraceEvent::Record {
+                stamp,
+                value: Some(value),
+                ..
+            } = event
+            else {
+                continue;
+            };
+            let Value::Task(task) = value.as_ref() else {
+                continue;
+            };
             written_tasks.push(task.id);
-            let is_own_assignment = Some(stamp.author) == state.id && task.node.is_some() && task.desired.is_live();
+            let is_own_assignment =
+                Some(stamp.author) == state.id && task.node.is_some() && task.desired.is_live();
             if !is_own_assignment || self.known_tasks.contains(&task.id) {
                 continue;
             }
             let (rollout, service) = (state.rollout(task.service), state.service(task.service));
             let spec = |revision| spec::parse(state.spec_json(task.service, revision)?).ok();
             if uses_paused_revision(task, rollout, service.map(|s| s.current), spec) {
-                let text = format!("n{n} created {:?} from a revision whose rollout is paused", task.id);
+                let text = format!(
+                    "n{n} created {:?} from a revision whose rollout is paused",
+                    task.id
+                );
                 violations.push(Violation::new("U3", text));
             }
         }
@@ -302,14 +390,23 @@ impl Replay {
     pub fn check_final_state(&self) -> Vec<Violation> {
         let mut violations = Vec::new();
         for (n, state) in self.nodes.iter().enumerate() {
-            if let Some(key) = self.nodes.first().and_then(|first| first.first_difference(state)) {
-                violations.push(Violation::new("S1", format!("n0 and n{n} differ in {key:?}")));
+            if let Some(key) = self
+                .nodes
+                .first()
+                .and_then(|first| first.first_difference(state))
+            {
+                violations.push(Violation::new(
+                    "S1",
+                    format!("n0 and n{n} differ in {key:?}"),
+                ));
             }
             for (author, index) in self.acknowledged.difference(&self.conflicts) {
                 for key in self.written.get(&(*author, *index)).into_iter().flatten() {
                     let stored = state.records.get(key).map(|stored| stored.version);
                     if !covers(stored, *index) {
-                        let text = format!("n{n} has {stored:?} of {key:?}, but {index:?} was acknowledged");
+                        let text = format!(
+                            "n{n} has {stored:?} of {key:?}, but {index:?} was acknowledged"
+                        );
                         violations.push(Violation::new("S3", text));
                     }
                 }

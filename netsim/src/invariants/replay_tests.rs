@@ -16,11 +16,18 @@ fn node(n: usize) -> NodeId {
 }
 
 fn term(round: u64, n: usize) -> Term {
-    Term { round, node: node(n) }
+    Term {
+        round,
+        node: node(n),
+    }
 }
 
 fn stamp(hlc: u64, n: usize) -> Stamp {
-    Stamp { term: Term::ZERO, hlc: Hlc(hlc), author: node(n) }
+    Stamp {
+        term: Term::ZERO,
+        hlc: Hlc(hlc),
+        author: node(n),
+    }
 }
 
 fn service() -> ServiceId {
@@ -32,7 +39,10 @@ fn id(n: u128) -> TaskId {
 }
 
 fn revision(hlc: u64) -> RevisionId {
-    RevisionId { hlc: Hlc(hlc), author: node(0) }
+    RevisionId {
+        hlc: Hlc(hlc),
+        author: node(0),
+    }
 }
 
 /// Builds the traces of two nodes.
@@ -43,7 +53,10 @@ struct TraceBuilder {
 
 impl TraceBuilder {
     fn new() -> Self {
-        let mut builder = Self { at: 1_000_000, traces: vec![Vec::new(), Vec::new()] };
+        let mut builder = Self {
+            at: 1_000_000,
+            traces: vec![Vec::new(), Vec::new()],
+        };
         for n in 0..2 {
             builder.boot(n, Term::ZERO);
         }
@@ -52,17 +65,34 @@ impl TraceBuilder {
 
     fn push(&mut self, n: usize, events: Vec<TraceEvent>) -> &mut Self {
         self.at += 1_000;
-        self.traces[n].push(TraceEntry { at: self.at, wall: WallTime(self.at / 1_000), events });
+        self.traces[n].push(TraceEntry {
+            at: self.at,
+            wall: WallTime(self.at / 1_000),
+            events,
+        });
         self
     }
 
     fn boot(&mut self, n: usize, promised: Term) -> &mut Self {
-        self.push(n, vec![TraceEvent::Boot { node: node(n), hostname: format!("node{n}"), promised }])
+        self.push(
+            n,
+            vec![TraceEvent::Boot {
+                node: node(n),
+                hostname: format!("node{n}"),
+                promised,
+            }],
+        )
     }
 
     fn acquire_lease(&mut self, n: usize, round: u64, for_us: u64) -> &mut Self {
         let until = self.at + 1_000 + for_us;
-        self.push(n, vec![TraceEvent::LeaseHeld { term: term(round, n), until }])
+        self.push(
+            n,
+            vec![TraceEvent::LeaseHeld {
+                term: term(round, n),
+                until,
+            }],
+        )
     }
 
     /// Adds the record to the traces of both nodes.
@@ -74,14 +104,24 @@ impl TraceBuilder {
     }
 
     fn task(&mut self, task: &Task, hlc: u64) -> &mut Self {
-        self.write_on_all_nodes(Key::Task(task.id), stamp(hlc, 0), Some(Value::Task(task.clone())))
+        self.write_on_all_nodes(
+            Key::Task(task.id),
+            stamp(hlc, 0),
+            Some(Value::Task(task.clone())),
+        )
     }
 
     /// Adds a `running` status, written by the task's node.
     fn running(&mut self, task: &Task, hlc: u64) -> &mut Self {
-        let status =
-            TaskStatus { phase: TaskPhase::Running, ..TaskStatus::new(task.id, task.node.unwrap(), WallTime(0)) };
-        self.write_on_all_nodes(Key::TaskStatus(task.id), stamp(hlc, 1), Some(Value::TaskStatus(status)))
+        let status = TaskStatus {
+            phase: TaskPhase::Running,
+            ..TaskStatus::new(task.id, task.node.unwrap(), WallTime(0))
+        };
+        self.write_on_all_nodes(
+            Key::TaskStatus(task.id),
+            stamp(hlc, 1),
+            Some(Value::TaskStatus(status)),
+        )
     }
 
     /// Adds a service with two revisions. An empty `order` omits the update and rollback configs.
@@ -119,7 +159,11 @@ impl TraceBuilder {
             rolled_back: false,
             ports: Vec::new(),
         };
-        self.write_on_all_nodes(Key::Service(service()), stamp(3, 0), Some(Value::Service(value)))
+        self.write_on_all_nodes(
+            Key::Service(service()),
+            stamp(3, 0),
+            Some(Value::Service(value)),
+        )
     }
 
     /// Returns the ids of the violated invariants.
@@ -129,7 +173,8 @@ impl TraceBuilder {
 
     fn violations_during(&self, fault_free: Vec<Range<u64>>) -> Vec<&'static str> {
         let replay = Replay::run(&self.traces, fault_free);
-        let mut ids: Vec<&'static str> = replay.violations.iter().map(|(_, v)| v.invariant).collect();
+        let mut ids: Vec<&'static str> =
+            replay.violations.iter().map(|(_, v)| v.invariant).collect();
         ids.extend(replay.check_final_state().iter().map(|v| v.invariant));
         ids.dedup();
         ids
@@ -137,8 +182,17 @@ impl TraceBuilder {
 }
 
 fn record(key: Key, stamp: Stamp, value: Option<Value>) -> TraceEvent {
-    let write = peer_model::lineage::WriteId { hlc: stamp.hlc, author: stamp.author };
-    TraceEvent::Record { key, stamp, write, tombstone: value.is_none(), value: value.map(Box::new) }
+    let write = peer_model::lineage::WriteId {
+        hlc: stamp.hlc,
+        author: stamp.author,
+    };
+    TraceEvent::Record {
+        key,
+        stamp,
+        write,
+        tombstone: value.is_none(),
+        value: value.map(Box::new),
+    }
 }
 
 /// Returns a task that is assigned to node 1.
@@ -165,7 +219,11 @@ fn stopped(task: &Task) -> Task {
 }
 
 fn stopped_for(reason: &str, task: &Task) -> Task {
-    Task { desired: DesiredState::Shutdown, message: reason.to_owned(), ..task.clone() }
+    Task {
+        desired: DesiredState::Shutdown,
+        message: reason.to_owned(),
+        ..task.clone()
+    }
 }
 
 #[test]
@@ -195,22 +253,42 @@ fn promise_missing_after_restart_violates_l4() {
     let promised = TraceEvent::Promised { ballot: term(9, 1) };
     let check = |on_disk: u64| {
         let mut builder = TraceBuilder::new();
-        builder.push(1, vec![promised.clone()]).boot(1, term(on_disk, 1)).violations()
+        builder
+            .push(1, vec![promised.clone()])
+            .boot(1, term(on_disk, 1))
+            .violations()
     };
     assert_eq!(check(9), [""; 0]);
     assert_eq!(check(8), ["L4"]);
     let mut builder = TraceBuilder::new();
     builder.push(1, vec![promised.clone()]).boot(1, term(8, 1));
     let restored = Replay::run_with_restored_disks(&builder.traces, Vec::new(), [1].into());
-    assert_eq!(restored.violations, [], "a restored disk may lack the promise");
+    assert_eq!(
+        restored.violations,
+        [],
+        "a restored disk may lack the promise"
+    );
     // The machine left the cluster and joined again with a new node id.
     let mut builder = TraceBuilder::new();
-    let boot = TraceEvent::Boot { node: node(7), hostname: "node1".to_owned(), promised: Term::ZERO };
-    assert_eq!(builder.push(1, vec![promised]).push(1, vec![boot]).violations(), [""; 0]);
+    let boot = TraceEvent::Boot {
+        node: node(7),
+        hostname: "node1".to_owned(),
+        promised: Term::ZERO,
+    };
+    assert_eq!(
+        builder
+            .push(1, vec![promised])
+            .push(1, vec![boot])
+            .violations(),
+        [""; 0]
+    );
 }
 
 fn node_spec(availability: Availability) -> Option<Value> {
-    Some(Value::NodeSpec(NodeSpec { availability, ..NodeSpec::new(node(0)) }))
+    Some(Value::NodeSpec(NodeSpec {
+        availability,
+        ..NodeSpec::new(node(0))
+    }))
 }
 
 #[test]
@@ -242,19 +320,42 @@ fn older_or_deleted_version_reappearing_is_a_violation() {
 fn unacknowledged_write_may_be_lost_in_crash() {
     let key = Key::NodeSpec(node(0));
     let mut builder = TraceBuilder::new();
-    builder.push(0, vec![record(key.clone(), stamp(5, 0), node_spec(Availability::Drain))]);
-    builder.boot(0, Term::ZERO).write_on_all_nodes(key, stamp(4, 0), node_spec(Availability::Active));
+    builder.push(
+        0,
+        vec![record(
+            key.clone(),
+            stamp(5, 0),
+            node_spec(Availability::Drain),
+        )],
+    );
+    builder.boot(0, Term::ZERO).write_on_all_nodes(
+        key,
+        stamp(4, 0),
+        node_spec(Availability::Active),
+    );
     assert_eq!(builder.violations(), [""; 0]);
 }
 
 #[test]
 fn lost_acknowledged_write_violates_s3() {
     let key = Key::NodeSpec(node(0));
-    let accepted = |pending| vec![TraceEvent::WriteAccepted { index: Hlc(5), pending }];
+    let accepted = |pending| {
+        vec![TraceEvent::WriteAccepted {
+            index: Hlc(5),
+            pending,
+        }]
+    };
     let lose = |pending| {
         let mut builder = TraceBuilder::new();
         builder
-            .push(0, vec![record(key.clone(), stamp(5, 0), node_spec(Availability::Drain))])
+            .push(
+                0,
+                vec![record(
+                    key.clone(),
+                    stamp(5, 0),
+                    node_spec(Availability::Drain),
+                )],
+            )
             .push(0, accepted(pending));
         // The accepting node loses the write, and no other node has it.
         builder
@@ -263,16 +364,35 @@ fn lost_acknowledged_write_violates_s3() {
             .violations()
     };
     assert_eq!(lose(false), ["S3"]);
-    assert_eq!(lose(true), ["S3"], "a pending write must survive on the accepting node's disk");
+    assert_eq!(
+        lose(true),
+        ["S3"],
+        "a pending write must survive on the accepting node's disk"
+    );
     let mut builder = TraceBuilder::new();
-    builder.write_on_all_nodes(key.clone(), stamp(5, 0), node_spec(Availability::Drain)).push(0, accepted(false));
-    assert_eq!(builder.write_on_all_nodes(key, stamp(6, 1), None).violations(), [""; 0], "superseded");
+    builder
+        .write_on_all_nodes(key.clone(), stamp(5, 0), node_spec(Availability::Drain))
+        .push(0, accepted(false));
+    assert_eq!(
+        builder
+            .write_on_all_nodes(key, stamp(6, 1), None)
+            .violations(),
+        [""; 0],
+        "superseded"
+    );
 }
 
 #[test]
 fn diverged_replicas_violate_s1() {
     let mut builder = TraceBuilder::new();
-    builder.push(0, vec![record(Key::NodeSpec(node(0)), stamp(5, 0), node_spec(Availability::Drain))]);
+    builder.push(
+        0,
+        vec![record(
+            Key::NodeSpec(node(0)),
+            stamp(5, 0),
+            node_spec(Availability::Drain),
+        )],
+    );
     assert_eq!(builder.violations(), ["S1"]);
 }
 
@@ -282,7 +402,18 @@ fn task_changing_node_violates_p2() {
     let task = task(1, 1);
     builder.task(&task, 10).task(&stopped(&task), 11);
     assert_eq!(builder.violations(), [""; 0]);
-    assert_eq!(builder.task(&Task { node: Some(node(0)), ..stopped(&task) }, 12).violations(), ["P2"]);
+    assert_eq!(
+        builder
+            .task(
+                &Task {
+                    node: Some(node(0)),
+                    ..stopped(&task)
+                },
+                12
+            )
+            .violations(),
+        ["P2"]
+    );
 }
 
 /// Builds a trace with two served slots. Each task in `old_tasks` is stopped before its replacement
@@ -295,9 +426,17 @@ fn replacement_trace_with_reason(reason: &str, order: &str, old_tasks: &[Task]) 
     let mut builder = TraceBuilder::new();
     builder.service(order);
     let (a, b) = (task(1, 1), task(2, 2));
-    builder.task(&a, 10).task(&b, 10).running(&a, 10).running(&b, 10);
+    builder
+        .task(&a, 10)
+        .task(&b, 10)
+        .running(&a, 10)
+        .running(&b, 10);
     for (n, old) in old_tasks.iter().enumerate() {
-        let next = Task { desired: DesiredState::Ready, replaces: Some(old.id), ..task(11 + n as u128, n as u32 + 1) };
+        let next = Task {
+            desired: DesiredState::Ready,
+            replaces: Some(old.id),
+            ..task(11 + n as u128, n as u32 + 1)
+        };
         builder
             .task(&next, 20)
             .task(&stopped_for(reason, old), 21)
@@ -308,32 +447,71 @@ fn replacement_trace_with_reason(reason: &str, order: &str, old_tasks: &[Task]) 
 
 #[test]
 fn update_exceeding_budget_violates_u1() {
-    assert_eq!(replacement_trace("stop-first", &[task(1, 1)]).violations(), [""; 0]);
-    assert_eq!(replacement_trace("stop-first", &[task(1, 1), task(2, 2)]).violations(), ["U1"]);
+    assert_eq!(
+        replacement_trace("stop-first", &[task(1, 1)]).violations(),
+        [""; 0]
+    );
+    assert_eq!(
+        replacement_trace("stop-first", &[task(1, 1), task(2, 2)]).violations(),
+        ["U1"]
+    );
     // The budget is not checked outside fault-free periods.
-    assert_eq!(replacement_trace("stop-first", &[task(1, 1), task(2, 2)]).violations_during(Vec::new()), [""; 0]);
+    assert_eq!(
+        replacement_trace("stop-first", &[task(1, 1), task(2, 2)]).violations_during(Vec::new()),
+        [""; 0]
+    );
     // The first slot serves again before the second stops.
     let mut builder = replacement_trace("stop-first", &[task(1, 1)]);
-    let next = Task { replaces: Some(id(1)), ..task(11, 1) };
+    let next = Task {
+        replaces: Some(id(1)),
+        ..task(11, 1)
+    };
     builder.task(&next, 30).running(&next, 30);
     let b = stopped(&task(2, 2));
-    let successor = Task { desired: DesiredState::Ready, ..task(12, 2) };
-    builder.task(&successor, 31).task(&b, 31).push(1, vec![TraceEvent::StopRequested { task: b.id }]);
+    let successor = Task {
+        desired: DesiredState::Ready,
+        ..task(12, 2)
+    };
+    builder
+        .task(&successor, 31)
+        .task(&b, 31)
+        .push(1, vec![TraceEvent::StopRequested { task: b.id }]);
     assert_eq!(builder.violations(), [""; 0]);
 }
 
 #[test]
 fn start_first_stopping_last_serving_task_violates_u2() {
-    assert_eq!(replacement_trace("start-first", &[task(1, 1)]).violations(), ["U2"]);
+    assert_eq!(
+        replacement_trace("start-first", &[task(1, 1)]).violations(),
+        ["U2"]
+    );
     // Without an update config, a drain also starts first if the service has several replicas.
-    assert_eq!(replacement_trace_with_reason("node is drained", "", &[task(1, 1)]).violations(), ["U2"]);
-    assert_eq!(replacement_trace_with_reason("node is drained", "stop-first", &[task(1, 1)]).violations(), [""; 0]);
+    assert_eq!(
+        replacement_trace_with_reason("node is drained", "", &[task(1, 1)]).violations(),
+        ["U2"]
+    );
+    assert_eq!(
+        replacement_trace_with_reason("node is drained", "stop-first", &[task(1, 1)]).violations(),
+        [""; 0]
+    );
     assert_eq!(replacement_trace("", &[task(1, 1)]).violations(), [""; 0]);
     let mut builder = TraceBuilder::new();
     builder.service("start-first");
-    let (old, new) = (task(1, 1), Task { replaces: Some(id(1)), ..task(11, 1) });
-    builder.task(&old, 10).running(&old, 10).task(&new, 11).running(&new, 12);
-    builder.task(&stopped(&old), 13).push(1, vec![TraceEvent::StopRequested { task: old.id }]);
+    let (old, new) = (
+        task(1, 1),
+        Task {
+            replaces: Some(id(1)),
+            ..task(11, 1)
+        },
+    );
+    builder
+        .task(&old, 10)
+        .running(&old, 10)
+        .task(&new, 11)
+        .running(&new, 12);
+    builder
+        .task(&stopped(&old), 13)
+        .push(1, vec![TraceEvent::StopRequested { task: old.id }]);
     assert_eq!(builder.violations(), [""; 0]);
 }
 
@@ -344,9 +522,24 @@ fn scaled_down_slot_may_stop_all_its_tasks() {
     let stop_replacement_first = |message: &str| {
         let mut builder = TraceBuilder::new();
         builder.service("start-first");
-        let (old, new) = (task(1, 1), Task { replaces: Some(id(1)), ..task(11, 1) });
-        builder.task(&old, 10).running(&old, 10).task(&new, 11).running(&new, 12).task(&stopped(&old), 13);
-        let new = Task { message: message.to_owned(), desired: DesiredState::Remove, ..new };
+        let (old, new) = (
+            task(1, 1),
+            Task {
+                replaces: Some(id(1)),
+                ..task(11, 1)
+            },
+        );
+        builder
+            .task(&old, 10)
+            .running(&old, 10)
+            .task(&new, 11)
+            .running(&new, 12)
+            .task(&stopped(&old), 13);
+        let new = Task {
+            message: message.to_owned(),
+            desired: DesiredState::Remove,
+            ..new
+        };
         builder
             .task(&new, 14)
             .push(1, vec![TraceEvent::StopRequested { task: new.id }])
@@ -374,8 +567,20 @@ fn new_task_of_paused_revision_violates_u3() {
             failed: BTreeSet::new(),
             canary: None,
         };
-        builder.write_on_all_nodes(Key::Rollout(service()), stamp(9, 0), Some(Value::Rollout(rollout)));
-        builder.task(&Task { revision: revision(2), ..task(1, 1) }, 10).violations()
+        builder.write_on_all_nodes(
+            Key::Rollout(service()),
+            stamp(9, 0),
+            Some(Value::Rollout(rollout)),
+        );
+        builder
+            .task(
+                &Task {
+                    revision: revision(2),
+                    ..task(1, 1)
+                },
+                10,
+            )
+            .violations()
     };
     assert_eq!(check(RolloutState::Updating), [""; 0]);
     assert_eq!(check(RolloutState::Paused), ["U3"]);
@@ -388,9 +593,19 @@ fn stopping_routed_task_violates_e1() {
         builder.service("stop-first");
         let old = task(1, 1);
         builder.task(&old, 10).running(&old, 10);
-        builder.push(0, vec![TraceEvent::RoutesApplied { tasks: [id(1)].into() }]);
+        builder.push(
+            0,
+            vec![TraceEvent::RoutesApplied {
+                tasks: [id(1)].into(),
+            }],
+        );
         builder.task(&stopped(&old), 11);
-        builder.push(0, vec![TraceEvent::RoutesApplied { tasks: routed.iter().map(|t| id(*t)).collect() }]);
+        builder.push(
+            0,
+            vec![TraceEvent::RoutesApplied {
+                tasks: routed.iter().map(|t| id(*t)).collect(),
+            }],
+        );
         builder.push(1, vec![TraceEvent::StopRequested { task: old.id }]);
         (builder.violations(), builder.violations_during(Vec::new()))
     };
@@ -400,5 +615,10 @@ fn stopping_routed_task_violates_e1() {
 
 #[test]
 fn truncated_trace_is_reported() {
-    assert_eq!(TraceBuilder::new().push(0, vec![TraceEvent::SizeLimitReached]).violations(), ["trace"]);
+    assert_eq!(
+        TraceBuilder::new()
+            .push(0, vec![TraceEvent::SizeLimitReached])
+            .violations(),
+        ["trace"]
+    );
 }

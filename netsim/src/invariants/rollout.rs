@@ -17,7 +17,11 @@ use peer_model::volume::VOLUME_STOP_REASON;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The leader's stop reasons that keep the slot, but do not use the disruption budget.
-const NON_REPLACEMENT_REASONS: &[&str] = &["its node is down", "another task has its slot", VOLUME_STOP_REASON];
+const NON_REPLACEMENT_REASONS: &[&str] = &[
+    "its node is down",
+    "another task has its slot",
+    VOLUME_STOP_REASON,
+];
 
 /// The leader's stop reasons that mean that the slot itself is no longer desired.
 const SLOT_REMOVED_REASONS: &[&str] = &["scaled down", "service removed", "canary release ended"];
@@ -38,13 +42,18 @@ pub fn check_rollout_progress(
     new: &Rollout,
 ) -> Option<Violation> {
     let from = from?;
-    let mut candidates = known.iter().filter(|(at, _)| (from..stamp).contains(at)).peekable();
+    let mut candidates = known
+        .iter()
+        .filter(|(at, _)| (from..stamp).contains(at))
+        .peekable();
     let (_, old) = candidates.peek()?;
     let text = || {
         let (before, after) = ((old.state, &old.failed), (new.state, &new.failed));
         format!("a rollout went from {before:?} to {after:?}")
     };
-    candidates.all(|(_, old)| !rollout_moves_forward(old, new)).then(|| Violation::new("U3", text()))
+    candidates
+        .all(|(_, old)| !rollout_moves_forward(old, new))
+        .then(|| Violation::new("U3", text()))
 }
 
 /// Returns whether this task is stopped in order to be replaced. Always false for a task of a
@@ -91,13 +100,26 @@ impl DisruptionBudgets {
         if self.known_revisions.contains(&revision) {
             return;
         }
-        let Ok(parsed) = spec::parse(spec_json) else { return };
-        let effective_parallelism =
-            |c: &UpdateConfig| if c.parallelism == 0 { u64::MAX } else { u64::from(c.parallelism) };
-        let parallelism = effective_parallelism(&parsed.update).max(effective_parallelism(&parsed.rollback));
-        let always_starts_first =
-            [parsed.update.order, parsed.rollback.order] == [Some(Order::StartFirst); 2] && !parsed.binds_volumes();
-        let initial = Policy { parallelism: 0, start_first: true, drains_start_first: true };
+        let Ok(parsed) = spec::parse(spec_json) else {
+            return;
+        };
+        let effective_parallelism = |c: &UpdateConfig| {
+            if c.parallelism == 0 {
+                u64::MAX
+            } else {
+                u64::from(c.parallelism)
+            }
+        };
+        let parallelism =
+            effective_parallelism(&parsed.update).max(effective_parallelism(&parsed.rollback));
+        let always_starts_first = [parsed.update.order, parsed.rollback.order]
+            == [Some(Order::StartFirst); 2]
+            && !parsed.binds_volumes();
+        let initial = Policy {
+            parallelism: 0,
+            start_first: true,
+            drains_start_first: true,
+        };
         let policy = self.policies.entry(service).or_insert(initial);
         policy.parallelism = policy.parallelism.max(parallelism);
         policy.start_first &= always_starts_first;
@@ -109,7 +131,8 @@ impl DisruptionBudgets {
     /// for updates.
     pub fn starts_first_only_for_drain(&self, task: &Task) -> bool {
         let policy = self.policies.get(&task.service);
-        task.message == DRAIN_REASON && policy.is_some_and(|p| p.drains_start_first && !p.start_first)
+        task.message == DRAIN_REASON
+            && policy.is_some_and(|p| p.drains_start_first && !p.start_first)
     }
 
     /// Records that the last serving task of a slot is stopped for replacement, and checks U1, U2
@@ -120,9 +143,15 @@ impl DisruptionBudgets {
         now: u64,
         is_disruption_over: impl FnMut(ServiceId, Slot) -> bool,
     ) -> Vec<Violation> {
-        let Some(policy) = self.policies.get(&task.service).copied() else { return Vec::new() };
+        let Some(policy) = self.policies.get(&task.service).copied() else {
+            return Vec::new();
+        };
         let parallelism = policy.parallelism;
-        let is_slot_removed = task.replaces.iter().chain([&task.id]).any(|id| self.in_removed_slot.contains(id));
+        let is_slot_removed = task
+            .replaces
+            .iter()
+            .chain([&task.id])
+            .any(|id| self.in_removed_slot.contains(id));
         if is_slot_removed {
             return Vec::new();
         }
@@ -136,14 +165,25 @@ impl DisruptionBudgets {
         }
         self.disrupted.insert((task.service, task.slot), now);
         self.prune(is_disruption_over);
-        let disrupted_slots: Vec<_> = self.disrupted.iter().filter(|((s, _), _)| *s == task.service).collect();
+        let disrupted_slots: Vec<_> = self
+            .disrupted
+            .iter()
+            .filter(|((s, _), _)| *s == task.service)
+            .collect();
         let slots = disrupted_slots.len() as u64;
         if parallelism > 0 && slots > parallelism {
             let text = format!(
                 "{slots} slots of one service are stopped for replacement, but the budget is {parallelism}: {}; {disrupted_slots:?}",
                 task.message
             );
-            violations.push(Violation::new(if task.message == DRAIN_REASON { "D2" } else { "U1" }, text));
+            violations.push(Violation::new(
+                if task.message == DRAIN_REASON {
+                    "D2"
+                } else {
+                    "U1"
+                },
+                text,
+            ));
         }
         violations
     }
@@ -162,13 +202,15 @@ impl DisruptionBudgets {
     /// Records the removal of `task`'s slot, if the task's message reports one.
     pub fn record_removed_slot(&mut self, task: &Task) {
         if loses_slot(task) {
-            self.in_removed_slot.extend(task.replaces.into_iter().chain([task.id]));
+            self.in_removed_slot
+                .extend(task.replaces.into_iter().chain([task.id]));
         }
     }
 
     /// Removes the slots that no longer count against the budget: those that are served again, are
     /// no longer desired, or whose replacement failed.
     pub fn prune(&mut self, mut is_disruption_over: impl FnMut(ServiceId, Slot) -> bool) {
-        self.disrupted.retain(|(service, slot), _| !is_disruption_over(*service, *slot));
+        self.disrupted
+            .retain(|(service, slot), _| !is_disruption_over(*service, *slot));
     }
 }

@@ -23,13 +23,20 @@ pub fn check_single_container(
     n: usize,
     container_nodes: impl IntoIterator<Item = usize>,
 ) -> Option<Violation> {
-    let (here, elsewhere): (Vec<usize>, Vec<usize>) =
-        container_nodes.into_iter().partition(|container_node| *container_node == n);
+    let (here, elsewhere): (Vec<usize>, Vec<usize>) = container_nodes
+        .into_iter()
+        .partition(|container_node| *container_node == n);
     if here.len() > 1 {
-        return Some(Violation::new("P5", format!("n{n} runs {} containers of task {task:?}", here.len())));
+        return Some(Violation::new(
+            "P5",
+            format!("n{n} runs {} containers of task {task:?}", here.len()),
+        ));
     }
     let other = elsewhere.first()?;
-    Some(Violation::new("P2", format!("task {task:?} runs on n{n} and on n{other}")))
+    Some(Violation::new(
+        "P2",
+        format!("task {task:?} runs on n{n} and on n{other}"),
+    ))
 }
 
 /// Checks P8 after a container of `task` started on node `n` in an at-most-once slot. `others`
@@ -65,7 +72,8 @@ pub fn uses_paused_revision(
         r.state.is_paused()
             && Some(r.to) == current
             && task.revision == r.to
-            && r.from.is_some_and(|from| from != r.to && differ(from, r.to))
+            && r.from
+                .is_some_and(|from| from != r.to && differ(from, r.to))
     })
 }
 
@@ -77,7 +85,9 @@ pub fn reverts_without_rollback(
     rollout: Option<&Rollout>,
     current: Option<RevisionId>,
 ) -> bool {
-    let (Some(replaced), Some(rollout)) = (replaced, rollout) else { return false };
+    let (Some(replaced), Some(rollout)) = (replaced, rollout) else {
+        return false;
+    };
     Some(rollout.to) == current
         && !rollout.state.is_rollback()
         && !rollout.state.is_paused()
@@ -89,10 +99,21 @@ pub fn reverts_without_rollback(
 /// Returns the first hostname constraint that the node does not satisfy. Simulated services use no
 /// other constraints.
 pub fn unmet_constraint(spec: &ServiceSpec, hostname: &str) -> Option<String> {
-    let hostname_constraints =
-        spec.task.placement.constraints.iter().filter(|c| c.attribute == NodeAttribute::Hostname);
-    let mut unmet = hostname_constraints.filter(|c| c.value.eq_ignore_ascii_case(hostname) != c.equal);
-    unmet.next().map(|c| format!("node.hostname {} {}", if c.equal { "==" } else { "!=" }, c.value))
+    let hostname_constraints = spec
+        .task
+        .placement
+        .constraints
+        .iter()
+        .filter(|c| c.attribute == NodeAttribute::Hostname);
+    let mut unmet =
+        hostname_constraints.filter(|c| c.value.eq_ignore_ascii_case(hostname) != c.equal);
+    unmet.next().map(|c| {
+        format!(
+            "node.hostname {} {}",
+            if c.equal { "==" } else { "!=" },
+            c.value
+        )
+    })
 }
 
 /// The resources and host ports that the tasks of one node reserve.
@@ -123,10 +144,15 @@ impl Reservations {
             return Some(("E2", format!("two tasks bind host port {port}")));
         }
         let exceeds = |unit: &str, reserved: u64, capacity: u64| {
-            (reserved > capacity && capacity > 0)
-                .then(|| ("P4", format!("{reserved} {unit} are reserved, but the capacity is {capacity}")))
+            (reserved > capacity && capacity > 0).then(|| {
+                (
+                    "P4",
+                    format!("{reserved} {unit} are reserved, but the capacity is {capacity}"),
+                )
+            })
         };
-        exceeds("nano CPUs", self.nano_cpus, nano_cpus).or_else(|| exceeds("bytes", self.memory, memory))
+        exceeds("nano CPUs", self.nano_cpus, nano_cpus)
+            .or_else(|| exceeds("bytes", self.memory, memory))
     }
 }
 
@@ -137,8 +163,12 @@ mod tests {
     #[test]
     fn second_container_of_task_is_a_violation() {
         let invariant_id = |container_nodes: &[usize]| {
-            check_single_container(TaskId::from_u128(1), container_nodes[0], container_nodes.iter().copied())
-                .map(|violation| violation.invariant)
+            check_single_container(
+                TaskId::from_u128(1),
+                container_nodes[0],
+                container_nodes.iter().copied(),
+            )
+            .map(|violation| violation.invariant)
         };
         assert_eq!(invariant_id(&[3]), None);
         assert_eq!(invariant_id(&[3, 3]), Some("P5"));
@@ -149,6 +179,9 @@ mod tests {
     fn second_container_in_at_most_once_slot_violates_p8() {
         let task = TaskId::from_u128;
         assert_eq!(check_at_most_once(task(1), 0, [(task(1), 0)]), None);
-        assert_eq!(check_at_most_once(task(1), 0, [(task(1), 0), (task(2), 3)]).map(|v| v.invariant), Some("P8"));
+        assert_eq!(
+            check_at_most_once(task(1), 0, [(task(1), 0), (task(2), 3)]).map(|v| v.invariant),
+            Some("P8")
+        );
     }
 }

@@ -70,26 +70,46 @@ pub fn run(cli: &Cli) -> Result<bool> {
     ensure!(matches!(cli.voters, 3 | 5), "--voters must be 3 or 5");
     let (scenarios, secs, walks) = match (&cli.scenario, cli.voters) {
         (Some(_), _) => (
-            exhaustive().into_iter().chain([elections_with_restart(), replacement()]).chain(large()).collect(),
+            exhaustive()
+                .into_iter()
+                .chain([elections_with_restart(), replacement()])
+                .chain(large())
+                .collect(),
             cli.secs,
             cli.walks,
         ),
         (None, 3) => (exhaustive(), cli.secs, cli.walks),
         (None, _) => (large(), cli.secs.or(Some(60)), cli.walks.or(Some(u64::MAX))),
     };
-    let selected: Vec<Scenario> =
-        scenarios.into_iter().filter(|s| cli.scenario.as_ref().is_none_or(|name| name == s.name)).collect();
+    let selected: Vec<Scenario> = scenarios
+        .into_iter()
+        .filter(|s| cli.scenario.as_ref().is_none_or(|name| name == s.name))
+        .collect();
     ensure!(!selected.is_empty(), "no such scenario");
     let time_limit = secs.map(Duration::from_secs);
     let mut passed = true;
     for scenario in selected {
         let scenario = cli.override_bounds(scenario);
-        println!("{}: {}; {:?}", scenario.name, scenario.description, scenario.bounds);
-        let report = search(scenario.clone(), SearchLimits { depth: cli.depth, time_limit, threads: cli.jobs });
+        println!(
+            "{}: {}; {:?}",
+            scenario.name, scenario.description, scenario.bounds
+        );
+        let report = search(
+            scenario.clone(),
+            SearchLimits {
+                depth: cli.depth,
+                time_limit,
+                threads: cli.jobs,
+            },
+        );
         println!("{report}");
         passed &= report.violation.is_none();
         if let Some(walks) = walks {
-            let walk_report = run_walks(scenario, cli.seed..cli.seed.saturating_add(walks), time_limit);
+            let walk_report = run_walks(
+                scenario,
+                cli.seed..cli.seed.saturating_add(walks),
+                time_limit,
+            );
             println!("{walk_report}");
             passed &= walk_report.violation.is_none();
         }

@@ -13,7 +13,10 @@
 //! `state` defines the global state, `transitions` the possible actions, `properties` the
 //! invariants, and `scenarios` the initial states and bounds. `liveness` checks that a leader is
 //! elected once faults stop. `random_walk` samples state spaces that are too large to search.
-#![allow(clippy::disallowed_methods, reason = "the duration of a search is limited with the real clock")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the duration of a search is limited with the real clock"
+)]
 
 pub mod cli;
 pub mod injected_bugs;
@@ -108,8 +111,10 @@ impl LeaseModel {
     }
 
     fn is_timed_out(&self) -> bool {
-        let expired =
-            !self.finished.load(Ordering::Relaxed) && self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        let expired = !self.finished.load(Ordering::Relaxed)
+            && self
+                .deadline
+                .is_some_and(|deadline| Instant::now() >= deadline);
         if expired {
             self.timed_out.store(true, Ordering::Relaxed);
         }
@@ -151,10 +156,25 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { scenario, states, steps, depth, elapsed, exhaustive, .. } = self;
-        let coverage = if *exhaustive { "exhaustive" } else { "not exhaustive" };
+        let Self {
+            scenario,
+            states,
+            steps,
+            depth,
+            elapsed,
+            exhaustive,
+            ..
+        } = self;
+        let coverage = if *exhaustive {
+            "exhaustive"
+        } else {
+            "not exhaustive"
+        };
         let secs = elapsed.as_secs_f64();
-        write!(f, "{scenario}: {states} states, {steps} steps, depth {depth}, {secs:.1} s, {coverage}")?;
+        write!(
+            f,
+            "{scenario}: {states} states, {steps} steps, depth {depth}, {secs:.1} s, {coverage}"
+        )?;
         for name in &self.unreached {
             write!(f, "\n  NEVER {name}")?;
         }
@@ -173,7 +193,10 @@ pub fn search(scenario: Scenario, limits: SearchLimits) -> Report {
     let name = scenario.name;
     let started_at = Instant::now();
     let model = LeaseModel::new(scenario, limits.time_limit);
-    let mut builder = model.checker().threads(limits.threads.max(1)).finish_when(HasDiscoveries::AnyFailures);
+    let mut builder = model
+        .checker()
+        .threads(limits.threads.max(1))
+        .finish_when(HasDiscoveries::AnyFailures);
     if let Some(depth) = limits.depth {
         builder = builder.target_max_depth(depth);
     }
@@ -198,7 +221,9 @@ pub fn search(scenario: Scenario, limits: SearchLimits) -> Report {
         steps: checker.state_count(),
         depth,
         elapsed: started_at.elapsed(),
-        exhaustive: !timed_out && violation.is_none() && limits.depth.is_none_or(|limit| depth < limit),
+        exhaustive: !timed_out
+            && violation.is_none()
+            && limits.depth.is_none_or(|limit| depth < limit),
         violation,
         unreached,
     }

@@ -30,35 +30,54 @@ pub fn all(scenario: &Scenario) -> Vec<Property<LeaseModel>> {
         Property::always(TERMS_INCREASE, |_, state| satisfies(state, "L2")),
         Property::always(DURABLE_STATE_MONOTONIC, |_, state| satisfies(state, "L4")),
         Property::always(MAJORITIES_INTERSECT, |_, state| satisfies(state, "L6")),
-        Property::always(SINGLE_VIABLE_PROPOSER, |_, state: &State| proposers_that_can_win(state) <= 1),
+        Property::always(SINGLE_VIABLE_PROPOSER, |_, state: &State| {
+            proposers_that_can_win(state) <= 1
+        }),
         Property::always(LIVENESS, |model: &LeaseModel, state| {
             !is_sampled(state) || liveness::elects_leader(model, state)
         }),
-        Property::sometimes("a leader is elected", |_, state: &State| state.leaders.last().is_some()),
+        Property::sometimes("a leader is elected", |_, state: &State| {
+            state.leaders.last().is_some()
+        }),
     ];
     if scenario.bounds.elections > 1 {
-        all.push(Property::sometimes("a second leader is elected", |_, state: &State| has_second_leader(state)));
+        all.push(Property::sometimes(
+            "a second leader is elected",
+            |_, state: &State| has_second_leader(state),
+        ));
     }
     if scenario.bounds.elections > 1 && scenario.bounds.restarts > 0 {
-        all.push(Property::sometimes("a second leader is elected after a restart", |_, state: &State| {
-            state.usage.had_leader_before_restart && has_second_leader(state)
-        }));
+        all.push(Property::sometimes(
+            "a second leader is elected after a restart",
+            |_, state: &State| state.usage.had_leader_before_restart && has_second_leader(state),
+        ));
     }
     if scenario.allow_reconfig {
-        all.push(Property::sometimes("a changed voter set is committed", |model: &LeaseModel, state: &State| {
-            state.voter_sets.voters_differ_from(&model.scenario.initial_voters)
-        }));
+        all.push(Property::sometimes(
+            "a changed voter set is committed",
+            |model: &LeaseModel, state: &State| {
+                state
+                    .voter_sets
+                    .voters_differ_from(&model.scenario.initial_voters)
+            },
+        ));
     }
     all
 }
 
 fn satisfies(state: &State, invariant: &str) -> bool {
-    state.violation.as_ref().is_none_or(|violation| violation.invariant != invariant)
+    state
+        .violation
+        .as_ref()
+        .is_none_or(|violation| violation.invariant != invariant)
 }
 
 fn has_second_leader(state: &State) -> bool {
     state.usage.elections > 1
-        && state.nodes.iter().any(|node_state| node_state.held_term.is_some_and(|term| term.round > 1))
+        && state
+            .nodes
+            .iter()
+            .any(|node_state| node_state.held_term.is_some_and(|term| term.round > 1))
 }
 
 /// Counts the proposers that could still be accepted by a majority of their own voter set, based on
@@ -67,16 +86,24 @@ fn has_second_leader(state: &State) -> bool {
 /// A majority of promises to one proposer must rule out all others, whichever voter set they use.
 fn proposers_that_can_win(state: &State) -> usize {
     let can_win = |node_state: &super::state::NodeState| {
-        let Some(ballot) = node_state.lease.proposing_ballot() else { return false };
-        let voter_set = node_state.lease.voter_set();
-        let accepts = |(n, voter): (usize, &std::sync::Arc<super::state::NodeState>)| -> Option<NodeId> {
-            let disk = &voter.disk;
-            (disk.promised <= ballot && disk.voter_set.id <= voter_set.id).then(|| node_id(n))
+        let Some(ballot) = node_state.lease.proposing_ballot() else {
+            return false;
         };
-        let accepting_voters: Vec<NodeId> = state.nodes.iter().enumerate().filter_map(accepts).collect();
+        let voter_set = node_state.lease.voter_set();
+        let accepts =
+            |(n, voter): (usize, &std::sync::Arc<super::state::NodeState>)| -> Option<NodeId> {
+                let disk = &voter.disk;
+                (disk.promised <= ballot && disk.voter_set.id <= voter_set.id).then(|| node_id(n))
+            };
+        let accepting_voters: Vec<NodeId> =
+            state.nodes.iter().enumerate().filter_map(accepts).collect();
         voter_set.is_majority(&accepting_voters)
     };
-    state.nodes.iter().filter(|node_state| can_win(node_state)).count()
+    state
+        .nodes
+        .iter()
+        .filter(|node_state| can_win(node_state))
+        .count()
 }
 
 fn is_sampled(state: &State) -> bool {

@@ -37,11 +37,25 @@ pub struct WalkReport {
 
 impl fmt::Display for WalkReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { scenario, walks, steps, terms, elapsed, violation } = self;
+        let Self {
+            scenario,
+            walks,
+            steps,
+            terms,
+            elapsed,
+            violation,
+        } = self;
         let secs = elapsed.as_secs_f64();
-        write!(f, "{scenario}: {walks} random walks, {steps} steps, {terms} terms, {secs:.1} s")?;
+        write!(
+            f,
+            "{scenario}: {walks} random walks, {steps} steps, {terms} terms, {secs:.1} s"
+        )?;
         if let Some((seed, invariant, trace)) = violation {
-            write!(f, "\n  VIOLATION of {invariant:?}, walk {seed}, {} steps:", trace.len())?;
+            write!(
+                f,
+                "\n  VIOLATION of {invariant:?}, walk {seed}, {} steps:",
+                trace.len()
+            )?;
             for line in trace {
                 write!(f, "\n    {line}")?;
             }
@@ -51,12 +65,22 @@ impl fmt::Display for WalkReport {
 }
 
 /// Runs one walk per seed, until a walk violates an invariant or the time limit is reached.
-pub fn run_walks(scenario: Scenario, seeds: Range<u64>, time_limit: Option<Duration>) -> WalkReport {
+pub fn run_walks(
+    scenario: Scenario,
+    seeds: Range<u64>,
+    time_limit: Option<Duration>,
+) -> WalkReport {
     let name = scenario.name;
     let model = LeaseModel::new(scenario, None);
     let started_at = Instant::now();
-    let mut report =
-        WalkReport { scenario: name, walks: 0, steps: 0, terms: 0, elapsed: Duration::ZERO, violation: None };
+    let mut report = WalkReport {
+        scenario: name,
+        walks: 0,
+        steps: 0,
+        terms: 0,
+        elapsed: Duration::ZERO,
+        violation: None,
+    };
     for seed in seeds {
         if time_limit.is_some_and(|time_limit| started_at.elapsed() >= time_limit) {
             break;
@@ -72,7 +96,11 @@ pub fn run_walks(scenario: Scenario, seeds: Range<u64>, time_limit: Option<Durat
     report
 }
 
-fn run_walk(model: &LeaseModel, seed: u64, report: &mut WalkReport) -> Option<(&'static str, Vec<String>)> {
+fn run_walk(
+    model: &LeaseModel,
+    seed: u64,
+    report: &mut WalkReport,
+) -> Option<(&'static str, Vec<String>)> {
     let mut rng = Rng::for_purpose(seed, "walk");
     let properties = model.properties();
     let mut state = model.init_states().pop()?;
@@ -89,9 +117,9 @@ fn run_walk(model: &LeaseModel, seed: u64, report: &mut WalkReport) -> Option<(&
         report.steps += 1;
         report.terms += u64::from(next.leaders != state.leaders);
         path.push((std::mem::replace(&mut state, next), Some(action)));
-        let violated = properties
-            .iter()
-            .find(|invariant| invariant.expectation == Expectation::Always && !(invariant.condition)(model, &state));
+        let violated = properties.iter().find(|invariant| {
+            invariant.expectation == Expectation::Always && !(invariant.condition)(model, &state)
+        });
         if let Some(invariant) = violated {
             path.push((state, None));
             return Some((invariant.name, format_trace(path)));
@@ -109,10 +137,43 @@ fn run_walk(model: &LeaseModel, seed: u64, report: &mut WalkReport) -> Option<(&
 fn pick_action(actions: &[Action], rng: &mut Rng) -> Option<Action> {
     let kind: fn(&Action) -> bool = match rng.below(40) {
         0..3 => |action| matches!(action, Action::Tick { .. }),
-        3..6 => |action| matches!(action, Action::Wake { crash_point: None, .. }),
-        6 => |action| matches!(action, Action::Restart { .. } | Action::Wake { crash_point: Some(_), .. }),
-        7 => |action| matches!(action, Action::Deliver { crash_point: Some(_), .. }),
-        _ => |action| matches!(action, Action::Deliver { crash_point: None, .. }),
+        3..6 => |action| {
+            matches!(
+                action,
+                Action::Wake {
+                    crash_point: None,
+                    ..
+                }
+            )
+        },
+        6 => |action| {
+            matches!(
+                action,
+                Action::Restart { .. }
+                    | Action::Wake {
+                        crash_point: Some(_),
+                        ..
+                    }
+            )
+        },
+        7 => |action| {
+            matches!(
+                action,
+                Action::Deliver {
+                    crash_point: Some(_),
+                    ..
+                }
+            )
+        },
+        _ => |action| {
+            matches!(
+                action,
+                Action::Deliver {
+                    crash_point: None,
+                    ..
+                }
+            )
+        },
     };
     let of_kind: Vec<Action> = actions.iter().copied().filter(kind).collect();
     rng.pick(&of_kind).copied()

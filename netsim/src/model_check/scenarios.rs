@@ -13,7 +13,11 @@ use std::time::Duration;
 /// The lease survives one step on the slowest clock, so it can be renewed. A grant on the fastest
 /// clock outlasts the lease with no slack.
 fn minimal_timing() -> Timing {
-    Timing { grant_duration: STEP * 3, lease_duration: STEP * 2, renew_interval: STEP }
+    Timing {
+        grant_duration: STEP * 3,
+        lease_duration: STEP * 2,
+        renew_interval: STEP,
+    }
 }
 
 /// Returns timeouts with which the leader acts on its membership view immediately.
@@ -27,28 +31,60 @@ fn immediate_reconfig() -> ReconfigTimeouts {
 }
 
 fn initial_voter_set(voters: impl IntoIterator<Item = usize>) -> VoterSet {
-    let id = VoterSetId { epoch: 0, term: Term::ZERO, version: 0 };
-    VoterSet { id, voters: voters.into_iter().map(node_id).collect() }
+    let id = VoterSetId {
+        epoch: 0,
+        term: Term::ZERO,
+        version: 0,
+    };
+    VoterSet {
+        id,
+        voters: voters.into_iter().map(node_id).collect(),
+    }
 }
 
 /// Returns views in which each node sees all others as down, so that no candidate waits for
 /// another.
 fn all_others_down(nodes: usize) -> Vec<Vec<Liveness>> {
-    (0..nodes).map(|observer| (0..nodes).map(|other| if other == observer { Alive } else { Down }).collect()).collect()
+    (0..nodes)
+        .map(|observer| {
+            (0..nodes)
+                .map(|other| if other == observer { Alive } else { Down })
+                .collect()
+        })
+        .collect()
 }
 
 /// Returns views in which all nodes are alive, except for the given (observer, target) pairs.
 fn views_with_down(nodes: usize, down: &[(usize, usize)]) -> Vec<Vec<Liveness>> {
     let view_of = |observer: usize| {
-        (0..nodes).map(move |other| if down.contains(&(observer, other)) { Down } else { Alive }).collect()
+        (0..nodes)
+            .map(move |other| {
+                if down.contains(&(observer, other)) {
+                    Down
+                } else {
+                    Alive
+                }
+            })
+            .collect()
     };
     (0..nodes).map(view_of).collect()
 }
 
 /// The base bounds, which allow no elections, restarts or drift.
-const BASE_BOUNDS: Bounds = Bounds { clock_drift: false, elections: 0, candidates: 2, proposals: 1, restarts: 0 };
+const BASE_BOUNDS: Bounds = Bounds {
+    clock_drift: false,
+    elections: 0,
+    candidates: 2,
+    proposals: 1,
+    restarts: 0,
+};
 
-fn with_fixed_voters(name: &'static str, description: &'static str, voters: usize, bounds: Bounds) -> Scenario {
+fn with_fixed_voters(
+    name: &'static str,
+    description: &'static str,
+    voters: usize,
+    bounds: Bounds,
+) -> Scenario {
     Scenario {
         name,
         description,
@@ -72,7 +108,12 @@ fn with_reconfig(
     bounds: Bounds,
 ) -> Scenario {
     let nodes = views.len();
-    Scenario { nodes, views, allow_reconfig: true, ..with_fixed_voters(name, description, voters, bounds) }
+    Scenario {
+        nodes,
+        views,
+        allow_reconfig: true,
+        ..with_fixed_voters(name, description, voters, bounds)
+    }
 }
 
 /// Returns a scenario with three voters and no spare. Each node has received the removal of the
@@ -96,26 +137,46 @@ pub fn exhaustive() -> Vec<Scenario> {
             "elections",
             "three voters, all of which campaign",
             3,
-            Bounds { clock_drift: true, elections: 3, candidates: 3, ..BASE_BOUNDS },
+            Bounds {
+                clock_drift: true,
+                elections: 3,
+                candidates: 3,
+                ..BASE_BOUNDS
+            },
         ),
         with_fixed_voters(
             "renewals",
             "three voters, two of which campaign and renew",
             3,
-            Bounds { clock_drift: true, elections: 2, proposals: 2, ..BASE_BOUNDS },
+            Bounds {
+                clock_drift: true,
+                elections: 2,
+                proposals: 2,
+                ..BASE_BOUNDS
+            },
         ),
         with_fixed_voters(
             "restarts",
             "three voters, one of which campaigns; any of them may restart",
             3,
-            Bounds { elections: 1, candidates: 1, restarts: 1, ..BASE_BOUNDS },
+            Bounds {
+                elections: 1,
+                candidates: 1,
+                restarts: 1,
+                ..BASE_BOUNDS
+            },
         ),
         with_reconfig(
             "growth",
             "one voter; two more nodes are added one after the other",
             1,
             views_with_down(3, &[]),
-            Bounds { elections: 1, candidates: 1, proposals: 3, ..BASE_BOUNDS },
+            Bounds {
+                elections: 1,
+                candidates: 1,
+                proposals: 3,
+                ..BASE_BOUNDS
+            },
         ),
         Scenario {
             name: "removal",
@@ -127,13 +188,22 @@ pub fn exhaustive() -> Vec<Scenario> {
             "shrinking",
             "three voters and no spare; the leader sees another voter as removed and shrinks the set to itself",
             &[(0, 1), (1, 2), (2, 0)],
-            Bounds { elections: 1, candidates: 1, proposals: 3, ..BASE_BOUNDS },
+            Bounds {
+                elections: 1,
+                candidates: 1,
+                proposals: 3,
+                ..BASE_BOUNDS
+            },
         ),
         with_removals(
             "stale-voter-set",
             "three voters and no spare; a voter that was removed campaigns with its outdated voter set",
             &[(0, 1)],
-            Bounds { elections: 2, proposals: 2, ..BASE_BOUNDS },
+            Bounds {
+                elections: 2,
+                proposals: 2,
+                ..BASE_BOUNDS
+            },
         ),
     ]
 }
@@ -148,7 +218,12 @@ pub fn replacement() -> Scenario {
         "three voters and a spare; the leader sees another voter as down and proposes to replace it",
         3,
         views_with_down(4, &[(0, 2), (1, 0), (2, 1), (3, 0)]),
-        Bounds { elections: 1, candidates: 1, proposals: 2, ..BASE_BOUNDS },
+        Bounds {
+            elections: 1,
+            candidates: 1,
+            proposals: 2,
+            ..BASE_BOUNDS
+        },
     )
 }
 
@@ -157,7 +232,11 @@ pub fn replacement() -> Scenario {
 /// Without an injected bug, recovery messages make the state space too large to search
 /// exhaustively.
 pub fn elections_with_restart() -> Scenario {
-    let bounds = Bounds { elections: 2, restarts: 1, ..BASE_BOUNDS };
+    let bounds = Bounds {
+        elections: 2,
+        restarts: 1,
+        ..BASE_BOUNDS
+    };
     with_fixed_voters(
         "elections-with-restart",
         "three voters, two of which campaign; any of them may restart",
@@ -171,7 +250,13 @@ pub fn quick() -> Vec<Scenario> {
     let reduce_bounds = |mut scenario: Scenario| {
         let bounds = &mut scenario.bounds;
         match scenario.name {
-            "elections" => *bounds = Bounds { elections: 2, candidates: 2, ..*bounds },
+            "elections" => {
+                *bounds = Bounds {
+                    elections: 2,
+                    candidates: 2,
+                    ..*bounds
+                }
+            }
             "renewals" => bounds.candidates = 1,
             "stale-voter-set" => bounds.elections = 1,
             _ => {}
@@ -184,8 +269,17 @@ pub fn quick() -> Vec<Scenario> {
 /// Returns the scenarios that are too large to search exhaustively. They are used for time-limited
 /// searches and random walks.
 pub fn large() -> Vec<Scenario> {
-    let wide = Bounds { clock_drift: true, elections: 6, candidates: 5, proposals: 6, restarts: 3 };
-    let with_rejections = |scenario: Scenario| Scenario { deliver_rejections: true, ..scenario };
+    let wide = Bounds {
+        clock_drift: true,
+        elections: 6,
+        candidates: 5,
+        proposals: 6,
+        restarts: 3,
+    };
+    let with_rejections = |scenario: Scenario| Scenario {
+        deliver_rejections: true,
+        ..scenario
+    };
     vec![
         with_rejections(with_fixed_voters("five-voters", "five voters", 5, wide)),
         with_rejections(with_reconfig(

@@ -39,14 +39,30 @@ impl NodeState {
     ///
     /// `generation` is the number of restarts of all nodes so far. It seeds the recovery nonce, so
     /// that each generation uses a different nonce.
-    pub fn start(scenario: &Scenario, node: usize, disk: DurableState, generation: u8, now: MonoTime) -> Self {
+    pub fn start(
+        scenario: &Scenario,
+        node: usize,
+        disk: DurableState,
+        generation: u8,
+        now: MonoTime,
+    ) -> Self {
         let id = node_id(node);
         let views = &scenario.views[node];
-        let mut members: BTreeMap<NodeId, Liveness> =
-            views.iter().enumerate().map(|(other, state)| (node_id(other), *state)).collect();
+        let mut members: BTreeMap<NodeId, Liveness> = views
+            .iter()
+            .enumerate()
+            .map(|(other, state)| (node_id(other), *state))
+            .collect();
         let seed = u64::from(generation);
-        let mut lease = Lease::new(id, scenario.timing, disk.clone(), generation == 0, seed, now)
-            .with_reconfig_timeouts(scenario.reconfig_timeouts);
+        let mut lease = Lease::new(
+            id,
+            scenario.timing,
+            disk.clone(),
+            generation == 0,
+            seed,
+            now,
+        )
+        .with_reconfig_timeouts(scenario.reconfig_timeouts);
         if !scenario.allow_reconfig {
             lease.forbid_changes();
         }
@@ -57,7 +73,14 @@ impl NodeState {
         }
         // This call comes last, so that the first election is scheduled with the membership view.
         let lease = lease.without_optional_delays(now);
-        let mut node_state = Self { lease, now, disk, held_term: None, hash: 0, future_hashes: [0; 2] };
+        let mut node_state = Self {
+            lease,
+            now,
+            disk,
+            held_term: None,
+            hash: 0,
+            future_hashes: [0; 2],
+        };
         node_state.refresh_cache();
         node_state
     }
@@ -66,14 +89,23 @@ impl NodeState {
     pub fn refresh_cache(&mut self) {
         self.held_term = self.lease.held_term(self.now);
         self.hash = self.fingerprint(self.now);
-        self.future_hashes = [self.fingerprint(self.now + STEP), self.fingerprint(self.now + STEP * 2)];
+        self.future_hashes = [
+            self.fingerprint(self.now + STEP),
+            self.fingerprint(self.now + STEP * 2),
+        ];
     }
 
     fn fingerprint(&self, now: MonoTime) -> u64 {
         let mut hasher = Digest::default();
         self.lease.fingerprint(now, STEP, &mut hasher);
         self.lease.held_term(now).hash(&mut hasher);
-        let DurableState { promised, voter_set, round_used, promise_floor, restored } = &self.disk;
+        let DurableState {
+            promised,
+            voter_set,
+            round_used,
+            promise_floor,
+            restored,
+        } = &self.disk;
         (promised, voter_set.id, round_used, promise_floor, restored).hash(&mut hasher);
         hasher.finish()
     }
@@ -119,13 +151,20 @@ impl Envelope {
         let mut hasher = Digest::default();
         (from, to, &message).hash(&mut hasher);
         let hash = hasher.finish();
-        Self { from, to, message, hash }
+        Self {
+            from,
+            to,
+            message,
+            hash,
+        }
     }
 }
 
 impl fmt::Display for Envelope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { from, to, message, .. } = self;
+        let Self {
+            from, to, message, ..
+        } = self;
         write!(f, "n{from} to n{to}: {}", MessageDisplay(message))
     }
 }
@@ -136,27 +175,67 @@ impl fmt::Display for MessageDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             LeaseMessage::Prepare { ballot, voter_set } => {
-                write!(f, "prepare {} under {}", format_term(*ballot), format_voter_set(voter_set))
+                write!(
+                    f,
+                    "prepare {} under {}",
+                    format_term(*ballot),
+                    format_voter_set(voter_set)
+                )
             }
             LeaseMessage::Promise { ballot } => write!(f, "promise {}", format_term(*ballot)),
             LeaseMessage::StaleVoterSet { voter_set } => {
-                write!(f, "rejected: newer voter set {}", format_voter_set(voter_set))
+                write!(
+                    f,
+                    "rejected: newer voter set {}",
+                    format_voter_set(voter_set)
+                )
             }
-            LeaseMessage::Rejected { promised, holder, remaining_ms } => {
-                let grant = holder.map(|leader| format!(", granted to n{} for {remaining_ms} ms", index(leader)));
-                write!(f, "rejected: promised {}{}", format_term(*promised), grant.unwrap_or_default())
+            LeaseMessage::Rejected {
+                promised,
+                holder,
+                remaining_ms,
+            } => {
+                let grant = holder
+                    .map(|leader| format!(", granted to n{} for {remaining_ms} ms", index(leader)));
+                write!(
+                    f,
+                    "rejected: promised {}{}",
+                    format_term(*promised),
+                    grant.unwrap_or_default()
+                )
             }
-            LeaseMessage::Propose { ballot, seq, voter_set } => {
-                write!(f, "propose {} #{seq} under {}", format_term(*ballot), format_voter_set(voter_set))
+            LeaseMessage::Propose {
+                ballot,
+                seq,
+                voter_set,
+            } => {
+                write!(
+                    f,
+                    "propose {} #{seq} under {}",
+                    format_term(*ballot),
+                    format_voter_set(voter_set)
+                )
             }
-            LeaseMessage::Accepted { ballot, seq } => write!(f, "accepted {} #{seq}", format_term(*ballot)),
+            LeaseMessage::Accepted { ballot, seq } => {
+                write!(f, "accepted {} #{seq}", format_term(*ballot))
+            }
             LeaseMessage::Renew { round, seq, .. } => write!(f, "renew round {round} #{seq}"),
             LeaseMessage::Renewed { round, seq } => write!(f, "renewed round {round} #{seq}"),
             LeaseMessage::Release { ballot } => write!(f, "release {}", format_term(*ballot)),
             LeaseMessage::RecoveryRequest { .. } => write!(f, "recovery request"),
-            LeaseMessage::RecoveryResponse { promised, voter_set, state, .. } => {
+            LeaseMessage::RecoveryResponse {
+                promised,
+                voter_set,
+                state,
+                ..
+            } => {
                 let suffix = format!(", {state:?}");
-                write!(f, "promised {} under {}{suffix}", format_term(*promised), format_voter_set(voter_set))
+                write!(
+                    f,
+                    "promised {} under {}{suffix}",
+                    format_term(*promised),
+                    format_voter_set(voter_set)
+                )
             }
         }
     }
@@ -164,12 +243,25 @@ impl fmt::Display for MessageDisplay<'_> {
 
 /// Formats a term for a trace, as round and node index: `2.n1`.
 pub fn format_term(ballot: Term) -> String {
-    if ballot == Term::ZERO { "0".to_owned() } else { format!("{}.n{}", ballot.round, index(ballot.node)) }
+    if ballot == Term::ZERO {
+        "0".to_owned()
+    } else {
+        format!("{}.n{}", ballot.round, index(ballot.node))
+    }
 }
 
 fn format_voter_set(voter_set: &peer_model::voter_set::VoterSet) -> String {
-    let voters: Vec<String> = voter_set.voters.iter().map(|v| format!("n{}", index(*v))).collect();
-    format!("({} v{}: {})", format_term(voter_set.id.term), voter_set.id.version, voters.join(" "))
+    let voters: Vec<String> = voter_set
+        .voters
+        .iter()
+        .map(|v| format!("n{}", index(*v)))
+        .collect();
+    format!(
+        "({} v{}: {})",
+        format_term(voter_set.id.term),
+        voter_set.id.version,
+        voters.join(" ")
+    )
 }
 
 /// Returns the id of the node at index `node`.
@@ -214,7 +306,8 @@ impl State {
     /// Returns the initial state of `scenario`.
     pub fn initial(scenario: &Scenario) -> Self {
         let disk = DurableState::new(scenario.initial_voters.clone());
-        let nodes = (0..scenario.nodes).map(|n| Arc::new(NodeState::start(scenario, n, disk.clone(), 0, START_TIME)));
+        let nodes = (0..scenario.nodes)
+            .map(|n| Arc::new(NodeState::start(scenario, n, disk.clone(), 0, START_TIME)));
         Self {
             nodes: nodes.collect(),
             messages: Vec::new(),
@@ -227,7 +320,9 @@ impl State {
 
     /// Adds a message to the network. Returns false if an identical message is already there.
     pub fn add_message(&mut self, envelope: Envelope) -> bool {
-        let position = self.messages.binary_search_by_key(&envelope.hash, |sent| sent.hash);
+        let position = self
+            .messages
+            .binary_search_by_key(&envelope.hash, |sent| sent.hash);
         if let Err(position) = position {
             self.messages.insert(position, Arc::new(envelope));
         }
@@ -251,12 +346,18 @@ impl State {
                 let awaited = lease.ballot() == Some(*ballot) && lease.proposing_ballot().is_none();
                 !awaited && ballot.round <= disk.round_used
             }
-            LeaseMessage::Accepted { ballot, .. } => lease.ballot() != Some(*ballot) && ballot.round <= disk.round_used,
+            LeaseMessage::Accepted { ballot, .. } => {
+                lease.ballot() != Some(*ballot) && ballot.round <= disk.round_used
+            }
             LeaseMessage::Prepare { ballot, .. } | LeaseMessage::Propose { ballot, .. } => {
                 !deliver_rejections && *ballot < lease.promised().min(disk.promised)
             }
-            LeaseMessage::StaleVoterSet { voter_set } => voter_set.id <= lease.voter_set().id.min(disk.voter_set.id),
-            LeaseMessage::RecoveryRequest { nonce } => self.nodes[envelope.from].lease.recovery_nonce() != Some(*nonce),
+            LeaseMessage::StaleVoterSet { voter_set } => {
+                voter_set.id <= lease.voter_set().id.min(disk.voter_set.id)
+            }
+            LeaseMessage::RecoveryRequest { nonce } => {
+                self.nodes[envelope.from].lease.recovery_nonce() != Some(*nonce)
+            }
             LeaseMessage::RecoveryResponse { nonce, .. } => lease.recovery_nonce() != Some(*nonce),
             // The model never sends these. They are compact forms of `Propose` and `Accepted`.
             LeaseMessage::Renew { .. } | LeaseMessage::Renewed { .. } => false,
@@ -268,7 +369,8 @@ impl State {
     pub fn drop_obsolete_messages(&mut self, node: usize, deliver_rejections: bool) {
         let mut messages = std::mem::take(&mut self.messages);
         messages.retain(|envelope| {
-            (envelope.to != node && envelope.from != node) || !self.is_obsolete(envelope, deliver_rejections)
+            (envelope.to != node && envelope.from != node)
+                || !self.is_obsolete(envelope, deliver_rejections)
         });
         self.messages = messages;
     }
@@ -280,7 +382,13 @@ impl State {
         for envelope in &self.messages {
             envelope.hash.hash(hasher);
         }
-        (self.usage, &self.leaders, &self.voter_sets, self.violation.is_some()).hash(hasher);
+        (
+            self.usage,
+            &self.leaders,
+            &self.voter_sets,
+            self.violation.is_some(),
+        )
+            .hash(hasher);
     }
 }
 

@@ -60,30 +60,60 @@ impl Model for LeaseModel {
             return;
         }
         let bounds = self.scenario.bounds;
-        let crash_point_count = if state.usage.restarts < bounds.restarts { MAX_WRITES_PER_EVENT } else { 0 };
+        let crash_point_count = if state.usage.restarts < bounds.restarts {
+            MAX_WRITES_PER_EVENT
+        } else {
+            0
+        };
         let crash_points = || std::iter::once(None).chain((0..crash_point_count).map(Some));
         for (node, node_state) in state.nodes.iter().enumerate() {
-            let may_wake =
-                node < bounds.candidates || node_state.lease.ballot().is_some() || node_state.lease.is_recovering();
-            if may_wake && node_state.lease.deadline().is_some_and(|at| at <= node_state.now) {
-                actions.extend(crash_points().map(|crash_point| Action::Wake { node, crash_point }));
+            let may_wake = node < bounds.candidates
+                || node_state.lease.ballot().is_some()
+                || node_state.lease.is_recovering();
+            if may_wake
+                && node_state
+                    .lease
+                    .deadline()
+                    .is_some_and(|at| at <= node_state.now)
+            {
+                actions
+                    .extend(crash_points().map(|crash_point| Action::Wake { node, crash_point }));
             }
             if crash_point_count > 0 {
                 actions.push(Action::Restart { node });
             }
         }
-        let is_distinct_tick =
-            |fast: u32| state.nodes.iter().enumerate().all(|(n, p)| fast >> n & 1 == 0 || p.depends_on_clock_rate());
-        let mask_count = if bounds.clock_drift { 1 << state.nodes.len() } else { 1 };
-        actions.extend((0..mask_count).filter(|fast| is_distinct_tick(*fast)).map(|fast| Action::Tick { fast }));
+        let is_distinct_tick = |fast: u32| {
+            state
+                .nodes
+                .iter()
+                .enumerate()
+                .all(|(n, p)| fast >> n & 1 == 0 || p.depends_on_clock_rate())
+        };
+        let mask_count = if bounds.clock_drift {
+            1 << state.nodes.len()
+        } else {
+            1
+        };
+        actions.extend(
+            (0..mask_count)
+                .filter(|fast| is_distinct_tick(*fast))
+                .map(|fast| Action::Tick { fast }),
+        );
         for message_index in 0..state.messages.len() {
-            actions.extend(crash_points().map(|crash_point| Action::Deliver { message_index, crash_point }));
+            actions.extend(crash_points().map(|crash_point| Action::Deliver {
+                message_index,
+                crash_point,
+            }));
         }
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         match action {
-            Action::Deliver { message_index, crash_point } => {
+            Action::Deliver {
+                message_index,
+                crash_point,
+            } => {
                 let envelope = &last.messages[message_index];
                 self.apply_event(last, envelope.to, crash_point, Some(envelope))
             }
@@ -127,7 +157,9 @@ impl LeaseModel {
         let mut node_state = NodeState::clone(&last.nodes[node]);
         match envelope {
             Some(Envelope { from, message, .. }) => {
-                node_state.lease.handle(node_id(*from), message.clone(), node_state.now)
+                node_state
+                    .lease
+                    .handle(node_id(*from), message.clone(), node_state.now)
             }
             None => node_state.lease.handle_deadline(node_state.now),
         }
@@ -145,24 +177,33 @@ impl LeaseModel {
                         crashed |= crash_point == Some(writes);
                         writes += 1;
                         if !crashed {
-                            violation = violation.or_else(|| check_monotonic(&node_state.disk, &durable));
+                            violation =
+                                violation.or_else(|| check_monotonic(&node_state.disk, &durable));
                             elections += u8::from(durable.round_used > node_state.disk.round_used);
                             node_state.disk = durable;
                         }
                     }
                     Output::Send { .. } if crashed && !is_injected(Bug::AckBeforeFsync) => {}
-                    Output::Send { to, message } if index(to) == node => loopback.push_back(message),
+                    Output::Send { to, message } if index(to) == node => {
+                        loopback.push_back(message)
+                    }
                     Output::Send {
                         message: LeaseMessage::Rejected { .. } | LeaseMessage::StaleVoterSet { .. },
                         ..
                     } if !self.scenario.deliver_rejections => {}
-                    Output::Send { to, message } => sent.push(Envelope::new(node, index(to), message)),
+                    Output::Send { to, message } => {
+                        sent.push(Envelope::new(node, index(to), message))
+                    }
                     Output::VoterSetCommitted(voter_set) => committed.push(voter_set),
                     Output::Acquired(_) | Output::Lost(_) => {}
                 }
             }
-            let Some(message) = loopback.pop_front().filter(|_| !crashed) else { break };
-            node_state.lease.handle(node_id(node), message, node_state.now);
+            let Some(message) = loopback.pop_front().filter(|_| !crashed) else {
+                break;
+            };
+            node_state
+                .lease
+                .handle(node_id(node), message, node_state.now);
         }
         // The event had too few writes to reach the crash point. `Action::Restart` covers that
         // case.
@@ -175,7 +216,8 @@ impl LeaseModel {
         let only_retransmits = writes == 0
             && node_state.held_term == before.held_term
             && node_state.lease.ballot() == before.lease.ballot();
-        let unchanged = node_state.is_equivalent(before) || (envelope.is_none() && only_retransmits);
+        let unchanged =
+            node_state.is_equivalent(before) || (envelope.is_none() && only_retransmits);
         let mut next = last.clone();
         next.usage.elections += elections;
         record_violation(&mut next, violation);
@@ -190,7 +232,9 @@ impl LeaseModel {
             // The store may replicate the committed voter set to any node at any time.
             if self.scenario.allow_reconfig {
                 for to in (0..self.scenario.nodes).filter(|to| *to != node) {
-                    let message = LeaseMessage::StaleVoterSet { voter_set: voter_set.clone() };
+                    let message = LeaseMessage::StaleVoterSet {
+                        voter_set: voter_set.clone(),
+                    };
                     sent.push(Envelope::new(node, to, message));
                 }
             }
@@ -224,43 +268,71 @@ impl LeaseModel {
         let node_state = &state.nodes[node];
         state.usage.restarts += 1;
         state.usage.had_leader_before_restart |= state.leaders.last().is_some();
-        let started =
-            NodeState::start(&self.scenario, node, node_state.disk.clone(), state.usage.restarts, node_state.now);
+        let started = NodeState::start(
+            &self.scenario,
+            node,
+            node_state.disk.clone(),
+            state.usage.restarts,
+            node_state.now,
+        );
         state.nodes[node] = Arc::new(started);
     }
 
     /// Checks that every copy of a voter set id, on disk or in a message, has the same voters.
     fn check_voter_set_id_unique(&self, state: &mut State, node_state: &NodeState) {
         let stored = &node_state.disk.voter_set;
-        let sent = state.messages.iter().filter_map(|envelope| match &envelope.message {
-            LeaseMessage::Prepare { voter_set, .. }
-            | LeaseMessage::Propose { voter_set, .. }
-            | LeaseMessage::StaleVoterSet { voter_set } => Some(voter_set),
-            _ => None,
+        let sent = state
+            .messages
+            .iter()
+            .filter_map(|envelope| match &envelope.message {
+                LeaseMessage::Prepare { voter_set, .. }
+                | LeaseMessage::Propose { voter_set, .. }
+                | LeaseMessage::StaleVoterSet { voter_set } => Some(voter_set),
+                _ => None,
+            });
+        let known = state
+            .nodes
+            .iter()
+            .map(|node_state| &node_state.disk.voter_set)
+            .chain(sent);
+        let mut others =
+            known.filter(|other| other.id == stored.id && other.voters != stored.voters);
+        let violation = others.next().map(|other| {
+            Violation::new(
+                "L6",
+                format!("two voter sets share one id: {stored:?} and {other:?}"),
+            )
         });
-        let known = state.nodes.iter().map(|node_state| &node_state.disk.voter_set).chain(sent);
-        let mut others = known.filter(|other| other.id == stored.id && other.voters != stored.voters);
-        let violation = others
-            .next()
-            .map(|other| Violation::new("L6", format!("two voter sets share one id: {stored:?} and {other:?}")));
         record_violation(state, violation);
     }
 }
 
 /// Returns a violation if the promise, the voter set id or the used round decreases on disk.
 fn check_monotonic(old: &DurableState, new: &DurableState) -> Option<Violation> {
-    let is_monotonic =
-        new.promised >= old.promised && new.voter_set.id >= old.voter_set.id && new.round_used >= old.round_used;
-    (!is_monotonic).then(|| Violation::new("L4", format!("a voter's durable state regressed: {old:?}, then {new:?}")))
+    let is_monotonic = new.promised >= old.promised
+        && new.voter_set.id >= old.voter_set.id
+        && new.round_used >= old.round_used;
+    (!is_monotonic).then(|| {
+        Violation::new(
+            "L4",
+            format!("a voter's durable state regressed: {old:?}, then {new:?}"),
+        )
+    })
 }
 
 fn check_new_leader(next: &mut State, last: &State, node: usize) {
-    let Some(held) = next.nodes[node].held_term else { return };
+    let Some(held) = next.nodes[node].held_term else {
+        return;
+    };
     if last.nodes[node].held_term == Some(held) {
         return;
     }
-    let others: Vec<_> =
-        next.nodes.iter().enumerate().filter_map(|(n, node_state)| Some((n, node_state.held_term?))).collect();
+    let others: Vec<_> = next
+        .nodes
+        .iter()
+        .enumerate()
+        .filter_map(|(n, node_state)| Some((n, node_state.held_term?)))
+        .collect();
     let violation = next.leaders.check_acquired(node, held, others);
     record_violation(next, violation);
 }
@@ -273,24 +345,40 @@ fn record_violation(state: &mut State, violation: Option<Violation>) {
 
 /// Formats a path as a human-readable trace, with one line per transition.
 pub fn format_trace(path: Vec<(State, Option<Action>)>) -> Vec<String> {
-    let mut lines: Vec<String> =
-        path.windows(2).map(|pair| format_transition(&pair[0].0, pair[0].1, &pair[1].0)).collect();
-    lines
-        .extend(path.last().and_then(|(state, _)| state.violation.as_ref()).map(|violation| violation.message.clone()));
+    let mut lines: Vec<String> = path
+        .windows(2)
+        .map(|pair| format_transition(&pair[0].0, pair[0].1, &pair[1].0))
+        .collect();
+    lines.extend(
+        path.last()
+            .and_then(|(state, _)| state.violation.as_ref())
+            .map(|violation| violation.message.clone()),
+    );
     lines
 }
 
 fn format_transition(before: &State, action: Option<Action>, after: &State) -> String {
     let describe_crash = |crash_point: CrashPoint| {
-        crash_point.map_or(String::new(), |n| format!(" and crashes before write {n} is durable"))
+        crash_point.map_or(String::new(), |n| {
+            format!(" and crashes before write {n} is durable")
+        })
     };
     let (node, text) = match action {
         None => return String::new(),
-        Some(Action::Deliver { message_index, crash_point }) => {
+        Some(Action::Deliver {
+            message_index,
+            crash_point,
+        }) => {
             let envelope = &before.messages[message_index];
-            (envelope.to, format!("{envelope}{}", describe_crash(crash_point)))
+            (
+                envelope.to,
+                format!("{envelope}{}", describe_crash(crash_point)),
+            )
         }
-        Some(Action::Wake { node, crash_point }) => (node, format!("n{node} wakes{}", describe_crash(crash_point))),
+        Some(Action::Wake { node, crash_point }) => (
+            node,
+            format!("n{node} wakes{}", describe_crash(crash_point)),
+        ),
         Some(Action::Tick { fast }) => return format_tick(before, fast, after),
         Some(Action::Restart { node }) => (node, format!("n{node} restarts")),
     };

@@ -69,12 +69,23 @@ impl Clients {
         }
         let wait = self.rng.exponential(self.interval_us).max(50);
         ctx.schedule_in(wait, SimEvent::NewClientRequest);
-        let up: Vec<usize> =
-            (0..nodes.len()).filter(|n| nodes[*n].core.is_some() && nodes[*n].paused_until <= ctx.now).collect();
-        let Some(node) = self.rng.pick(&up).copied() else { return };
-        let ports: Vec<u16> =
-            nodes[node].mesh.table.ports.keys().filter(|(p, _)| *p == Protocol::Tcp).map(|(_, n)| *n).collect();
-        let Some(port) = self.rng.pick(&ports).copied() else { return };
+        let up: Vec<usize> = (0..nodes.len())
+            .filter(|n| nodes[*n].core.is_some() && nodes[*n].paused_until <= ctx.now)
+            .collect();
+        let Some(node) = self.rng.pick(&up).copied() else {
+            return;
+        };
+        let ports: Vec<u16> = nodes[node]
+            .mesh
+            .table
+            .ports
+            .keys()
+            .filter(|(p, _)| *p == Protocol::Tcp)
+            .map(|(_, n)| *n)
+            .collect();
+        let Some(port) = self.rng.pick(&ports).copied() else {
+            return;
+        };
         self.last_id += 1;
         let id = self.last_id;
         let request = ClientRequest {
@@ -94,7 +105,8 @@ impl Clients {
     pub fn retry_waiting(&mut self, ctx: &mut Context, nodes: &mut Nodes, node: usize) {
         for id in std::mem::take(&mut nodes[node].mesh.waiting) {
             let has_timed_out = |request: &ClientRequest| {
-                nodes[node].is_running(request.generation) && request.started_at + NO_BACKEND_TIMEOUT_US < ctx.now
+                nodes[node].is_running(request.generation)
+                    && request.started_at + NO_BACKEND_TIMEOUT_US < ctx.now
             };
             if self.open.get(&id).is_some_and(has_timed_out) {
                 self.fail(ctx, id, RequestFailure::NoBackend);
@@ -107,7 +119,9 @@ impl Clients {
     /// Sends the request to the next backend. If there is none, the request waits or times out.
     pub fn try_backend(&mut self, ctx: &mut Context, nodes: &mut Nodes, net: &mut Net, id: u64) {
         let now = ctx.now;
-        let Some(request) = self.open.get_mut(&id) else { return };
+        let Some(request) = self.open.get_mut(&id) else {
+            return;
+        };
         let node = request.node;
         if !nodes[node].is_running(request.generation) {
             // The entry node has stopped. No guarantee covers this, so it does not count as a
@@ -139,11 +153,20 @@ impl Clients {
         };
         request.tried.insert(backend.task);
         let target = nodes.index_of(backend.node);
-        let delay = if target == Some(node) { 100 } else { net.latency() * 2 };
+        let delay = if target == Some(node) {
+            100
+        } else {
+            net.latency() * 2
+        };
         nodes[node].mesh.track_in_transit(now + delay);
         ctx.schedule_in(
             delay,
-            SimEvent::ClientArrive { id, task: backend.task, at: backend.node, port: backend.target },
+            SimEvent::ClientArrive {
+                id,
+                task: backend.task,
+                at: backend.node,
+                port: backend.target,
+            },
         );
     }
 
@@ -157,25 +180,55 @@ impl Clients {
         (task, backend_node, port): (TaskId, NodeId, u16),
     ) {
         let now = ctx.now;
-        let Some(request) = self.open.get(&id) else { return };
+        let Some(request) = self.open.get(&id) else {
+            return;
+        };
         let from = request.node;
-        let Some(target) = nodes.index_of(backend_node) else { return };
-        let reachable = from == target || (!net.is_cut_any(from, target) && nodes[target].core.is_some());
+        let Some(target) = nodes.index_of(backend_node) else {
+            return;
+        };
+        let reachable =
+            from == target || (!net.is_cut_any(from, target) && nodes[target].core.is_some());
         if !reachable || nodes[target].paused_until > now {
-            self.refuse(ctx, id, CONNECT_TIMEOUT_US, format!("n{target} is unreachable"));
+            self.refuse(
+                ctx,
+                id,
+                CONNECT_TIMEOUT_US,
+                format!("n{target} is unreachable"),
+            );
             return;
         }
         let node = &mut nodes[target];
-        let admitted = from == target || node.mesh.table.local_targets.contains_key(&(task, (Protocol::Tcp, port)));
-        if !admitted && !node.mesh.table.ports.contains_key(&(Protocol::Tcp, request.port)) {
+        let admitted = from == target
+            || node
+                .mesh
+                .table
+                .local_targets
+                .contains_key(&(task, (Protocol::Tcp, port)));
+        if !admitted
+            && !node
+                .mesh
+                .table
+                .ports
+                .contains_key(&(Protocol::Tcp, request.port))
+        {
             // An operator has just added or removed the port, and only one of the two nodes has the
             // change. This is no error of a replica: the port has no backend here.
             return ctx.schedule_in(MS, SimEvent::ClientTry(id));
         }
-        let serving = node.engine.containers.iter_mut().find(|(_, c)| c.plan.task == task && c.is_running());
-        let Some((name, container)) = serving.filter(|(_, c)| admitted && c.opens_at(port) <= now && !c.stopping)
+        let serving = node
+            .engine
+            .containers
+            .iter_mut()
+            .find(|(_, c)| c.plan.task == task && c.is_running());
+        let Some((name, container)) =
+            serving.filter(|(_, c)| admitted && c.opens_at(port) <= now && !c.stopping)
         else {
-            let reason = if admitted { "refused the connection" } else { "is not in its node's route table" };
+            let reason = if admitted {
+                "refused the connection"
+            } else {
+                "is not in its node's route table"
+            };
             self.refuse(ctx, id, MS, format!("task {task} on n{target} {reason}"));
             return;
         };
@@ -198,10 +251,17 @@ impl Clients {
 
     /// Ends a request that its backend has finished. It fails if the container exited meanwhile.
     pub fn finish(&mut self, ctx: &mut Context, nodes: &mut Nodes, id: u64, task: TaskId) {
-        let Some((target, name, start_count)) = self.open.get(&id).and_then(|r| r.backend.clone()) else { return };
+        let Some((target, name, start_count)) = self.open.get(&id).and_then(|r| r.backend.clone())
+        else {
+            return;
+        };
         let node = &mut nodes[target];
         node.mesh.close_connection(task, id);
-        let container = node.engine.containers.get_mut(&name).filter(|c| c.start_count == start_count);
+        let container = node
+            .engine
+            .containers
+            .get_mut(&name)
+            .filter(|c| c.start_count == start_count);
         let (alive, killed) = match container {
             Some(c) => {
                 c.requests = c.requests.saturating_sub(1);
@@ -220,8 +280,17 @@ impl Clients {
     }
 
     fn fail(&mut self, ctx: &mut Context, id: u64, reason: RequestFailure) {
-        let Some(request) = self.open.remove(&id) else { return };
+        let Some(request) = self.open.remove(&id) else {
+            return;
+        };
         self.failed += 1;
-        check_failed_request(ctx, request.node, request.port, request.started_at, reason, &request.errors);
+        check_failed_request(
+            ctx,
+            request.node,
+            request.port,
+            request.started_at,
+            reason,
+            &request.errors,
+        );
     }
 }

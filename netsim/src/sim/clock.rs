@@ -31,7 +31,13 @@ pub struct Clock {
 impl Clock {
     /// Creates a clock with a drift in parts per million and a wall-clock offset.
     pub fn new(ppm: i64, wall_offset_ms: i64) -> Self {
-        Self { ppm, booted_at: 0, wall_offset_ms, max_offset_ms: wall_offset_ms, stopped_since: None }
+        Self {
+            ppm,
+            booted_at: 0,
+            wall_offset_ms,
+            max_offset_ms: wall_offset_ms,
+            stopped_since: None,
+        }
     }
 
     /// Restarts the monotonic clock from zero.
@@ -67,12 +73,18 @@ impl Clock {
 
     /// Returns what the node's clocks show at the given true time.
     pub fn now(&self, true_us: u64) -> Now {
-        let until = self.stopped_since.map_or(true_us, |since| since.min(true_us));
+        let until = self
+            .stopped_since
+            .map_or(true_us, |since| since.min(true_us));
         let since = until.saturating_sub(self.booted_at);
         let mono = since.saturating_add_signed(self.drift(since));
         let drift_ms = self.drift(true_us) / 1_000;
-        let wall = (EPOCH_MS + true_us / 1_000).saturating_add_signed(drift_ms.saturating_add(self.wall_offset_ms));
-        Now { mono: MonoTime(mono), wall: WallTime(wall) }
+        let wall = (EPOCH_MS + true_us / 1_000)
+            .saturating_add_signed(drift_ms.saturating_add(self.wall_offset_ms));
+        Now {
+            mono: MonoTime(mono),
+            wall: WallTime(wall),
+        }
     }
 
     /// Returns the drift accumulated over `us` microseconds. Uses 64-bit arithmetic when possible,
@@ -87,7 +99,13 @@ impl Clock {
     /// Returns an upper bound on every wall time that this clock has shown.
     pub fn latest_wall(&self, true_us: u64) -> WallTime {
         let now = self.now(true_us).wall.0;
-        WallTime(now.saturating_add(self.max_offset_ms.saturating_sub(self.wall_offset_ms).unsigned_abs()))
+        WallTime(
+            now.saturating_add(
+                self.max_offset_ms
+                    .saturating_sub(self.wall_offset_ms)
+                    .unsigned_abs(),
+            ),
+        )
     }
 
     /// Returns the first true time at which the monotonic clock shows at least `at`.
@@ -113,7 +131,10 @@ mod tests {
             for at in [0u64, 1, 999, 1_000_000, 86_400_000_000] {
                 let true_time = clock.true_time_of(MonoTime(at));
                 assert!(clock.now(true_time).mono >= MonoTime(at), "{ppm} {at}");
-                assert!(clock.now(true_time.saturating_sub(3).max(12_345)).mono <= MonoTime(at + 3), "{ppm} {at}");
+                assert!(
+                    clock.now(true_time.saturating_sub(3).max(12_345)).mono <= MonoTime(at + 3),
+                    "{ppm} {at}"
+                );
             }
         }
     }

@@ -21,7 +21,9 @@ use crate::hash::Hash;
 use crate::rng::Rng;
 use peer_core::Core;
 use peer_core::inspect::PersistedState;
-use peer_core::io::{Boot, Effect, Event, FirstBoot, Notice, PersistId, Request, RequestId, Timing};
+use peer_core::io::{
+    Boot, Effect, Event, FirstBoot, Notice, PersistId, Request, RequestId, Timing,
+};
 use peer_model::audit::Actor;
 use peer_model::engine::{EngineOp, OpError, OpId};
 use peer_model::ids::{ClusterId, NodeId};
@@ -127,7 +129,11 @@ impl Cluster {
         self.nodes[n].starts_from_snapshot = false;
         self.check.before_start(ctx, &self.nodes[n]);
         let image = self.nodes[n].disk.image().to_map();
-        let first = if image.is_empty() { self.nodes[n].first_boot.clone() } else { None };
+        let first = if image.is_empty() {
+            self.nodes[n].first_boot.clone()
+        } else {
+            None
+        };
         let boot = self.boot_config(n, image, first);
         let node = &mut self.nodes[n];
         node.begin_generation(ctx);
@@ -139,10 +145,14 @@ impl Cluster {
                 return ctx.schedule_in(500 * MS, SimEvent::Start { node: n });
             }
             Err(error) => {
-                return ctx.report_violation("boot", || format!("n{n} failed to start from its own disk: {error}"));
+                return ctx.report_violation("boot", || {
+                    format!("n{n} failed to start from its own disk: {error}")
+                });
             }
         }
-        ctx.log(Some(n), || format!("started (generation {})", node.generation));
+        ctx.log(Some(n), || {
+            format!("started (generation {})", node.generation)
+        });
         ctx.mark(|| TimelineEvent::AgentRunning(n, true));
         self.check.after_start(ctx, &mut self.nodes, n);
         let (engine, host) = self.nodes[n].engine_and_host();
@@ -151,7 +161,12 @@ impl Cluster {
     }
 
     /// Returns the configuration with which node `n`'s core boots.
-    fn boot_config(&mut self, n: usize, durable: BTreeMap<Vec<u8>, Vec<u8>>, first: Option<FirstBoot>) -> Boot {
+    fn boot_config(
+        &mut self,
+        n: usize,
+        durable: BTreeMap<Vec<u8>, Vec<u8>>,
+        first: Option<FirstBoot>,
+    ) -> Boot {
         let (entropy, identity) = (self.random_secret(), &self.nodes[n].identity);
         Boot {
             cluster: self.id,
@@ -168,7 +183,11 @@ impl Cluster {
             network: self.nodes[n].router.support(self.nodes[n].id),
             durable,
             first_boot: first,
-            alloc_record: if self.metrics.is_some() { metrics::intern_record } else { Arc::new },
+            alloc_record: if self.metrics.is_some() {
+                metrics::intern_record
+            } else {
+                Arc::new
+            },
         }
     }
 
@@ -179,26 +198,50 @@ impl Cluster {
 
     /// Returns the values with which node 0 admits the other initial nodes.
     fn founding_admissions(&self) -> Vec<(Key, Value)> {
-        let others = self.nodes.iter().skip(1).filter(|node| node.is_founding_member);
-        others.flat_map(|node| node.identity.initial_values(format!("n{}", node.index), self.nodes[0].id)).collect()
+        let others = self
+            .nodes
+            .iter()
+            .skip(1)
+            .filter(|node| node.is_founding_member);
+        others
+            .flat_map(|node| {
+                node.identity
+                    .initial_values(format!("n{}", node.index), self.nodes[0].id)
+            })
+            .collect()
     }
 
     /// Returns a full node from which the initial node `n` can get the member table.
     fn find_contact(&self, n: usize) -> Option<usize> {
         let is_ready = |(other, core): &(usize, &Core)| {
-            !self.net.is_cut_any(n, *other) && core.query().has_settings() && !self.nodes[*other].is_worker()
+            !self.net.is_cut_any(n, *other)
+                && core.query().has_settings()
+                && !self.nodes[*other].is_worker()
         };
-        self.nodes.running_cores().find(is_ready).map(|(other, _)| other)
+        self.nodes
+            .running_cores()
+            .find(is_ready)
+            .map(|(other, _)| other)
     }
 
     /// Gives machine `n` the credential and the members that node `sponsor` sends after an admission.
     pub fn enroll(&mut self, n: usize, sponsor: usize, role: Role) {
-        let Some(query) = self.nodes[sponsor].core.as_ref().map(Core::query) else { return };
+        let Some(query) = self.nodes[sponsor].core.as_ref().map(Core::query) else {
+            return;
+        };
         let mut members = query.member_table();
         members.retain(|member| query.role(member.node) == Role::Full);
-        let roster = if self.net.checks_credentials { query.roster() } else { BTreeMap::new() };
-        let identity =
-            self.nodes[sponsor].identity.endorse(self.nodes[n].id, role, roster, query.node_key_generation());
+        let roster = if self.net.checks_credentials {
+            query.roster()
+        } else {
+            BTreeMap::new()
+        };
+        let identity = self.nodes[sponsor].identity.endorse(
+            self.nodes[n].id,
+            role,
+            roster,
+            query.node_key_generation(),
+        );
         self.nodes[n].identity = identity;
         self.nodes[n].first_boot = Some(first_boot(Some(members), Vec::new()));
         self.check.keys.record_join(self.nodes[n].id, role);
@@ -207,8 +250,12 @@ impl Cluster {
     /// Replaces node `n`'s signing key if an operator has requested that and the key can be saved.
     pub fn rotate_key_if_due(&mut self, ctx: &mut Context, n: usize) {
         let node = &mut self.nodes[n];
-        let generation = node.core.as_ref().map_or(0, |core| core.query().node_key_generation());
-        let can_rotate = node.paused_until.max(node.disk.full_until) <= ctx.now && !node.removal_noticed;
+        let generation = node
+            .core
+            .as_ref()
+            .map_or(0, |core| core.query().node_key_generation());
+        let can_rotate =
+            node.paused_until.max(node.disk.full_until) <= ctx.now && !node.removal_noticed;
         if generation > node.identity.key_generation && can_rotate {
             ctx.log(Some(n), || "replaces its signing key".to_owned());
             ctx.coverage.hit("a node replaced its signing key");
@@ -225,18 +272,32 @@ impl Cluster {
     /// the voter set since. The remaining nodes could then form a majority of the old voter set
     /// (seed 82088, profile rewind, 600 s).
     fn is_cut_from_any_node(&self, node: usize) -> bool {
-        self.nodes.running_cores().any(|(other, _)| other != node && self.net.is_cut_any(node, other))
+        self.nodes
+            .running_cores()
+            .any(|(other, _)| other != node && self.net.is_cut_any(node, other))
     }
 
     /// Returns whether the last leader is temporarily down and its term is on neither the disk of
     /// `node` nor that of a running node. A restored node must not start in that situation either.
     fn only_crashed_leader_has_last_term(&self, node: usize) -> bool {
-        let Some((term, leader)) = self.check.lease.last_leader() else { return false };
+        let Some((term, leader)) = self.check.lease.last_leader() else {
+            return false;
+        };
         let leader = &self.nodes[leader];
-        let will_restart =
-            leader.id == term.node && leader.core.is_none() && !leader.gone && !leader.starts_from_snapshot;
-        let has_term = |n: usize| self.nodes[n].disk.image().lease().is_some_and(|lease| lease.promised >= term);
-        will_restart && !has_term(node) && !self.nodes.running_cores().any(|(other, _)| has_term(other))
+        let will_restart = leader.id == term.node
+            && leader.core.is_none()
+            && !leader.gone
+            && !leader.starts_from_snapshot;
+        let has_term = |n: usize| {
+            self.nodes[n]
+                .disk
+                .image()
+                .lease()
+                .is_some_and(|lease| lease.promised >= term)
+        };
+        will_restart
+            && !has_term(node)
+            && !self.nodes.running_cores().any(|(other, _)| has_term(other))
     }
 
     /// Ends node `n`'s process. With `power_loss`, the machine reboots and its containers are
@@ -270,9 +331,12 @@ impl Cluster {
         self.stop_process(ctx, n, false, true);
         let boot = self.boot_config(n, BTreeMap::new(), None);
         if Core::boot(boot, self.nodes[n].clock.now(ctx.now)).is_ok() {
-            return ctx.report_violation("boot", || format!("n{n} started with its old id and an empty disk"));
+            return ctx.report_violation("boot", || {
+                format!("n{n} started with its old id and an empty disk")
+            });
         }
-        self.nodes.replace(n, NodeId::from_u128(self.rng.next_u128()));
+        self.nodes
+            .replace(n, NodeId::from_u128(self.rng.next_u128()));
         ctx.drop_in_flight_messages(n);
         self.check.on_machine_replaced(&self.nodes[n]);
     }
@@ -283,14 +347,32 @@ impl Cluster {
     }
 
     /// Sends an operator request to node `n`. The reply is checked if `pending` is given.
-    pub fn request(&mut self, ctx: &mut Context, n: usize, request: Request, pending: Option<PendingRequest>) {
-        let store = self.nodes[n].core.as_ref().map(|core| core.inspect().store());
-        let base =
-            store.zip(pending.as_ref()).and_then(|(store, pending)| Some(store.record(&pending.key)?.write_id()));
+    pub fn request(
+        &mut self,
+        ctx: &mut Context,
+        n: usize,
+        request: Request,
+        pending: Option<PendingRequest>,
+    ) {
+        let store = self.nodes[n]
+            .core
+            .as_ref()
+            .map(|core| core.inspect().store());
+        let base = store
+            .zip(pending.as_ref())
+            .and_then(|(store, pending)| Some(store.record(&pending.key)?.write_id()));
         let id = self.requests.register(pending);
-        self.check.tokens.record_request(id, &request, self.id, self.nodes[n].clock.now(ctx.now).wall);
+        self.check.tokens.record_request(
+            id,
+            &request,
+            self.id,
+            self.nodes[n].clock.now(ctx.now).wall,
+        );
         self.check.keys.record_request(&request);
-        let actor = Some(Actor { client: "operator".to_owned(), source: "simulator".to_owned() });
+        let actor = Some(Actor {
+            client: "operator".to_owned(),
+            source: "simulator".to_owned(),
+        });
         self.dispatch(ctx, n, Event::Request { id, actor, request });
         self.requests.record_proposal(id, &self.nodes, base);
     }
@@ -319,16 +401,30 @@ impl Cluster {
 
     fn execute_effect(&mut self, ctx: &mut Context, n: usize, effect: Effect) {
         match effect {
-            Effect::Send { to, datagram, bytes, .. } => {
+            Effect::Send {
+                to,
+                datagram,
+                bytes,
+                ..
+            } => {
                 self.hash.mix_bytes(&bytes);
-                self.check.check_message(ctx, &self.nodes, n, to, datagram, &bytes);
+                self.check
+                    .check_message(ctx, &self.nodes, n, to, datagram, &bytes);
                 if let Some(to) = self.nodes.index_of(to) {
                     self.net.send(ctx, &self.nodes, n, to, datagram, bytes);
                 }
             }
-            Effect::Persist { id, writes, is_retry } => self.persist(ctx, n, id, writes, is_retry),
+            Effect::Persist {
+                id,
+                writes,
+                is_retry,
+            } => self.persist(ctx, n, id, writes, is_retry),
             Effect::Engine { op, operation } => self.engine_submit(ctx, n, op, operation),
-            Effect::Publish { version, table } => self.nodes[n].mesh.publish(ctx, &mut self.rng, version, table),
+            Effect::Publish { version, table } => {
+                self.nodes[n]
+                    .mesh
+                    .publish(ctx, &mut self.rng, version, table)
+            }
             Effect::AwaitDrained { task, .. } => self.nodes[n].mesh.await_drained(ctx, task),
             Effect::UpdateNetwork { version, changes } => {
                 let node = &mut self.nodes[n];
@@ -340,7 +436,8 @@ impl Cluster {
             }
             Effect::Reply { id, reply } => {
                 self.joins.handle_reply(ctx, id, &reply);
-                self.requests.handle_reply(ctx, &self.nodes, &mut self.check, n, id, reply);
+                self.requests
+                    .handle_reply(ctx, &self.nodes, &mut self.check, n, id, reply);
             }
             Effect::Roster(entries) if self.net.checks_credentials => {
                 let node = &mut self.nodes[n];
@@ -369,24 +466,42 @@ impl Cluster {
 
     fn handle_notice(&mut self, ctx: &mut Context, n: usize, notice: Notice) {
         ctx.log(Some(n), || notices::describe(&self.nodes, n, &notice));
-        notices::hit_probes(&mut ctx.coverage, self.nodes[n].core.as_ref(), &self.voters, &notice);
-        self.check.releases.check_notice(ctx, &self.nodes[n], &notice);
+        notices::hit_probes(
+            &mut ctx.coverage,
+            self.nodes[n].core.as_ref(),
+            &self.voters,
+            &notice,
+        );
+        self.check
+            .releases
+            .check_notice(ctx, &self.nodes[n], &notice);
         super::releases::upgrade_if_outdated(ctx, &mut self.nodes[n]);
         match notice {
             Notice::Removed => self.nodes[n].removal_noticed = true,
             Notice::LeaseLost { .. } => check::lease::check_lease_lost(ctx, &self.nodes, n),
             Notice::NodeUp(node) => {
                 self.check.rebalance.record_node_up(n, node, ctx.now);
-                self.check.membership.check_liveness_notice(ctx, &self.nodes, n, node, true);
+                self.check
+                    .membership
+                    .check_liveness_notice(ctx, &self.nodes, n, node, true);
             }
             Notice::NodeDown(node) => {
                 if let Some(metrics) = &mut self.metrics {
                     metrics.downs.push((ctx.now, n, node));
                 }
-                self.check.membership.check_liveness_notice(ctx, &self.nodes, n, node, false);
+                self.check
+                    .membership
+                    .check_liveness_notice(ctx, &self.nodes, n, node, false);
             }
             Notice::VoterSetChanged { voters } => {
-                check::lease::check_voter_count(ctx, &self.nodes, n, &self.check.keys.demoted, &self.voters, &voters);
+                check::lease::check_voter_count(
+                    ctx,
+                    &self.nodes,
+                    n,
+                    &self.check.keys.demoted,
+                    &self.voters,
+                    &voters,
+                );
                 self.check.keys.check_voters(ctx, &self.nodes, &voters);
                 self.voters = voters;
             }
@@ -395,7 +510,10 @@ impl Cluster {
                 self.check.records.on_records_discarded(ctx, &self.nodes[n]);
             }
             Notice::WriteConflict { index, .. } => {
-                self.check.history.record_conflict(WriteId { hlc: index, author: self.nodes[n].id });
+                self.check.history.record_conflict(WriteId {
+                    hlc: index,
+                    author: self.nodes[n].id,
+                });
             }
             _ => {}
         }
@@ -418,23 +536,43 @@ impl Cluster {
             self.hash.mix_bytes(value.as_deref().unwrap_or_default());
         }
         let writes: Writes = match &mut self.metrics {
-            Some(metrics) => {
-                writes.into_iter().map(|(k, v)| (metrics.intern_blob(k), v.map(|v| metrics.intern_blob(v)))).collect()
-            }
-            None => writes.into_iter().map(|(k, v)| (k.into(), v.map(Into::into))).collect(),
+            Some(metrics) => writes
+                .into_iter()
+                .map(|(k, v)| (metrics.intern_blob(k), v.map(|v| metrics.intern_blob(v))))
+                .collect(),
+            None => writes
+                .into_iter()
+                .map(|(k, v)| (k.into(), v.map(Into::into)))
+                .collect(),
         };
         let node = &mut self.nodes[n];
         if node.disk.accepts(is_retry) {
             self.check.on_write(n, id, &writes);
             node.disk.issue(id, writes);
         }
-        let (at, fails) = node.disk.schedule_write(ctx.now, is_retry, self.disk_latency_us, &mut self.disk_rng);
+        let (at, fails) =
+            node.disk
+                .schedule_write(ctx.now, is_retry, self.disk_latency_us, &mut self.disk_rng);
         let generation = node.generation;
         if fails {
             ctx.coverage.hit("a disk was full");
-            ctx.schedule_at(at, SimEvent::WriteFailed { node: n, generation, id });
+            ctx.schedule_at(
+                at,
+                SimEvent::WriteFailed {
+                    node: n,
+                    generation,
+                    id,
+                },
+            );
         } else {
-            ctx.schedule_at(at, SimEvent::Written { node: n, generation, id });
+            ctx.schedule_at(
+                at,
+                SimEvent::Written {
+                    node: n,
+                    generation,
+                    id,
+                },
+            );
         }
     }
 
@@ -450,7 +588,14 @@ impl Cluster {
         self.nodes[n].disk.discard(id);
         self.check.disks[n].discard(id);
         self.nodes[n].write_failed_at = ctx.now;
-        self.dispatch(ctx, n, Event::PersistFailed { id, reason: "no space left on device".to_owned() });
+        self.dispatch(
+            ctx,
+            n,
+            Event::PersistFailed {
+                id,
+                reason: "no space left on device".to_owned(),
+            },
+        );
     }
 
     /// Submits an operation to node `n`'s engine.
@@ -463,7 +608,11 @@ impl Cluster {
             check::keys::check_container(ctx, &self.nodes[n], plan);
             // The driver first connects the router to the container's networks. The router handles
             // that request after the updates that it has already received.
-            not_before = self.nodes[n].router.busy_until().filter(|_| !plan.networks.is_empty()).unwrap_or(0);
+            not_before = self.nodes[n]
+                .router
+                .busy_until()
+                .filter(|_| !plan.networks.is_empty())
+                .unwrap_or(0);
         }
         let (engine, host) = self.nodes[n].engine_and_host();
         engine.submit(ctx, host, op, operation, not_before);
@@ -483,9 +632,13 @@ impl Cluster {
     /// Starts, continues or completes the pending operation with this number.
     fn engine_process(&mut self, ctx: &mut Context, n: usize, number: u64) {
         let (engine, host) = self.nodes[n].engine_and_host();
-        let Some(pending) = engine.take_operation(ctx, host, number) else { return };
+        let Some(pending) = engine.take_operation(ctx, host, number) else {
+            return;
+        };
         let signalled = match &pending.operation {
-            EngineOp::Stop { name, .. } if engine.running_container(name).is_some_and(|c| !c.stopping) => {
+            EngineOp::Stop { name, .. }
+                if engine.running_container(name).is_some_and(|c| !c.stopping) =>
+            {
                 Some(name.clone())
             }
             _ => None,
@@ -503,28 +656,45 @@ impl Cluster {
     }
 
     /// Applies an operation to node `n`'s engine, and checks the container that it ends or starts.
-    fn engine_execute(&mut self, ctx: &mut Context, n: usize, operation: &EngineOp) -> Result<(), OpError> {
-        let running_task = |nodes: &Nodes, name: &str| nodes[n].engine.running_container(name).map(|c| c.plan.task);
+    fn engine_execute(
+        &mut self,
+        ctx: &mut Context,
+        n: usize,
+        operation: &EngineOp,
+    ) -> Result<(), OpError> {
+        let running_task = |nodes: &Nodes, name: &str| {
+            nodes[n].engine.running_container(name).map(|c| c.plan.task)
+        };
         let mut starting = None;
         match operation {
             EngineOp::Remove { name } if running_task(&self.nodes, name).is_some() => {
                 self.check.budgets.check_stop(ctx, &self.nodes, n, name);
             }
-            EngineOp::Start { name } if running_task(&self.nodes, name).is_none() => starting = Some(name),
+            EngineOp::Start { name } if running_task(&self.nodes, name).is_none() => {
+                starting = Some(name)
+            }
             _ => {}
         }
         let (engine, host) = self.nodes[n].engine_and_host();
         let result = engine.execute(ctx, host, operation);
         if let Some(task) = starting.and_then(|name| running_task(&self.nodes, name)) {
             check::tasks::check_started(ctx, &self.nodes, n, task);
-            self.check.volumes.check_started(ctx, &mut self.nodes, n, task);
+            self.check
+                .volumes
+                .check_started(ctx, &mut self.nodes, n, task);
         }
         result
     }
 
     /// Stops node `n`'s engine for `duration_us`. Each pending operation fails, and takes effect
     /// now or never.
-    pub fn engine_down(&mut self, ctx: &mut Context, n: usize, duration_us: u64, kills_containers: bool) {
+    pub fn engine_down(
+        &mut self,
+        ctx: &mut Context,
+        n: usize,
+        duration_us: u64,
+        kills_containers: bool,
+    ) {
         const REASON: &str = "connection refused";
         for pending in self.nodes[n].engine.go_down(ctx, duration_us) {
             if self.nodes[n].engine.rng.permille(500) {
@@ -545,5 +715,11 @@ impl Cluster {
 
 fn first_boot(members: Option<Vec<MemberEntry>>, initial_values: Vec<(Key, Value)>) -> FirstBoot {
     let (availability, labels) = (Availability::Active, BTreeMap::new());
-    FirstBoot { members, initial_values, network_settings: Default::default(), availability, labels }
+    FirstBoot {
+        members,
+        initial_values,
+        network_settings: Default::default(),
+        availability,
+        labels,
+    }
 }

@@ -59,9 +59,13 @@ impl DriverHarness {
         };
         let mut world = World::new(&plan);
         world.cluster.captured_events = Some(Vec::new());
-        let mut harness = Self { world, received: (0..nodes).map(|_| VecDeque::new()).collect() };
+        let mut harness = Self {
+            world,
+            received: (0..nodes).map(|_| VecDeque::new()).collect(),
+        };
         // The cores boot, but receive no events afterwards.
-        harness.advance_until(|harness| harness.world.cluster.nodes.running_cores().count() == nodes);
+        harness
+            .advance_until(|harness| harness.world.cluster.nodes.running_cores().count() == nodes);
         harness
     }
 
@@ -72,7 +76,13 @@ impl DriverHarness {
             if self.world.ctx.now > end || !self.world.advance(u64::MAX) {
                 return false;
             }
-            for (node, event) in self.world.cluster.captured_events.iter_mut().flat_map(|events| events.drain(..)) {
+            for (node, event) in self
+                .world
+                .cluster
+                .captured_events
+                .iter_mut()
+                .flat_map(|events| events.drain(..))
+            {
                 self.received[node].push_back(event);
             }
         }
@@ -98,13 +108,17 @@ impl DriverHarness {
 
     /// Submits an operation to a node's engine.
     pub fn engine(&mut self, node: usize, op: OpId, operation: EngineOp) {
-        self.world.cluster.engine_submit(&mut self.world.ctx, node, op, operation);
+        self.world
+            .cluster
+            .engine_submit(&mut self.world.ctx, node, op, operation);
     }
 
     /// Makes a node's engine unreachable, or reachable again. Its containers keep running.
     pub fn engine_outage(&mut self, node: usize, down: bool) {
         if down {
-            self.world.cluster.engine_down(&mut self.world.ctx, node, TIMEOUT_US, false);
+            self.world
+                .cluster
+                .engine_down(&mut self.world.ctx, node, TIMEOUT_US, false);
         } else {
             let (engine, host) = self.world.cluster.nodes[node].engine_and_host();
             engine.back_at = self.world.ctx.now;
@@ -114,7 +128,9 @@ impl DriverHarness {
 
     /// Issues a batch of disk writes. `is_retry` marks the retry after a failed write.
     pub fn persist(&mut self, node: usize, id: PersistId, writes: Writes, is_retry: bool) {
-        self.world.cluster.persist(&mut self.world.ctx, node, id, writes, is_retry);
+        self.world
+            .cluster
+            .persist(&mut self.world.ctx, node, id, writes, is_retry);
     }
 
     /// Makes a node's disk full, or frees it.
@@ -129,12 +145,21 @@ impl DriverHarness {
 
     /// Sends a datagram or a reliable message.
     pub fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: Vec<u8>) {
-        self.world.cluster.net.send(&mut self.world.ctx, &self.world.cluster.nodes, from, to, datagram, bytes);
+        self.world.cluster.net.send(
+            &mut self.world.ctx,
+            &self.world.cluster.nodes,
+            from,
+            to,
+            datagram,
+            bytes,
+        );
     }
 
     /// Ends a node's process, either gracefully or by a crash. The machine keeps running.
     pub fn stop(&mut self, node: usize, graceful: bool) {
-        self.world.cluster.stop_process(&mut self.world.ctx, node, graceful, false);
+        self.world
+            .cluster
+            .stop_process(&mut self.world.ctx, node, graceful, false);
         self.received[node].clear();
     }
 
@@ -146,7 +171,12 @@ impl DriverHarness {
     /// Makes node `by` reject all connections with `node`.
     pub fn ban(&mut self, by: usize, node: usize) {
         let banned = self.world.cluster.nodes[node].id;
-        self.world.cluster.nodes[by].banned.insert(banned, Vec::new());
-        self.world.cluster.net.close_refused(&mut self.world.ctx, &self.world.cluster.nodes, by);
+        self.world.cluster.nodes[by]
+            .banned
+            .insert(banned, Vec::new());
+        self.world
+            .cluster
+            .net
+            .close_refused(&mut self.world.ctx, &self.world.cluster.nodes, by);
     }
 }

@@ -66,7 +66,8 @@ impl Context {
     /// Drops the in-flight messages of a replaced machine, so that they are not attributed to its
     /// replacement.
     pub fn drop_in_flight_messages(&mut self, sender: usize) {
-        self.queue.cancel(|event| matches!(*event, SimEvent::Deliver { from, .. } if from == sender));
+        self.queue
+            .cancel(|event| matches!(*event, SimEvent::Deliver { from, .. } if from == sender));
     }
 
     /// Removes the next event and advances the time to it, unless it is due after `end`.
@@ -78,12 +79,16 @@ impl Context {
 
     /// Records a fault that starts now and lasts for `duration_us`.
     pub fn mark_disturbed(&mut self, duration_us: u64) {
-        self.disturbed_until = self.disturbed_until.max(self.now + duration_us + RECOVERY_PERIOD_US);
+        self.disturbed_until = self
+            .disturbed_until
+            .max(self.now + duration_us + RECOVERY_PERIOD_US);
     }
 
     /// Records that communication is disrupted from now on for `duration_us`.
     pub fn mark_disconnected(&mut self, duration_us: u64) {
-        self.disconnected_until = self.disconnected_until.max(self.now + duration_us + RECONNECT_PERIOD_US);
+        self.disconnected_until = self
+            .disconnected_until
+            .max(self.now + duration_us + RECONNECT_PERIOD_US);
     }
 
     /// Returns whether no fault is active or has ended recently, and the cluster has finished
@@ -125,8 +130,14 @@ impl Context {
     /// Records a violation, which ends the run. Only the first violation is kept.
     pub fn report_violation(&mut self, invariant: &'static str, message: impl FnOnce() -> String) {
         if self.violation.is_none() {
-            let violation = TimedViolation { invariant, at: self.now, message: message() };
-            self.log(None, || format!("VIOLATION {invariant}: {}", violation.message));
+            let violation = TimedViolation {
+                invariant,
+                at: self.now,
+                message: message(),
+            };
+            self.log(None, || {
+                format!("VIOLATION {invariant}: {}", violation.message)
+            });
             self.violation = Some(violation);
         }
     }
@@ -140,8 +151,8 @@ impl Context {
 
     /// Records the result of a check of node `n`.
     pub fn report_for_node(&mut self, n: usize, violation: Option<Violation>) {
-        self.report(
-            violation.map(|Violation { invariant, message }| Violation::new(invariant, format!("n{n}: {message}"))),
-        );
+        self.report(violation.map(|Violation { invariant, message }| {
+            Violation::new(invariant, format!("n{n}: {message}"))
+        }));
     }
 }

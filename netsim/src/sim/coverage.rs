@@ -131,7 +131,10 @@ impl Coverage {
     /// Returns the probes that were not hit. Includes [`DISK_ROLLBACK_DETECTED`] only if
     /// `restores_disks` is true.
     pub fn unreached(&self, restores_disks: bool) -> Vec<&'static str> {
-        let expected = ALL.iter().copied().filter(|name| restores_disks || *name != DISK_ROLLBACK_DETECTED);
+        let expected = ALL
+            .iter()
+            .copied()
+            .filter(|name| restores_disks || *name != DISK_ROLLBACK_DETECTED);
         expected.filter(|name| !self.0.contains_key(name)).collect()
     }
 }

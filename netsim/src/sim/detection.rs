@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// The size of each run.
-pub const SIZE: RunSize = RunSize { nodes: 5, secs: 100 };
+pub const SIZE: RunSize = RunSize {
+    nodes: 5,
+    secs: 100,
+};
 
 /// Detection results for the bug that is injected in this process.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -23,7 +26,10 @@ pub struct DetectionRates {
 impl DetectionRates {
     /// Runs the seeds from 1 to `seeds_per_profile` for each profile.
     pub fn measure(seeds_per_profile: u64) -> Self {
-        let mut rates = Self { seeds_per_profile, ..Self::default() };
+        let mut rates = Self {
+            seeds_per_profile,
+            ..Self::default()
+        };
 
         for profile in Profile::ALL {
             let mut detections = 0;
@@ -61,7 +67,11 @@ impl Detection {
         for seed in 1..=Self::MAX_SEED {
             for profile in Profile::ALL {
                 if let Some(invariant) = violated_invariant(profile, seed) {
-                    return Some(Self { profile: profile.name().to_owned(), seed, invariant });
+                    return Some(Self {
+                        profile: profile.name().to_owned(),
+                        seed,
+                        invariant,
+                    });
                 }
             }
         }
@@ -83,8 +93,15 @@ impl Detection {
 /// Formats the detection as an inline TOML table.
 impl fmt::Display for Detection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { profile, seed, invariant } = self;
-        write!(f, "{{ profile = {profile:?}, seed = {seed}, invariant = {invariant:?} }}")
+        let Self {
+            profile,
+            seed,
+            invariant,
+        } = self;
+        write!(
+            f,
+            "{{ profile = {profile:?}, seed = {seed}, invariant = {invariant:?} }}"
+        )
     }
 }
 
@@ -99,26 +116,37 @@ fn violated_invariant(profile: Profile, seed: u64) -> Option<String> {
     inject(None);
     let baseline = run(&plan, TraceLevel::Off).violation;
     inject(injected);
-    baseline.is_none_or(|baseline| baseline.invariant != invariant).then_some(invariant)
+    baseline
+        .is_none_or(|baseline| baseline.invariant != invariant)
+        .then_some(invariant)
 }
 
 /// Fallback without the `inject-bugs` feature. The commands fail before they reach this.
 #[cfg(not(feature = "inject-bugs"))]
 fn violated_invariant(profile: Profile, seed: u64) -> Option<String> {
-    run(&generate_plan(seed, profile, SIZE), TraceLevel::Off).violation.map(|violation| violation.invariant)
+    run(&generate_plan(seed, profile, SIZE), TraceLevel::Off)
+        .violation
+        .map(|violation| violation.invariant)
 }
 
 /// Formats the results like `L1 7, L3 2; in 0 of 20 calm, 3 of 20 one, ... seeds`.
 impl fmt::Display for DetectionRates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let invariants: Vec<String> =
-            self.invariants.iter().map(|(invariant, count)| format!("{invariant} {count}")).collect();
+        let invariants: Vec<String> = self
+            .invariants
+            .iter()
+            .map(|(invariant, count)| format!("{invariant} {count}"))
+            .collect();
         let detections: Vec<String> = self
             .detections
             .iter()
             .map(|(profile, n)| format!("{n} of {} {}", self.seeds_per_profile, profile.name()))
             .collect();
-        let invariants = if invariants.is_empty() { "NOT DETECTED".to_owned() } else { invariants.join(", ") };
+        let invariants = if invariants.is_empty() {
+            "NOT DETECTED".to_owned()
+        } else {
+            invariants.join(", ")
+        };
         write!(f, "{invariants}; in {} seeds", detections.join(", "))
     }
 }

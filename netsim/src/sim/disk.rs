@@ -33,12 +33,17 @@ impl DiskImage {
 
     /// Returns the store records on the disk.
     pub fn records(&self) -> impl Iterator<Item = Record> {
-        self.0.keys().filter_map(|entry| self.record(&peer_core::inspect::key_on_disk(entry)?))
+        self.0
+            .keys()
+            .filter_map(|entry| self.record(&peer_core::inspect::key_on_disk(entry)?))
     }
 
     /// Returns the contents in the form that a core boots from.
     pub fn to_map(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
-        self.0.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+        self.0
+            .iter()
+            .map(|(key, value)| (key.to_vec(), value.to_vec()))
+            .collect()
     }
 
     /// Applies a batch of writes.
@@ -84,7 +89,10 @@ pub struct Disk {
 impl Disk {
     /// Creates an empty disk. [`Disk::restore_snapshot`] requires `keeps_snapshots`.
     pub fn new(keeps_snapshots: bool) -> Self {
-        Self { keeps_snapshots, ..Self::default() }
+        Self {
+            keeps_snapshots,
+            ..Self::default()
+        }
     }
 
     /// Returns the durable contents.
@@ -104,8 +112,18 @@ impl Disk {
     }
 
     /// Decides the outcome of the next batch. Returns when it finishes, and whether it fails.
-    pub fn schedule_write(&mut self, now: u64, is_retry: bool, mean_latency_us: u64, rng: &mut Rng) -> (u64, bool) {
-        let slow = if self.slow_until > now { rng.exponential(self.slow_us) } else { 0 };
+    pub fn schedule_write(
+        &mut self,
+        now: u64,
+        is_retry: bool,
+        mean_latency_us: u64,
+        rng: &mut Rng,
+    ) -> (u64, bool) {
+        let slow = if self.slow_until > now {
+            rng.exponential(self.slow_us)
+        } else {
+            0
+        };
         self.has_failed_write = self.full_until > now || !self.accepts(is_retry);
         self.busy_until = (now + 50 + rng.exponential(mean_latency_us) + slow).max(self.busy_until);
         (self.busy_until, self.has_failed_write)
@@ -118,7 +136,12 @@ impl Disk {
 
     /// Makes this batch and all earlier batches durable.
     pub fn complete(&mut self, id: PersistId, now: u64) {
-        if self.keeps_snapshots && self.snapshots.back().is_none_or(|(at, _)| now - at >= SNAPSHOT_INTERVAL_US) {
+        if self.keeps_snapshots
+            && self
+                .snapshots
+                .back()
+                .is_none_or(|(at, _)| now - at >= SNAPSHOT_INTERVAL_US)
+        {
             self.snapshots.push_back((now, self.image.clone()));
             if self.snapshots.len() > MAX_SNAPSHOTS {
                 self.snapshots.pop_front();
@@ -160,7 +183,11 @@ impl Disk {
     /// false if there is none.
     pub fn restore_snapshot(&mut self, now: u64, min_age: u64) -> bool {
         self.touched = None;
-        let Some((_, image)) = self.snapshots.iter().rev().find(|(at, image)| at + min_age <= now && !image.is_empty())
+        let Some((_, image)) = self
+            .snapshots
+            .iter()
+            .rev()
+            .find(|(at, image)| at + min_age <= now && !image.is_empty())
         else {
             return false;
         };
@@ -188,7 +215,10 @@ mod tests {
             disk.complete(PersistId(2), 1);
             disk.crash(&mut Rng::for_purpose(seed, "disk"));
             let kept: Vec<u8> = disk.image().to_map().keys().map(|k| k[0]).collect();
-            assert!(kept.len() >= 2 && kept.iter().copied().eq(1..=kept.len() as u8), "{kept:?}");
+            assert!(
+                kept.len() >= 2 && kept.iter().copied().eq(1..=kept.len() as u8),
+                "{kept:?}"
+            );
         }
     }
 
@@ -201,6 +231,9 @@ mod tests {
         }
         assert!(disk.restore_snapshot(5 * SNAPSHOT_INTERVAL_US, 2 * SNAPSHOT_INTERVAL_US));
         assert_eq!(disk.image().to_map().len(), 2);
-        assert!(!disk.restore_snapshot(5 * SNAPSHOT_INTERVAL_US, 0), "a restore discards all snapshots");
+        assert!(
+            !disk.restore_snapshot(5 * SNAPSHOT_INTERVAL_US, 0),
+            "a restore discards all snapshots"
+        );
     }
 }

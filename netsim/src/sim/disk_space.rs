@@ -20,21 +20,45 @@ const MIB: u64 = 1 << 20;
 ///
 /// A node that has never been short of space sends none, like one whose disk cannot be measured.
 pub fn measure(ctx: &mut Context, node: &Node) {
-    let Some(short_until) = node.short_of_space_until.filter(|_| node.core.is_some()) else { return };
+    let Some(short_until) = node.short_of_space_until.filter(|_| node.core.is_some()) else {
+        return;
+    };
     // During the fault, the free space moves back and forth across the threshold of 1 GiB.
-    let available_mib = if ctx.now < short_until { 900 + ctx.now / SECOND % 3 * 100 } else { 50_000 };
-    let space = DiskSpace { available_bytes: available_mib * MIB, total_bytes: 100_000 * MIB };
+    let available_mib = if ctx.now < short_until {
+        900 + ctx.now / SECOND % 3 * 100
+    } else {
+        50_000
+    };
+    let space = DiskSpace {
+        available_bytes: available_mib * MIB,
+        total_bytes: 100_000 * MIB,
+    };
     let event = Box::new(Event::DiskSpace(Some(space)));
-    ctx.schedule_in(0, SimEvent::Report { node: node.index, generation: node.generation, event });
+    ctx.schedule_in(
+        0,
+        SimEvent::Report {
+            node: node.index,
+            generation: node.generation,
+            event,
+        },
+    );
 }
 
 /// Returns whether `core` has the record that `node` is short of disk space.
 pub fn has_pressure_record(core: &Core, node: NodeId) -> bool {
-    core.inspect().store().get(&Key::DiskPressure(node)).is_some()
+    core.inspect()
+        .store()
+        .get(&Key::DiskPressure(node))
+        .is_some()
 }
 
 /// Describes a running node that the leader still treats as short of disk space (P10).
 pub fn remaining_pressure(nodes: &Nodes, leader: &Core) -> Option<(&'static str, String)> {
-    let (n, _) = nodes.running_cores().find(|(n, _)| has_pressure_record(leader, nodes[*n].id))?;
-    Some(("P10", format!("n{n} is still reported as short of disk space")))
+    let (n, _) = nodes
+        .running_cores()
+        .find(|(n, _)| has_pressure_record(leader, nodes[*n].id))?;
+    Some((
+        "P10",
+        format!("n{n} is still reported as short of disk space"),
+    ))
 }

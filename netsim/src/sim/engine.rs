@@ -125,10 +125,12 @@ impl Container {
     /// Returns the true time from which `port` accepts connections, or `u64::MAX` for never.
     pub fn opens_at(&self, port: u16) -> u64 {
         match (self.behavior, port) {
-            (_, CLOSED_PORT) | (ImageBehavior::ClosedPorts, _) | (ImageBehavior::ClosedSecondPort, SECOND_PORT) => {
-                u64::MAX
+            (_, CLOSED_PORT)
+            | (ImageBehavior::ClosedPorts, _)
+            | (ImageBehavior::ClosedSecondPort, SECOND_PORT) => u64::MAX,
+            (ImageBehavior::LateSecondPort, SECOND_PORT) => {
+                self.accepts_at.saturating_add(LATE_PORT_DELAY_US)
             }
-            (ImageBehavior::LateSecondPort, SECOND_PORT) => self.accepts_at.saturating_add(LATE_PORT_DELAY_US),
             _ => self.accepts_at,
         }
     }
@@ -143,13 +145,20 @@ impl Container {
         self.is_running()
             && !self.stopping
             && self.accepts_at <= now
-            && !matches!(self.state, ContainerState::Running { health: Health::Unhealthy | Health::Starting })
+            && !matches!(
+                self.state,
+                ContainerState::Running {
+                    health: Health::Unhealthy | Health::Starting
+                }
+            )
     }
 }
 
 /// Iterates over a container's cluster networks in order, each with the container's address.
 pub fn overlay_addresses(plan: &ContainerPlan) -> impl Iterator<Item = (ObjectId, Ipv4Addr)> {
-    plan.networks.iter().filter_map(|network| Some((network.id, network.overlay.as_ref()?.address?)))
+    plan.networks
+        .iter()
+        .filter_map(|network| Some((network.id, network.overlay.as_ref()?.address?)))
 }
 
 /// An operation that the engine has not completed yet.
@@ -178,22 +187,44 @@ pub struct Host<'a> {
 
 impl Host<'_> {
     fn schedule_in(self, ctx: &mut Context, after: u64, event: EngineSimEvent) {
-        ctx.schedule_in(after, SimEvent::Engine { node: self.node, event });
+        ctx.schedule_in(
+            after,
+            SimEvent::Engine {
+                node: self.node,
+                event,
+            },
+        );
     }
 
     fn schedule_at(self, ctx: &mut Context, at: u64, event: EngineSimEvent) {
-        ctx.schedule_at(at, SimEvent::Engine { node: self.node, event });
+        ctx.schedule_at(
+            at,
+            SimEvent::Engine {
+                node: self.node,
+                event,
+            },
+        );
     }
 
     fn notify(self, ctx: &mut Context, event: EngineEvent) {
-        self.schedule_in(ctx, 0, EngineSimEvent::Notify(self.generation, Box::new(event)));
+        self.schedule_in(
+            ctx,
+            0,
+            EngineSimEvent::Notify(self.generation, Box::new(event)),
+        );
     }
 
     /// Sends the result of an operation to the agent, unless the agent has restarted since it
     /// submitted the operation.
     pub fn respond(self, ctx: &mut Context, pending: &PendingOp, result: Result<(), OpError>) {
         if pending.generation == self.generation {
-            self.notify(ctx, EngineEvent::Done { op: pending.op, result });
+            self.notify(
+                ctx,
+                EngineEvent::Done {
+                    op: pending.op,
+                    result,
+                },
+            );
         }
     }
 }
@@ -296,12 +327,16 @@ impl Engine {
 
     /// Returns the running containers that mount a volume.
     pub fn users_of(&self, volume: &str) -> impl Iterator<Item = &Container> {
-        self.containers.values().filter(move |c| c.is_running() && c.volume() == Some(volume))
+        self.containers
+            .values()
+            .filter(move |c| c.is_running() && c.volume() == Some(volume))
     }
 
     /// Returns the running containers of a task.
     pub fn running(&self, task: TaskId) -> impl Iterator<Item = &Container> {
-        self.containers.values().filter(move |c| c.plan.task == task && c.is_running())
+        self.containers
+            .values()
+            .filter(move |c| c.plan.task == task && c.is_running())
     }
 
     /// Starts the driver for a new generation of the agent.
@@ -310,21 +345,37 @@ impl Engine {
         self.snapshot_at = None;
         let after = 2 * MS + self.rng.exponential(10 * MS);
         host.schedule_in(ctx, after, EngineSimEvent::Connect);
-        host.schedule_in(ctx, LIST_INTERVAL_US, EngineSimEvent::PeriodicList(host.generation));
+        host.schedule_in(
+            ctx,
+            LIST_INTERVAL_US,
+            EngineSimEvent::PeriodicList(host.generation),
+        );
     }
 
     /// Accepts an operation from the agent and schedules its processing, at the true time
     /// `not_before` or later.
-    pub fn submit(&mut self, ctx: &mut Context, host: Host<'_>, op: OpId, operation: EngineOp, not_before: u64) {
+    pub fn submit(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        op: OpId,
+        operation: EngineOp,
+        not_before: u64,
+    ) {
         let (now, generation, mean) = (ctx.now, host.generation, self.mean_latency_us);
-        self.operations += u64::from(!matches!(operation, EngineOp::List | EngineOp::Probe { .. }));
+        self.operations += u64::from(!matches!(
+            operation,
+            EngineOp::List | EngineOp::Probe { .. }
+        ));
         if !self.reported_up {
             let result = Err(OpError::Unreachable("no such engine".to_owned()));
             host.notify(ctx, EngineEvent::Done { op, result });
             return;
         }
         let duration = match &operation {
-            EngineOp::Pull { image, .. } if !self.images.contains(image) => self.rng.exponential(mean * 30),
+            EngineOp::Pull { image, .. } if !self.images.contains(image) => {
+                self.rng.exponential(mean * 30)
+            }
             EngineOp::Start { .. } => self.rng.exponential(mean * 3),
             EngineOp::List => 2 * MS,
             _ => self.rng.exponential(mean),
@@ -332,12 +383,22 @@ impl Engine {
         self.last_op_number += 1;
         let number = self.last_op_number;
         let mut at = (now.max(not_before) + MS + duration).max(self.hung_until);
-        if let EngineOp::Start { name } | EngineOp::Stop { name, .. } | EngineOp::Remove { name } = &operation {
+        if let EngineOp::Start { name } | EngineOp::Stop { name, .. } | EngineOp::Remove { name } =
+            &operation
+        {
             let busy_until = self.busy_until.entry(name.clone()).or_default();
             at = at.max(*busy_until + 1);
             *busy_until = at;
         }
-        self.pending.insert(number, PendingOp { op, operation, submitted_at: now, generation });
+        self.pending.insert(
+            number,
+            PendingOp {
+                op,
+                operation,
+                submitted_at: now,
+                generation,
+            },
+        );
         host.schedule_at(ctx, at, EngineSimEvent::Process(number));
     }
 
@@ -345,7 +406,12 @@ impl Engine {
     ///
     /// [`EngineSimEvent::Process`] is ignored. The caller runs operations step by step, starting
     /// with [`Engine::take_operation`], so that it can check invariants between the steps.
-    pub fn handle(&mut self, ctx: &mut Context, host: Host<'_>, event: EngineSimEvent) -> Option<EngineEvent> {
+    pub fn handle(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        event: EngineSimEvent,
+    ) -> Option<EngineEvent> {
         match event {
             EngineSimEvent::Process(_) => {}
             EngineSimEvent::Notify(generation, _) if host.generation != generation => {}
@@ -365,16 +431,34 @@ impl Engine {
             EngineSimEvent::PeriodicList(generation) => {
                 if host.generation == generation && host.core.is_some() {
                     self.schedule_snapshot(ctx, host, true);
-                    host.schedule_in(ctx, LIST_INTERVAL_US, EngineSimEvent::PeriodicList(host.generation));
+                    host.schedule_in(
+                        ctx,
+                        LIST_INTERVAL_US,
+                        EngineSimEvent::PeriodicList(host.generation),
+                    );
                 }
             }
-            EngineSimEvent::Exits { name, start_count, code } => self.exit(ctx, host, &name, start_count, code, false),
-            EngineSimEvent::Health { name, start_count, healthy } => {
+            EngineSimEvent::Exits {
+                name,
+                start_count,
+                code,
+            } => self.exit(ctx, host, &name, start_count, code, false),
+            EngineSimEvent::Health {
+                name,
+                start_count,
+                healthy,
+            } => {
                 let now = ctx.now;
-                if let Some(c) =
-                    self.containers.get_mut(&name).filter(|c| c.start_count == start_count && c.is_running())
+                if let Some(c) = self
+                    .containers
+                    .get_mut(&name)
+                    .filter(|c| c.start_count == start_count && c.is_running())
                 {
-                    let health = if healthy { Health::Healthy } else { Health::Unhealthy };
+                    let health = if healthy {
+                        Health::Healthy
+                    } else {
+                        Health::Unhealthy
+                    };
                     c.state = ContainerState::Running { health };
                     c.accepts_at = c.accepts_at.min(now);
                     self.schedule_snapshot(ctx, host, false);
@@ -394,7 +478,10 @@ impl Engine {
     /// can suppress it.
     fn schedule_snapshot(&mut self, ctx: &mut Context, host: Host<'_>, force: bool) {
         let now = ctx.now;
-        if !self.reported_up || self.snapshot_at.is_some() || (!force && self.events_lost_until > now) {
+        if !self.reported_up
+            || self.snapshot_at.is_some()
+            || (!force && self.events_lost_until > now)
+        {
             return;
         }
         let at = now + CHANGE_DEBOUNCE_US + self.rng.exponential(3 * MS);
@@ -410,7 +497,8 @@ impl Engine {
         let outlived = host.generation > 1 && self.containers.values().any(Container::is_running);
         let snapshot = EngineEvent::Observed(self.snapshot());
         if outlived {
-            ctx.coverage.hit("containers outlived an agent restart or an engine outage");
+            ctx.coverage
+                .hit("containers outlived an agent restart or an engine outage");
         }
         host.notify(ctx, EngineEvent::Reachable(engine_info()));
         host.notify(ctx, snapshot);
@@ -472,7 +560,11 @@ impl Engine {
 
     /// Returns the name and the start count of each running container.
     fn running_containers(&self) -> Vec<(String, u32)> {
-        self.containers.iter().filter(|(_, c)| c.is_running()).map(|(name, c)| (name.clone(), c.start_count)).collect()
+        self.containers
+            .iter()
+            .filter(|(_, c)| c.is_running())
+            .map(|(name, c)| (name.clone(), c.start_count))
+            .collect()
     }
 
     /// Ends an outage, unless a later one is still active.
@@ -495,7 +587,12 @@ impl Engine {
 
     /// Removes the pending operation with this number, so that the caller can run it. If the engine
     /// hangs, postpones the operation instead.
-    pub fn take_operation(&mut self, ctx: &mut Context, host: Host<'_>, number: u64) -> Option<PendingOp> {
+    pub fn take_operation(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        number: u64,
+    ) -> Option<PendingOp> {
         if self.hung_until > ctx.now {
             host.schedule_at(ctx, self.hung_until, EngineSimEvent::Process(number));
             return None;
@@ -504,14 +601,28 @@ impl Engine {
     }
 
     /// Puts back a stop or a probe that has not finished yet, and polls it again after `wait`.
-    pub fn postpone(&mut self, ctx: &mut Context, host: Host<'_>, number: u64, pending: PendingOp, wait: u64) {
+    pub fn postpone(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        number: u64,
+        pending: PendingOp,
+        wait: u64,
+    ) {
         self.pending.insert(number, pending);
         host.schedule_in(ctx, wait, EngineSimEvent::Process(number));
     }
 
     /// Sends the result of an operation to the agent, unless a fault loses it.
-    pub fn finish(&mut self, ctx: &mut Context, host: Host<'_>, pending: &PendingOp, mut result: Result<(), OpError>) {
-        let may_be_lost = self.replies_lost_until > ctx.now && !matches!(pending.operation, EngineOp::List);
+    pub fn finish(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        pending: &PendingOp,
+        mut result: Result<(), OpError>,
+    ) {
+        let may_be_lost =
+            self.replies_lost_until > ctx.now && !matches!(pending.operation, EngineOp::List);
         if may_be_lost && self.rng.permille(500) {
             ctx.coverage.hit("an engine response was lost");
             result = Err(OpError::Unreachable("broken pipe".to_owned()));
@@ -521,10 +632,19 @@ impl Engine {
 
     /// Starts or continues a stop or a probe. Returns the time until it should be polled again, or
     /// `None` if the operation can complete now.
-    pub fn remaining_wait(&mut self, ctx: &mut Context, host: Host<'_>, pending: &PendingOp) -> Option<u64> {
+    pub fn remaining_wait(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        pending: &PendingOp,
+    ) -> Option<u64> {
         let now = ctx.now;
         match &pending.operation {
-            EngineOp::Stop { name, grace, signal } => {
+            EngineOp::Stop {
+                name,
+                grace,
+                signal,
+            } => {
                 let container = self.containers.get_mut(name).filter(|c| c.is_running())?;
                 if container.stopping {
                     return Some(20 * MS);
@@ -544,10 +664,22 @@ impl Engine {
                     (false, false) => self.rng.exponential(60 * MS).min(grace),
                 };
                 let code = if ignores_sigterm || killed { 137 } else { 0 };
-                host.schedule_in(ctx, duration, EngineSimEvent::Exits { name: name.clone(), start_count, code });
+                host.schedule_in(
+                    ctx,
+                    duration,
+                    EngineSimEvent::Exits {
+                        name: name.clone(),
+                        start_count,
+                        code,
+                    },
+                );
                 Some(duration + MS)
             }
-            EngineOp::Probe { name, ports, timeout } => {
+            EngineOp::Probe {
+                name,
+                ports,
+                timeout,
+            } => {
                 let container = self.containers.get(name)?;
                 let opens = match container.state {
                     ContainerState::Exited { .. } => return None,
@@ -562,7 +694,12 @@ impl Engine {
 
     /// Applies an operation to the engine. The caller decides whether the agent receives the
     /// result.
-    pub fn execute(&mut self, ctx: &mut Context, host: Host<'_>, operation: &EngineOp) -> Result<(), OpError> {
+    pub fn execute(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        operation: &EngineOp,
+    ) -> Result<(), OpError> {
         let refused = |text: String| Err(OpError::Refused(text));
         let now = ctx.now;
         match operation {
@@ -579,17 +716,31 @@ impl Engine {
             EngineOp::Create(plan) => {
                 let published = host
                     .core
-                    .and_then(|c| Some(c.inspect().ports(c.inspect().store().service(plan.service)?)))
+                    .and_then(|c| {
+                        Some(
+                            c.inspect()
+                                .ports(c.inspect().store().service(plan.service)?),
+                        )
+                    })
                     .is_none_or(|ports| !ports.is_empty());
                 if let Some(existing) = self.containers.get(&plan.name) {
-                    let same = existing.plan.task == plan.task && existing.plan.attempt == plan.attempt;
-                    return if same { Ok(()) } else { refused(format!("{} is already in use", plan.name)) };
+                    let same =
+                        existing.plan.task == plan.task && existing.plan.attempt == plan.attempt;
+                    return if same {
+                        Ok(())
+                    } else {
+                        refused(format!("{} is already in use", plan.name))
+                    };
                 }
                 let image = &plan.spec.container.image;
                 if !self.images.contains(image) {
                     return refused(format!("No such image: {image}"));
                 }
-                if let Some(network) = plan.networks.iter().find(|network| network.spec_json.is_none()) {
+                if let Some(network) = plan
+                    .networks
+                    .iter()
+                    .find(|network| network.spec_json.is_none())
+                {
                     return refused(format!("network {} was removed", network.name));
                 }
                 self.last_address = self.last_address.wrapping_add(1);
@@ -628,17 +779,30 @@ impl Engine {
             }
             EngineOp::Probe { name, ports, .. } => match self.containers.get(name) {
                 None => refused(format!("No such container: {name}")),
-                Some(Container { state: ContainerState::Exited { code, .. }, .. }) => {
-                    refused(format!("the container exited with {code}"))
-                }
+                Some(Container {
+                    state: ContainerState::Exited { code, .. },
+                    ..
+                }) => refused(format!("the container exited with {code}")),
                 Some(c) => {
-                    let closed: BTreeSet<u16> = ports.iter().copied().filter(|port| c.opens_at(*port) > now).collect();
-                    if closed.is_empty() { Ok(()) } else { Err(OpError::PortsClosed(closed)) }
+                    let closed: BTreeSet<u16> = ports
+                        .iter()
+                        .copied()
+                        .filter(|port| c.opens_at(*port) > now)
+                        .collect();
+                    if closed.is_empty() {
+                        Ok(())
+                    } else {
+                        Err(OpError::PortsClosed(closed))
+                    }
                 }
             },
             EngineOp::List => {
                 let snapshot = EngineEvent::Observed(self.snapshot());
-                host.schedule_in(ctx, 0, EngineSimEvent::Notify(host.generation, Box::new(snapshot)));
+                host.schedule_in(
+                    ctx,
+                    0,
+                    EngineSimEvent::Notify(host.generation, Box::new(snapshot)),
+                );
                 Ok(())
             }
         }
@@ -647,7 +811,10 @@ impl Engine {
     fn start(&mut self, ctx: &mut Context, host: Host<'_>, name: &str) -> Result<(), OpError> {
         let now = ctx.now;
         let fails = self.starts_fail_until > now && self.rng.permille(600);
-        let (quick, slow) = (self.rng.exponential(150 * MS), self.rng.between(SECOND, 6 * SECOND));
+        let (quick, slow) = (
+            self.rng.exponential(150 * MS),
+            self.rng.between(SECOND, 6 * SECOND),
+        );
         let (crash_after, exits_cleanly) = (self.rng.exponential(300 * MS), self.rng.permille(200));
         let Some(c) = self.containers.get_mut(name) else {
             return Err(OpError::Refused(format!("No such container: {name}")));
@@ -655,19 +822,36 @@ impl Engine {
         if c.is_running() {
             return Ok(());
         }
-        let ports: Vec<u16> = c.plan.host_ports.iter().map(|p| p.published).filter(|p| *p != 0).collect();
+        let ports: Vec<u16> = c
+            .plan
+            .host_ports
+            .iter()
+            .map(|p| p.published)
+            .filter(|p| *p != 0)
+            .collect();
         let addresses: Vec<_> = overlay_addresses(&c.plan).collect();
-        let has_address = |c: &Container| c.is_running() && overlay_addresses(&c.plan).any(|a| addresses.contains(&a));
+        let has_address = |c: &Container| {
+            c.is_running() && overlay_addresses(&c.plan).any(|a| addresses.contains(&a))
+        };
         if self.containers.values().any(has_address) {
             return Err(OpError::Refused("Address already in use".to_owned()));
         }
-        let binds = |c: &Container| c.is_running() && c.plan.host_ports.iter().any(|p| ports.contains(&p.published));
+        let binds = |c: &Container| {
+            c.is_running()
+                && c.plan
+                    .host_ports
+                    .iter()
+                    .any(|p| ports.contains(&p.published))
+        };
         if self.containers.values().any(binds) {
             return Err(OpError::Refused(
-                "driver failed programming external connectivity: port is already allocated".to_owned(),
+                "driver failed programming external connectivity: port is already allocated"
+                    .to_owned(),
             ));
         }
-        let Some(c) = self.containers.get_mut(name) else { return Ok(()) };
+        let Some(c) = self.containers.get_mut(name) else {
+            return Ok(());
+        };
         if fails {
             return Err(OpError::Refused("OCI runtime create failed".to_owned()));
         }
@@ -676,8 +860,19 @@ impl Engine {
         c.stopping = false;
         c.killed = false;
         c.requests = 0;
-        let health_check = c.plan.spec.container.healthcheck.as_ref().filter(|h| !h.test.is_empty()).cloned();
-        let health = if health_check.is_some() { Health::Starting } else { Health::None };
+        let health_check = c
+            .plan
+            .spec
+            .container
+            .healthcheck
+            .as_ref()
+            .filter(|h| !h.test.is_empty())
+            .cloned();
+        let health = if health_check.is_some() {
+            Health::Starting
+        } else {
+            Health::None
+        };
         c.state = ContainerState::Running { health };
         c.accepts_at = match c.behavior {
             // Without a port or a health check, nothing tests readiness.
@@ -696,14 +891,38 @@ impl Engine {
         });
         if behavior == ImageBehavior::Crashing {
             let code = i64::from(!exits_cleanly);
-            host.schedule_in(ctx, crash_after, EngineSimEvent::Exits { name: name.to_owned(), start_count, code });
+            host.schedule_in(
+                ctx,
+                crash_after,
+                EngineSimEvent::Exits {
+                    name: name.to_owned(),
+                    start_count,
+                    code,
+                },
+            );
         } else if let Some(check) = health_check {
             let interval = check.interval.max(Duration::from_millis(200)).as_micros() as u64;
             let healthy = behavior != ImageBehavior::NeverReady;
-            let at = if healthy { ready.max(now + interval) } else { now + interval * u64::from(check.retries.max(1)) };
-            host.schedule_at(ctx, at, EngineSimEvent::Health { name: name.to_owned(), start_count, healthy });
+            let at = if healthy {
+                ready.max(now + interval)
+            } else {
+                now + interval * u64::from(check.retries.max(1))
+            };
+            host.schedule_at(
+                ctx,
+                at,
+                EngineSimEvent::Health {
+                    name: name.to_owned(),
+                    start_count,
+                    healthy,
+                },
+            );
         } else if behavior == ImageBehavior::NeverReady && published {
-            let exit = EngineSimEvent::Exits { name: name.to_owned(), start_count, code: 1 };
+            let exit = EngineSimEvent::Exits {
+                name: name.to_owned(),
+                start_count,
+                code: 1,
+            };
             host.schedule_in(ctx, SICK_LIFETIME_US, exit);
         }
         self.schedule_snapshot(ctx, host, false);
@@ -711,12 +930,28 @@ impl Engine {
     }
 
     /// Ends a container, unless it has been restarted since `start_count`.
-    fn exit(&mut self, ctx: &mut Context, host: Host<'_>, name: &str, start_count: u32, code: i64, killed: bool) {
+    fn exit(
+        &mut self,
+        ctx: &mut Context,
+        host: Host<'_>,
+        name: &str,
+        start_count: u32,
+        code: i64,
+        killed: bool,
+    ) {
         let wall = host.clock.now(ctx.now).wall;
-        let Some(c) = self.containers.get_mut(name).filter(|c| c.start_count == start_count && c.is_running()) else {
+        let Some(c) = self
+            .containers
+            .get_mut(name)
+            .filter(|c| c.start_count == start_count && c.is_running())
+        else {
             return;
         };
-        c.state = ContainerState::Exited { code, error: String::new(), at: wall };
+        c.state = ContainerState::Exited {
+            code,
+            error: String::new(),
+            at: wall,
+        };
         c.accepts_at = u64::MAX;
         c.killed = killed;
         let image = &c.plan.spec.container.image;
@@ -735,7 +970,10 @@ impl Engine {
     fn end_probes(&self, ctx: &mut Context, host: Host<'_>, name: &str) {
         let is_probe = |op: &PendingOp| matches!(&op.operation, EngineOp::Probe { name: probed, .. } if probed == name);
         let pending = self.pending.iter();
-        let numbers: Vec<u64> = pending.filter(|(_, op)| is_probe(op)).map(|(number, _)| *number).collect();
+        let numbers: Vec<u64> = pending
+            .filter(|(_, op)| is_probe(op))
+            .map(|(number, _)| *number)
+            .collect();
         for number in numbers {
             host.schedule_in(ctx, MS, EngineSimEvent::Process(number));
         }

@@ -147,12 +147,17 @@ impl SimEvent {
     /// is paused or busy, unless it is a link timeout.
     pub fn process(&self) -> Option<usize> {
         match self {
-            Self::Wake { node, .. } | Self::Written { node, .. } | Self::WriteFailed { node, .. } => Some(*node),
+            Self::Wake { node, .. }
+            | Self::Written { node, .. }
+            | Self::WriteFailed { node, .. } => Some(*node),
             Self::Deliver { to, .. } => Some(*to),
             Self::LinkTimeout { from, .. } | Self::Dialed { from, .. } => Some(*from),
             Self::Mesh { node, .. }
             | Self::Report { node, .. }
-            | Self::Engine { node, event: EngineSimEvent::Notify(..) | EngineSimEvent::Snapshot(_) } => Some(*node),
+            | Self::Engine {
+                node,
+                event: EngineSimEvent::Notify(..) | EngineSimEvent::Snapshot(_),
+            } => Some(*node),
             _ => None,
         }
     }

@@ -24,7 +24,13 @@ pub struct EventQueue<E> {
 
 impl<E> Default for EventQueue<E> {
     fn default() -> Self {
-        Self { soon: Heap::new(), later: Heap::new(), events: Vec::new(), vacant: Vec::new(), count: 0 }
+        Self {
+            soon: Heap::new(),
+            later: Heap::new(),
+            events: Vec::new(),
+            vacant: Vec::new(),
+            count: 0,
+        }
     }
 }
 
@@ -42,8 +48,15 @@ impl<E> EventQueue<E> {
             self.events.len() - 1
         });
         self.count += 1;
-        let heap = if after < SOON_US { &mut self.soon } else { &mut self.later };
-        heap.push(Reverse((u128::from(now + after) << 64 | u128::from(self.count), index)));
+        let heap = if after < SOON_US {
+            &mut self.soon
+        } else {
+            &mut self.later
+        };
+        heap.push(Reverse((
+            u128::from(now + after) << 64 | u128::from(self.count),
+            index,
+        )));
         index
     }
 
@@ -51,7 +64,11 @@ impl<E> EventQueue<E> {
     #[inline]
     pub fn pop_until(&mut self, end: u64) -> Option<(u64, E)> {
         loop {
-            let heap = if self.soon.peek() > self.later.peek() { &mut self.soon } else { &mut self.later };
+            let heap = if self.soon.peek() > self.later.peek() {
+                &mut self.soon
+            } else {
+                &mut self.later
+            };
             let &Reverse((order, index)) = heap.peek()?;
             let at = (order >> 64) as u64;
             if at > end {
@@ -89,6 +106,13 @@ mod tests {
         queue.cancel(|event| *event == "void");
         queue.push(5, SOON_US - 5, "third");
         let rest: Vec<_> = std::iter::from_fn(|| queue.pop_until(u64::MAX)).collect();
-        assert_eq!(rest, [(SOON_US, "second"), (SOON_US, "third"), (SOON_US + 1, "last")]);
+        assert_eq!(
+            rest,
+            [
+                (SOON_US, "second"),
+                (SOON_US, "third"),
+                (SOON_US + 1, "last")
+            ]
+        );
     }
 }

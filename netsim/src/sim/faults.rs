@@ -34,7 +34,11 @@ impl FaultInjector {
         for (index, fault) in plan.faults.iter().enumerate() {
             ctx.schedule_at(fault.at_ms * MS, SimEvent::Fault(index));
         }
-        Self { faults: plan.faults.clone(), keep_nodes_down: plan.conditions.keep_nodes_down, cuts: BTreeMap::new() }
+        Self {
+            faults: plan.faults.clone(),
+            keep_nodes_down: plan.conditions.keep_nodes_down,
+            cuts: BTreeMap::new(),
+        }
     }
 
     /// Starts the planned fault with this index.
@@ -46,41 +50,65 @@ impl FaultInjector {
         let node_count = cluster.nodes.len();
         let duration_us = fault.duration_ms() * MS;
         let is_checked = matches!(fault, Fault::PowerOffOthers { .. }) && ctx.is_fault_free();
-        cluster.check.survivors.record_fault(ctx.now, is_checked.then_some(duration_us));
+        cluster
+            .check
+            .survivors
+            .record_fault(ctx.now, is_checked.then_some(duration_us));
         ctx.mark_disturbed(duration_us);
         if fault.disrupts_communication() {
             ctx.mark_disconnected(duration_us);
         }
         ctx.log(None, || format!("fault: {fault:?}"));
         mark_on_timeline(ctx, &cluster.nodes, &fault);
-        let schedule_end = |ctx: &mut Context| ctx.schedule_in(duration_us, SimEvent::EndFault(fault_index));
+        let schedule_end =
+            |ctx: &mut Context| ctx.schedule_in(duration_us, SimEvent::EndFault(fault_index));
         let until = ctx.now + duration_us;
         match fault {
-            Fault::Crash { node, power_loss, .. } => crash(ctx, cluster, node % node_count, duration_us, power_loss),
+            Fault::Crash {
+                node, power_loss, ..
+            } => crash(ctx, cluster, node % node_count, duration_us, power_loss),
             Fault::CrashLeader { .. } => {
                 if let Some(node) = cluster.nodes.leader(ctx.now) {
                     crash(ctx, cluster, node, duration_us, false);
                 }
             }
             Fault::PowerOffOthers { survivors, .. } => {
-                for node in (0..node_count).filter(|n| survivors.iter().all(|survivor| survivor % node_count != *n)) {
+                for node in (0..node_count)
+                    .filter(|n| survivors.iter().all(|survivor| survivor % node_count != *n))
+                {
                     crash(ctx, cluster, node, duration_us, true);
                 }
             }
             Fault::Restart { node, .. } => restart(ctx, cluster, node % node_count, duration_us),
-            Fault::Upgrade { node, .. } => install(ctx, cluster, node % node_count, NEXT_RELEASE, duration_us),
-            Fault::Downgrade { node, .. } => {
-                install(ctx, cluster, node % node_count, VersionRange::CURRENT, duration_us)
+            Fault::Upgrade { node, .. } => {
+                install(ctx, cluster, node % node_count, NEXT_RELEASE, duration_us)
             }
-            Fault::Partition { from, to, bidirectional, .. } => {
-                let pairs: Vec<(usize, usize)> =
-                    from.iter().flat_map(|a| to.iter().map(move |b| (a % node_count, b % node_count))).collect();
+            Fault::Downgrade { node, .. } => install(
+                ctx,
+                cluster,
+                node % node_count,
+                VersionRange::CURRENT,
+                duration_us,
+            ),
+            Fault::Partition {
+                from,
+                to,
+                bidirectional,
+                ..
+            } => {
+                let pairs: Vec<(usize, usize)> = from
+                    .iter()
+                    .flat_map(|a| to.iter().map(move |b| (a % node_count, b % node_count)))
+                    .collect();
                 self.cut_pairs(ctx, cluster, fault_index, pairs, bidirectional);
                 schedule_end(ctx);
             }
             Fault::IsolateLeader { bidirectional, .. } => {
                 if let Some(leader) = cluster.nodes.leader(ctx.now) {
-                    let pairs = (0..node_count).filter(|n| *n != leader).map(|n| (leader, n)).collect();
+                    let pairs = (0..node_count)
+                        .filter(|n| *n != leader)
+                        .map(|n| (leader, n))
+                        .collect();
                     self.cut_pairs(ctx, cluster, fault_index, pairs, bidirectional);
                     schedule_end(ctx);
                 }
@@ -88,7 +116,13 @@ impl FaultInjector {
             Fault::IsolateLeaderCrashOthers { down_ms, .. } => {
                 if let Some(leader) = cluster.nodes.leader(ctx.now) {
                     let others: Vec<usize> = (0..node_count).filter(|n| *n != leader).collect();
-                    self.cut_pairs(ctx, cluster, fault_index, others.iter().map(|n| (leader, *n)).collect(), true);
+                    self.cut_pairs(
+                        ctx,
+                        cluster,
+                        fault_index,
+                        others.iter().map(|n| (leader, *n)).collect(),
+                        true,
+                    );
                     schedule_end(ctx);
                     for node in others {
                         crash(ctx, cluster, node, down_ms * MS, false);
@@ -113,8 +147,12 @@ impl FaultInjector {
                 cluster.nodes[node % node_count].slow_until = until;
                 cluster.nodes[node % node_count].slow_cost_us = cost_us;
             }
-            Fault::ClockJump { node, offset_ms } => cluster.nodes[node % node_count].clock.jump(offset_ms),
-            Fault::LargeClockJump { node, offset_ms, .. } => {
+            Fault::ClockJump { node, offset_ms } => {
+                cluster.nodes[node % node_count].clock.jump(offset_ms)
+            }
+            Fault::LargeClockJump {
+                node, offset_ms, ..
+            } => {
                 if start_large_clock_jump(ctx, cluster, node % node_count, offset_ms) {
                     schedule_end(ctx);
                 }
@@ -123,24 +161,57 @@ impl FaultInjector {
                 cluster.nodes[node % node_count].disk.slow_until = until;
                 cluster.nodes[node % node_count].disk.slow_us = extra_ms * MS;
             }
-            Fault::DiskFull { node, .. } => cluster.nodes[node % node_count].disk.full_until = until,
-            Fault::DiskPressure { node, .. } => cluster.nodes[node % node_count].short_of_space_until = Some(until),
-            Fault::DiskRollback { node, snapshot_age_ms, .. } => {
-                roll_back_disk(ctx, cluster, node % node_count, snapshot_age_ms * MS, duration_us);
+            Fault::DiskFull { node, .. } => {
+                cluster.nodes[node % node_count].disk.full_until = until
             }
-            Fault::EngineDown { node, .. } => cluster.engine_down(ctx, node % node_count, duration_us, false),
-            Fault::EngineRestart { node, .. } => cluster.engine_down(ctx, node % node_count, duration_us, true),
-            Fault::EngineHang { node, .. } => hang_engine(ctx, cluster, node % node_count, duration_us),
-            Fault::PullsFail { node, .. } => cluster.nodes[node % node_count].engine.pulls_fail_until = until,
-            Fault::StartsFail { node, .. } => cluster.nodes[node % node_count].engine.starts_fail_until = until,
+            Fault::DiskPressure { node, .. } => {
+                cluster.nodes[node % node_count].short_of_space_until = Some(until)
+            }
+            Fault::DiskRollback {
+                node,
+                snapshot_age_ms,
+                ..
+            } => {
+                roll_back_disk(
+                    ctx,
+                    cluster,
+                    node % node_count,
+                    snapshot_age_ms * MS,
+                    duration_us,
+                );
+            }
+            Fault::EngineDown { node, .. } => {
+                cluster.engine_down(ctx, node % node_count, duration_us, false)
+            }
+            Fault::EngineRestart { node, .. } => {
+                cluster.engine_down(ctx, node % node_count, duration_us, true)
+            }
+            Fault::EngineHang { node, .. } => {
+                hang_engine(ctx, cluster, node % node_count, duration_us)
+            }
+            Fault::PullsFail { node, .. } => {
+                cluster.nodes[node % node_count].engine.pulls_fail_until = until
+            }
+            Fault::StartsFail { node, .. } => {
+                cluster.nodes[node % node_count].engine.starts_fail_until = until
+            }
             Fault::EngineResponsesLost { node, .. } => {
                 cluster.nodes[node % node_count].engine.replies_lost_until = until
             }
-            Fault::EngineEventsLost { node, .. } => cluster.nodes[node % node_count].engine.events_lost_until = until,
-            Fault::NetworkStall { node, .. } => cluster.net.stalls.push((node % node_count, ctx.now, until)),
+            Fault::EngineEventsLost { node, .. } => {
+                cluster.nodes[node % node_count].engine.events_lost_until = until
+            }
+            Fault::NetworkStall { node, .. } => {
+                cluster.net.stalls.push((node % node_count, ctx.now, until))
+            }
             Fault::StaggeredStalls { stalls } => {
-                let to_interval =
-                    |s: &Stall| (s.node % node_count, ctx.now + s.from_ms * MS, ctx.now + s.until_ms * MS);
+                let to_interval = |s: &Stall| {
+                    (
+                        s.node % node_count,
+                        ctx.now + s.from_ms * MS,
+                        ctx.now + s.until_ms * MS,
+                    )
+                };
                 let stalls: Vec<_> = stalls.iter().map(to_interval).collect();
                 cluster.net.stalls.extend(stalls);
             }
@@ -166,7 +237,9 @@ impl FaultInjector {
                 hang_engine(ctx, cluster, node, duration_us);
                 schedule_end(ctx);
             }
-            Fault::ReplaceMachine { node, .. } => replace_machine(ctx, cluster, node % node_count, duration_us),
+            Fault::ReplaceMachine { node, .. } => {
+                replace_machine(ctx, cluster, node % node_count, duration_us)
+            }
             Fault::KillContainer { node, nth } => {
                 let (engine, host) = cluster.nodes[node % node_count].engine_and_host();
                 engine.kill_nth(ctx, host, nth);
@@ -177,14 +250,20 @@ impl FaultInjector {
     /// Ends the planned fault with this index.
     pub fn end(&mut self, ctx: &mut Context, cluster: &mut Cluster, fault_index: usize) {
         match &self.faults[fault_index].fault {
-            Fault::LargeClockJump { node, replace_after_ms, .. } => {
+            Fault::LargeClockJump {
+                node,
+                replace_after_ms,
+                ..
+            } => {
                 let (node, replace_after_ms) = (node % cluster.nodes.len(), *replace_after_ms);
                 end_large_clock_jump(ctx, cluster, fault_index, node, replace_after_ms);
             }
             Fault::Partition { .. }
             | Fault::RingPartition { .. }
             | Fault::IsolateLeader { .. }
-            | Fault::IsolateLeaderCrashOthers { .. } => self.reconnect_pairs(ctx, cluster, fault_index),
+            | Fault::IsolateLeaderCrashOthers { .. } => {
+                self.reconnect_pairs(ctx, cluster, fault_index)
+            }
             Fault::PacketLoss { .. } => cluster.net.end_packet_loss(),
             Fault::Latency { .. } => cluster.net.extra_us = 0,
             Fault::BandwidthLimit { .. } => cluster.net.bytes_per_s = 0,
@@ -244,8 +323,9 @@ impl FaultInjector {
             let (engine, host) = node.engine_and_host();
             engine.end_faults(ctx, host);
         }
-        let down: Vec<usize> =
-            (0..cluster.nodes.len()).filter(|n| cluster.nodes[*n].core.is_none() && !cluster.nodes[*n].gone).collect();
+        let down: Vec<usize> = (0..cluster.nodes.len())
+            .filter(|n| cluster.nodes[*n].core.is_none() && !cluster.nodes[*n].gone)
+            .collect();
         let mut dead = Vec::new();
         for node in down {
             if self.keep_nodes_down
@@ -258,7 +338,9 @@ impl FaultInjector {
                 ctx.schedule_in(MS, SimEvent::Start { node });
             }
         }
-        ctx.log(None, || format!("FAULTS ENDED; nodes that stay down: {dead:?}"));
+        ctx.log(None, || {
+            format!("FAULTS ENDED; nodes that stay down: {dead:?}")
+        });
         remove_replaced(ctx, cluster);
     }
 }
@@ -279,7 +361,11 @@ fn mark_on_timeline(ctx: &mut Context, nodes: &Nodes, fault: &Fault) {
         if affected.is_empty() && !affects_all_nodes {
             affected.extend(nodes.leader(now));
         }
-        TimelineEvent::Fault { nodes: affected, until: now + fault.duration_ms() * MS, label: format!("{fault:?}") }
+        TimelineEvent::Fault {
+            nodes: affected,
+            until: now + fault.duration_ms() * MS,
+            label: format!("{fault:?}"),
+        }
     });
 }
 
@@ -289,7 +375,10 @@ fn distant_pairs(ring: &[usize]) -> Vec<(usize, usize)> {
     let reach = (ring.len() / 2).div_ceil(2);
     let apart = |a: usize, b: usize| a.abs_diff(b).min(ring.len() - a.abs_diff(b)) > reach;
     let all_pairs = (0..ring.len()).flat_map(|a| (0..a).map(move |b| (a, b)));
-    all_pairs.filter(|(a, b)| apart(*a, *b)).map(|(a, b)| (ring[a], ring[b])).collect()
+    all_pairs
+        .filter(|(a, b)| apart(*a, *b))
+        .map(|(a, b)| (ring[a], ring[b]))
+        .collect()
 }
 
 fn hang_engine(ctx: &mut Context, cluster: &mut Cluster, n: usize, duration_us: u64) {
@@ -298,8 +387,16 @@ fn hang_engine(ctx: &mut Context, cluster: &mut Cluster, n: usize, duration_us: 
 }
 
 /// Powers a machine off, restores its disk from a snapshot, and starts it after `down_us`.
-fn roll_back_disk(ctx: &mut Context, cluster: &mut Cluster, n: usize, min_age_us: u64, down_us: u64) {
-    if cluster.nodes[n].gone || cannot_recover_promises(cluster, n) && ctx.is_exempt(Exemption::RestoreWithoutVoters) {
+fn roll_back_disk(
+    ctx: &mut Context,
+    cluster: &mut Cluster,
+    n: usize,
+    min_age_us: u64,
+    down_us: u64,
+) {
+    if cluster.nodes[n].gone
+        || cannot_recover_promises(cluster, n) && ctx.is_exempt(Exemption::RestoreWithoutVoters)
+    {
         return;
     }
     cluster.stop_process(ctx, n, false, true);
@@ -314,7 +411,12 @@ fn roll_back_disk(ctx: &mut Context, cluster: &mut Cluster, n: usize, min_age_us
 
 /// Moves a node's wall clock by days, and returns whether it did. A forward jump requires that a
 /// quorum survives without the node, because the node will be replaced.
-fn start_large_clock_jump(ctx: &mut Context, cluster: &mut Cluster, n: usize, offset_ms: i64) -> bool {
+fn start_large_clock_jump(
+    ctx: &mut Context,
+    cluster: &mut Cluster,
+    n: usize,
+    offset_ms: i64,
+) -> bool {
     let is_ahead = offset_ms > 0;
     if cluster.nodes[n].core.is_none()
         || cluster.nodes[n].clock_jump_ms != 0
@@ -323,7 +425,11 @@ fn start_large_clock_jump(ctx: &mut Context, cluster: &mut Cluster, n: usize, of
     {
         return false;
     }
-    ctx.coverage.hit(if is_ahead { "a wall clock was days ahead" } else { "a wall clock was days behind" });
+    ctx.coverage.hit(if is_ahead {
+        "a wall clock was days ahead"
+    } else {
+        "a wall clock was days behind"
+    });
     cluster.nodes[n].clock.jump(offset_ms);
     cluster.nodes[n].clock_jump_ms = offset_ms;
     cluster.nodes[n].writes_rejected = is_ahead;
@@ -332,7 +438,13 @@ fn start_large_clock_jump(ctx: &mut Context, cluster: &mut Cluster, n: usize, of
 
 /// Corrects the clock on the first call. After a forward jump, later calls replace the machine
 /// as soon as a quorum survives without it.
-fn end_large_clock_jump(ctx: &mut Context, cluster: &mut Cluster, fault_index: usize, n: usize, replace_after_ms: u64) {
+fn end_large_clock_jump(
+    ctx: &mut Context,
+    cluster: &mut Cluster,
+    fault_index: usize,
+    n: usize,
+    replace_after_ms: u64,
+) {
     if cluster.nodes[n].clock_jump_ms != 0 {
         cluster.nodes[n].correct_clock();
         if cluster.nodes[n].writes_rejected {
@@ -356,7 +468,8 @@ fn replace_machine(ctx: &mut Context, cluster: &mut Cluster, n: usize, duration_
         return;
     }
     cluster.replace_machine(ctx, n);
-    ctx.coverage.hit("a machine was replaced by one with an empty disk");
+    ctx.coverage
+        .hit("a machine was replaced by one with an empty disk");
     ctx.schedule_in(duration_us, SimEvent::Start { node: n });
 }
 
@@ -364,9 +477,21 @@ fn may_destroy(ctx: &mut Context, cluster: &Cluster, n: usize) -> bool {
     quorum_survives_without(cluster, n, &[]) || !ctx.is_exempt(Exemption::QuorumLoss)
 }
 
-fn crash(ctx: &mut Context, cluster: &mut Cluster, node: usize, duration_us: u64, power_loss: bool) {
+fn crash(
+    ctx: &mut Context,
+    cluster: &mut Cluster,
+    node: usize,
+    duration_us: u64,
+    power_loss: bool,
+) {
     if cluster.nodes[node].core.is_some() {
-        ctx.log(Some(node), || if power_loss { "POWER CUT".into() } else { "KILLED".into() });
+        ctx.log(Some(node), || {
+            if power_loss {
+                "POWER CUT".into()
+            } else {
+                "KILLED".into()
+            }
+        });
         cluster.stop_process(ctx, node, false, power_loss);
         ctx.schedule_in(duration_us, SimEvent::Start { node });
     }
@@ -383,7 +508,13 @@ fn restart(ctx: &mut Context, cluster: &mut Cluster, node: usize, duration_us: u
     ctx.schedule_at(restart_at, SimEvent::Start { node });
 }
 
-fn install(ctx: &mut Context, cluster: &mut Cluster, node: usize, release: VersionRange, duration_us: u64) {
+fn install(
+    ctx: &mut Context,
+    cluster: &mut Cluster,
+    node: usize,
+    release: VersionRange,
+    duration_us: u64,
+) {
     cluster.nodes[node].installed_release = release;
     restart(ctx, cluster, node, duration_us);
 }
@@ -397,13 +528,31 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
     if cluster.nodes.replaced.is_empty() || !cluster.nodes.iter().any(|node| node.was_restored) {
         return;
     }
-    let Some(node) = cluster.nodes.responsive(0, ctx.now).find(|n| !cluster.nodes[*n].is_worker()) else { return };
-    let Some(core) = cluster.nodes[node].core.as_ref() else { return };
+    let Some(node) = cluster
+        .nodes
+        .responsive(0, ctx.now)
+        .find(|n| !cluster.nodes[*n].is_worker())
+    else {
+        return;
+    };
+    let Some(core) = cluster.nodes[node].core.as_ref() else {
+        return;
+    };
     let is_removed = |id: &NodeId| {
-        let value = core.inspect().store().record(&Key::NodeSpec(*id)).and_then(|record| record.value.as_ref());
+        let value = core
+            .inspect()
+            .store()
+            .record(&Key::NodeSpec(*id))
+            .and_then(|record| record.value.as_ref());
         matches!(value, Some(Value::NodeSpec(spec)) if spec.removed)
     };
-    let remaining: Vec<NodeId> = cluster.nodes.replaced.iter().copied().filter(|id| !is_removed(id)).collect();
+    let remaining: Vec<NodeId> = cluster
+        .nodes
+        .replaced
+        .iter()
+        .copied()
+        .filter(|id| !is_removed(id))
+        .collect();
     if remaining.is_empty() || !ctx.is_exempt(Exemption::LostMachinesAfterRestore) {
         return;
     }
@@ -420,18 +569,31 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
 pub fn power_off_stranded_node(ctx: &mut Context, cluster: &mut Cluster) {
     let is_stranded = |(n, core): &(usize, &Core)| {
         let node = &cluster.nodes[*n];
-        let mut others = cluster.nodes.iter().filter(|other| other.id != node.id && !other.gone).peekable();
+        let mut others = cluster
+            .nodes
+            .iter()
+            .filter(|other| other.id != node.id && !other.gone)
+            .peekable();
         node.was_restored
             && others.peek().is_some()
             && others.all(|other| {
-                other.banned.contains_key(&node.id) && core.inspect().membership().member_generation(other.id).is_none()
+                other.banned.contains_key(&node.id)
+                    && core
+                        .inspect()
+                        .membership()
+                        .member_generation(other.id)
+                        .is_none()
             })
     };
-    let Some((n, _)) = cluster.nodes.running_cores().find(is_stranded) else { return };
+    let Some((n, _)) = cluster.nodes.running_cores().find(is_stranded) else {
+        return;
+    };
     if !ctx.is_exempt(Exemption::StrandedNode) {
         return;
     }
-    ctx.log(Some(n), || "powered off: it was removed and has no member to contact".to_owned());
+    ctx.log(Some(n), || {
+        "powered off: it was removed and has no member to contact".to_owned()
+    });
     cluster.nodes[n].gone = true;
     cluster.stop_process(ctx, n, false, true);
 }
@@ -442,7 +604,12 @@ pub fn power_off_stranded_node(ctx: &mut Context, cluster: &mut Cluster) {
 /// recovering themselves. Neither is possible if a voter is permanently lost and too few others
 /// remain (seed 32494, profile rewind, 600 s).
 fn cannot_recover_promises(cluster: &Cluster, node: usize) -> bool {
-    let lost = |voter: &NodeId| cluster.nodes.index_of(*voter).is_none_or(|n| cluster.nodes[n].gone);
+    let lost = |voter: &NodeId| {
+        cluster
+            .nodes
+            .index_of(*voter)
+            .is_none_or(|n| cluster.nodes[n].gone)
+    };
     cluster.voters.iter().any(lost) && !quorum_survives_without(cluster, node, &[])
 }
 
@@ -453,27 +620,53 @@ fn cannot_recover_promises(cluster: &Cluster, node: usize) -> bool {
 /// confirmed in time (seed 30368, profile rewind, 600 s).
 fn quorum_survives_without(cluster: &Cluster, node: usize, dead: &[usize]) -> bool {
     let on_disk = |n: &Node| n.disk.image().lease().map(|lease| lease.voter_set);
-    let in_use = |n: &Node| n.core.as_ref().map(|c| c.inspect().lease().voter_set().clone());
-    let known: Vec<VoterSet> = cluster.nodes.iter().flat_map(|n| [on_disk(n), in_use(n)]).flatten().collect();
+    let in_use = |n: &Node| {
+        n.core
+            .as_ref()
+            .map(|c| c.inspect().lease().voter_set().clone())
+    };
+    let known: Vec<VoterSet> = cluster
+        .nodes
+        .iter()
+        .flat_map(|n| [on_disk(n), in_use(n)])
+        .flatten()
+        .collect();
     let latest = known.iter().map(|set| set.id).max();
-    let is_relevant = |set: &&VoterSet| Some(set.id) == latest || set.voters.contains(&cluster.nodes[node].id);
+    let is_relevant =
+        |set: &&VoterSet| Some(set.id) == latest || set.voters.contains(&cluster.nodes[node].id);
     let remaining: Vec<_> = (0..cluster.nodes.len())
         .filter(|n| *n != node && !dead.contains(n) && !cluster.nodes[*n].gone)
         // A node with a restored disk cannot vote until it has recovered its promises.
         .filter(|n| {
             !cluster.nodes[*n].starts_from_snapshot
-                && cluster.nodes[*n].core.as_ref().is_none_or(|c| !c.inspect().lease().is_recovering())
+                && cluster.nodes[*n]
+                    .core
+                    .as_ref()
+                    .is_none_or(|c| !c.inspect().lease().is_recovering())
         })
         // A node whose writes are rejected will be replaced. A removed node is already banned
         // by others (seed 234, profile one).
         .filter(|n| !cluster.nodes[*n].writes_rejected)
-        .filter(|n| !cluster.nodes.iter().any(|other| other.banned.contains_key(&cluster.nodes[*n].id)))
+        .filter(|n| {
+            !cluster
+                .nodes
+                .iter()
+                .any(|other| other.banned.contains_key(&cluster.nodes[*n].id))
+        })
         .map(|n| cluster.nodes[n].id)
         .filter(|id| !is_worker_anywhere(cluster, *id))
         .collect();
-    let committed_has_majority =
-        cluster.voters.iter().filter(|v| remaining.contains(v)).count() * 2 > cluster.voters.len();
-    known.iter().filter(is_relevant).all(|set| set.is_majority(&remaining))
+    let committed_has_majority = cluster
+        .voters
+        .iter()
+        .filter(|v| remaining.contains(v))
+        .count()
+        * 2
+        > cluster.voters.len();
+    known
+        .iter()
+        .filter(is_relevant)
+        .all(|set| set.is_majority(&remaining))
         && committed_has_majority
         && remaining.len() >= 2
 }
@@ -484,7 +677,11 @@ fn is_worker_anywhere(cluster: &Cluster, id: NodeId) -> bool {
         let key = Key::Admission(id);
         let value = match &node.core {
             Some(core) => core.inspect().store().get(&key).cloned(),
-            None => node.disk.image().record(&key).and_then(|record| record.value),
+            None => node
+                .disk
+                .image()
+                .record(&key)
+                .and_then(|record| record.value),
         };
         matches!(value, Some(Value::Admission(admission)) if admission.role == Role::Worker)
     })

@@ -45,8 +45,16 @@ fn key_bytes(node: NodeId, number: u64) -> [u8; 32] {
 impl Identity {
     /// Creates an identity that no other key has endorsed.
     pub fn new(node: NodeId, role: Role) -> Self {
-        let own = Endorsement { node, key: PublicKey(key_bytes(node, 0)), role };
-        Self { chain: vec![own], full_nodes: BTreeMap::new(), key_generation: 0 }
+        let own = Endorsement {
+            node,
+            key: PublicKey(key_bytes(node, 0)),
+            role,
+        };
+        Self {
+            chain: vec![own],
+            full_nodes: BTreeMap::new(),
+            key_generation: 0,
+        }
     }
 
     /// Returns the role with which the node joined.
@@ -62,22 +70,39 @@ impl Identity {
     /// Returns the node's public keys.
     pub fn keys(&self) -> NodeKeys {
         let encryption = encryption_public_key(&self.secrets([0; 32]).encryption_key);
-        NodeKeys { signing: self.signing_key(), encryption }
+        NodeKeys {
+            signing: self.signing_key(),
+            encryption,
+        }
     }
 
     /// Returns the secrets for one run of the core.
     pub fn secrets(&self, entropy: [u8; 32]) -> NodeSecrets {
-        NodeSecrets { encryption_key: key_bytes(self.chain[0].node, u64::MAX), entropy }
+        NodeSecrets {
+            encryption_key: key_bytes(self.chain[0].node, u64::MAX),
+            entropy,
+        }
     }
 
     /// Returns the values with which a founder admits this node in its first write.
     pub fn initial_values(&self, hostname: String, founder: NodeId) -> Vec<(Key, Value)> {
         let Endorsement { node, role, .. } = self.chain[0];
         let (keys, admitted) = (self.keys(), WallTime(0));
-        let admission =
-            Admission { node, role, keys, hostname, admitted_by: founder, token: None, source: None, admitted };
+        let admission = Admission {
+            node,
+            role,
+            keys,
+            hostname,
+            admitted_by: founder,
+            token: None,
+            source: None,
+            admitted,
+        };
         let mut values = vec![(Key::Admission(node), Value::Admission(admission))];
-        values.extend((role == Role::Worker).then(|| (Key::NodeSpec(node), Value::NodeSpec(NodeSpec::new(node)))));
+        values.extend(
+            (role == Role::Worker)
+                .then(|| (Key::NodeSpec(node), Value::NodeSpec(NodeSpec::new(node)))),
+        );
         values
     }
 
@@ -92,13 +117,23 @@ impl Identity {
         let mut chain = Self::new(node, role).chain;
         chain.extend(self.chain.iter().take(MAX_ENDORSEMENTS - 1));
         members.retain(|_, entry| entry.role == Role::Full);
-        Self { chain, full_nodes: members, key_generation }
+        Self {
+            chain,
+            full_nodes: members,
+            key_generation,
+        }
     }
 
     /// Replaces the signing key with one that the current key endorses.
     pub fn rotate(&mut self, key_generation: u64) {
         let own = self.chain[0];
-        self.chain.insert(0, Endorsement { key: PublicKey(key_bytes(own.node, key_generation)), ..own });
+        self.chain.insert(
+            0,
+            Endorsement {
+                key: PublicKey(key_bytes(own.node, key_generation)),
+                ..own
+            },
+        );
         self.chain.truncate(MAX_ENDORSEMENTS);
         self.key_generation = key_generation;
     }
@@ -118,7 +153,10 @@ impl Roster {
         let Endorsement { node, key, role } = identity.chain[0];
         let mut members = identity.full_nodes.clone();
         members.insert(node, RosterEntry { key, role });
-        Self { members, has_records: identity.full_nodes.is_empty() }
+        Self {
+            members,
+            has_records: identity.full_nodes.is_empty(),
+        }
     }
 
     /// Adds or replaces entries in the list of the node `local_id`.
@@ -138,7 +176,9 @@ impl Roster {
         // Once the chain has reached a listed node, only that node's earlier keys may follow.
         let mut listed_node = None;
         for endorsement in &peer.chain {
-            if is_removed(endorsement.node) || listed_node.is_some_and(|node| node != endorsement.node) {
+            if is_removed(endorsement.node)
+                || listed_node.is_some_and(|node| node != endorsement.node)
+            {
                 return false;
             }
             match self.members.get(&endorsement.node) {

@@ -43,25 +43,49 @@ impl Mesh {
         for id in self.waiting.drain(..) {
             ctx.schedule_in(0, SimEvent::ClientTry(id));
         }
-        *self = Self { node, generation, ..Self::default() };
+        *self = Self {
+            node,
+            generation,
+            ..Self::default()
+        };
     }
 
     fn schedule(&self, ctx: &mut Context, after: u64, event: MeshSimEvent) {
-        ctx.schedule_in(after, SimEvent::Mesh { node: self.node, generation: self.generation, event });
+        ctx.schedule_in(
+            after,
+            SimEvent::Mesh {
+                node: self.node,
+                generation: self.generation,
+                event,
+            },
+        );
     }
 
     /// Schedules the activation of a route table. Tables are applied in order.
-    pub fn publish(&mut self, ctx: &mut Context, rng: &mut Rng, version: u64, table: Arc<RouteTable>) {
+    pub fn publish(
+        &mut self,
+        ctx: &mut Context,
+        rng: &mut Rng,
+        version: u64,
+        table: Arc<RouteTable>,
+    ) {
         self.published = table.clone();
         self.applies_at = (ctx.now + 200 + rng.exponential(2 * MS)).max(self.applies_at);
-        self.schedule(ctx, self.applies_at - ctx.now, MeshSimEvent::Apply(version, table));
+        self.schedule(
+            ctx,
+            self.applies_at - ctx.now,
+            MeshSimEvent::Apply(version, table),
+        );
     }
 
     /// Activates a route table. The core is notified once no request that used the previous table
     /// is in transit.
     pub fn apply(&mut self, ctx: &mut Context, version: u64, table: Arc<RouteTable>) {
         self.table = table;
-        let wait = self.in_transit_until.saturating_sub(ctx.now).min(MAX_IN_TRANSIT_WAIT_US);
+        let wait = self
+            .in_transit_until
+            .saturating_sub(ctx.now)
+            .min(MAX_IN_TRANSIT_WAIT_US);
         self.schedule(ctx, wait + 50, MeshSimEvent::Applied(version));
     }
 
@@ -73,7 +97,11 @@ impl Mesh {
     /// Returns the event for the core if the connections of a task have drained. Otherwise checks
     /// again later.
     pub fn check_drained(&self, ctx: &mut Context, task: TaskId) -> Option<Event> {
-        if self.open.get(&task).is_none_or(|open| open.values().all(|last| ctx.now - last >= DRAIN_IDLE_US)) {
+        if self
+            .open
+            .get(&task)
+            .is_none_or(|open| open.values().all(|last| ctx.now - last >= DRAIN_IDLE_US))
+        {
             return Some(Event::Mesh(MeshEvent::Drained { task }));
         }
         self.schedule(ctx, 20 * MS, MeshSimEvent::CheckDrained(task));
@@ -82,7 +110,11 @@ impl Mesh {
 
     /// Returns the backends of `port` in the order in which the next request tries them, or `None` if
     /// `table` does not publish the port.
-    pub fn next_backends<'a>(&mut self, table: &'a RouteTable, port: Port) -> Option<Vec<&'a Backend>> {
+    pub fn next_backends<'a>(
+        &mut self,
+        table: &'a RouteTable,
+        port: Port,
+    ) -> Option<Vec<&'a Backend>> {
         let mut backends: Vec<&Backend> = table.ports.get(&port)?.iter().collect();
         self.round_robin = self.round_robin.wrapping_add(1);
         let first = self.round_robin.checked_rem(backends.len()).unwrap_or(0);
@@ -96,7 +128,10 @@ impl Mesh {
 
     /// Returns whether the next request on a split port goes to the canary group.
     pub fn next_is_canary(&mut self, port: Port, percent: u8) -> bool {
-        self.cursors.entry(port).or_default().next_is_canary(percent)
+        self.cursors
+            .entry(port)
+            .or_default()
+            .next_is_canary(percent)
     }
 
     /// Records that a request routed with the active table is in transit until `until`.

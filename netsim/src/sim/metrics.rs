@@ -54,12 +54,20 @@ pub fn count(traffic: &mut Traffic, bytes: &[u8]) {
 fn message_kind(bytes: &[u8]) -> MessageKind {
     static TAGS: OnceLock<Vec<(u8, MessageKind)>> = OnceLock::new();
     let tags = TAGS.get_or_init(|| {
-        let ballot = Term { round: 0, node: NodeId::from_u128(0) };
+        let ballot = Term {
+            round: 0,
+            node: NodeId::from_u128(0),
+        };
         let membership_messages = [
             Message::Gossip(Vec::new()),
-            Message::Members { members: Vec::new(), reply_requested: false },
+            Message::Members {
+                members: Vec::new(),
+                reply_requested: false,
+            },
             Message::Leaving,
-            Message::MemberHashes { buckets: Vec::new() },
+            Message::MemberHashes {
+                buckets: Vec::new(),
+            },
             Message::MemberBuckets {
                 bucket_count: 1,
                 buckets: BTreeSet::new(),
@@ -68,9 +76,14 @@ fn message_kind(bytes: &[u8]) -> MessageKind {
             },
         ];
         let tag = |message: &Message| codec::encode(message).get(2).copied().unwrap_or_default();
-        let mut tags: Vec<(u8, MessageKind)> =
-            membership_messages.iter().map(|m| (tag(m), MessageKind::Members)).collect();
-        tags.push((tag(&Message::Lease(LeaseMessage::Release { ballot })), MessageKind::Lease));
+        let mut tags: Vec<(u8, MessageKind)> = membership_messages
+            .iter()
+            .map(|m| (tag(m), MessageKind::Members))
+            .collect();
+        tags.push((
+            tag(&Message::Lease(LeaseMessage::Release { ballot })),
+            MessageKind::Lease,
+        ));
         tags
     });
     let found = tags.iter().find(|(tag, _)| Some(tag) == bytes.get(2));
@@ -97,7 +110,9 @@ thread_local! {
 pub fn intern_record(record: Record) -> Arc<Record> {
     INTERNER.with_borrow_mut(|interner| {
         if interner.records.len() > 2 * interner.len_after_prune + 10_000 {
-            interner.records.retain(|_, record| Arc::strong_count(record) > 1);
+            interner
+                .records
+                .retain(|_, record| Arc::strong_count(record) > 1);
             interner.len_after_prune = interner.records.len();
         }
         match interner.records.get(&record.position()) {
@@ -142,9 +157,17 @@ impl Metrics {
 
     /// Records the time if `node` has just received the watched version.
     pub fn observe(&mut self, node: &Node, now: u64) {
-        let (Some((key, version)), Some(core)) = (&self.watched, &node.core) else { return };
+        let (Some((key, version)), Some(core)) = (&self.watched, &node.core) else {
+            return;
+        };
         let reached = &mut self.reached[node.index];
-        if reached.is_none() && core.inspect().store().index(key).is_some_and(|stored| stored >= *version) {
+        if reached.is_none()
+            && core
+                .inspect()
+                .store()
+                .index(key)
+                .is_some_and(|stored| stored >= *version)
+        {
             *reached = Some(now);
         }
     }
@@ -158,8 +181,19 @@ mod tests {
     #[test]
     fn interner_shares_equal_records_and_separates_different_ones() {
         let record = |hlc| {
-            let stamp = Stamp { term: Term::ZERO, hlc: Hlc(hlc), author: NodeId::from_u128(7) };
-            Record { key: Key::Cluster, value: None, stamp, seq: 1, extension: None, lineage: Default::default() }
+            let stamp = Stamp {
+                term: Term::ZERO,
+                hlc: Hlc(hlc),
+                author: NodeId::from_u128(7),
+            };
+            Record {
+                key: Key::Cluster,
+                value: None,
+                stamp,
+                seq: 1,
+                extension: None,
+                lineage: Default::default(),
+            }
         };
         let (first, second) = (intern_record(record(1)), intern_record(record(1)));
         assert!(Arc::ptr_eq(&first, &second));

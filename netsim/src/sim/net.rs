@@ -141,29 +141,43 @@ impl Net {
     /// closes other links on a timer. The simulator does so when it next uses the link.
     pub fn is_open(&self, nodes: &Nodes, from: usize, to: usize, now: u64) -> bool {
         let link = |a: usize, b: usize| self.links[a * self.nodes + b].as_deref();
-        let is_recent = |a, b| link(a, b).is_some_and(|link| now < link.last_sent_at + UNUSED_TIMEOUT_US);
-        let is_kept = || nodes[from].core.as_ref().is_some_and(|c| c.query().regular_peers().contains(&nodes[to].id));
+        let is_recent =
+            |a, b| link(a, b).is_some_and(|link| now < link.last_sent_at + UNUSED_TIMEOUT_US);
+        let is_kept = || {
+            nodes[from]
+                .core
+                .as_ref()
+                .is_some_and(|c| c.query().regular_peers().contains(&nodes[to].id))
+        };
         link(from, to).is_some_and(|link| matches!(link.state, LinkState::Up { .. }))
             && (is_recent(from, to) || is_recent(to, from) || is_kept())
     }
 
     /// Returns whether a partition blocks traffic from `from` to `to`.
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.links[from * self.nodes + to].as_ref().is_some_and(|link| link.cuts > 0)
+        self.links[from * self.nodes + to]
+            .as_ref()
+            .is_some_and(|link| link.cuts > 0)
     }
 
     /// Returns the end of the longest active stall that affects either node.
     fn stalled_until(&self, from: usize, to: usize, now: u64) -> Option<u64> {
-        let active = self
-            .stalls
-            .iter()
-            .filter(|(node, began, until)| (*node == from || *node == to) && (*began..*until).contains(&now));
+        let active = self.stalls.iter().filter(|(node, began, until)| {
+            (*node == from || *node == to) && (*began..*until).contains(&now)
+        });
         active.map(|(_, _, until)| *until).max()
     }
 
     /// Returns the delay that the bandwidth limit adds to a message, or `None` if a datagram is
     /// dropped because the queue is too long.
-    fn bandwidth_delay(&mut self, from: usize, to: usize, datagram: bool, bytes: usize, now: u64) -> Option<u64> {
+    fn bandwidth_delay(
+        &mut self,
+        from: usize,
+        to: usize,
+        datagram: bool,
+        bytes: usize,
+        now: u64,
+    ) -> Option<u64> {
         if self.bytes_per_s == 0 {
             return Some(0);
         }
@@ -193,7 +207,15 @@ impl Net {
     }
 
     /// Sends a datagram or a reliable message, and dials the link first if necessary.
-    pub fn send(&mut self, ctx: &mut Context, nodes: &Nodes, from: usize, to: usize, datagram: bool, bytes: Vec<u8>) {
+    pub fn send(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        from: usize,
+        to: usize,
+        datagram: bool,
+        bytes: Vec<u8>,
+    ) {
         self.sent += 1;
         self.bytes += bytes.len() as u64;
         metrics::count(&mut self.traffic, &bytes);
@@ -225,10 +247,20 @@ impl Net {
                 link.state = LinkState::Dialing(vec![(datagram, bytes)]);
                 let epoch = link.epoch;
                 let mut delay = self.latency() + self.latency() + self.latency();
-                while delay < HANDSHAKE_TIMEOUT_US && (self.is_packet_lost() || self.is_packet_lost()) {
+                while delay < HANDSHAKE_TIMEOUT_US
+                    && (self.is_packet_lost() || self.is_packet_lost())
+                {
                     delay += 200 * MS;
                 }
-                ctx.schedule_in(delay, SimEvent::Dialed { from, to, epoch, began: ctx.now });
+                ctx.schedule_in(
+                    delay,
+                    SimEvent::Dialed {
+                        from,
+                        to,
+                        epoch,
+                        began: ctx.now,
+                    },
+                );
             }
         }
     }
@@ -244,40 +276,77 @@ impl Net {
         epoch: u32,
         began: u64,
     ) -> Option<Event> {
-        if self.link(from, to).epoch != epoch || !matches!(self.link(from, to).state, LinkState::Dialing(_)) {
+        if self.link(from, to).epoch != epoch
+            || !matches!(self.link(from, to).state, LinkState::Dialing(_))
+        {
             return None;
         }
         let (local_id, peer_id) = (nodes[from].id, nodes[to].id);
-        let refused = nodes[to].banned.contains_key(&local_id) || nodes[from].banned.contains_key(&peer_id);
-        let reachable = nodes[to].core.is_some() && !self.is_cut_any(from, to) && nodes[to].paused_until <= ctx.now;
+        let refused =
+            nodes[to].banned.contains_key(&local_id) || nodes[from].banned.contains_key(&peer_id);
+        let reachable = nodes[to].core.is_some()
+            && !self.is_cut_any(from, to)
+            && nodes[to].paused_until <= ctx.now;
         let is_accepted = self.accepts(nodes, from, to);
         let is_trusted = is_accepted && self.accepts(nodes, to, from);
         if !reachable || refused || !is_trusted {
-            let until = began + if reachable { ADMISSION_WAIT_US } else { HANDSHAKE_TIMEOUT_US };
+            let until = began
+                + if reachable {
+                    ADMISSION_WAIT_US
+                } else {
+                    HANDSHAKE_TIMEOUT_US
+                };
             if !refused && until > ctx.now {
                 // Retry the handshake with backoff until it times out.
                 let backoff = (ctx.now - began).max(50 * MS);
-                ctx.schedule_in(backoff.min(until - ctx.now), SimEvent::Dialed { from, to, epoch, began });
+                ctx.schedule_in(
+                    backoff.min(until - ctx.now),
+                    SimEvent::Dialed {
+                        from,
+                        to,
+                        epoch,
+                        began,
+                    },
+                );
                 return None;
             }
             self.link(from, to).state = LinkState::Idle;
             if reachable && !refused {
-                ctx.log_verbose(Some(from), || format!("no link to n{to}: a credential is not accepted"));
-                ctx.coverage.hit("an unlisted node had its connection rejected");
+                ctx.log_verbose(Some(from), || {
+                    format!("no link to n{to}: a credential is not accepted")
+                });
+                ctx.coverage
+                    .hit("an unlisted node had its connection rejected");
             }
-            if let Some(record) = nodes[to].banned.get(&local_id).filter(|_| reachable && is_accepted) {
-                ctx.log(Some(from), || format!("n{to} rejected the connection: this node was removed"));
-                ctx.coverage.hit("a removed node had its connection rejected");
-                return Some(Event::RemovalRecord { from: peer_id, bytes: record.clone() });
+            if let Some(record) = nodes[to]
+                .banned
+                .get(&local_id)
+                .filter(|_| reachable && is_accepted)
+            {
+                ctx.log(Some(from), || {
+                    format!("n{to} rejected the connection: this node was removed")
+                });
+                ctx.coverage
+                    .hit("a removed node had its connection rejected");
+                return Some(Event::RemovalRecord {
+                    from: peer_id,
+                    bytes: record.clone(),
+                });
             }
             return None;
         }
         if self.checks_credentials && !nodes[to].roster.contains(local_id) {
-            ctx.coverage.hit("a node accepted an unlisted node because of its endorsement");
+            ctx.coverage
+                .hit("a node accepted an unlisted node because of its endorsement");
         }
         let (local_generation, peer_generation) = (nodes[from].generation, nodes[to].generation);
         let link = self.link(from, to);
-        let queue = match std::mem::replace(&mut link.state, LinkState::Up { generation: peer_generation }) {
+        let queue = match std::mem::replace(
+            &mut link.state,
+            LinkState::Up {
+                generation: peer_generation,
+            },
+        ) {
             LinkState::Dialing(queue) => queue,
             _ => Vec::new(),
         };
@@ -286,10 +355,13 @@ impl Net {
         // this node.
         let reverse = self.link(to, from);
         if !matches!(reverse.state, LinkState::Dialing(_)) {
-            if !matches!(reverse.state, LinkState::Up { generation } if generation == local_generation) {
+            if !matches!(reverse.state, LinkState::Up { generation } if generation == local_generation)
+            {
                 reverse.undelivered.clear();
             }
-            reverse.state = LinkState::Up { generation: local_generation };
+            reverse.state = LinkState::Up {
+                generation: local_generation,
+            };
             reverse.epoch += 1;
             reverse.closes_at = None;
         }
@@ -344,7 +416,15 @@ impl Net {
         if self.rng.permille(redeliver_permille) {
             let later = delay + self.rng.below(MAX_REDELIVERY_DELAY_US);
             ctx.coverage.hit("a message was redelivered later");
-            ctx.schedule_in(later, SimEvent::Deliver { from, to, generation, bytes: bytes.clone() });
+            ctx.schedule_in(
+                later,
+                SimEvent::Deliver {
+                    from,
+                    to,
+                    generation,
+                    bytes: bytes.clone(),
+                },
+            );
         }
         if datagram {
             if self.is_packet_lost() {
@@ -353,7 +433,15 @@ impl Net {
             let duplicate_permille = self.conditions.duplicate_permille;
             if self.rng.permille(duplicate_permille) {
                 let later = delay + self.latency();
-                ctx.schedule_in(later, SimEvent::Deliver { from, to, generation, bytes: bytes.clone() });
+                ctx.schedule_in(
+                    later,
+                    SimEvent::Deliver {
+                        from,
+                        to,
+                        generation,
+                        bytes: bytes.clone(),
+                    },
+                );
             }
         } else {
             // Each packet may be lost, and is retransmitted with exponential backoff.
@@ -372,15 +460,30 @@ impl Net {
             && let Some(label) = timeline_label(&bytes)
         {
             let arrives = ctx.now + delay;
-            ctx.mark(|| TimelineEvent::Sent { from, to, arrives, label });
+            ctx.mark(|| TimelineEvent::Sent {
+                from,
+                to,
+                arrives,
+                label,
+            });
         }
-        ctx.schedule_in(delay, SimEvent::Deliver { from, to, generation, bytes });
+        ctx.schedule_in(
+            delay,
+            SimEvent::Deliver {
+                from,
+                to,
+                generation,
+                bytes,
+            },
+        );
     }
 
     fn schedule_link_timeout(&mut self, ctx: &mut Context, from: usize, to: usize, after: u64) {
         let at = ctx.now + after;
         let link = self.link(from, to);
-        if matches!(link.state, LinkState::Up { .. }) && link.closes_at.is_none_or(|closes_at| closes_at > at) {
+        if matches!(link.state, LinkState::Up { .. })
+            && link.closes_at.is_none_or(|closes_at| closes_at > at)
+        {
             link.closes_at = Some(at);
             let epoch = link.epoch;
             ctx.schedule_at(at, SimEvent::LinkTimeout { from, to, epoch });
@@ -399,7 +502,10 @@ impl Net {
         let now = ctx.now;
         let is_open = self.is_open(nodes, from, to, now);
         let link = self.link(from, to);
-        if link.epoch != epoch || link.closes_at != Some(now) || !matches!(link.state, LinkState::Up { .. }) {
+        if link.epoch != epoch
+            || link.closes_at != Some(now)
+            || !matches!(link.state, LinkState::Up { .. })
+        {
             return None;
         }
         link.state = LinkState::Idle;
@@ -425,7 +531,12 @@ impl Net {
         for (a, b) in [(from, to), (to, from)] {
             let (generation, alive) = (nodes[b].generation, nodes[b].core.is_some());
             let link = self.link(a, b);
-            let LinkState::Up { generation: connected_generation } = link.state else { continue };
+            let LinkState::Up {
+                generation: connected_generation,
+            } = link.state
+            else {
+                continue;
+            };
             if connected_generation != generation || !alive {
                 continue;
             }
@@ -433,7 +544,15 @@ impl Net {
             let undelivered = std::mem::take(&mut link.undelivered);
             for bytes in undelivered {
                 let delay = self.latency() + self.rng.exponential(500 * MS);
-                ctx.schedule_in(delay, SimEvent::Deliver { from: a, to: b, generation, bytes });
+                ctx.schedule_in(
+                    delay,
+                    SimEvent::Deliver {
+                        from: a,
+                        to: b,
+                        generation,
+                        bytes,
+                    },
+                );
             }
         }
     }
@@ -441,7 +560,13 @@ impl Net {
     /// Closes the links of a node whose process has ended. Its peers detect that immediately after
     /// a graceful shutdown. After a crash they may detect it quickly, if the machine reports the
     /// closed port. Otherwise they wait for the idle timeout.
-    pub fn close_links_of(&mut self, ctx: &mut Context, node: usize, graceful: bool, power_loss: bool) {
+    pub fn close_links_of(
+        &mut self,
+        ctx: &mut Context,
+        node: usize,
+        graceful: bool,
+        power_loss: bool,
+    ) {
         for other in (0..self.nodes).filter(|o| *o != node) {
             let link = self.link(node, other);
             link.state = LinkState::Idle;
@@ -464,7 +589,8 @@ impl Net {
         for other in 0..nodes.len() {
             let link = self.links[node * self.nodes + other].as_deref();
             let is_up = link.is_some_and(|link| matches!(link.state, LinkState::Up { .. }));
-            let is_refused = is_up && nodes[other].core.is_some() && !self.accepts(nodes, node, other);
+            let is_refused =
+                is_up && nodes[other].core.is_some() && !self.accepts(nodes, node, other);
             if !is_refused && !nodes[node].banned.contains_key(&nodes[other].id) {
                 continue;
             }

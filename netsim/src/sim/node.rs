@@ -107,11 +107,20 @@ pub struct Node {
 impl Node {
     fn new(index: usize, plan: &Plan, rng: &mut Rng) -> Self {
         let conditions = &plan.conditions;
-        let ppm = rng.below(2 * u64::from(conditions.drift_ppm) + 1) as i64 - i64::from(conditions.drift_ppm);
-        let offset_ms = rng.below(2 * conditions.wall_offset_ms + 1) as i64 - conditions.wall_offset_ms as i64;
-        let restores_disks = plan.faults.iter().any(|f| matches!(f.fault, Fault::DiskRollback { .. }));
+        let ppm = rng.below(2 * u64::from(conditions.drift_ppm) + 1) as i64
+            - i64::from(conditions.drift_ppm);
+        let offset_ms =
+            rng.below(2 * conditions.wall_offset_ms + 1) as i64 - conditions.wall_offset_ms as i64;
+        let restores_disks = plan
+            .faults
+            .iter()
+            .any(|f| matches!(f.fault, Fault::DiskRollback { .. }));
         let id = NodeId::from_u128(rng.next_u128());
-        let planned_role = if index > 0 && conditions.workers.contains(&index) { Role::Worker } else { Role::Full };
+        let planned_role = if index > 0 && conditions.workers.contains(&index) {
+            Role::Worker
+        } else {
+            Role::Full
+        };
         Self {
             index,
             id,
@@ -160,12 +169,15 @@ impl Node {
 
     /// Returns whether the agent is running, and is a worker according to its own records.
     pub fn is_worker(&self) -> bool {
-        self.core.as_ref().is_some_and(|core| core.query().role(self.id) == Role::Worker)
+        self.core
+            .as_ref()
+            .is_some_and(|core| core.query().role(self.id) == Role::Worker)
     }
 
     /// Returns whether this node's transport accepts the credential of `peer`.
     pub fn accepts(&self, peer: &Node) -> bool {
-        self.roster.accepts(&peer.identity, |node| self.banned.contains_key(&node))
+        self.roster
+            .accepts(&peer.identity, |node| self.banned.contains_key(&node))
     }
 
     /// Returns whether the agent last started as the next release.
@@ -175,12 +187,21 @@ impl Node {
 
     /// Returns the term in which the node holds the lease according to its own clock.
     pub fn held_term(&self, now: u64) -> Option<Term> {
-        self.core.as_ref()?.inspect().lease().held_term(self.clock.now(now).mono)
+        self.core
+            .as_ref()?
+            .inspect()
+            .lease()
+            .held_term(self.clock.now(now).mono)
     }
 
     /// Returns the engine, and the parts of the machine that the engine reads.
     pub fn engine_and_host(&mut self) -> (&mut Engine, Host<'_>) {
-        let host = Host { node: self.index, generation: self.generation, core: self.core.as_ref(), clock: &self.clock };
+        let host = Host {
+            node: self.index,
+            generation: self.generation,
+            core: self.core.as_ref(),
+            clock: &self.clock,
+        };
         (&mut self.engine, host)
     }
 
@@ -220,13 +241,19 @@ impl Node {
         if matches!(event, SimEvent::LinkTimeout { .. }) {
             return None;
         }
-        self.queued_until = if self.queued_until > now { self.queued_until.min(free_at) } else { free_at };
+        self.queued_until = if self.queued_until > now {
+            self.queued_until.min(free_at)
+        } else {
+            free_at
+        };
         Some(self.queued_until)
     }
 
     /// Passes an event to the core. Returns false if the agent is not running.
     pub fn handle(&mut self, event: Event, now: u64) -> bool {
-        let Some(core) = self.core.as_mut() else { return false };
+        let Some(core) = self.core.as_mut() else {
+            return false;
+        };
         self.events_this_second += 1;
         core.handle(event, self.clock.now(now));
         true
@@ -236,7 +263,9 @@ impl Node {
     pub fn check_event_rate(&mut self, ctx: &mut Context) {
         let count = std::mem::take(&mut self.events_this_second);
         if count > MAX_EVENTS_PER_SECOND {
-            ctx.report_violation("storm", || format!("n{} handled {count} events within a second", self.index));
+            ctx.report_violation("storm", || {
+                format!("n{} handled {count} events within a second", self.index)
+            });
         }
     }
 
@@ -260,7 +289,13 @@ impl Node {
         let at = at.max(ctx.now + 100);
         if at < self.wake_at {
             self.wake_at = at;
-            ctx.schedule_at(at, SimEvent::Wake { node: self.index, generation: self.generation });
+            ctx.schedule_at(
+                at,
+                SimEvent::Wake {
+                    node: self.index,
+                    generation: self.generation,
+                },
+            );
         }
     }
 
@@ -282,15 +317,26 @@ impl Nodes {
     /// Returns whether the pending writes of a node must survive: it is running, has its original
     /// disk, its writes are not rejected, and it has not withdrawn writes after a demotion.
     pub fn is_intact(&self, id: NodeId) -> bool {
-        let node = self.index_of(id).map(|n| &self[n]).filter(|node| node.id == id && !node.has_discarded_records);
-        node.is_some_and(|node| node.core.is_some() && !node.gone && !node.was_restored && !node.writes_rejected)
+        let node = self
+            .index_of(id)
+            .map(|n| &self[n])
+            .filter(|node| node.id == id && !node.has_discarded_records);
+        node.is_some_and(|node| {
+            node.core.is_some() && !node.gone && !node.was_restored && !node.writes_rejected
+        })
     }
 
     /// Creates the machines of a plan, with random ids and clock errors. No agent is running yet.
     pub fn new(plan: &Plan, rng: &mut Rng) -> Self {
-        let nodes: Vec<Node> = (0..plan.total_nodes()).map(|index| Node::new(index, plan, rng)).collect();
+        let nodes: Vec<Node> = (0..plan.total_nodes())
+            .map(|index| Node::new(index, plan, rng))
+            .collect();
         let by_id = nodes.iter().map(|node| (node.id, node.index)).collect();
-        Self { nodes, by_id, replaced: Vec::new() }
+        Self {
+            nodes,
+            by_id,
+            replaced: Vec::new(),
+        }
     }
 
     /// Returns the index of the node with this id, or `None` if its machine was replaced.
@@ -300,23 +346,33 @@ impl Nodes {
 
     /// Returns a node's name for log messages, such as `n3`.
     pub fn name(&self, node: NodeId) -> String {
-        self.index_of(node).map_or_else(|| "a replaced machine".to_owned(), |n| format!("n{n}"))
+        self.index_of(node)
+            .map_or_else(|| "a replaced machine".to_owned(), |n| format!("n{n}"))
     }
 
     /// Returns the index and the core of each member whose agent is running.
     pub fn running_cores(&self) -> impl Iterator<Item = (usize, &Core)> {
-        self.nodes.iter().enumerate().filter(|(_, n)| !n.gone).filter_map(|(i, n)| Some((i, n.core.as_ref()?)))
+        self.nodes
+            .iter()
+            .enumerate()
+            .filter(|(_, n)| !n.gone)
+            .filter_map(|(i, n)| Some((i, n.core.as_ref()?)))
     }
 
     /// Returns the node that holds the lease according to its own clock.
     pub fn leader(&self, now: u64) -> Option<usize> {
-        self.iter().position(|node| !node.gone && node.held_term(now).is_some())
+        self.iter()
+            .position(|node| !node.gone && node.held_term(now).is_some())
     }
 
     /// Returns the nodes that can respond to a client, starting at index `from` and wrapping around.
     pub fn responsive(&self, from: usize, now: u64) -> impl Iterator<Item = usize> {
-        let responds = move |node: &Node| node.core.is_some() && node.paused_until <= now && node.restart_at.is_none();
-        (0..self.len()).map(move |n| (from + n) % self.len()).filter(move |n| responds(&self[*n]))
+        let responds = move |node: &Node| {
+            node.core.is_some() && node.paused_until <= now && node.restart_at.is_none()
+        };
+        (0..self.len())
+            .map(move |n| (from + n) % self.len())
+            .filter(move |n| responds(&self[*n]))
     }
 
     /// Changes the id of machine `n`, which has not joined yet. Returns the previous id.

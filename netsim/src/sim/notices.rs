@@ -20,22 +20,35 @@ pub fn describe(nodes: &Nodes, n: usize, notice: &Notice) -> String {
         }
         Notice::TaskStatus { task, phase, error } => {
             let core = nodes[n].core.as_ref();
-            let task_and_store =
-                core.and_then(|core| Some((core.inspect().store().task(*task)?, core.inspect().store())));
-            let service =
-                task_and_store.and_then(|(task, store)| Some((store.service(task.service)?.name.clone(), task.slot)));
-            let suffix = service.map(|(name, slot)| format!(" of {name} {slot:?}")).unwrap_or_default();
+            let task_and_store = core.and_then(|core| {
+                Some((core.inspect().store().task(*task)?, core.inspect().store()))
+            });
+            let service = task_and_store.and_then(|(task, store)| {
+                Some((store.service(task.service)?.name.clone(), task.slot))
+            });
+            let suffix = service
+                .map(|(name, slot)| format!(" of {name} {slot:?}"))
+                .unwrap_or_default();
             format!("task {task:?}{suffix} {phase} {error}")
         }
         Notice::RolloutState { state, message, .. } => format!("rollout {state}: {message}"),
-        Notice::RebalanceStarted { service, moves } => format!("rebalances {service:?} with {moves} moves"),
+        Notice::RebalanceStarted { service, moves } => {
+            format!("rebalances {service:?} with {moves} moves")
+        }
         Notice::Removed => "was removed from the cluster".to_owned(),
-        Notice::Warning(text) | Notice::WriteConflict { message: text, .. } => format!("warning: {text}"),
+        Notice::Warning(text) | Notice::WriteConflict { message: text, .. } => {
+            format!("warning: {text}")
+        }
     }
 }
 
 /// Hits the coverage probes for a notice of `core`. `voters` is the previously reported voter set.
-pub fn hit_probes(coverage: &mut Coverage, core: Option<&Core>, voters: &[NodeId], notice: &Notice) {
+pub fn hit_probes(
+    coverage: &mut Coverage,
+    core: Option<&Core>,
+    voters: &[NodeId],
+    notice: &Notice,
+) {
     match notice {
         Notice::LeaseLost { .. } => {
             coverage.hit("a leader lost its lease");
@@ -52,23 +65,50 @@ pub fn hit_probes(coverage: &mut Coverage, core: Option<&Core>, voters: &[NodeId
                 coverage.hit("the voter set changed");
             }
         }
-        Notice::RolloutState { state: "paused", .. } => coverage.hit("an update paused"),
-        Notice::RolloutState { state: "rollback_started", message, .. } => {
+        Notice::RolloutState {
+            state: "paused", ..
+        } => coverage.hit("an update paused"),
+        Notice::RolloutState {
+            state: "rollback_started",
+            message,
+            ..
+        } => {
             let automatic = message.starts_with("update rolled back");
-            coverage.hit(if automatic { "a rollback started automatically" } else { "an operator rolled back" });
+            coverage.hit(if automatic {
+                "a rollback started automatically"
+            } else {
+                "an operator rolled back"
+            });
         }
-        Notice::RolloutState { state: "rollback_completed", .. } => coverage.hit("a rollback completed"),
-        Notice::RolloutState { state: "completed", .. } => coverage.hit("an update completed"),
+        Notice::RolloutState {
+            state: "rollback_completed",
+            ..
+        } => coverage.hit("a rollback completed"),
+        Notice::RolloutState {
+            state: "completed", ..
+        } => coverage.hit("an update completed"),
         Notice::WriteConflict { .. } => coverage.hit("a pending write was reported as a conflict"),
-        Notice::Warning(text) if text.contains("giving up the lease") => coverage.hit(LEADER_RESIGNED),
-        Notice::Warning(text) if text.contains("disk was restored") => coverage.hit(DISK_ROLLBACK_DETECTED),
+        Notice::Warning(text) if text.contains("giving up the lease") => {
+            coverage.hit(LEADER_RESIGNED)
+        }
+        Notice::Warning(text) if text.contains("disk was restored") => {
+            coverage.hit(DISK_ROLLBACK_DETECTED)
+        }
         _ => {}
     }
 }
 
 /// Returns whether a live task is still assigned to a drained node.
 fn is_draining(core: &Core) -> bool {
-    let drained: Vec<NodeId> =
-        core.query().nodes().iter().filter(|v| v.spec.availability == Availability::Drain).map(|v| v.id).collect();
-    core.inspect().store().tasks().any(|t| t.desired.is_live() && t.node.is_some_and(|n| drained.contains(&n)))
+    let drained: Vec<NodeId> = core
+        .query()
+        .nodes()
+        .iter()
+        .filter(|v| v.spec.availability == Availability::Drain)
+        .map(|v| v.id)
+        .collect();
+    core.inspect()
+        .store()
+        .tasks()
+        .any(|t| t.desired.is_live() && t.node.is_some_and(|n| drained.contains(&n)))
 }

@@ -16,27 +16,59 @@ use peer_model::wire::envelope::{RawKey, RawValue};
 use peer_model::wire::version::VersionRange;
 
 /// The protocol versions of the next release. Its new feature needs the highest one.
-pub const NEXT_RELEASE: VersionRange = VersionRange { max: VersionRange::CURRENT.max + 1, ..VersionRange::CURRENT };
+pub const NEXT_RELEASE: VersionRange = VersionRange {
+    max: VersionRange::CURRENT.max + 1,
+    ..VersionRange::CURRENT
+};
 
 /// Builds the request that writes a value of this `version` through `node`, or that deletes the
 /// record. Returns it with its key, or `None` if there is no record to delete.
-pub fn build_write(node: &Node, kind: UnknownKind, id: u32, version: Option<u16>) -> Option<(Request, Key)> {
+pub fn build_write(
+    node: &Node,
+    kind: UnknownKind,
+    id: u32,
+    version: Option<u16>,
+) -> Option<(Request, Key)> {
     // The last kind of each class stays unknown for the longest time.
     let raw_key = match kind {
-        UnknownKind::Operator => RawKey { kind: 99, bytes: codec::encode_nested(&id) },
-        UnknownKind::Node => RawKey { kind: 199, bytes: codec::encode_nested(&(node.id, id)) },
-        UnknownKind::Any => RawKey { kind: 255, bytes: codec::encode_nested(&id) },
+        UnknownKind::Operator => RawKey {
+            kind: 99,
+            bytes: codec::encode_nested(&id),
+        },
+        UnknownKind::Node => RawKey {
+            kind: 199,
+            bytes: codec::encode_nested(&(node.id, id)),
+        },
+        UnknownKind::Any => RawKey {
+            kind: 255,
+            bytes: codec::encode_nested(&id),
+        },
     };
-    let (key, store) = (Key::Unknown(Box::new(raw_key.clone())), node.core.as_ref()?.inspect().store());
+    let (key, store) = (
+        Key::Unknown(Box::new(raw_key.clone())),
+        node.core.as_ref()?.inspect().store(),
+    );
     // The contents differ for each write.
-    let value = version.map(|version| RawValue { version, bytes: codec::encode_nested(&(node.id, store.own_seq())) });
-    (value.is_some() || store.get(&key).is_some()).then_some((Request::WriteUnknown { key: raw_key, value }, key))
+    let value = version.map(|version| RawValue {
+        version,
+        bytes: codec::encode_nested(&(node.id, store.own_seq())),
+    });
+    (value.is_some() || store.get(&key).is_some()).then_some((
+        Request::WriteUnknown {
+            key: raw_key,
+            value,
+        },
+        key,
+    ))
 }
 
 /// Returns true if the node's agent is running, although it has stored a minimum protocol version
 /// that it does not support.
 fn is_outdated(node: &Node) -> bool {
-    let min_protocol = node.core.as_ref().map(|core| core.inspect().store().min_protocol());
+    let min_protocol = node
+        .core
+        .as_ref()
+        .map(|core| core.inspect().store().min_protocol());
     !node.runs_next_release() && min_protocol == Some(NEXT_RELEASE.max)
 }
 
@@ -54,8 +86,16 @@ pub fn upgrade_if_outdated(ctx: &mut Context, node: &mut Node) {
 /// Sends a message whose variant has the position `tag`, from node `from` to node `to`.
 pub fn send_message(ctx: &mut Context, cluster: &mut Cluster, from: usize, to: usize, tag: u32) {
     if from != to && to < cluster.nodes.len() {
-        ctx.coverage.hit("a node sent a message with an unknown tag");
-        cluster.net.send(ctx, &cluster.nodes, from, to, false, codec::encode(&(tag, "contents")));
+        ctx.coverage
+            .hit("a node sent a message with an unknown tag");
+        cluster.net.send(
+            ctx,
+            &cluster.nodes,
+            from,
+            to,
+            false,
+            codec::encode(&(tag, "contents")),
+        );
     }
 }
 
@@ -63,20 +103,40 @@ pub fn send_message(ctx: &mut Context, cluster: &mut Cluster, from: usize, to: u
 /// feature. If the feature has been used, no older agent is still running.
 pub fn check_feature_available(ctx: &mut Context, cluster: &mut Cluster) {
     if let Some(node) = cluster.nodes.iter().find(|node| is_outdated(node)) {
-        ctx.report_violation("F1", || format!("n{} runs a release below the cluster's minimum", node.index));
+        ctx.report_violation("F1", || {
+            format!("n{} runs a release below the cluster's minimum", node.index)
+        });
     }
     if !cluster.check.releases.is_upgrade_complete(&cluster.nodes) {
         return;
     }
-    let running: Vec<usize> =
-        cluster.nodes.running_cores().map(|(n, _)| n).filter(|n| !cluster.nodes[*n].is_worker()).collect();
+    let running: Vec<usize> = cluster
+        .nodes
+        .running_cores()
+        .map(|(n, _)| n)
+        .filter(|n| !cluster.nodes[*n].is_worker())
+        .collect();
     for n in running {
-        let write = build_write(&cluster.nodes[n], UnknownKind::Node, u32::MAX, Some(NEXT_RELEASE.max));
-        let Some((request, key)) = write else { continue };
-        ctx.coverage.hit("a cluster converged with all members upgraded");
+        let write = build_write(
+            &cluster.nodes[n],
+            UnknownKind::Node,
+            u32::MAX,
+            Some(NEXT_RELEASE.max),
+        );
+        let Some((request, key)) = write else {
+            continue;
+        };
+        ctx.coverage
+            .hit("a cluster converged with all members upgraded");
         cluster.request(ctx, n, request, None);
-        if cluster.nodes[n].core.as_ref().is_some_and(|core| core.inspect().store().get(&key).is_none()) {
-            ctx.report_violation("F1", || format!("n{n} refused the new feature, although all members support it"));
+        if cluster.nodes[n]
+            .core
+            .as_ref()
+            .is_some_and(|core| core.inspect().store().get(&key).is_none())
+        {
+            ctx.report_violation("F1", || {
+                format!("n{n} refused the new feature, although all members support it")
+            });
         }
     }
 }

@@ -50,10 +50,25 @@ impl Requests {
     /// Records the proposal of a request that its node has just handled, if it made one. `base` is
     /// the version that the node had before.
     pub fn record_proposal(&mut self, id: RequestId, nodes: &Nodes, base: Option<WriteId>) {
-        let Some(PendingRequest { node, key, .. }) = self.pending.get(&id) else { return };
-        let record = nodes[*node].core.as_ref().and_then(|core| core.inspect().store().record(key));
-        if let Some(write) = record.and_then(|record| record.lineage.head()).filter(|write| Some(*write) != base) {
-            self.writes.insert(id, OperatorWrite { key: key.clone(), base, id: write });
+        let Some(PendingRequest { node, key, .. }) = self.pending.get(&id) else {
+            return;
+        };
+        let record = nodes[*node]
+            .core
+            .as_ref()
+            .and_then(|core| core.inspect().store().record(key));
+        if let Some(write) = record
+            .and_then(|record| record.lineage.head())
+            .filter(|write| Some(*write) != base)
+        {
+            self.writes.insert(
+                id,
+                OperatorWrite {
+                    key: key.clone(),
+                    base,
+                    id: write,
+                },
+            );
         }
     }
 
@@ -74,13 +89,19 @@ impl Requests {
     ) {
         check.ids.check_single_reply(ctx, node, id);
         check.tokens.record_reply(id, &reply);
-        let Some(request) = self.pending.remove(&id) else { return };
+        let Some(request) = self.pending.remove(&id) else {
+            return;
+        };
         let write = self.writes.remove(&id);
         let response = match reply {
             Ok(accepted) => {
                 let pending = accepted.pending().is_some();
                 ctx.log(Some(node), || {
-                    let warnings: Vec<_> = accepted.warnings.iter().map(|warning| &warning.message).collect();
+                    let warnings: Vec<_> = accepted
+                        .warnings
+                        .iter()
+                        .map(|warning| &warning.message)
+                        .collect();
                     format!("op {} accepted, warnings: {warnings:?}", request.op)
                 });
                 if pending {
@@ -88,16 +109,27 @@ impl Requests {
                     match &write {
                         Some(write) => {
                             let on_disk = nodes[node].disk.image().record(&write.key);
-                            check.history.check_pending_write(ctx, node, write, on_disk.as_ref());
+                            check
+                                .history
+                                .check_pending_write(ctx, node, write, on_disk.as_ref());
                         }
-                        None => check.records.check_pending_unordered(ctx, nodes, node, request.key, accepted.index),
+                        None => check.records.check_pending_unordered(
+                            ctx,
+                            nodes,
+                            node,
+                            request.key,
+                            accepted.index,
+                        ),
                     }
                     Some(Response::Pending)
                 } else {
                     if nodes[node].write_failed_at > request.sent_at {
-                        ctx.coverage.hit("a write was acknowledged after a full disk had failed it");
+                        ctx.coverage
+                            .hit("a write was acknowledged after a full disk had failed it");
                     }
-                    check.records.check_committed_write(ctx, nodes, &request, accepted.index);
+                    check
+                        .records
+                        .check_committed_write(ctx, nodes, &request, accepted.index);
                     Some(Response::Acknowledged)
                 }
             }

@@ -88,7 +88,11 @@ impl Router {
         }
         let mut public_key = [0; 32];
         public_key[..16].copy_from_slice(&id.as_u128().to_be_bytes());
-        NetworkSupport::Available(NodeNetwork { public_key, accepts_ingress: true, routes: vec![MACHINE_SUBNET] })
+        NetworkSupport::Available(NodeNetwork {
+            public_key,
+            accepts_ingress: true,
+            routes: vec![MACHINE_SUBNET],
+        })
     }
 
     /// Discards the table and all pending updates, as a reboot does.
@@ -105,15 +109,30 @@ impl Router {
     }
 
     /// Schedules an update from this generation of the agent.
-    pub fn update(&mut self, ctx: &mut Context, generation: u32, version: u64, changes: Vec<Change>) {
+    pub fn update(
+        &mut self,
+        ctx: &mut Context,
+        generation: u32,
+        version: u64,
+        changes: Vec<Change>,
+    ) {
         let mut delay = 200 + self.rng.exponential(3 * MS);
         if self.rng.permille(self.stall_permille) {
             ctx.coverage.hit("a router was slow to apply an update");
             let ends_during_fault = ctx.now + 2 * MAX_STALL_DURING_FAULT_US < ctx.disturbed_until;
-            delay = self.rng.below(if ends_during_fault { MAX_STALL_DURING_FAULT_US } else { MAX_STALL_US });
+            delay = self.rng.below(if ends_during_fault {
+                MAX_STALL_DURING_FAULT_US
+            } else {
+                MAX_STALL_US
+            });
         }
         let at = (ctx.now + delay).max(self.busy_until().unwrap_or(0));
-        self.pending.push_back(Update { at, generation, version, changes });
+        self.pending.push_back(Update {
+            at,
+            generation,
+            version,
+            changes,
+        });
         ctx.schedule_at(at, SimEvent::RouterApply { node: self.node });
     }
 
@@ -121,19 +140,39 @@ impl Router {
     /// have expired.
     pub fn apply(&mut self, ctx: &mut Context) {
         self.cached.retain(|answer| answer.expires_at > ctx.now);
-        while self.pending.front().is_some_and(|update| update.at <= ctx.now) {
-            let Some(Update { generation, version, mut changes, .. }) = self.pending.pop_front() else { return };
+        while self
+            .pending
+            .front()
+            .is_some_and(|update| update.at <= ctx.now)
+        {
+            let Some(Update {
+                generation,
+                version,
+                mut changes,
+                ..
+            }) = self.pending.pop_front()
+            else {
+                return;
+            };
             if std::mem::replace(&mut self.table_generation, generation) != generation {
                 if !self.table.addresses.is_empty() {
-                    ctx.coverage.hit("a router's table outlived an agent restart");
+                    ctx.coverage
+                        .hit("a router's table outlived an agent restart");
                 }
                 let mut table = NetworkTable::default();
-                changes.into_iter().for_each(|change| drop(table.apply(change)));
+                changes
+                    .into_iter()
+                    .for_each(|change| drop(table.apply(change)));
                 changes = self.table.changes_to(&table);
             }
-            changes.into_iter().for_each(|change| self.apply_change(change, ctx.now));
+            changes
+                .into_iter()
+                .for_each(|change| self.apply_change(change, ctx.now));
             self.change_count += 1;
-            let at = self.cached.last().map_or(ctx.now, |answer| answer.expires_at);
+            let at = self
+                .cached
+                .last()
+                .map_or(ctx.now, |answer| answer.expires_at);
             self.report(ctx, at + 50, generation, NetworkEvent::Applied { version });
         }
     }
@@ -141,36 +180,63 @@ impl Router {
     fn apply_change(&mut self, change: Change, now: u64) {
         let (name, before) = match self.table.apply(change) {
             Change::Name(name, Some(before)) => (name, before),
-            Change::NameAddress { name, address, is_present: true } => (name, vec![address]),
+            Change::NameAddress {
+                name,
+                address,
+                is_present: true,
+            } => (name, vec![address]),
             _ => return,
         };
         let expires_at = now + dns::TTL.as_micros() as u64;
         let after = self.table.names.get(&name);
-        let removed =
-            before.into_iter().filter(|address| after.is_none_or(|after| after.binary_search(address).is_err()));
-        self.cached.extend(removed.map(|address| CachedAnswer { name: name.clone(), address, expires_at }));
+        let removed = before
+            .into_iter()
+            .filter(|address| after.is_none_or(|after| after.binary_search(address).is_err()));
+        self.cached.extend(removed.map(|address| CachedAnswer {
+            name: name.clone(),
+            address,
+            expires_at,
+        }));
     }
 
     /// Reports after a random delay that the connections to a task have ended.
     pub fn await_drained(&mut self, ctx: &mut Context, generation: u32, task: TaskId) {
         ctx.coverage.hit("a router drained a task");
-        let mean = if self.rng.permille(50) { SECOND } else { 10 * MS };
+        let mean = if self.rng.permille(50) {
+            SECOND
+        } else {
+            10 * MS
+        };
         let at = ctx.now + self.rng.exponential(mean);
         self.report(ctx, at, generation, NetworkEvent::Drained { task });
     }
 
     fn report(&self, ctx: &mut Context, at: u64, generation: u32, event: NetworkEvent) {
-        ctx.schedule_at(at, SimEvent::Report { node: self.node, generation, event: Box::new(Event::Network(event)) });
+        ctx.schedule_at(
+            at,
+            SimEvent::Report {
+                node: self.node,
+                generation,
+                event: Box::new(Event::Network(event)),
+            },
+        );
     }
 
     /// Describes a virtual IP, a name or a cached answer that leads to `address` on `network`.
     pub fn route_to(&self, network: ObjectId, address: Ipv4Addr, now: u64) -> Option<String> {
         let virtual_ip = self.table.addresses.iter().find(|(_, entry)| {
-            entry.network == network && matches!(&entry.target, Target::Virtual(all) if all.contains(&address))
+            entry.network == network
+                && matches!(&entry.target, Target::Virtual(all) if all.contains(&address))
         });
-        let name = self.table.names.iter().find(|(name, all)| name.network == network && all.contains(&address));
-        let cached =
-            self.cached.iter().find(|c| (c.name.network, c.address) == (network, address) && c.expires_at > now);
+        let name = self
+            .table
+            .names
+            .iter()
+            .find(|(name, all)| name.network == network && all.contains(&address));
+        let cached = self
+            .cached
+            .iter()
+            .find(|c| (c.name.network, c.address) == (network, address) && c.expires_at > now);
         virtual_ip
             .map(|(prefix, _)| format!("the virtual IP {}", prefix.addr()))
             .or_else(|| name.map(|(name, _)| format!("the name {}", name.text)))
@@ -182,12 +248,25 @@ impl Router {
 /// if no partition is in the way and its own router accepts packets from `n`.
 pub fn probe_peers(ctx: &mut Context, nodes: &mut Nodes, net: &Net, n: usize) {
     let node = &nodes[n];
-    let responds = |o: usize| !net.is_cut_any(n, o) && nodes[o].router.table.peers.contains_key(&node.id);
-    let probed = node.router.table.peers.iter().filter(|(_, peer)| peer.router.is_some()).map(|(id, _)| *id);
-    let unreachable: BTreeSet<NodeId> = probed.filter(|id| !nodes.index_of(*id).is_some_and(responds)).collect();
+    let responds =
+        |o: usize| !net.is_cut_any(n, o) && nodes[o].router.table.peers.contains_key(&node.id);
+    let probed = node
+        .router
+        .table
+        .peers
+        .iter()
+        .filter(|(_, peer)| peer.router.is_some())
+        .map(|(id, _)| *id);
+    let unreachable: BTreeSet<NodeId> = probed
+        .filter(|id| !nodes.index_of(*id).is_some_and(responds))
+        .collect();
     let (generation, reported) = (node.generation, &node.router.reported);
     // A new generation starts with no unreachable peers.
-    let is_known = if reported.0 == generation { reported.1 == unreachable } else { unreachable.is_empty() };
+    let is_known = if reported.0 == generation {
+        reported.1 == unreachable
+    } else {
+        unreachable.is_empty()
+    };
     if is_known || node.core.is_none() {
         return;
     }
@@ -196,5 +275,10 @@ pub fn probe_peers(ctx: &mut Context, nodes: &mut Nodes, net: &Net, n: usize) {
     }
     let router = &mut nodes[n].router;
     router.reported = (generation, unreachable.clone());
-    router.report(ctx, ctx.now, generation, NetworkEvent::Unreachable(unreachable));
+    router.report(
+        ctx,
+        ctx.now,
+        generation,
+        NetworkEvent::Unreachable(unreachable),
+    );
 }

@@ -74,7 +74,9 @@ pub fn run(plan: &Plan, trace_level: TraceLevel) -> Outcome {
     let result = catch_unwind(AssertUnwindSafe(|| world.run()));
     if let Err(panic) = result {
         let message = panic.downcast_ref::<String>().cloned();
-        let message = message.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or_default();
+        let message = message
+            .or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()))
+            .unwrap_or_default();
         world.ctx.report_violation("panic", || message);
     }
     let violation = world.ctx.violation.take().map(|v| ViolationReport {
@@ -84,16 +86,26 @@ pub fn run(plan: &Plan, trace_level: TraceLevel) -> Outcome {
     });
     let secs = world.ctx.now / 1_000_000;
     let mut running_images = std::collections::BTreeMap::new();
-    let containers = world.cluster.nodes.iter().flat_map(|node| node.engine.containers.values());
+    let containers = world
+        .cluster
+        .nodes
+        .iter()
+        .flat_map(|node| node.engine.containers.values());
     for container in containers.filter(|container| container.is_running()) {
-        *running_images.entry(container.plan.spec.container.image.clone()).or_default() += 1;
+        *running_images
+            .entry(container.plan.spec.container.image.clone())
+            .or_default() += 1;
     }
     Outcome {
         violation,
         hash: world.cluster.hash.0,
         events: world.events,
         node_secs: secs * world.cluster.nodes.len() as u64,
-        convergence_secs: world.convergence.converged_at.map_or(0, |at| at / 1_000_000).saturating_sub(plan.secs),
+        convergence_secs: world
+            .convergence
+            .converged_at
+            .map_or(0, |at| at / 1_000_000)
+            .saturating_sub(plan.secs),
         recovery_secs: std::mem::take(&mut world.convergence.recovery_secs),
         requests: world.clients.served,
         failed_requests: world.clients.failed,

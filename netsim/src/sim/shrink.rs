@@ -9,7 +9,12 @@ use super::run::{TraceLevel, run};
 
 /// Returns the smallest plan found that violates `invariant`, and the number of runs used. Uses at
 /// most `budget` runs, and calls `on_progress` with each smaller plan.
-pub fn shrink(plan: &Plan, invariant: &str, mut budget: usize, on_progress: &mut dyn FnMut(&Plan)) -> (Plan, usize) {
+pub fn shrink(
+    plan: &Plan,
+    invariant: &str,
+    mut budget: usize,
+    on_progress: &mut dyn FnMut(&Plan),
+) -> (Plan, usize) {
     let mut best = plan.clone();
     let mut runs = 0;
     let mut fails = |candidate: &Plan, budget: &mut usize| {
@@ -18,7 +23,9 @@ pub fn shrink(plan: &Plan, invariant: &str, mut budget: usize, on_progress: &mut
         }
         *budget -= 1;
         runs += 1;
-        run(candidate, TraceLevel::Off).violation.is_some_and(|v| v.invariant == invariant)
+        run(candidate, TraceLevel::Off)
+            .violation
+            .is_some_and(|v| v.invariant == invariant)
     };
     loop {
         let before = best.clone();
@@ -108,7 +115,12 @@ const SIMPLIFICATIONS: [fn(&mut Plan); 12] = [
 /// Returns a time five seconds after the last planned operation or fault has ended.
 fn needed_secs(plan: &Plan) -> u64 {
     let faults = plan.faults.iter().map(|f| f.at_ms + f.fault.duration_ms());
-    faults.chain(plan.ops.iter().map(|o| o.at_ms)).max().unwrap_or(0) / 1_000 + 5
+    faults
+        .chain(plan.ops.iter().map(|o| o.at_ms))
+        .max()
+        .unwrap_or(0)
+        / 1_000
+        + 5
 }
 
 #[cfg(test)]

@@ -17,7 +17,11 @@ pub fn secret_content(name: &str) -> Vec<u8> {
 
 /// Returns the JSON spec of a service with these settings.
 pub fn spec_json(name: &str, params: &ServiceParams) -> String {
-    let order = if params.start_first { "start-first" } else { "stop-first" };
+    let order = if params.start_first {
+        "start-first"
+    } else {
+        "stop-first"
+    };
     let update = json!({
         "Parallelism": params.parallelism, "Order": order, "FailureAction": params.on_failure,
         "Monitor": (params.monitor_ms * NANOS_PER_MS).max(1), "MaxFailureRatio": 0.0, "Delay": 0,
@@ -50,7 +54,11 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
         (params.preview_port, 80, "ingress"),
         (params.host_port, 80, "host"),
     ];
-    let ports: Vec<Value> = ports.into_iter().filter(|(number, ..)| *number != 0).map(port).collect();
+    let ports: Vec<Value> = ports
+        .into_iter()
+        .filter(|(number, ..)| *number != 0)
+        .map(port)
+        .collect();
     if !ports.is_empty() {
         spec["EndpointSpec"] = json!({"Mode": "vip", "Ports": ports});
     }
@@ -65,10 +73,12 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
             json!({"Reservations": {"NanoCPUs": params.reserve_milli_cpus * NANOS_PER_MS}});
     }
     if let Some(name) = &params.excluded_node {
-        spec["TaskTemplate"]["Placement"] = json!({"Constraints": [format!("node.hostname!={name}")]});
+        spec["TaskTemplate"]["Placement"] =
+            json!({"Constraints": [format!("node.hostname!={name}")]});
     }
     if params.stop_after_disconnect_s != 0 {
-        spec["Labels"] = json!({STOP_AFTER_DISCONNECT_LABEL: format!("{}s", params.stop_after_disconnect_s)});
+        spec["Labels"] =
+            json!({STOP_AFTER_DISCONNECT_LABEL: format!("{}s", params.stop_after_disconnect_s)});
     }
     if params.http {
         spec["Labels"][format!("peer.port.{}", params.port)] = json!("protocol=http");
@@ -80,7 +90,8 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
         spec["Labels"][CANARY_LABEL] = json!(steps);
     }
     if params.min_requests != 0 {
-        spec["Labels"][format!("{CANARY_LABEL}.min-requests")] = json!(params.min_requests.to_string());
+        spec["Labels"][format!("{CANARY_LABEL}.min-requests")] =
+            json!(params.min_requests.to_string());
     }
     if let Some(volume) = &params.volume {
         spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
@@ -95,19 +106,34 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
 }
 
 fn attachments_json(networks: &[NetworkAttachment]) -> Value {
-    networks.iter().map(|attachment| json!({"Target": attachment.network, "Aliases": attachment.aliases})).collect()
+    networks
+        .iter()
+        .map(|attachment| json!({"Target": attachment.network, "Aliases": attachment.aliases}))
+        .collect()
 }
 
 /// Returns the JSON spec of a network with these settings.
 pub fn network_json(name: &str, params: &NetworkParams) -> String {
-    let config: Vec<Value> = params.subnet.iter().map(|subnet| json!({"Subnet": subnet})).collect();
-    let NetworkParams { internal, attachable, .. } = params;
+    let config: Vec<Value> = params
+        .subnet
+        .iter()
+        .map(|subnet| json!({"Subnet": subnet}))
+        .collect();
+    let NetworkParams {
+        internal,
+        attachable,
+        ..
+    } = params;
     json!({"Name": name, "Internal": internal, "Attachable": attachable, "IPAM": {"Config": config}}).to_string()
 }
 
 /// Returns the spec with `change` applied. Returns `None` if the spec is not valid JSON, if the
 /// change scales a global service, or if `secret_id` does not find the change's secret.
-pub fn apply_change(spec_json: &str, change: &Change, secret_id: impl Fn(&str) -> Option<PublicId>) -> Option<String> {
+pub fn apply_change(
+    spec_json: &str,
+    change: &Change,
+    secret_id: impl Fn(&str) -> Option<PublicId>,
+) -> Option<String> {
     let mut spec: Value = serde_json::from_str(spec_json).ok()?;
     match change {
         Change::Image(image) => spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image),
@@ -121,11 +147,14 @@ pub fn apply_change(spec_json: &str, change: &Change, secret_id: impl Fn(&str) -
         }
         Change::Networks(networks) => spec["TaskTemplate"]["Networks"] = attachments_json(networks),
         Change::Env(value) => {
-            spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([format!("VALUE={PLAINTEXT_MARKER}{value}")]);
+            spec["TaskTemplate"]["ContainerSpec"]["Env"] =
+                json!([format!("VALUE={PLAINTEXT_MARKER}{value}")]);
         }
         Change::Secret(name) => {
-            let (id, file) =
-                (secret_id(name)?.to_string(), json!({"Name": name, "UID": "0", "GID": "0", "Mode": 0o444}));
+            let (id, file) = (
+                secret_id(name)?.to_string(),
+                json!({"Name": name, "UID": "0", "GID": "0", "Mode": 0o444}),
+            );
             spec["TaskTemplate"]["ContainerSpec"]["Secrets"] =
                 json!([{"SecretID": id, "SecretName": name, "File": file}]);
         }
@@ -165,21 +194,41 @@ mod tests {
             omit_update_config: false,
             dns_round_robin: false,
             volume: Some("data-{{.Task.Slot}}".into()),
-            networks: vec![NetworkAttachment { network: "front".into(), aliases: vec!["app".into()] }],
+            networks: vec![NetworkAttachment {
+                network: "front".into(),
+                aliases: vec!["app".into()],
+            }],
         };
         let first = spec_json("web", &params);
         let spec = peer_model::spec::parse(&first).unwrap();
         assert_eq!(spec.update.parallelism, 2);
-        for change in [Change::Image("app:2".into()), Change::Replicas(5), Change::Force, Change::Networks(Vec::new())]
-        {
+        for change in [
+            Change::Image("app:2".into()),
+            Change::Replicas(5),
+            Change::Force,
+            Change::Networks(Vec::new()),
+        ] {
             let text = apply_change(&first, &change, |_| None).unwrap();
             assert_ne!(text, first);
             peer_model::spec::parse(&text).unwrap();
         }
-        let at_most_once = ServiceParams { stop_after_disconnect_s: 20, start_first: false, ..params.clone() };
+        let at_most_once = ServiceParams {
+            stop_after_disconnect_s: 20,
+            start_first: false,
+            ..params.clone()
+        };
         let spec = peer_model::spec::parse(&spec_json("web", &at_most_once)).unwrap();
-        assert_eq!(spec.task.container.stop_after_disconnect, Some(std::time::Duration::from_secs(20)));
-        let global = ServiceParams { replicas: None, ..params };
-        assert_eq!(apply_change(&spec_json("web", &global), &Change::Replicas(2), |_| None), None);
+        assert_eq!(
+            spec.task.container.stop_after_disconnect,
+            Some(std::time::Duration::from_secs(20))
+        );
+        let global = ServiceParams {
+            replicas: None,
+            ..params
+        };
+        assert_eq!(
+            apply_change(&spec_json("web", &global), &Change::Replicas(2), |_| None),
+            None
+        );
     }
 }

@@ -35,32 +35,59 @@ pub struct Standalone {
 impl Standalone {
     /// Adds a container that has no address yet.
     pub fn run(&mut self, name: &str, network: ObjectId) {
-        self.containers.insert(name.to_owned(), Container { network, address: None, forwards_dns: false });
+        self.containers.insert(
+            name.to_owned(),
+            Container {
+                network,
+                address: None,
+                forwards_dns: false,
+            },
+        );
     }
 
     /// Returns the containers in the form in which the agent reports them.
     pub fn attachments(&self) -> Attachments {
         let running = self.containers.iter().filter_map(|(name, container)| {
             let networks = BTreeMap::from([(container.network, (container.address?, Vec::new()))]);
-            Some(StandaloneContainer { name: name.clone(), networks, forwards_dns: container.forwards_dns })
+            Some(StandaloneContainer {
+                name: name.clone(),
+                networks,
+                forwards_dns: container.forwards_dns,
+            })
         });
-        Attachments { networks: self.containers.values().map(|c| c.network).collect(), containers: running.collect() }
+        Attachments {
+            networks: self.containers.values().map(|c| c.network).collect(),
+            containers: running.collect(),
+        }
     }
 }
 
 /// Starts the waiting containers of a node, and reports any change to its agent.
 pub fn synchronize(ctx: &mut Context, node: &mut Node) {
-    let Some(core) = node.core.as_ref().filter(|_| node.router.is_present) else { return };
+    let Some(core) = node.core.as_ref().filter(|_| node.router.is_present) else {
+        return;
+    };
     let standalone = &mut node.standalone;
-    let mut used: Vec<Ipv4Addr> = standalone.containers.values().filter_map(|c| c.address).collect();
+    let mut used: Vec<Ipv4Addr> = standalone
+        .containers
+        .values()
+        .filter_map(|c| c.address)
+        .collect();
     for container in standalone.containers.values_mut() {
         let attachment = core.query().standalone_attachment(container.network);
-        container.forwards_dns = attachment.as_ref().is_some_and(|attachment| !attachment.subnet.internal);
+        container.forwards_dns = attachment
+            .as_ref()
+            .is_some_and(|attachment| !attachment.subnet.internal);
         let block = attachment.and_then(|attachment| attachment.block);
-        if container.address.zip(block).is_some_and(|(address, block)| block.contains(&address)) {
+        if container
+            .address
+            .zip(block)
+            .is_some_and(|(address, block)| block.contains(&address))
+        {
             continue;
         }
-        container.address = block.and_then(|block| block.hosts().find(|address| !used.contains(address)));
+        container.address =
+            block.and_then(|block| block.hosts().find(|address| !used.contains(address)));
         if let Some(address) = container.address {
             ctx.coverage.hit("a standalone container got an address");
             used.push(address);
@@ -69,7 +96,14 @@ pub fn synchronize(ctx: &mut Context, node: &mut Node) {
     let report = (node.generation, standalone.attachments());
     if standalone.reported.as_ref() != Some(&report) {
         let event = Box::new(Event::Attachments(report.1.clone()));
-        ctx.schedule_in(0, SimEvent::Report { node: node.index, generation: node.generation, event });
+        ctx.schedule_in(
+            0,
+            SimEvent::Report {
+                node: node.index,
+                generation: node.generation,
+                event,
+            },
+        );
         standalone.reported = Some(report);
     }
 }

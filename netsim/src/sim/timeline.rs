@@ -31,12 +31,17 @@ fn x(node: usize) -> f64 {
 }
 
 fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
 }
 
 /// Returns a stable colour for a label. Similar labels get clearly different hues.
 fn colour(label: &str, lightness: u32) -> String {
-    let hash = label.bytes().fold(7u32, |h, b| h.wrapping_mul(131).wrapping_add(u32::from(b)));
+    let hash = label
+        .bytes()
+        .fold(7u32, |h, b| h.wrapping_mul(131).wrapping_add(u32::from(b)));
     format!("hsl({} 62% {lightness}%)", hash.wrapping_mul(137) % 360)
 }
 
@@ -57,16 +62,45 @@ pub fn render_html(trace: &Trace, title: &str, summary: &str, failed: bool) -> S
     page
 }
 
-fn write_page(out: &mut String, trace: &Trace, title: &str, summary: &str, failed: bool) -> fmt::Result {
-    let end = trace.lines.iter().map(|l| l.at).chain(trace.marks.iter().map(|(at, _)| *at)).max().unwrap_or(0);
+fn write_page(
+    out: &mut String,
+    trace: &Trace,
+    title: &str,
+    summary: &str,
+    failed: bool,
+) -> fmt::Result {
+    let end = trace
+        .lines
+        .iter()
+        .map(|l| l.at)
+        .chain(trace.marks.iter().map(|(at, _)| *at))
+        .max()
+        .unwrap_or(0);
     let nodes_in_lines = trace.lines.iter().filter_map(|l| l.node);
-    let nodes_in_marks =
-        trace.marks.iter().filter_map(|(_, m)| if let TimelineEvent::AgentRunning(n, _) = m { Some(*n) } else { None });
-    let nodes = nodes_in_lines.chain(nodes_in_marks).max().map_or(1, |n| n + 1);
+    let nodes_in_marks = trace.marks.iter().filter_map(|(_, m)| {
+        if let TimelineEvent::AgentRunning(n, _) = m {
+            Some(*n)
+        } else {
+            None
+        }
+    });
+    let nodes = nodes_in_lines
+        .chain(nodes_in_marks)
+        .max()
+        .map_or(1, |n| n + 1);
     let (width, height) = (LEFT_MARGIN + COLUMN_WIDTH * nodes as f64, y(end) + 30.0);
-    write!(out, "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{}</title>", escaped(title))?;
+    write!(
+        out,
+        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{}</title>",
+        escaped(title)
+    )?;
     write!(out, "<style>{STYLE}</style><h1>{}</h1>", escaped(title))?;
-    write!(out, "<p{}>{}</p>", if failed { " class=\"bad\"" } else { "" }, escaped(summary))?;
+    write!(
+        out,
+        "<p{}>{}</p>",
+        if failed { " class=\"bad\"" } else { "" },
+        escaped(summary)
+    )?;
     write!(
         out,
         "<p>Time runs downwards, in seconds. Solid line: the agent is running; dashed: it is stopped. Left of the line: \
@@ -75,18 +109,31 @@ fn write_page(out: &mut String, trace: &Trace, title: &str, summary: &str, faile
     )?;
     write!(out, "<svg class=\"head\" width=\"{width}\" height=\"24\">")?;
     for node in 0..nodes {
-        write!(out, "<text x=\"{}\" y=\"16\" font-weight=\"600\">n{node}</text>", x(node) - 6.0)?;
+        write!(
+            out,
+            "<text x=\"{}\" y=\"16\" font-weight=\"600\">n{node}</text>",
+            x(node) - 6.0
+        )?;
     }
     write!(out, "</svg><br><svg width=\"{width}\" height=\"{height}\">")?;
     for second in (0..=end / 1_000_000).step_by(10) {
         let at = y(second * 1_000_000);
-        write!(out, "<line class=\"grid\" x1=\"{LEFT_MARGIN}\" x2=\"{width}\" y1=\"{at}\" y2=\"{at}\"/>")?;
+        write!(
+            out,
+            "<line class=\"grid\" x1=\"{LEFT_MARGIN}\" x2=\"{width}\" y1=\"{at}\" y2=\"{at}\"/>"
+        )?;
         write!(out, "<text x=\"8\" y=\"{}\">{second} s</text>", at + 4.0)?;
     }
     draw_faults(out, trace, width)?;
     draw_periods(out, trace, nodes, end)?;
     for (at, mark) in &trace.marks {
-        if let TimelineEvent::Sent { from, to, arrives, label } = mark {
+        if let TimelineEvent::Sent {
+            from,
+            to,
+            arrives,
+            label,
+        } = mark
+        {
             write!(
                 out,
                 "<line class=\"sent\" x1=\"{}\" y1=\"{}\" x2=\"{}\" y2=\"{}\"><title>{} n{from} to n{to}, {:.3} s</title></line>",
@@ -120,7 +167,14 @@ fn bar(out: &mut String, bar: &Bar<'_>) -> fmt::Result {
 
 fn draw_faults(out: &mut String, trace: &Trace, width: f64) -> fmt::Result {
     for (at, mark) in &trace.marks {
-        let TimelineEvent::Fault { nodes, until, label } = mark else { continue };
+        let TimelineEvent::Fault {
+            nodes,
+            until,
+            label,
+        } = mark
+        else {
+            continue;
+        };
         if nodes.is_empty() {
             bar(
                 out,
@@ -159,20 +213,48 @@ fn draw_periods(out: &mut String, trace: &Trace, nodes: usize, end: u64) -> fmt:
     let mut running: BTreeMap<(usize, String), (u64, String, usize)> = BTreeMap::new();
     let line = |out: &mut String, node: usize, from: u64, until: u64, is_running: bool| {
         let (class, x) = (if is_running { "life" } else { "off" }, x(node));
-        write!(out, "<line class=\"{class}\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"/>", y(from), y(until))
+        write!(
+            out,
+            "<line class=\"{class}\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"/>",
+            y(from),
+            y(until)
+        )
     };
     let lease = |out: &mut String, node: usize, from: u64, until: u64, term: u64| {
         let tooltip = format!("n{node} holds the lease, term {term}");
         let style = format!("fill=\"{}\"", colour(&format!("term {term}"), 45));
-        bar(out, &Bar { at: from, until, x: x(node) - 16.0, width: 10.0, style: &style, tooltip: &tooltip })
+        bar(
+            out,
+            &Bar {
+                at: from,
+                until,
+                x: x(node) - 16.0,
+                width: 10.0,
+                style: &style,
+                tooltip: &tooltip,
+            },
+        )
     };
-    let container =
-        |out: &mut String, node: usize, name: &str, until: u64, (from, image, lane): (u64, String, usize)| {
-            let tooltip = format!("{name}: {image}");
-            let style = format!("fill=\"{}\"", colour(&image, 62));
-            let x = x(node) + 10.0 + lane as f64 * CONTAINER_WIDTH;
-            bar(out, &Bar { at: from, until, x, width: CONTAINER_WIDTH - 1.5, style: &style, tooltip: &tooltip })
-        };
+    let container = |out: &mut String,
+                     node: usize,
+                     name: &str,
+                     until: u64,
+                     (from, image, lane): (u64, String, usize)| {
+        let tooltip = format!("{name}: {image}");
+        let style = format!("fill=\"{}\"", colour(&image, 62));
+        let x = x(node) + 10.0 + lane as f64 * CONTAINER_WIDTH;
+        bar(
+            out,
+            &Bar {
+                at: from,
+                until,
+                x,
+                width: CONTAINER_WIDTH - 1.5,
+                style: &style,
+                tooltip: &tooltip,
+            },
+        )
+    };
     for (at, mark) in &trace.marks {
         match mark {
             TimelineEvent::AgentRunning(node, is_running) => {
@@ -188,14 +270,22 @@ fn draw_periods(out: &mut String, trace: &Trace, nodes: usize, end: u64) -> fmt:
                     leases.insert(*node, (*at, *term));
                 }
             }
-            TimelineEvent::Container { node, task, image, running: is_running } => {
+            TimelineEvent::Container {
+                node,
+                task,
+                image,
+                running: is_running,
+            } => {
                 let key = (*node, task.clone());
                 if let Some(began) = running.remove(&key) {
                     container(out, *node, task, *at, began)?;
                 }
                 if *is_running {
-                    let taken: Vec<usize> =
-                        running.iter().filter(|((n, _), _)| n == node).map(|(_, (_, _, lane))| *lane).collect();
+                    let taken: Vec<usize> = running
+                        .iter()
+                        .filter(|((n, _), _)| n == node)
+                        .map(|(_, (_, _, lane))| *lane)
+                        .collect();
                     let lane = (0..).find(|lane| !taken.contains(lane)).unwrap_or(0);
                     running.insert(key, (*at, image.clone(), lane));
                 }
@@ -220,7 +310,11 @@ fn draw_log_lines(out: &mut String, trace: &Trace, width: f64) -> fmt::Result {
         let (at, secs, text) = (y(line.at), line.at as f64 / 1e6, escaped(&line.text));
         match line.node {
             Some(node) => {
-                let class = if line.text.starts_with("warning") { "dot warn" } else { "dot" };
+                let class = if line.text.starts_with("warning") {
+                    "dot warn"
+                } else {
+                    "dot"
+                };
                 write!(
                     out,
                     "<circle class=\"{class}\" cx=\"{}\" cy=\"{at}\" r=\"2.6\"><title>{secs:.3} s n{node}: {text}</title></circle>",
@@ -228,7 +322,11 @@ fn draw_log_lines(out: &mut String, trace: &Trace, width: f64) -> fmt::Result {
                 )?;
             }
             None if line.text.starts_with("VIOLATION") || line.text.starts_with("FAULTS ENDED") => {
-                let class = if line.text.starts_with("VIOLATION") { "here" } else { "off" };
+                let class = if line.text.starts_with("VIOLATION") {
+                    "here"
+                } else {
+                    "off"
+                };
                 let short: String = line.text.chars().take(110).collect();
                 write!(
                     out,

@@ -71,7 +71,11 @@ impl Trace {
     /// Adds a log line if the trace is enabled.
     pub fn log(&mut self, at: u64, node: Option<usize>, text: impl FnOnce() -> String) {
         if self.enabled {
-            self.lines.push(Line { at, node, text: text() });
+            self.lines.push(Line {
+                at,
+                node,
+                text: text(),
+            });
         }
     }
 
@@ -95,10 +99,17 @@ impl Trace {
         let mut out = String::new();
         for line in &self.lines {
             let column = line.node.map_or(0, |n| n + 1);
-            let marks: String = (0..=nodes).map(|c| if c == column { '*' } else { '.' }).collect();
+            let marks: String = (0..=nodes)
+                .map(|c| if c == column { '*' } else { '.' })
+                .collect();
             let node_label = line.node.map_or("    ".to_owned(), |n| format!("n{n:<3}"));
             // Writing to a `String` cannot fail.
-            let _ = writeln!(out, "{:>11.6} {marks} {node_label} {}", line.at as f64 / 1e6, line.text);
+            let _ = writeln!(
+                out,
+                "{:>11.6} {marks} {node_label} {}",
+                line.at as f64 / 1e6,
+                line.text
+            );
         }
         out
     }

@@ -52,13 +52,26 @@ pub struct Traffic {
 impl Traffic {
     /// Creates the load of a plan.
     pub fn new(plan: &Plan) -> Self {
-        Self { rng: Rng::for_purpose(plan.seed, "traffic"), has_clients: plan.conditions.client_interval_ms > 0 }
+        Self {
+            rng: Rng::for_purpose(plan.seed, "traffic"),
+            has_clients: plan.conditions.client_interval_ms > 0,
+        }
     }
 
     /// Sends the requests of one second through node `n`.
-    pub fn send(&mut self, ctx: &mut Context, nodes: &mut Nodes, net: &Net, check: &mut AnalysisChecker, n: usize) {
+    pub fn send(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &mut Nodes,
+        net: &Net,
+        check: &mut AnalysisChecker,
+        n: usize,
+    ) {
         let node = &nodes[n];
-        if !self.has_clients || node.mesh.table.splits.is_empty() || node.core.is_none() || node.paused_until > ctx.now
+        if !self.has_clients
+            || node.mesh.table.splits.is_empty()
+            || node.core.is_none()
+            || node.paused_until > ctx.now
         {
             return;
         }
@@ -68,27 +81,50 @@ impl Traffic {
             let targets = |backends: &Backends, is_canary| -> Vec<Target> {
                 let target = |backend: &Backend| {
                     let behavior = connect(nodes, net, ctx.now, n, backend);
-                    Target { task: backend.task, is_canary, behavior, counts: TrafficCounts::default() }
+                    Target {
+                        task: backend.task,
+                        is_canary,
+                        behavior,
+                        counts: TrafficCounts::default(),
+                    }
                 };
                 backends.iter().map(target).collect()
             };
-            let (mut stable, mut canary) = (targets(&split.stable, false), targets(&split.canary, true));
+            let (mut stable, mut canary) =
+                (targets(&split.stable, false), targets(&split.canary, true));
             let is_http = table.options(*port).is_http();
             for _ in 0..REQUESTS_PER_SECOND {
                 let is_canary = nodes[n].mesh.next_is_canary(*port, split.percent);
                 self.send_request(
-                    if is_canary { [&mut canary, &mut stable] } else { [&mut stable, &mut canary] },
+                    if is_canary {
+                        [&mut canary, &mut stable]
+                    } else {
+                        [&mut stable, &mut canary]
+                    },
                     is_http,
                 );
             }
-            for target in stable.iter().chain(&canary).filter(|target| target.counts != TrafficCounts::default()) {
+            for target in stable
+                .iter()
+                .chain(&canary)
+                .filter(|target| target.counts != TrafficCounts::default())
+            {
                 check.record_traffic(ctx, &nodes[n], target);
                 report.entry(target.task).or_default().add(&target.counts);
             }
         }
         if !report.is_empty() {
-            let event = Box::new(Event::Mesh(MeshEvent::Traffic(report.into_iter().collect())));
-            ctx.schedule_in(self.rng.below(REPORT_DELAY_US), SimEvent::Report { node: n, generation, event });
+            let event = Box::new(Event::Mesh(MeshEvent::Traffic(
+                report.into_iter().collect(),
+            )));
+            ctx.schedule_in(
+                self.rng.below(REPORT_DELAY_US),
+                SimEvent::Report {
+                    node: n,
+                    generation,
+                    event,
+                },
+            );
         }
     }
 
@@ -106,14 +142,27 @@ impl Traffic {
         }
     }
 
-    fn count_attempt(&mut self, Target { behavior, counts, .. }: &mut Target, is_http: bool) {
-        let fails =
-            behavior.is_none_or(|behavior| behavior == ImageBehavior::Flaky && self.rng.permille(FLAKY_PERMILLE));
+    fn count_attempt(
+        &mut self,
+        Target {
+            behavior, counts, ..
+        }: &mut Target,
+        is_http: bool,
+    ) {
+        let fails = behavior.is_none_or(|behavior| {
+            behavior == ImageBehavior::Flaky && self.rng.permille(FLAKY_PERMILLE)
+        });
         if is_http {
-            let factor = if *behavior == Some(ImageBehavior::Sluggish) { SLUGGISH_FACTOR } else { 1 };
+            let factor = if *behavior == Some(ImageBehavior::Sluggish) {
+                SLUGGISH_FACTOR
+            } else {
+                1
+            };
             counts.requests += 1;
             counts.errors += u64::from(fails);
-            counts.latency.record(Duration::from_micros(factor * self.rng.between(10 * MS, 30 * MS)));
+            counts.latency.record(Duration::from_micros(
+                factor * self.rng.between(10 * MS, 30 * MS),
+            ));
         } else {
             counts.connections += 1;
             counts.failed_connections += u64::from(fails);
@@ -122,9 +171,21 @@ impl Traffic {
 }
 
 /// Returns the behaviour of a backend's container if node `n` can connect to it.
-fn connect(nodes: &Nodes, net: &Net, now: u64, n: usize, backend: &Backend) -> Option<ImageBehavior> {
+fn connect(
+    nodes: &Nodes,
+    net: &Net,
+    now: u64,
+    n: usize,
+    backend: &Backend,
+) -> Option<ImageBehavior> {
     let o = nodes.index_of(backend.node)?;
-    let is_reachable = o == n || !net.is_cut_any(n, o) && nodes[o].core.is_some() && nodes[o].paused_until <= now;
-    let mut containers = nodes[o].engine.running(backend.task).filter(|_| is_reachable);
-    containers.find(|c| !c.stopping && c.opens_at(backend.target) <= now).map(|container| container.behavior)
+    let is_reachable =
+        o == n || !net.is_cut_any(n, o) && nodes[o].core.is_some() && nodes[o].paused_until <= now;
+    let mut containers = nodes[o]
+        .engine
+        .running(backend.task)
+        .filter(|_| is_reachable);
+    containers
+        .find(|c| !c.stopping && c.opens_at(backend.target) <= now)
+        .map(|container| container.behavior)
 }

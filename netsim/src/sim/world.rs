@@ -84,14 +84,28 @@ impl World {
         ctx.schedule_at(5 * SECOND, SimEvent::NewClientRequest);
         ctx.schedule_at(SECOND, SimEvent::Tick);
         let faults_end_at = plan.secs * SECOND;
-        let convergence = ConvergenceChecker::new(faults_end_at, cluster.timing.tombstone_retention);
+        let convergence =
+            ConvergenceChecker::new(faults_end_at, cluster.timing.tombstone_retention);
         let (clients, traffic) = (Clients::new(plan), Traffic::new(plan));
-        Self { ctx, cluster, workload, faults, clients, traffic, convergence, faults_end_at, events: 0 }
+        Self {
+            ctx,
+            cluster,
+            workload,
+            faults,
+            clients,
+            traffic,
+            convergence,
+            faults_end_at,
+            events: 0,
+        }
     }
 
     /// Processes events until the cluster has converged or an invariant is violated.
     pub fn run(&mut self) {
-        while self.convergence.converged_at.is_none() && self.ctx.violation.is_none() && self.advance(u64::MAX) {}
+        while self.convergence.converged_at.is_none()
+            && self.ctx.violation.is_none()
+            && self.advance(u64::MAX)
+        {}
     }
 
     /// Processes all events up to the true time `end`, unless a violation occurs first.
@@ -102,8 +116,13 @@ impl World {
 
     /// Processes or defers one event. Returns false if none is due by the true time `end`.
     pub fn advance(&mut self, end: u64) -> bool {
-        let Some(event) = self.ctx.next_event(end) else { return false };
-        match event.process().and_then(|n| self.cluster.nodes[n].defer(&event, self.ctx.now)) {
+        let Some(event) = self.ctx.next_event(end) else {
+            return false;
+        };
+        match event
+            .process()
+            .and_then(|n| self.cluster.nodes[n].defer(&event, self.ctx.now))
+        {
             Some(at) => self.ctx.schedule_at(at, event),
             None => {
                 self.events += 1;
@@ -115,7 +134,14 @@ impl World {
 
     /// Passes an event to the component that scheduled it.
     fn handle(&mut self, event: SimEvent) {
-        let Self { ctx, cluster, workload, faults, clients, .. } = self;
+        let Self {
+            ctx,
+            cluster,
+            workload,
+            faults,
+            clients,
+            ..
+        } = self;
         let Cluster { nodes, net, .. } = cluster;
         match event {
             SimEvent::Start { node } => cluster.start(ctx, node),
@@ -124,14 +150,30 @@ impl World {
                     cluster.dispatch(ctx, node, event);
                 }
             }
-            SimEvent::Deliver { from, to, generation, bytes } => {
+            SimEvent::Deliver {
+                from,
+                to,
+                generation,
+                bytes,
+            } => {
                 let (sender, receiver) = (&nodes[from], &nodes[to]);
-                if receiver.generation == generation && !sender.gone && !receiver.banned.contains_key(&sender.id) {
-                    let event = Event::Message { from: sender.id, bytes };
+                if receiver.generation == generation
+                    && !sender.gone
+                    && !receiver.banned.contains_key(&sender.id)
+                {
+                    let event = Event::Message {
+                        from: sender.id,
+                        bytes,
+                    };
                     cluster.dispatch(ctx, to, event);
                 }
             }
-            SimEvent::Dialed { from, to, epoch, began } => {
+            SimEvent::Dialed {
+                from,
+                to,
+                epoch,
+                began,
+            } => {
                 if let Some(event) = net.finish_dial(ctx, nodes, from, to, epoch, began) {
                     cluster.dispatch(ctx, from, event);
                 }
@@ -141,23 +183,42 @@ impl World {
                     cluster.dispatch(ctx, from, event);
                 }
             }
-            SimEvent::Written { node, generation, .. }
-            | SimEvent::WriteFailed { node, generation, .. }
-            | SimEvent::Mesh { node, generation, .. }
-            | SimEvent::Report { node, generation, .. }
-                if !nodes[node].is_running(generation) => {}
+            SimEvent::Written {
+                node, generation, ..
+            }
+            | SimEvent::WriteFailed {
+                node, generation, ..
+            }
+            | SimEvent::Mesh {
+                node, generation, ..
+            }
+            | SimEvent::Report {
+                node, generation, ..
+            } if !nodes[node].is_running(generation) => {}
             SimEvent::Written { node, id, .. } => cluster.complete_write(ctx, node, id),
             SimEvent::WriteFailed { node, id, .. } => cluster.fail_write(ctx, node, id),
-            SimEvent::Mesh { node, event: MeshSimEvent::Apply(version, table), .. } => {
+            SimEvent::Mesh {
+                node,
+                event: MeshSimEvent::Apply(version, table),
+                ..
+            } => {
                 check_not_emptied(ctx, nodes, net, node, &table);
                 check_ports_open(ctx, nodes, node, &table);
                 nodes[node].mesh.apply(ctx, version, table);
                 clients.retry_waiting(ctx, nodes, node);
             }
-            SimEvent::Mesh { node, event: MeshSimEvent::Applied(version), .. } => {
+            SimEvent::Mesh {
+                node,
+                event: MeshSimEvent::Applied(version),
+                ..
+            } => {
                 cluster.dispatch(ctx, node, Event::Mesh(MeshEvent::Applied { version }));
             }
-            SimEvent::Mesh { node, event: MeshSimEvent::CheckDrained(task), .. } => {
+            SimEvent::Mesh {
+                node,
+                event: MeshSimEvent::CheckDrained(task),
+                ..
+            } => {
                 if let Some(event) = nodes[node].mesh.check_drained(ctx, task) {
                     cluster.dispatch(ctx, node, event);
                 }
@@ -171,7 +232,9 @@ impl World {
             }
             SimEvent::NewClientRequest => clients.start_request(ctx, nodes, net),
             SimEvent::ClientTry(id) => clients.try_backend(ctx, nodes, net, id),
-            SimEvent::ClientArrive { id, task, at, port } => clients.arrive(ctx, nodes, net, id, (task, at, port)),
+            SimEvent::ClientArrive { id, task, at, port } => {
+                clients.arrive(ctx, nodes, net, id, (task, at, port))
+            }
             SimEvent::ClientDone { id, task } => clients.finish(ctx, nodes, id, task),
             SimEvent::Join(node) => joins::advance(ctx, cluster, node),
             SimEvent::Op(index) => workload.run(ctx, cluster, index),
@@ -189,7 +252,13 @@ impl World {
             cluster.nodes[n].check_event_rate(ctx);
             cluster.rotate_key_if_due(ctx, n);
             self.clients.retry_waiting(ctx, &mut cluster.nodes, n);
-            self.traffic.send(ctx, &mut cluster.nodes, &cluster.net, &mut cluster.check.analysis, n);
+            self.traffic.send(
+                ctx,
+                &mut cluster.nodes,
+                &cluster.net,
+                &mut cluster.check.analysis,
+                n,
+            );
             router::probe_peers(ctx, &mut cluster.nodes, &cluster.net, n);
             standalone::synchronize(ctx, &mut cluster.nodes[n]);
             disk_space::measure(ctx, &cluster.nodes[n]);

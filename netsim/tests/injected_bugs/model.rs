@@ -11,7 +11,9 @@ fn model_checker_detects_every_injected_lease_bug() {
     for (bug, scenario) in LEASE_BUGS {
         inject(Some(*bug));
         match find_violation(scenario) {
-            Some((invariant, steps)) => println!("{}: {invariant}, {scenario}, {steps} steps", bug.name()),
+            Some((invariant, steps)) => {
+                println!("{}: {invariant}, {scenario}, {steps} steps", bug.name())
+            }
             None => missed.push(bug.name()),
         }
     }

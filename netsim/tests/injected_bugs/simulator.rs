@@ -8,7 +8,10 @@ use netsim::sim::detection::Detection;
 use std::collections::BTreeMap;
 use std::process::Command;
 
-const STORED_SEEDS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/seeds/injected/detections.toml");
+const STORED_SEEDS: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/seeds/injected/detections.toml"
+);
 
 /// Bugs that test one invariant or one family of invariants, with the start of its id.
 const EXPECTED_INVARIANTS: &[(&str, &str)] = &[
@@ -41,14 +44,24 @@ const EXPECTED_INVARIANTS: &[(&str, &str)] = &[
 
 #[test]
 fn simulator_detects_every_injected_bug() {
-    let output = Command::new(env!("CARGO_BIN_EXE_netsim")).args(["detect", "--file", STORED_SEEDS]).output().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_netsim"))
+        .args(["detect", "--file", STORED_SEEDS])
+        .output()
+        .unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     println!("{stdout}");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 
     let detections: BTreeMap<String, Detection> = toml::from_str(&stdout).unwrap();
     for (bug, expected) in EXPECTED_INVARIANTS {
         let detection = &detections[*bug];
-        assert!(detection.invariant.starts_with(expected), "{bug} should violate {expected}: {detection}");
+        assert!(
+            detection.invariant.starts_with(expected),
+            "{bug} should violate {expected}: {detection}"
+        );
     }
 }

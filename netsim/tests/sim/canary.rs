@@ -1,7 +1,9 @@
 //! Scripted canary releases. The invariants check each run, and the tests check how it ends.
 
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
-use netsim::sim::plan::{Change, Fault, NetworkAttachment, NetworkParams, Op, PlannedFault, PlannedOp, ServiceParams};
+use netsim::sim::plan::{
+    Change, Fault, NetworkAttachment, NetworkParams, Op, PlannedFault, PlannedOp, ServiceParams,
+};
 use netsim::sim::run::{Outcome, TraceLevel, run};
 
 const NODES: usize = 5;
@@ -12,24 +14,75 @@ const OPERATOR_NODE: usize = 1;
 
 /// Creates four replicas of `app:1` and releases `image`. The times of `ops` and `faults` are
 /// milliseconds after that.
-fn run_release(image: &str, steps: &str, ops: Vec<(u64, Op)>, faults: Vec<(u64, Fault)>) -> Outcome {
-    let mut plan = generate_plan(1, Profile::Calm, RunSize { nodes: NODES, secs: 40 });
+fn run_release(
+    image: &str,
+    steps: &str,
+    ops: Vec<(u64, Op)>,
+    faults: Vec<(u64, Fault)>,
+) -> Outcome {
+    let mut plan = generate_plan(
+        1,
+        Profile::Calm,
+        RunSize {
+            nodes: NODES,
+            secs: 40,
+        },
+    );
     let conditions = &mut plan.conditions;
-    (conditions.engine_latency_us, conditions.disk_latency_us, conditions.router_stall_permille) = (10_000, 300, 0);
+    (
+        conditions.engine_latency_us,
+        conditions.disk_latency_us,
+        conditions.router_stall_permille,
+    ) = (10_000, 300, 0);
     (conditions.rebalance_delay_s, conditions.keep_nodes_down) = (None, false);
     conditions.workers.clear();
     conditions.nodes_without_router.clear();
-    let networks = vec![NetworkAttachment { network: "front".to_owned(), aliases: Vec::new() }];
-    let spec = ServiceParams { http: true, preview_port: 8_001, networks, ..ServiceParams::plain(4, 8_000) };
+    let networks = vec![NetworkAttachment {
+        network: "front".to_owned(),
+        aliases: Vec::new(),
+    }];
+    let spec = ServiceParams {
+        http: true,
+        preview_port: 8_001,
+        networks,
+        ..ServiceParams::plain(4, 8_000)
+    };
     let setup = [
-        (2_000, Op::CreateNetwork { network: "front".to_owned(), spec: NetworkParams::default() }),
-        (4_000, Op::Create { service: web(), spec }),
+        (
+            2_000,
+            Op::CreateNetwork {
+                network: "front".to_owned(),
+                spec: NetworkParams::default(),
+            },
+        ),
+        (
+            4_000,
+            Op::Create {
+                service: web(),
+                spec,
+            },
+        ),
         (START_MS, release(image, steps)),
     ];
-    let ops = setup.into_iter().chain(ops.into_iter().map(|(after_ms, op)| (START_MS + after_ms, op)));
-    plan.ops = ops.map(|(at_ms, op)| PlannedOp { at_ms, node: OPERATOR_NODE, retry_after_ms: None, op }).collect();
-    plan.faults =
-        faults.into_iter().map(|(after_ms, fault)| PlannedFault { at_ms: START_MS + after_ms, fault }).collect();
+    let ops = setup.into_iter().chain(
+        ops.into_iter()
+            .map(|(after_ms, op)| (START_MS + after_ms, op)),
+    );
+    plan.ops = ops
+        .map(|(at_ms, op)| PlannedOp {
+            at_ms,
+            node: OPERATOR_NODE,
+            retry_after_ms: None,
+            op,
+        })
+        .collect();
+    plan.faults = faults
+        .into_iter()
+        .map(|(after_ms, fault)| PlannedFault {
+            at_ms: START_MS + after_ms,
+            fault,
+        })
+        .collect();
     run(&plan, TraceLevel::Events)
 }
 
@@ -38,11 +91,20 @@ fn web() -> String {
 }
 
 fn release(image: &str, steps: &str) -> Op {
-    Op::Update { service: web(), change: Change::Release { image: image.to_owned(), steps: steps.to_owned() } }
+    Op::Update {
+        service: web(),
+        change: Change::Release {
+            image: image.to_owned(),
+            steps: steps.to_owned(),
+        },
+    }
 }
 
 fn scale(replicas: u64) -> Op {
-    Op::Update { service: web(), change: Change::Replicas(replicas) }
+    Op::Update {
+        service: web(),
+        change: Change::Replicas(replicas),
+    }
 }
 
 /// Asserts that the run passed, reached the probes, and ended with only these replicas.
@@ -50,7 +112,11 @@ fn scale(replicas: u64) -> Op {
 fn assert_ends_with(outcome: &Outcome, replicas: usize, image: &str, probes: &[&str]) {
     let log = &outcome.trace_text;
     assert_eq!(outcome.violation, None, "{log}");
-    assert_eq!(outcome.running_images, [(image.to_owned(), replicas)].into(), "{log}");
+    assert_eq!(
+        outcome.running_images,
+        [(image.to_owned(), replicas)].into(),
+        "{log}"
+    );
     for probe in probes {
         assert!(outcome.coverage.0.contains_key(probe), "{probe}\n{log}");
     }
@@ -65,18 +131,33 @@ fn good_release_completes_when_leader_is_killed_in_any_phase() {
         // The steps are over, and the rolling update has begun.
         (9_500, "another leader continued a rollout"),
     ] {
-        let outcome =
-            run_release("app:2", "25:4s,50:4s", vec![], vec![(after_ms, Fault::CrashLeader { down_ms: 8_000 })]);
-        assert_ends_with(&outcome, 4, "app:2", &[probe, "a canary release was promoted"]);
+        let outcome = run_release(
+            "app:2",
+            "25:4s,50:4s",
+            vec![],
+            vec![(after_ms, Fault::CrashLeader { down_ms: 8_000 })],
+        );
+        assert_ends_with(
+            &outcome,
+            4,
+            "app:2",
+            &[probe, "a canary release was promoted"],
+        );
     }
 }
 
 #[test]
 fn bad_release_is_rolled_back_when_leader_is_killed() {
-    for (image, probe) in
-        [("app:2-flaky", "the analysis found more errors"), ("app:2-sluggish", "the analysis found a higher latency")]
-    {
-        let outcome = run_release(image, "10:10s", vec![], vec![(1_000, Fault::CrashLeader { down_ms: 8_000 })]);
+    for (image, probe) in [
+        ("app:2-flaky", "the analysis found more errors"),
+        ("app:2-sluggish", "the analysis found a higher latency"),
+    ] {
+        let outcome = run_release(
+            image,
+            "10:10s",
+            vec![],
+            vec![(1_000, Fault::CrashLeader { down_ms: 8_000 })],
+        );
         assert_ends_with(&outcome, 4, "app:1", &[probe]);
     }
 }
@@ -99,17 +180,25 @@ fn release_that_crashes_or_opens_no_port_is_rolled_back() {
 fn release_completes_when_any_node_is_drained_or_lost() {
     let mut moves = [0, 0];
     for node in 0..NODES {
-        let drain = Op::Availability { target: node, to: "drain".to_owned() };
+        let drain = Op::Availability {
+            target: node,
+            to: "drain".to_owned(),
+        };
         let drained = run_release("app:2", "25:20s", vec![(3_000, drain)], vec![]);
-        let loss = Fault::Crash { node, down_ms: 20_000, power_loss: true };
+        let loss = Fault::Crash {
+            node,
+            down_ms: 20_000,
+            power_loss: true,
+        };
         let lost = run_release("app:2", "0:15s,25:2s", vec![], vec![(3_000, loss)]);
         for outcome in [&drained, &lost] {
             assert_ends_with(outcome, 4, "app:2", &["a canary release was promoted"]);
         }
         assert_eq!(drained.failed_requests, 0, "n{node}");
-        for (count, probe) in
-            moves.iter_mut().zip(["a canary task was moved", "a stable task was moved during a release"])
-        {
+        for (count, probe) in moves.iter_mut().zip([
+            "a canary task was moved",
+            "a stable task was moved during a release",
+        ]) {
             *count += drained.coverage.0.get(probe).unwrap_or(&0);
         }
     }
@@ -124,28 +213,58 @@ fn scaling_keeps_release_and_rollback_returns_to_stable_revision() {
         &outcome,
         2,
         "app:2",
-        &["scaling changed the canary slots", "a preview port led to a canary task"],
+        &[
+            "scaling changed the canary slots",
+            "a preview port led to a canary task",
+        ],
     );
     assert_eq!(outcome.failed_requests, 0);
 
-    let ops = scaling().into_iter().chain([(12_000, Op::Rollback { service: web() })]).collect();
-    assert_ends_with(&run_release("app:2", "50:manual", ops, vec![]), 4, "app:1", &["a canary release was aborted"]);
+    let ops = scaling()
+        .into_iter()
+        .chain([(12_000, Op::Rollback { service: web() })])
+        .collect();
+    assert_ends_with(
+        &run_release("app:2", "50:manual", ops, vec![]),
+        4,
+        "app:1",
+        &["a canary release was aborted"],
+    );
 }
 
 #[test]
 fn second_update_supersedes_release_and_keeps_stable_revision() {
-    for (second, steps, result) in
-        [("app:3", "25:4s", "app:3"), ("app:3", "off", "app:3"), ("app:3-flaky", "25:9s", "app:1")]
-    {
-        let outcome = run_release("app:2", "50:manual", vec![(4_000, release(second, steps))], vec![]);
+    for (second, steps, result) in [
+        ("app:3", "25:4s", "app:3"),
+        ("app:3", "off", "app:3"),
+        ("app:3-flaky", "25:9s", "app:1"),
+    ] {
+        let outcome = run_release(
+            "app:2",
+            "50:manual",
+            vec![(4_000, release(second, steps))],
+            vec![],
+        );
         assert_ends_with(&outcome, 4, result, &[]);
     }
 }
 
 #[test]
 fn abort_takes_effect_without_leader() {
-    let outage = Fault::PowerOffOthers { survivors: vec![OPERATOR_NODE, 2], down_ms: 15_000 };
-    let outcome =
-        run_release("app:2", "0:manual", vec![(9_000, Op::AbortCanary { service: web() })], vec![(3_000, outage)]);
-    assert_ends_with(&outcome, 4, "app:1", &["a node applied an abort without a leader"]);
+    let outage = Fault::PowerOffOthers {
+        survivors: vec![OPERATOR_NODE, 2],
+        down_ms: 15_000,
+    };
+    let outcome = run_release(
+        "app:2",
+        "0:manual",
+        vec![(9_000, Op::AbortCanary { service: web() })],
+        vec![(3_000, outage)],
+    );
+    assert_ends_with(
+        &outcome,
+        4,
+        "app:1",
+        &["a node applied an abort without a leader"],
+    );
 }

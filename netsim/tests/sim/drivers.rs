@@ -17,7 +17,10 @@ struct SimEngine {
 
 impl SimEngine {
     fn new(seed: u64) -> Self {
-        Self { harness: DriverHarness::new(seed, 1), tasks: 0 }
+        Self {
+            harness: DriverHarness::new(seed, 1),
+            tasks: 0,
+        }
     }
 }
 
@@ -29,7 +32,11 @@ impl engine::EngineDriver for SimEngine {
     fn next(&mut self) -> EngineEvent {
         loop {
             // Skip other events. They result from the core's boot, which is not under test.
-            if let Event::Engine(event) = self.harness.next(0).expect("the engine should send an event") {
+            if let Event::Engine(event) = self
+                .harness
+                .next(0)
+                .expect("the engine should send an event")
+            {
                 return event;
             }
         }
@@ -45,7 +52,10 @@ impl engine::EngineDriver for SimEngine {
             crashing: "app:1-bad".to_owned(),
             missing: ("app:1-missing".to_owned(), "app:1-missing".to_owned()),
             healthy: ("app:2".to_owned(), engine::healthcheck(&["CMD", "check"])),
-            unhealthy: ("app:2-sick".to_owned(), engine::healthcheck(&["CMD", "check"])),
+            unhealthy: (
+                "app:2-sick".to_owned(),
+                engine::healthcheck(&["CMD", "check"]),
+            ),
         }
     }
 
@@ -73,7 +83,8 @@ impl SimDisk {
 
 impl disk::DiskDriver for SimDisk {
     fn persist(&mut self, id: PersistId, writes: Writes) {
-        self.0.persist(0, PersistId(ID_OFFSET + id.0), writes, false);
+        self.0
+            .persist(0, PersistId(ID_OFFSET + id.0), writes, false);
     }
 
     fn persist_again(&mut self, id: PersistId, writes: Writes) {
@@ -86,7 +97,9 @@ impl disk::DiskDriver for SimDisk {
                 Event::Persisted(PersistId(id)) if id > ID_OFFSET => {
                     return disk::WriteResult::Done(PersistId(id - ID_OFFSET));
                 }
-                Event::PersistFailed { id: PersistId(id), .. } => {
+                Event::PersistFailed {
+                    id: PersistId(id), ..
+                } => {
                     return disk::WriteResult::Failed(PersistId(id - ID_OFFSET));
                 }
                 _ => {}
@@ -145,14 +158,23 @@ impl net::NetDriver for SimNet {
 
     fn next(&mut self, at: usize) -> net::LinkEvent {
         loop {
-            match self.0.next(at).unwrap_or_else(|| panic!("node {at} received no event")) {
+            match self
+                .0
+                .next(at)
+                .unwrap_or_else(|| panic!("node {at} received no event"))
+            {
                 Event::Message { from, bytes } => {
                     if let Some(bytes) = bytes.strip_prefix(PREFIX) {
                         let from = self.0.index_of(from).unwrap();
-                        return net::LinkEvent::Message { from, bytes: bytes.to_vec() };
+                        return net::LinkEvent::Message {
+                            from,
+                            bytes: bytes.to_vec(),
+                        };
                     }
                 }
-                Event::LinkLost { node } => return net::LinkEvent::Lost(self.0.index_of(node).unwrap()),
+                Event::LinkLost { node } => {
+                    return net::LinkEvent::Lost(self.0.index_of(node).unwrap());
+                }
                 _ => {}
             }
         }

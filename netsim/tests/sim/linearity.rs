@@ -12,28 +12,49 @@ const MAX_GROWTH: f64 = 1.3;
 
 fn instructions_per_task(services: usize, replicas: usize) -> f64 {
     let output = Command::new("valgrind")
-        .args(["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"])
+        .args([
+            "--tool=cachegrind",
+            "--cache-sim=no",
+            "--cachegrind-out-file=/dev/null",
+        ])
         .args([env!("CARGO_BIN_EXE_netsim"), "lifecycle"])
-        .args([format!("--services={services}"), format!("--replicas={replicas}")])
+        .args([
+            format!("--services={services}"),
+            format!("--replicas={replicas}"),
+        ])
         .output()
         .expect("this test needs valgrind: run it with `scripts/test sim`");
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{log}");
-    let count = log.lines().find_map(|line| line.split_once("refs:")).expect("valgrind prints the count").1;
+    let count = log
+        .lines()
+        .find_map(|line| line.split_once("refs:"))
+        .expect("valgrind prints the count")
+        .1;
     count.trim().replace(',', "").parse::<f64>().unwrap() / (services * replicas) as f64
 }
 
 fn assert_linear(small: f64, large: f64) {
     println!("instructions per task: {small:.0}, and {large:.0} with {FACTOR} times the tasks");
-    assert!(large < small * MAX_GROWTH, "the cost per task grew {:.2}-fold: profile `netsim lifecycle`", large / small);
+    assert!(
+        large < small * MAX_GROWTH,
+        "the cost per task grew {:.2}-fold: profile `netsim lifecycle`",
+        large / small
+    );
 }
 
 #[test]
 fn cost_per_task_does_not_grow_with_replicas() {
-    assert_linear(instructions_per_task(1, 250), instructions_per_task(1, 250 * FACTOR));
+    assert_linear(
+        instructions_per_task(1, 250),
+        instructions_per_task(1, 250 * FACTOR),
+    );
 }
 
 #[test]
 fn cost_per_task_does_not_grow_with_services() {
-    assert_linear(instructions_per_task(100, 2), instructions_per_task(100 * FACTOR, 2));
+    assert_linear(
+        instructions_per_task(100, 2),
+        instructions_per_task(100 * FACTOR, 2),
+    );
 }

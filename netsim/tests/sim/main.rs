@@ -3,7 +3,11 @@
 //! They take too long in a debug build. Run them with `scripts/test sim`, or with
 //! `cargo nextest run --cargo-profile sim -p netsim`.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the tests read plan files")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the tests read plan files"
+)]
 
 mod canary;
 #[path = "../../../tests/conformance/mod.rs"]

@@ -12,7 +12,11 @@ fn check_scenario(name: &str) {
     println!("{report}");
     assert_eq!(report.violation, None);
     assert!(report.exhaustive);
-    assert!(report.unreached.is_empty(), "the search never reached these states: {:?}", report.unreached);
+    assert!(
+        report.unreached.is_empty(),
+        "the search never reached these states: {:?}",
+        report.unreached
+    );
     assert!(report.states > 10_000, "{} states", report.states);
 }
 

@@ -10,11 +10,24 @@ use peer_model::wire::version::VersionRange;
 #[test]
 fn unknown_records_survive_upgrade_and_downgrade_until_they_are_deleted() {
     const KINDS: [UnknownKind; 3] = [UnknownKind::Operator, UnknownKind::Node, UnknownKind::Any];
-    let mut plan = generate_plan(1, Profile::Calm, RunSize { nodes: 3, secs: 270 });
+    let mut plan = generate_plan(
+        1,
+        Profile::Calm,
+        RunSize {
+            nodes: 3,
+            secs: 270,
+        },
+    );
     plan.conditions.tombstone_retention_s = Some(15);
     plan.conditions.workers.clear();
-    let upgrade = |node| Fault::Upgrade { node, down_ms: 1_500 };
-    let downgrade = |node| Fault::Downgrade { node, down_ms: 1_500 };
+    let upgrade = |node| Fault::Upgrade {
+        node,
+        down_ms: 1_500,
+    };
+    let downgrade = |node| Fault::Downgrade {
+        node,
+        down_ms: 1_500,
+    };
     let faults = [
         (10, upgrade(2)),
         (25, upgrade(1)),
@@ -25,14 +38,39 @@ fn unknown_records_survive_upgrade_and_downgrade_until_they_are_deleted() {
         (80, upgrade(1)),
         (95, downgrade(1)),
     ];
-    plan.faults = faults.map(|(at_s, fault)| PlannedFault { at_ms: at_s * 1_000, fault }).into();
-    let write = |kind, version| Op::WriteUnknown { kind, id: 0, version };
-    let mut ops = vec![(19, Op::SendUnknown { target: 0, tag: 200 })];
+    plan.faults = faults
+        .map(|(at_s, fault)| PlannedFault {
+            at_ms: at_s * 1_000,
+            fault,
+        })
+        .into();
+    let write = |kind, version| Op::WriteUnknown {
+        kind,
+        id: 0,
+        version,
+    };
+    let mut ops = vec![(
+        19,
+        Op::SendUnknown {
+            target: 0,
+            tag: 200,
+        },
+    )];
     ops.extend(KINDS.map(|kind| (20, write(kind, Some(1)))));
     // All nodes support the feature at 90 s.
-    ops.extend([22, 32, 65, 90].map(|at_s| (at_s, write(UnknownKind::Operator, Some(VersionRange::CURRENT.max + 1)))));
+    ops.extend([22, 32, 65, 90].map(|at_s| {
+        (
+            at_s,
+            write(UnknownKind::Operator, Some(VersionRange::CURRENT.max + 1)),
+        )
+    }));
     ops.extend(KINDS.map(|kind| (105, write(kind, None))));
-    let planned = |(at_s, op): (u64, Op)| PlannedOp { at_ms: at_s * 1_000, node: 2, retry_after_ms: None, op };
+    let planned = |(at_s, op): (u64, Op)| PlannedOp {
+        at_ms: at_s * 1_000,
+        node: 2,
+        retry_after_ms: None,
+        op,
+    };
     plan.ops = ops.into_iter().map(planned).collect();
 
     let outcome = run(&plan, TraceLevel::Events);
@@ -45,9 +83,16 @@ fn unknown_records_survive_upgrade_and_downgrade_until_they_are_deleted() {
         // The final check uses the feature once more through each node.
         ("a new feature was accepted", 1 + 3),
         ("an outdated agent refused to start", 1),
-        ("an older node restarted with an unknown record on its disk", 2 * 3),
+        (
+            "an older node restarted with an unknown record on its disk",
+            2 * 3,
+        ),
         ("the tombstone of an unknown record was collected", 3 * 3),
     ] {
-        assert_eq!(outcome.coverage.0.get(probe), Some(&expected), "{probe}\n{log}");
+        assert_eq!(
+            outcome.coverage.0.get(probe),
+            Some(&expected),
+            "{probe}\n{log}"
+        );
     }
 }

@@ -15,9 +15,16 @@ const SIZE: RunSize = RunSize { nodes: 5, secs: 60 };
 fn assert_no_violations(profile: Profile, seeds: impl Iterator<Item = u64>) {
     for seed in seeds {
         let outcome = run(&generate_plan(seed, profile, SIZE), TraceLevel::Off);
-        let replay = format!("netsim replay {seed} --profile {} --secs {}", profile.name(), SIZE.secs);
+        let replay = format!(
+            "netsim replay {seed} --profile {} --secs {}",
+            profile.name(),
+            SIZE.secs
+        );
         assert_eq!(outcome.violation, None, "seed {seed}: {replay}");
-        assert!(outcome.requests > 0 || outcome.events > 1_000, "seed {seed} did nothing");
+        assert!(
+            outcome.requests > 0 || outcome.events > 1_000,
+            "seed {seed} did nothing"
+        );
     }
 }
 
@@ -51,7 +58,10 @@ fn same_plan_produces_same_hash() {
     for profile in Profile::ALL {
         let plan = generate_plan(4, profile, SIZE);
         let (first, second) = (run(&plan, TraceLevel::Off), run(&plan, TraceLevel::Events));
-        assert_eq!((first.hash, first.events, first.violation), (second.hash, second.events, second.violation));
+        assert_eq!(
+            (first.hash, first.events, first.violation),
+            (second.hash, second.events, second.violation)
+        );
     }
 }
 
@@ -66,9 +76,17 @@ fn plan_round_trips_through_toml() {
 #[test]
 fn plan_with_unknown_key_is_rejected() {
     let text = generate_plan(7, Profile::Storm, SIZE).to_toml().unwrap();
-    for table in ["[conditions]\n", "[[ops]]\n", "[ops.spec]\n", "[[faults]]\n"] {
+    for table in [
+        "[conditions]\n",
+        "[[ops]]\n",
+        "[ops.spec]\n",
+        "[[faults]]\n",
+    ] {
         assert!(text.contains(table), "{table}");
-        assert!(Plan::parse(&text.replace(table, &format!("{table}typo = 1\n"))).is_err(), "{table}");
+        assert!(
+            Plan::parse(&text.replace(table, &format!("{table}typo = 1\n"))).is_err(),
+            "{table}"
+        );
     }
 }
 
@@ -79,7 +97,10 @@ fn new_cluster_has_three_voters_within_one_second() {
     for seed in 1..21 {
         let secs = BenchCluster::time_to_three_voters(3, seed);
         println!("seed {seed}: {secs} s");
-        assert!(secs <= 1.0, "seed {seed}: reaching three voters took {secs} s");
+        assert!(
+            secs <= 1.0,
+            "seed {seed}: reaching three voters took {secs} s"
+        );
     }
 }
 
@@ -91,7 +112,10 @@ fn links_and_traffic_of_idle_node_do_not_grow_with_cluster() {
         cluster.run(20_000_000);
         let traffic = cluster.measure_idle_traffic(30);
         assert_eq!(cluster.violation(), None);
-        assert!(traffic.max_links <= 10 && traffic.dials == 0.0, "{nodes} nodes: {traffic:?}");
+        assert!(
+            traffic.max_links <= 10 && traffic.dials == 0.0,
+            "{nodes} nodes: {traffic:?}"
+        );
         traffic
     });
     assert!(large.bytes < 1.3 * small.bytes, "{small:?} and {large:?}");
@@ -100,13 +124,27 @@ fn links_and_traffic_of_idle_node_do_not_grow_with_cluster() {
 #[test]
 fn removed_nodes_and_names_leave_only_node_ids_and_old_keys() {
     const NODES: usize = 1_000;
-    let Churn { before, after, banned_by_new_node, violation } = churn::measure(NODES, NODES / 5, 1);
+    let Churn {
+        before,
+        after,
+        banned_by_new_node,
+        violation,
+    } = churn::measure(NODES, NODES / 5, 1);
     println!("before: {before:?}\nafter: {after:?}");
     assert_eq!(violation, None);
     // One entry for each request: the global service, two for each node and four for each name.
     let audit_entries = 1 + 2 * NODES + 4 * (NODES / 5);
     let (records, disk_bytes) = (before.records + 1, after.disk_bytes);
-    assert_eq!(after, StateSize { records, audit_entries, key_records: 2, disk_bytes, ..before });
+    assert_eq!(
+        after,
+        StateSize {
+            records,
+            audit_entries,
+            key_records: 2,
+            disk_bytes,
+            ..before
+        }
+    );
     // Each removal adds at most a node id and a cluster key with its id. The last key's record also
     // names the recent removals.
     assert!(after.disk_bytes <= before.disk_bytes + (16 + 41) * NODES + 16 * NODES.min(300) + 256);
@@ -118,15 +156,37 @@ fn removed_nodes_and_names_leave_only_node_ids_and_old_keys() {
 #[test]
 fn invariants_hold_when_names_are_created_again_during_collection() {
     for (seed, profile) in [(1, Profile::Calm), (2, Profile::One), (3, Profile::Swarm)] {
-        let mut plan = generate_plan(seed, profile, RunSize { nodes: 5, secs: 240 });
+        let mut plan = generate_plan(
+            seed,
+            profile,
+            RunSize {
+                nodes: 5,
+                secs: 240,
+            },
+        );
         plan.conditions.tombstone_retention_s = Some(15);
         for n in 0..30 {
             let service = format!("again{n}");
-            let create = || Op::Create { service: service.clone(), spec: ServiceParams::plain(0, 0) };
+            let create = || Op::Create {
+                service: service.clone(),
+                spec: ServiceParams::plain(0, 0),
+            };
             let again_ms = 50_000 + 6_000 * n as u64;
-            let remove = Op::RemoveService { service: service.clone() };
-            let ops = [(8_000, n, create()), (10_000, n, remove), (again_ms, n, create()), (again_ms, n + 1, create())];
-            plan.ops.extend(ops.map(|(at_ms, node, op)| PlannedOp { at_ms, node: node % 5, retry_after_ms: None, op }));
+            let remove = Op::RemoveService {
+                service: service.clone(),
+            };
+            let ops = [
+                (8_000, n, create()),
+                (10_000, n, remove),
+                (again_ms, n, create()),
+                (again_ms, n + 1, create()),
+            ];
+            plan.ops.extend(ops.map(|(at_ms, node, op)| PlannedOp {
+                at_ms,
+                node: node % 5,
+                retry_after_ms: None,
+                op,
+            }));
         }
         assert_eq!(run(&plan, TraceLevel::Off).violation, None, "seed {seed}");
     }
@@ -144,22 +204,54 @@ fn large_cluster_collects_tombstones() {
 fn leader_that_cannot_make_progress_is_replaced() {
     const DAYS_MS: i64 = 3 * 24 * 60 * 60 * 1_000;
     let (node, duration_ms) = (0, 40_000);
-    let jump = |offset_ms| Fault::LargeClockJump { node, offset_ms, duration_ms, replace_after_ms: 1_000 };
-    let stuck_disk = Fault::DiskSlow { node, extra_ms: duration_ms, duration_ms };
-    for fault in [jump(DAYS_MS), jump(-DAYS_MS), Fault::DiskFull { node, duration_ms }, stuck_disk] {
+    let jump = |offset_ms| Fault::LargeClockJump {
+        node,
+        offset_ms,
+        duration_ms,
+        replace_after_ms: 1_000,
+    };
+    let stuck_disk = Fault::DiskSlow {
+        node,
+        extra_ms: duration_ms,
+        duration_ms,
+    };
+    for fault in [
+        jump(DAYS_MS),
+        jump(-DAYS_MS),
+        Fault::DiskFull { node, duration_ms },
+        stuck_disk,
+    ] {
         let mut plan = generate_plan(1, Profile::Calm, SIZE);
         plan.conditions.workers.clear();
-        let op = Op::Availability { target: 4, to: "pause".to_owned() };
-        plan.ops = vec![PlannedOp { at_ms: 16_000, node: 1, retry_after_ms: None, op }];
-        plan.faults = vec![PlannedFault { at_ms: 15_000, fault: fault.clone() }];
+        let op = Op::Availability {
+            target: 4,
+            to: "pause".to_owned(),
+        };
+        plan.ops = vec![PlannedOp {
+            at_ms: 16_000,
+            node: 1,
+            retry_after_ms: None,
+            op,
+        }];
+        plan.faults = vec![PlannedFault {
+            at_ms: 15_000,
+            fault: fault.clone(),
+        }];
         let outcome = run(&plan, TraceLevel::Events);
         assert_eq!(outcome.violation, None, "{fault:?}");
-        let elections = outcome.trace.marks.iter().filter_map(|(at_us, event)| match event {
-            TimelineEvent::Lease(leader, Some(_)) => Some((at_us / 1_000_000, *leader)),
-            _ => None,
-        });
+        let elections = outcome
+            .trace
+            .marks
+            .iter()
+            .filter_map(|(at_us, event)| match event {
+                TimelineEvent::Lease(leader, Some(_)) => Some((at_us / 1_000_000, *leader)),
+                _ => None,
+            });
         let elections: Vec<_> = elections.collect();
-        assert!(matches!(elections[..], [(0, 0), (16..26, 1..)]), "{fault:?}: {elections:?}");
+        assert!(
+            matches!(elections[..], [(0, 0), (16..26, 1..)]),
+            "{fault:?}: {elections:?}"
+        );
     }
 }
 
@@ -170,13 +262,39 @@ fn either_of_two_nodes_serves_within_ten_seconds_of_losing_the_other() {
     for (seed, survivor) in (1..11).flat_map(|seed| [(seed, 0), (seed, 1)]) {
         let mut plan = generate_plan(seed, Profile::Calm, RunSize { nodes: 2, secs: 90 });
         plan.conditions.workers.clear();
-        let availability = |to: &str| Op::Availability { target: survivor, to: to.to_owned() };
-        let create = Op::Create { service: "web".to_owned(), spec: ServiceParams::plain(2, 8_000) };
-        let ops = [(3_000, availability("pause")), (4_000, create), (20_000, availability("active"))];
-        plan.ops = ops.map(|(at_ms, op)| PlannedOp { at_ms, node: 0, retry_after_ms: None, op }).into();
-        let fault = Fault::PowerOffOthers { survivors: vec![survivor], down_ms: 30_000 };
-        plan.faults = vec![PlannedFault { at_ms: FAILS_AT_S * 1_000, fault }];
-        (plan.conditions.engine_latency_us, plan.conditions.rebalance_delay_s) = (10_000, None);
+        let availability = |to: &str| Op::Availability {
+            target: survivor,
+            to: to.to_owned(),
+        };
+        let create = Op::Create {
+            service: "web".to_owned(),
+            spec: ServiceParams::plain(2, 8_000),
+        };
+        let ops = [
+            (3_000, availability("pause")),
+            (4_000, create),
+            (20_000, availability("active")),
+        ];
+        plan.ops = ops
+            .map(|(at_ms, op)| PlannedOp {
+                at_ms,
+                node: 0,
+                retry_after_ms: None,
+                op,
+            })
+            .into();
+        let fault = Fault::PowerOffOthers {
+            survivors: vec![survivor],
+            down_ms: 30_000,
+        };
+        plan.faults = vec![PlannedFault {
+            at_ms: FAILS_AT_S * 1_000,
+            fault,
+        }];
+        (
+            plan.conditions.engine_latency_us,
+            plan.conditions.rebalance_delay_s,
+        ) = (10_000, None);
         let outcome = run(&plan, TraceLevel::Events);
         assert_eq!(outcome.violation, None, "seed {seed}, survivor {survivor}");
         let started_at_us = outcome.trace.marks.iter().find_map(|(at_us, event)| {
@@ -184,7 +302,10 @@ fn either_of_two_nodes_serves_within_ten_seconds_of_losing_the_other() {
         });
         let secs = started_at_us.unwrap() as f64 / 1e6 - FAILS_AT_S as f64;
         println!("seed {seed}: n{survivor} started a replica after {secs:.1} s");
-        assert!((0.0..9.0).contains(&secs), "seed {seed}, survivor {survivor}: {secs} s");
+        assert!(
+            (0.0..9.0).contains(&secs),
+            "seed {seed}, survivor {survivor}: {secs} s"
+        );
     }
 }
 
@@ -192,13 +313,41 @@ const UPDATE_AT_S: u64 = 90;
 
 /// Returns a plan in which a service with two ports and three replicas is updated under load.
 fn two_port_update(seed: u64, profile: Profile, suffix: &str) -> Plan {
-    let mut plan = generate_plan(seed, profile, RunSize { nodes: 3, secs: 150 });
+    let mut plan = generate_plan(
+        seed,
+        profile,
+        RunSize {
+            nodes: 3,
+            secs: 150,
+        },
+    );
     let (service, image) = ("web".to_owned(), format!("app:1-{suffix}"));
-    let spec = ServiceParams { image, second_port: 8_001, start_first: seed > 2, ..ServiceParams::plain(3, 8_000) };
-    let update = Op::Update { service: service.clone(), change: Change::Image(format!("app:2-{suffix}")) };
-    let ops = [(4_000, Op::Create { service, spec }), (UPDATE_AT_S * 1_000, update)];
-    plan.ops = ops.map(|(at_ms, op)| PlannedOp { at_ms, node: 0, retry_after_ms: None, op }).into();
-    (plan.conditions.engine_latency_us, plan.conditions.client_interval_ms) = (10_000, 100);
+    let spec = ServiceParams {
+        image,
+        second_port: 8_001,
+        start_first: seed > 2,
+        ..ServiceParams::plain(3, 8_000)
+    };
+    let update = Op::Update {
+        service: service.clone(),
+        change: Change::Image(format!("app:2-{suffix}")),
+    };
+    let ops = [
+        (4_000, Op::Create { service, spec }),
+        (UPDATE_AT_S * 1_000, update),
+    ];
+    plan.ops = ops
+        .map(|(at_ms, op)| PlannedOp {
+            at_ms,
+            node: 0,
+            retry_after_ms: None,
+            op,
+        })
+        .into();
+    (
+        plan.conditions.engine_latency_us,
+        plan.conditions.client_interval_ms,
+    ) = (10_000, 100);
     plan.conditions.rebalance_delay_s = None;
     plan
 }
@@ -207,22 +356,38 @@ fn two_port_update(seed: u64, profile: Profile, suffix: &str) -> Plan {
 fn update_waits_for_late_port_but_not_for_closed_port() {
     for (suffix, expected_secs) in [("late", 16..40), ("half", 0..16), ("deaf", 0..16)] {
         for seed in 1..5 {
-            let outcome = run(&two_port_update(seed, Profile::Calm, suffix), TraceLevel::Events);
+            let outcome = run(
+                &two_port_update(seed, Profile::Calm, suffix),
+                TraceLevel::Events,
+            );
             assert_eq!(outcome.violation, None, "{suffix}, seed {seed}");
             let starts = outcome.trace.marks.iter().filter_map(|(at_us, event)| {
-                matches!(event, TimelineEvent::Container { running: true, .. }).then_some(at_us / 1_000_000)
+                matches!(event, TimelineEvent::Container { running: true, .. })
+                    .then_some(at_us / 1_000_000)
             });
             let starts: Vec<u64> = starts.collect();
-            assert_eq!(starts.len(), 6, "{suffix}, seed {seed}: no task is restarted: {starts:?}");
-            assert!(expected_secs.contains(&(starts[5] - UPDATE_AT_S)), "{suffix}, seed {seed}: {starts:?}");
+            assert_eq!(
+                starts.len(),
+                6,
+                "{suffix}, seed {seed}: no task is restarted: {starts:?}"
+            );
+            assert!(
+                expected_secs.contains(&(starts[5] - UPDATE_AT_S)),
+                "{suffix}, seed {seed}: {starts:?}"
+            );
         }
     }
 }
 
 #[test]
 fn invariants_hold_with_late_and_closed_ports_and_faults() {
-    for (seed, suffix) in (1..5).flat_map(|seed| ["late", "half", "deaf"].map(|suffix| (seed, suffix))) {
-        let outcome = run(&two_port_update(seed, Profile::Swarm, suffix), TraceLevel::Off);
+    for (seed, suffix) in
+        (1..5).flat_map(|seed| ["late", "half", "deaf"].map(|suffix| (seed, suffix)))
+    {
+        let outcome = run(
+            &two_port_update(seed, Profile::Swarm, suffix),
+            TraceLevel::Off,
+        );
         assert_eq!(outcome.violation, None, "{suffix}, seed {seed}");
     }
 }
@@ -233,7 +398,11 @@ fn healed_partition_marks_no_node_of_majority_down() {
     let (mut cluster, ..) = BenchCluster::join(60, 1);
     cluster.run(20_000_000);
     for cut_ms in [6_000, 6_700, 8_000] {
-        assert_eq!(cluster.measure_false_positives_in_majority(cut_ms), 0, "after {cut_ms} ms");
+        assert_eq!(
+            cluster.measure_false_positives_in_majority(cut_ms),
+            0,
+            "after {cut_ms} ms"
+        );
     }
 }
 
@@ -242,9 +411,16 @@ fn overload_of_all_nodes_marks_none_down_and_detection_recovers() {
     for (nodes, cost_ms) in [(5, 400), (25, 100), (25, 400), (40, 100), (40, 400)] {
         let (mut cluster, ..) = BenchCluster::join(nodes, 1);
         cluster.run(20_000_000);
-        assert_eq!(cluster.measure_overload(cost_ms, 40), 0, "{nodes} nodes, {cost_ms} ms per event");
+        assert_eq!(
+            cluster.measure_overload(cost_ms, 40),
+            0,
+            "{nodes} nodes, {cost_ms} ms per event"
+        );
         let (times, false_positives) = cluster.measure_crash_detection(1);
-        assert!(times.quantile(0.5) < 3.5 && false_positives == 0, "{nodes} nodes: {times:?}");
+        assert!(
+            times.quantile(0.5) < 3.5 && false_positives == 0,
+            "{nodes} nodes: {times:?}"
+        );
         assert_eq!(cluster.violation(), None);
     }
 }
@@ -257,17 +433,39 @@ fn every_exemption_has_a_plan_that_fails_without_it() {
     let documented = include_str!("../../../docs/limitations.md");
     for exemption in Exemption::ALL {
         let name = exemption.name();
-        assert!(documented.contains(&format!("`{name}`")), "docs/limitations.md does not list {name}");
-        let plan = Plan::parse(&std::fs::read_to_string(dir.join(format!("{name}.toml"))).unwrap()).unwrap();
+        assert!(
+            documented.contains(&format!("`{name}`")),
+            "docs/limitations.md does not list {name}"
+        );
+        let plan = Plan::parse(&std::fs::read_to_string(dir.join(format!("{name}.toml"))).unwrap())
+            .unwrap();
         assert_eq!(plan.without_exemption, Some(*exemption));
-        let violation = |plan: &Plan| run(plan, TraceLevel::Off).violation.map(|violation| violation.invariant);
-        let mut variants = (plan.seed..plan.seed + 200).map(|seed| Plan { seed, ..plan.clone() });
+        let violation = |plan: &Plan| {
+            run(plan, TraceLevel::Off)
+                .violation
+                .map(|violation| violation.invariant)
+        };
+        let mut variants = (plan.seed..plan.seed + 200).map(|seed| Plan {
+            seed,
+            ..plan.clone()
+        });
         let failing = variants.find(|variant| violation(variant).as_ref() == Some(&plan.invariant));
-        let failing = failing.unwrap_or_else(|| panic!("{name} no longer violates {}", plan.invariant));
+        let failing =
+            failing.unwrap_or_else(|| panic!("{name} no longer violates {}", plan.invariant));
         if failing.seed != plan.seed {
-            println!("{name}: to speed up this test, store the seed {} in its plan", failing.seed);
+            println!(
+                "{name}: to speed up this test, store the seed {} in its plan",
+                failing.seed
+            );
         }
-        assert_eq!(violation(&Plan { without_exemption: None, ..failing }), None, "{name} with its exemption");
+        assert_eq!(
+            violation(&Plan {
+                without_exemption: None,
+                ..failing
+            }),
+            None,
+            "{name} with its exemption"
+        );
     }
 }
 
@@ -276,12 +474,28 @@ fn every_exemption_has_a_plan_that_fails_without_it() {
 #[test]
 fn regression_plans_violate_no_invariant() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds");
-    let mut files: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<_> = std::fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     files.sort();
-    for file in files.iter().filter(|f| f.extension().is_some_and(|e| e == "toml")) {
+    for file in files
+        .iter()
+        .filter(|f| f.extension().is_some_and(|e| e == "toml"))
+    {
         let plan = Plan::parse(&std::fs::read_to_string(file).unwrap()).unwrap();
-        assert!(!plan.invariant.is_empty(), "{}: the `invariant` key is missing", file.display());
+        assert!(
+            !plan.invariant.is_empty(),
+            "{}: the `invariant` key is missing",
+            file.display()
+        );
         let outcome = run(&plan, TraceLevel::Off);
-        assert_eq!(outcome.violation, None, "{}: {}", file.display(), plan.description);
+        assert_eq!(
+            outcome.violation,
+            None,
+            "{}: {}",
+            file.display(),
+            plan.description
+        );
     }
 }

@@ -7,7 +7,12 @@ use netsim::sim::run::{TraceLevel, run};
 /// Returns a plan without faults and workers. Node 0 receives each operation at the given second.
 fn plan(nodes: usize, secs: u64, ops: Vec<(u64, Op)>) -> Plan {
     let mut plan = generate_plan(1, Profile::Calm, RunSize { nodes, secs });
-    let planned = |(at_s, op): (u64, Op)| PlannedOp { at_ms: at_s * 1_000, node: 0, retry_after_ms: None, op };
+    let planned = |(at_s, op): (u64, Op)| PlannedOp {
+        at_ms: at_s * 1_000,
+        node: 0,
+        retry_after_ms: None,
+        op,
+    };
     plan.ops = ops.into_iter().map(planned).collect();
     plan.conditions.workers.clear();
     plan
@@ -19,26 +24,52 @@ fn assert_probes(plan: &Plan, probes: &[(&str, u64)]) {
     let log = &outcome.trace_text;
     assert_eq!(outcome.violation, None, "{log}");
     for (probe, expected) in probes {
-        assert_eq!(outcome.coverage.0.get(probe), Some(expected), "{probe}\n{log}");
+        assert_eq!(
+            outcome.coverage.0.get(probe),
+            Some(expected),
+            "{probe}\n{log}"
+        );
     }
 }
 
 #[test]
 fn tokens_admit_nodes_only_while_they_are_valid() {
-    let create =
-        |token: &str, lifetime_s, max_uses| Op::CreateToken { token: token.into(), worker: true, lifetime_s, max_uses };
-    let join = |token: &str| Op::AbandonedJoin { token: token.into() };
+    let create = |token: &str, lifetime_s, max_uses| Op::CreateToken {
+        token: token.into(),
+        worker: true,
+        lifetime_s,
+        max_uses,
+    };
+    let join = |token: &str| Op::AbandonedJoin {
+        token: token.into(),
+    };
     let mut ops = vec![
         (5, create("limited", 60, Some(2))),
         (5, create("short", 3, None)),
         (5, create("revoked", 60, None)),
         (5, create("rotated", 60, None)),
-        (5, Op::ReadToken { token: "standing".into(), worker: true }),
-        (10, Op::RevokeToken { token: "revoked".into() }),
+        (
+            5,
+            Op::ReadToken {
+                token: "standing".into(),
+                worker: true,
+            },
+        ),
+        (
+            10,
+            Op::RevokeToken {
+                token: "revoked".into(),
+            },
+        ),
         (12, join("revoked")),
         (15, Op::RotateTokens),
     ];
-    ops.extend(["limited", "limited", "limited", "short", "rotated", "standing"].map(|token| (10, join(token))));
+    ops.extend(
+        [
+            "limited", "limited", "limited", "short", "rotated", "standing",
+        ]
+        .map(|token| (10, join(token))),
+    );
     ops.extend(["rotated", "standing"].map(|token| (17, join(token))));
     let probes = [
         ("a worker was admitted", 4),
@@ -53,19 +84,51 @@ fn tokens_admit_nodes_only_while_they_are_valid() {
 #[test]
 fn full_node_that_never_starts_is_removed_and_cluster_key_is_replaced() {
     let token = || "standing".to_owned();
-    let ops = vec![(5, Op::ReadToken { token: token(), worker: false }), (6, Op::AbandonedJoin { token: token() })];
-    assert_probes(&plan(3, 750, ops), &[("a full node was admitted", 1), ("the cluster key was replaced", 1)]);
+    let ops = vec![
+        (
+            5,
+            Op::ReadToken {
+                token: token(),
+                worker: false,
+            },
+        ),
+        (6, Op::AbandonedJoin { token: token() }),
+    ];
+    assert_probes(
+        &plan(3, 750, ops),
+        &[
+            ("a full node was admitted", 1),
+            ("the cluster key was replaced", 1),
+        ],
+    );
 }
 
 /// The other nodes have keys that node 2 does not know, and node 3 is not in its list.
 #[test]
 fn node_that_missed_a_join_and_rotations_catches_up() {
     let join = Op::Join { token: None };
-    let ops = vec![(12, join), (20, Op::RotateNodeKeys), (25, Op::RotateClusterKey), (30, Op::RotateNodeKeys)];
+    let ops = vec![
+        (12, join),
+        (20, Op::RotateNodeKeys),
+        (25, Op::RotateClusterKey),
+        (30, Op::RotateNodeKeys),
+    ];
     let mut plan = plan(3, 60, ops);
-    plan.faults =
-        vec![PlannedFault { at_ms: 10_000, fault: Fault::Crash { node: 2, down_ms: 30_000, power_loss: true } }];
-    assert_probes(&plan, &[("a node replaced its signing key", 3 * 2 + 1), ("the cluster key was replaced", 1)]);
+    plan.faults = vec![PlannedFault {
+        at_ms: 10_000,
+        fault: Fault::Crash {
+            node: 2,
+            down_ms: 30_000,
+            power_loss: true,
+        },
+    }];
+    assert_probes(
+        &plan,
+        &[
+            ("a node replaced its signing key", 3 * 2 + 1),
+            ("the cluster key was replaced", 1),
+        ],
+    );
 }
 
 /// With more than 33 nodes, records and gossip are relayed, which only the full nodes do.
@@ -73,16 +136,27 @@ fn node_that_missed_a_join_and_rotations_catches_up() {
 fn large_cluster_of_mostly_workers_converges_after_faults() {
     const NODES: usize = 40;
     let service = || "web".to_owned();
-    let update = |change| Op::Update { service: service(), change };
+    let update = |change| Op::Update {
+        service: service(),
+        change,
+    };
     let ops = vec![
         (
             8,
             Op::Create {
                 service: service(),
-                spec: ServiceParams { parallelism: 10, ..ServiceParams::plain(20, 8_000) },
+                spec: ServiceParams {
+                    parallelism: 10,
+                    ..ServiceParams::plain(20, 8_000)
+                },
             },
         ),
-        (9, Op::CreateSecret { secret: "password".into() }),
+        (
+            9,
+            Op::CreateSecret {
+                secret: "password".into(),
+            },
+        ),
         (12, update(Change::Secret("password".into()))),
         (25, Op::Promote { target: 10 }),
         (30, Op::RequestAllKeys { target: 1 }),
@@ -96,12 +170,32 @@ fn large_cluster_of_mostly_workers_converges_after_faults() {
     plan.conditions.workers = (3..=NODES).collect();
     let (from, to) = ((30..NODES).collect(), (0..30).collect());
     let faults = [
-        (20_000, Fault::Crash { node: 15, down_ms: 10_000, power_loss: true }),
+        (
+            20_000,
+            Fault::Crash {
+                node: 15,
+                down_ms: 10_000,
+                power_loss: true,
+            },
+        ),
         (55_100, Fault::CrashLeader { down_ms: 10_000 }),
-        (60_000, Fault::Partition { from, to, bidirectional: true, duration_ms: 15_000 }),
+        (
+            60_000,
+            Fault::Partition {
+                from,
+                to,
+                bidirectional: true,
+                duration_ms: 15_000,
+            },
+        ),
     ];
-    plan.faults = faults.map(|(at_ms, fault)| PlannedFault { at_ms, fault }).into();
-    let probes =
-        [("a worker was admitted", 1), ("the cluster key was replaced", 1), ("a node replaced its signing key", 41)];
+    plan.faults = faults
+        .map(|(at_ms, fault)| PlannedFault { at_ms, fault })
+        .into();
+    let probes = [
+        ("a worker was admitted", 1),
+        ("the cluster key was replaced", 1),
+        ("a node replaced its signing key", 41),
+    ];
     assert_probes(&plan, &probes);
 }

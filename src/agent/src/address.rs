@@ -33,7 +33,8 @@ pub(super) struct Host;
 impl Interfaces for Host {
     fn has(&self, ip: IpAddr) -> bool {
         // Other errors, such as a lack of descriptors, are no evidence that the address is gone.
-        !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+        !UdpSocket::bind((ip, 0))
+            .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
     }
 
     fn best(&self) -> Option<IpAddr> {
@@ -71,20 +72,33 @@ impl AdvertisedAddress {
         observed_ip: Option<IpAddr>,
         interfaces: &impl Interfaces,
     ) -> anyhow::Result<Self> {
-        let explicit = config.advertise.or(Some(config.listen).filter(|addr| !addr.ip().is_unspecified()));
+        let explicit = config
+            .advertise
+            .or(Some(config.listen).filter(|addr| !addr.ip().is_unspecified()));
         if let Some(addr) = explicit.filter(|addr| addr.ip().is_unspecified()) {
             bail!("--advertise-addr {addr}: other nodes cannot connect to a wildcard address");
         }
-        let text = dir.read_private(ADDR_FILE)?.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
+        let text = dir
+            .read_private(ADDR_FILE)?
+            .and_then(|bytes| String::from_utf8(bytes).ok())
+            .unwrap_or_default();
         let mut fields = text.split_whitespace();
-        let saved = fields.next().and_then(|field| field.parse::<SocketAddr>().ok()).map(|addr| addr.ip());
-        let detected = || saved.or(observed_ip.filter(|ip| !ip.is_unspecified())).or_else(|| interfaces.best());
+        let saved = fields
+            .next()
+            .and_then(|field| field.parse::<SocketAddr>().ok())
+            .map(|addr| addr.ip());
+        let detected = || {
+            saved
+                .or(observed_ip.filter(|ip| !ip.is_unspecified()))
+                .or_else(|| interfaces.best())
+        };
         let chosen = explicit.map(|addr| addr.ip()).or_else(detected);
         let preferred = chosen.unwrap_or(Ipv4Addr::LOCALHOST.into());
         let mut address = Self {
             current: explicit.unwrap_or(SocketAddr::new(preferred, config.listen.port())),
             preferred,
-            was_local: interfaces.has(preferred) || (chosen == saved && fields.next() == Some(LOCAL_MARKER)),
+            was_local: interfaces.has(preferred)
+                || (chosen == saved && fields.next() == Some(LOCAL_MARKER)),
             is_explicit: explicit.is_some(),
             listen: config.listen.ip(),
             missed_checks: CHECKS_UNTIL_LOST,
@@ -123,7 +137,9 @@ impl AdvertisedAddress {
             self.missed_checks = self.missed_checks.saturating_add(1);
             if self.missed_checks >= CHECKS_UNTIL_LOST
                 && !self.is_explicit
-                && let Some(new) = interfaces.best().filter(|ip| ip.is_ipv4() || self.listen.is_ipv6())
+                && let Some(new) = interfaces
+                    .best()
+                    .filter(|ip| ip.is_ipv4() || self.listen.is_ipv6())
             {
                 tracing::warn!(
                     "this machine no longer has the address {old}; advertising {new} instead (to choose one: peer start --advertise-addr ADDR)"
@@ -140,7 +156,9 @@ impl AdvertisedAddress {
         let remedy = match (self.is_explicit, self.listen.is_unspecified()) {
             (false, _) => "give the machine an address",
             (true, true) => "restore the address, or restart the agent with a new --advertise-addr",
-            (true, false) => "restore the address, or restart the agent with a new --listen-addr and --advertise-addr",
+            (true, false) => {
+                "restore the address, or restart the agent with a new --listen-addr and --advertise-addr"
+            }
         };
         let ip = self.current.ip();
         (self.missed_checks >= CHECKS_UNTIL_LOST).then(|| {
@@ -152,7 +170,11 @@ impl AdvertisedAddress {
 
     fn save(&self, dir: &DataDir) {
         let addr = SocketAddr::new(self.preferred, self.current.port());
-        let text = if self.was_local { format!("{addr} {LOCAL_MARKER}") } else { addr.to_string() };
+        let text = if self.was_local {
+            format!("{addr} {LOCAL_MARKER}")
+        } else {
+            addr.to_string()
+        };
         if let Err(error) = dir.write_private(ADDR_FILE, text.as_bytes()) {
             tracing::warn!("cannot save this node's address: {error}");
         }
@@ -163,13 +185,31 @@ impl AdvertisedAddress {
 /// addresses and container bridges.
 fn any_external_ip() -> Option<IpAddr> {
     let interfaces = if_addrs::get_if_addrs().ok()?;
-    let bridges = ["docker", "br-", "veth", "virbr", "cni", BRIDGE_PREFIX, INGRESS_INTERFACE];
+    let bridges = [
+        "docker",
+        "br-",
+        "veth",
+        "virbr",
+        "cni",
+        BRIDGE_PREFIX,
+        INGRESS_INTERFACE,
+    ];
     let is_external = |i: &&if_addrs::Interface| {
-        !i.is_loopback() && !i.is_link_local() && !bridges.iter().any(|bridge| i.name.starts_with(bridge))
+        !i.is_loopback()
+            && !i.is_link_local()
+            && !bridges.iter().any(|bridge| i.name.starts_with(bridge))
     };
-    let mut ips = interfaces.iter().filter(is_external).map(if_addrs::Interface::ip);
+    let mut ips = interfaces
+        .iter()
+        .filter(is_external)
+        .map(if_addrs::Interface::ip);
     let first = ips.next()?;
-    Some(std::iter::once(first).chain(ips).find(IpAddr::is_ipv4).unwrap_or(first))
+    Some(
+        std::iter::once(first)
+            .chain(ips)
+            .find(IpAddr::is_ipv4)
+            .unwrap_or(first),
+    )
 }
 
 /// Returns the source address of the default route. Connecting a UDP socket sends no packet.
@@ -177,7 +217,11 @@ fn default_route_ip() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     // An unused address that RFC 5737 reserves for documentation.
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
-    socket.local_addr().ok().map(|a| a.ip()).filter(|ip| !ip.is_unspecified())
+    socket
+        .local_addr()
+        .ok()
+        .map(|a| a.ip())
+        .filter(|ip| !ip.is_unspecified())
 }
 
 #[cfg(test)]
@@ -204,28 +248,50 @@ mod tests {
     fn setup(advertise: Option<u8>) -> (tempfile::TempDir, DataDir, AgentConfig) {
         let temp = tempfile::tempdir().unwrap();
         let advertise = advertise.map(|last| (ip(last), None));
-        let config = StartOptions { advertise, ..options(temp.path()) }.resolve().unwrap();
+        let config = StartOptions {
+            advertise,
+            ..options(temp.path())
+        }
+        .resolve()
+        .unwrap();
         let dir = DataDir::open(temp.path()).unwrap();
         (temp, dir, config)
     }
 
     /// Runs enough checks to detect a lost address, and returns the changes.
-    fn settle(address: &mut AdvertisedAddress, dir: &DataDir, interfaces: &impl Interfaces) -> Vec<IpAddr> {
-        (0..=CHECKS_UNTIL_LOST).filter_map(|_| address.check(dir, interfaces)).map(|addr| addr.ip()).collect()
+    fn settle(
+        address: &mut AdvertisedAddress,
+        dir: &DataDir,
+        interfaces: &impl Interfaces,
+    ) -> Vec<IpAddr> {
+        (0..=CHECKS_UNTIL_LOST)
+            .filter_map(|_| address.check(dir, interfaces))
+            .map(|addr| addr.ip())
+            .collect()
     }
 
     #[test]
     fn detected_address_is_replaced_until_it_returns() {
         let (_temp, dir, config) = setup(None);
         let mut address = AdvertisedAddress::choose(&dir, &config, None, &[1]).unwrap();
-        assert_eq!(address.check(&dir, &[2]), None, "a short absence changes nothing");
+        assert_eq!(
+            address.check(&dir, &[2]),
+            None,
+            "a short absence changes nothing"
+        );
         assert!(settle(&mut address, &dir, &[2, 1]).is_empty());
         assert!(settle(&mut address, &dir, &[0; 0]).is_empty());
         assert!(address.warning().unwrap().contains("10.0.0.1"));
         assert_eq!(settle(&mut address, &dir, &[2]), [ip(2)]);
         assert_eq!(address.warning(), None);
         assert_eq!(settle(&mut address, &dir, &[3]), [ip(3)]);
-        assert_eq!(AdvertisedAddress::choose(&dir, &config, None, &[3]).unwrap().get().ip(), ip(3));
+        assert_eq!(
+            AdvertisedAddress::choose(&dir, &config, None, &[3])
+                .unwrap()
+                .get()
+                .ip(),
+            ip(3)
+        );
         assert_eq!(settle(&mut address, &dir, &[3, 1]), [ip(1)]);
     }
 

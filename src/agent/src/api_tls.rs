@@ -15,9 +15,19 @@ use std::sync::Arc;
 /// Writes the CA of a new cluster, unless a backup has provided one.
 pub(super) fn create_ca(core: &mut Core, now: Now) -> anyhow::Result<()> {
     if core.query().api_ca().is_none() {
-        let request = Request::SetApiCa { replaces: None, ca: certs::new_ca(None, now.wall)? };
+        let request = Request::SetApiCa {
+            replaces: None,
+            ca: certs::new_ca(None, now.wall)?,
+        };
         // The event loop numbers its requests from 1, so it ignores the reply.
-        core.handle(Event::Request { id: RequestId(0), request, actor: None }, now);
+        core.handle(
+            Event::Request {
+                id: RequestId(0),
+                request,
+                actor: None,
+            },
+            now,
+        );
     }
     Ok(())
 }
@@ -34,14 +44,24 @@ pub(super) async fn start(
     if let Some(listen_addr) = config.api {
         let listener = tls_listener::bind(listen_addr).await?;
         tracing::info!(api = %listen_addr, "the API is listening on TCP; clients need a certificate (peer cert issue)");
-        tokio::spawn(server.clone().listen(listener, server_names(config, addr, listen_addr), relay));
+        tokio::spawn(server.clone().listen(
+            listener,
+            server_names(config, addr, listen_addr),
+            relay,
+        ));
     }
     Ok(server)
 }
 
 /// Returns the names and addresses for the certificate of a server that listens on `listen_addr`.
-pub(super) fn server_names(config: &AgentConfig, addr: SocketAddr, listen_addr: SocketAddr) -> Vec<String> {
-    let addrs = [addr.ip(), listen_addr.ip(), config.listen.ip()].into_iter().filter(|ip| !ip.is_unspecified());
+pub(super) fn server_names(
+    config: &AgentConfig,
+    addr: SocketAddr,
+    listen_addr: SocketAddr,
+) -> Vec<String> {
+    let addrs = [addr.ip(), listen_addr.ip(), config.listen.ip()]
+        .into_iter()
+        .filter(|ip| !ip.is_unspecified());
     let mut names: BTreeSet<String> = addrs.map(|ip| ip.to_string()).collect();
     names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
     // A certificate cannot contain other characters.

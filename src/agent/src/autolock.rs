@@ -57,15 +57,23 @@ impl KeySource {
         let mut text = String::new();
         match self {
             Self::File(path) => {
-                let file = std::fs::File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+                let file = std::fs::File::open(path)
+                    .with_context(|| format!("cannot open {}", path.display()))?;
                 file.take(MAX_SOURCE_BYTES).read_to_string(&mut text)?;
             }
             Self::Command(line) => {
                 let mut command = tokio::process::Command::new("/bin/sh");
-                command.args(["-c", line]).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+                command
+                    .args(["-c", line])
+                    .stdin(Stdio::null())
+                    .stdout(Stdio::piped())
+                    .kill_on_drop(true);
                 let mut child = command.spawn()?;
                 let stdout = child.stdout.take().context("the command has no output")?;
-                stdout.take(MAX_SOURCE_BYTES).read_to_string(&mut text).await?;
+                stdout
+                    .take(MAX_SOURCE_BYTES)
+                    .read_to_string(&mut text)
+                    .await?;
                 let status = child.wait().await?;
                 ensure!(status.success(), "the command failed ({status})");
             }
@@ -78,7 +86,9 @@ impl KeySource {
         let mut last_error = String::new();
         loop {
             let attempt = async {
-                let key = tokio::time::timeout(SOURCE_TIMEOUT, self.read()).await.context("no key was returned")??;
+                let key = tokio::time::timeout(SOURCE_TIMEOUT, self.read())
+                    .await
+                    .context("no key was returned")??;
                 dir.unlock(key.clone())?;
                 anyhow::Ok(key)
             };
@@ -87,7 +97,10 @@ impl KeySource {
                 Err(error) => format!("{error:#}"),
             };
             if error != last_error {
-                tracing::error!("{}: {error}; this node stays locked and keeps trying", self.flag());
+                tracing::error!(
+                    "{}: {error}; this node stays locked and keeps trying",
+                    self.flag()
+                );
                 last_error = error;
             }
             tokio::time::sleep(SOURCE_RETRY_INTERVAL).await;
@@ -110,10 +123,15 @@ pub(super) async fn wait_for_key(
 ) -> Option<Unlocked> {
     let from_source = async {
         let Some(source) = source else {
-            tracing::warn!("this node is locked: run `peer unlock` on it; its containers keep running");
+            tracing::warn!(
+                "this node is locked: run `peer unlock` on it; its containers keep running"
+            );
             return std::future::pending().await;
         };
-        Some(Unlocked { key: source.wait_for_key(dir).await, reply: None })
+        Some(Unlocked {
+            key: source.wait_for_key(dir).await,
+            reply: None,
+        })
     };
     let from_client = async {
         loop {
@@ -121,7 +139,12 @@ pub(super) async fn wait_for_key(
             let StandbyRequest { command, reply } = requests.recv().await?;
             match command {
                 StandbyCommand::Unlock(key) => match dir.unlock(key.clone()) {
-                    Ok(()) => return Some(Unlocked { key, reply: Some(reply) }),
+                    Ok(()) => {
+                        return Some(Unlocked {
+                            key,
+                            reply: Some(reply),
+                        });
+                    }
                     Err(peer_identity::DataDirError::Unlock(error)) => {
                         tracing::warn!("{error}");
                         let _ = reply.send(Err(error.into()));
@@ -147,7 +170,10 @@ pub(super) async fn wait_for_key(
 pub(super) fn check_source(config: &AgentConfig) -> Result<(), StartError> {
     match &config.autolock.source {
         Some(KeySource::File(path)) if path.starts_with(&config.data_dir) => Err(StartError {
-            reason: format!("--unlock-key-file {}: the file is in the data directory", path.display()),
+            reason: format!(
+                "--unlock-key-file {}: the file is in the data directory",
+                path.display()
+            ),
             hint: "keep the key on another device or in memory, so that a copy of the disk does not contain it",
         }),
         _ => Ok(()),

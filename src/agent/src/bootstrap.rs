@@ -48,33 +48,67 @@ pub(super) async fn load_or_create_identity(
     config: &AgentConfig,
     now: WallTime,
 ) -> anyhow::Result<Bootstrap> {
-    config.autolock.key.iter().try_for_each(|key| dir.unlock(key.clone()))?;
+    config
+        .autolock
+        .key
+        .iter()
+        .try_for_each(|key| dir.unlock(key.clone()))?;
     if let Some(identity) = dir.load()? {
         check_cluster(dir, &identity, config)?;
         let address = AdvertisedAddress::choose(dir, config, None, &Host)?;
-        return Ok(Bootstrap { identity, address, first_boot: None, first_start: false });
+        return Ok(Bootstrap {
+            identity,
+            address,
+            first_boot: None,
+            first_start: false,
+        });
     }
     let restored_cluster = super::restore::begin(config.restore.as_ref(), dir)?;
     let (identity, bootstrap_file, observed_ip) = match &config.join {
         Some(join) => join_cluster(join, dir, config, now).await?,
         None => {
             let network_settings = config.network.apply_to(NetworkSettings::default())?;
-            dir.set_unlock_key(config.autolock.for_new_cluster.then(random::unlock_key).transpose()?)?;
-            let bootstrap_file = BootstrapFile { members: None, network_settings };
-            (Identity::new_cluster(restored_cluster.map_or_else(random::cluster_id, Ok)?, now)?, bootstrap_file, None)
+            dir.set_unlock_key(
+                config
+                    .autolock
+                    .for_new_cluster
+                    .then(random::unlock_key)
+                    .transpose()?,
+            )?;
+            let bootstrap_file = BootstrapFile {
+                members: None,
+                network_settings,
+            };
+            (
+                Identity::new_cluster(restored_cluster.map_or_else(random::cluster_id, Ok)?, now)?,
+                bootstrap_file,
+                None,
+            )
         }
     };
     let address = AdvertisedAddress::choose(dir, config, observed_ip, &Host)?;
     dir.write_private(BOOTSTRAP_FILE, &codec::encode(&bootstrap_file))?;
     dir.save(&identity)?;
-    Ok(Bootstrap { identity, address, first_boot: Some(to_first_boot(bootstrap_file, config)), first_start: true })
+    Ok(Bootstrap {
+        identity,
+        address,
+        first_boot: Some(to_first_boot(bootstrap_file, config)),
+        first_start: true,
+    })
 }
 
 /// Fails if `--join` names a different cluster, as identified by the token.
 ///
 /// `--join` for the node's own cluster is ignored, because a systemd unit passes it at every start.
-fn check_cluster(dir: &DataDir, identity: &Identity, config: &AgentConfig) -> Result<(), StartError> {
-    let token = config.join.as_ref().and_then(|join| Token::parse(&join.token).ok());
+fn check_cluster(
+    dir: &DataDir,
+    identity: &Identity,
+    config: &AgentConfig,
+) -> Result<(), StartError> {
+    let token = config
+        .join
+        .as_ref()
+        .and_then(|join| Token::parse(&join.token).ok());
     match (&config.join, token) {
         (Some(join), Some(token)) if token.cluster() != identity.cluster() => Err(StartError {
             reason: format!(
@@ -101,8 +135,13 @@ fn to_first_boot(bootstrap_file: BootstrapFile, config: &AgentConfig) -> FirstBo
 
 /// Reloads the bootstrap file after a crash that happened before any state was durable. The node
 /// had not sent any message yet, so it is safe to repeat the first start.
-pub(super) fn resume_first_boot(dir: &DataDir, config: &AgentConfig) -> anyhow::Result<Option<FirstBoot>> {
-    let Some(bytes) = dir.read_private(BOOTSTRAP_FILE)? else { return Ok(None) };
+pub(super) fn resume_first_boot(
+    dir: &DataDir,
+    config: &AgentConfig,
+) -> anyhow::Result<Option<FirstBoot>> {
+    let Some(bytes) = dir.read_private(BOOTSTRAP_FILE)? else {
+        return Ok(None);
+    };
     let bootstrap_file: BootstrapFile = codec::decode(&bytes, MAX_MESSAGE_BYTES)
         .with_context(|| dir.path().join(BOOTSTRAP_FILE).display().to_string())?;
     Ok(Some(to_first_boot(bootstrap_file, config)))
@@ -115,11 +154,18 @@ pub(super) fn resume_first_boot(dir: &DataDir, config: &AgentConfig) -> anyhow::
 pub(super) fn ignored_flags_warning(config: &AgentConfig, node_spec: &NodeSpec) -> Option<String> {
     let mut flags = Vec::new();
     let mut update = Vec::new();
-    for (key, value) in config.labels.iter().filter(|(key, value)| node_spec.labels.get(*key) != Some(*value)) {
+    for (key, value) in config
+        .labels
+        .iter()
+        .filter(|(key, value)| node_spec.labels.get(*key) != Some(*value))
+    {
         flags.push(format!("--label {key}={value}"));
         update.push(format!("--label-add {key}={value}"));
     }
-    if let Some(requested) = config.availability.filter(|requested| *requested != node_spec.availability) {
+    if let Some(requested) = config
+        .availability
+        .filter(|requested| *requested != node_spec.availability)
+    {
         flags.push(format!("--availability {}", requested.as_str()));
         update.push(format!("--availability {}", requested.as_str()));
     }
@@ -137,13 +183,27 @@ pub(super) fn ignored_network_flags_warning(
 ) -> Option<String> {
     let mut flags = Vec::new();
     if requested.address_pools.as_ref() != settings.map(|settings| &settings.address_pools) {
-        flags.extend(requested.address_pools.iter().flatten().map(|pool| format!("--default-addr-pool {pool}")));
+        flags.extend(
+            requested
+                .address_pools
+                .iter()
+                .flatten()
+                .map(|pool| format!("--default-addr-pool {pool}")),
+        );
     }
     if requested.subnet_prefix_len != settings.map(|settings| settings.subnet_prefix_len) {
-        flags.extend(requested.subnet_prefix_len.map(|length| format!("--default-addr-pool-mask-length {length}")));
+        flags.extend(
+            requested
+                .subnet_prefix_len
+                .map(|length| format!("--default-addr-pool-mask-length {length}")),
+        );
     }
     if requested.encrypted != settings.map(|settings| settings.encrypted) {
-        flags.extend(requested.encrypted.map(|on| format!("--network-encryption {}", if on { "on" } else { "off" })));
+        flags.extend(
+            requested
+                .encrypted
+                .map(|on| format!("--network-encryption {}", if on { "on" } else { "off" })),
+        );
     }
     let flags = flags.join(" ");
     let update = flags.replace("--network-encryption", "--encryption");
@@ -191,36 +251,53 @@ async fn join_cluster(
     let token = Token::parse(&join.token)?;
     let addrs = resolve(&join.host).await?;
     let availability = config.availability.unwrap_or(Availability::Active);
-    let params =
-        JoinParams { token: &token, hostname: &config.hostname, availability, protocol: super::options::protocol() };
+    let params = JoinParams {
+        token: &token,
+        hostname: &config.hostname,
+        availability,
+        protocol: super::options::protocol(),
+    };
     let joined = peer_transport::join(&addrs, params, now).await?;
     dir.set_unlock_key(joined.unlock_key)?;
-    joined.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    joined
+        .warnings
+        .iter()
+        .for_each(|warning| tracing::warn!("{warning}"));
     if joined.identity.initial_role() == Role::Worker && !config.labels.is_empty() {
         tracing::warn!(
             "--label is ignored, because a worker cannot set its own labels: run `peer node update --label-add` on a full node"
         );
     }
     let network_settings = NetworkSettings::default();
-    let bootstrap_file = BootstrapFile { members: Some(joined.members), network_settings };
+    let bootstrap_file = BootstrapFile {
+        members: Some(joined.members),
+        network_settings,
+    };
     Ok((joined.identity, bootstrap_file, Some(joined.observed_ip)))
 }
 
 async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
     let has_port = host.parse::<SocketAddr>().is_ok()
-        || host
-            .rsplit_once(':')
-            .is_some_and(|(name, port)| port.parse::<u16>().is_ok() && (!name.contains(':') || name.ends_with(']')));
+        || host.rsplit_once(':').is_some_and(|(name, port)| {
+            port.parse::<u16>().is_ok() && (!name.contains(':') || name.ends_with(']'))
+        });
     let target = match host.parse::<IpAddr>() {
         Ok(ip) => SocketAddr::new(ip, DEFAULT_PORT).to_string(),
         Err(_) if has_port => host.to_owned(),
         Err(_) => format!("{host}:{DEFAULT_PORT}"),
     };
-    let resolve_error = |reason: String| JoinError::UnknownHost { host: host.to_owned(), reason };
-    let addrs: Vec<SocketAddr> =
-        tokio::net::lookup_host(&target).await.map_err(|error| resolve_error(error.to_string()))?.collect();
+    let resolve_error = |reason: String| JoinError::UnknownHost {
+        host: host.to_owned(),
+        reason,
+    };
+    let addrs: Vec<SocketAddr> = tokio::net::lookup_host(&target)
+        .await
+        .map_err(|error| resolve_error(error.to_string()))?
+        .collect();
     match addrs.is_empty() {
-        true => Err(resolve_error("the name does not resolve to an address".to_owned())),
+        true => Err(resolve_error(
+            "the name does not resolve to an address".to_owned(),
+        )),
         false => Ok(addrs),
     }
 }

@@ -50,13 +50,24 @@ pub async fn start(
     } else if is_in_another_namespace(&config.engine).await == Some(true) {
         Err(UnavailableReason::ForeignEngine)
     } else {
-        let config =
-            RouterConfig { data_dir: config.data_dir.clone(), listen: config.listen, advertise, node, accepts_ingress };
-        RouterHandle::start(config, wireguard_key, events, stop).await.map_err(UnavailableReason::from)
+        let config = RouterConfig {
+            data_dir: config.data_dir.clone(),
+            listen: config.listen,
+            advertise,
+            node,
+            accepts_ingress,
+        };
+        RouterHandle::start(config, wireguard_key, events, stop)
+            .await
+            .map_err(UnavailableReason::from)
     };
     match started {
         Ok(router) => {
-            let network = NodeNetwork { public_key: router.public_key(), accepts_ingress, routes: router.routes() };
+            let network = NodeNetwork {
+                public_key: router.public_key(),
+                accepts_ingress,
+                routes: router.routes(),
+            };
             Ok((Some(router), NetworkSupport::Available(network)))
         }
         Err(UnavailableReason::Router(reason @ Unavailable::RestartFailed(_))) => Err(StartError {
@@ -66,7 +77,8 @@ pub async fn start(
         Err(reason) => {
             // An earlier agent with other options may have started a daemon.
             peer_netd::uninstall(&config.data_dir).await;
-            let effect = "containers reach only containers on this node, and services have no virtual IPs";
+            let effect =
+                "containers reach only containers on this node, and services have no virtual IPs";
             tracing::info!(%reason, "the cluster network is unavailable: {effect}; published ports work");
             Ok((None, NetworkSupport::Unavailable(reason.to_string())))
         }
@@ -110,8 +122,15 @@ pub async fn remove_bridges(bridges: &Bridges) {
 /// Returns true if the engine's bridges are in another network namespace, where the router cannot
 /// reach them. Returns `None` if the engine is not running or its process is not visible.
 async fn is_in_another_namespace(engine: &EngineChoice) -> Option<bool> {
-    let EngineChoice::Docker(socket) = engine else { return None };
-    let pid = tokio::net::UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid()?;
+    let EngineChoice::Docker(socket) = engine else {
+        return None;
+    };
+    let pid = tokio::net::UnixStream::connect(socket)
+        .await
+        .ok()?
+        .peer_cred()
+        .ok()?
+        .pid()?;
     // Only the engine's own process counts. The socket may belong to a proxy or to systemd.
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
     let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();

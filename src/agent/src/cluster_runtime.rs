@@ -22,10 +22,16 @@ pub struct ClusterRuntime {
 impl ClusterRuntime {
     /// Starts the threads.
     pub fn start() -> anyhow::Result<Self> {
-        let runtime =
-            Builder::new_multi_thread().worker_threads(THREADS).thread_name("peer-cluster").enable_all().build();
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(THREADS)
+            .thread_name("peer-cluster")
+            .enable_all()
+            .build();
         let runtime = runtime.context("cannot start the threads of the event loop")?;
-        Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
+        Ok(Self {
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+        })
     }
 
     /// Returns the handle for spawning tasks.

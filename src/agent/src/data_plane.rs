@@ -41,7 +41,9 @@ pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<Da
     };
     match kernel_support {
         Ok(support) => {
-            tracing::info!("using the kernel data plane for published ports (nftables, table ip peer)");
+            tracing::info!(
+                "using the kernel data plane for published ports (nftables, table ip peer)"
+            );
             Ok(DataPlaneSelection::Kernel(support))
         }
         Err(reason) if config.mesh == MeshChoice::Kernel => Err(StartError {
@@ -60,7 +62,10 @@ pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<Da
     }
 }
 
-async fn check_kernel_support(config: &AgentConfig, addr: SocketAddr) -> Result<KernelAccess, UserspaceReason> {
+async fn check_kernel_support(
+    config: &AgentConfig,
+    addr: SocketAddr,
+) -> Result<KernelAccess, UserspaceReason> {
     if config.engine == EngineChoice::Demo {
         return Err(UserspaceReason::DemoEngine);
     }
@@ -74,7 +79,11 @@ async fn check_kernel_support(config: &AgentConfig, addr: SocketAddr) -> Result<
         IpAddr::V4(ip) => ip.octets()[3],
         IpAddr::V6(ip) => ip.octets()[15],
     };
-    Ok(kernel::acquire(RuleConfig { publish_on, round_robin_offset: last_byte.into() }).await?)
+    Ok(kernel::acquire(RuleConfig {
+        publish_on,
+        round_robin_offset: last_byte.into(),
+    })
+    .await?)
 }
 
 impl DataPlaneSelection {
@@ -101,10 +110,13 @@ impl DataPlaneSelection {
     ) -> anyhow::Result<Arc<dyn DataPlane>> {
         Ok(match self {
             DataPlaneSelection::Kernel(support) => {
-                let plane = KernelDataPlane::start(support, publish_on, tunnels, events, stop).await;
+                let plane =
+                    KernelDataPlane::start(support, publish_on, tunnels, events, stop).await;
                 Arc::new(plane.context("cannot start the kernel data plane")?)
             }
-            DataPlaneSelection::Userspace(_) => Arc::new(UserspaceDataPlane::start(publish_on, tunnels, events, stop)),
+            DataPlaneSelection::Userspace(_) => {
+                Arc::new(UserspaceDataPlane::start(publish_on, tunnels, events, stop))
+            }
         })
     }
 }

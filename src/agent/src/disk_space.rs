@@ -32,8 +32,16 @@ pub async fn start(
     if let AnyEngine::Docker(engine) = engine {
         engine.open_image_ledger(data_dir.join(LEDGER_FILE)).await;
         let (cleanup_trigger, triggers) = watch::channel(None);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(measure(engine.clone(), measurements, cleanup_trigger)));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(clean_up(engine.clone(), agent, triggers)));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(measure(
+            engine.clone(),
+            measurements,
+            cleanup_trigger,
+        )));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(clean_up(
+            engine.clone(),
+            agent,
+            triggers,
+        )));
     }
     queue
 }
@@ -56,7 +64,9 @@ async fn measure(
         if let Some(root) = &root {
             let result = root.measure().await;
             if let Some(error) = result.as_ref().err().filter(|_| !has_warned) {
-                tracing::warn!("{error}; this node removes no images and reports no shortage of disk space");
+                tracing::warn!(
+                    "{error}; this node removes no images and reports no shortage of disk space"
+                );
             }
             if result.is_err() && !has_warned {
                 // The engine may have restarted with another directory.
@@ -64,7 +74,11 @@ async fn measure(
             }
             has_warned = result.is_err();
             let space = result.ok();
-            cleanup.send_replace(space.is_some_and(DiskSpace::needs_cleanup).then(|| root.clone()));
+            cleanup.send_replace(
+                space
+                    .is_some_and(DiskSpace::needs_cleanup)
+                    .then(|| root.clone()),
+            );
             if measurements.send(space).await.is_err() {
                 return;
             }
@@ -74,11 +88,17 @@ async fn measure(
 }
 
 /// Removes unused images when triggered, and keeps the ledger's file current.
-async fn clean_up(engine: DockerEngine, agent: AgentHandle, mut triggers: watch::Receiver<Option<EngineRoot>>) {
+async fn clean_up(
+    engine: DockerEngine,
+    agent: AgentHandle,
+    mut triggers: watch::Receiver<Option<EngineRoot>>,
+) {
     while triggers.changed().await.is_ok() {
         let root = triggers.borrow_and_update().clone();
         if let Some(root) = &root {
-            let Ok(kept) = agent.query(|core| core.query().images_in_use()).await else { return };
+            let Ok(kept) = agent.query(|core| core.query().images_in_use()).await else {
+                return;
+            };
             if let Err(error) = engine.remove_unused_images(root, &kept).await {
                 tracing::warn!(%error, "cannot remove unused images; retrying later");
             }

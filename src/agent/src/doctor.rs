@@ -23,23 +23,35 @@ pub(crate) fn machine(config: &AgentConfig, addr: SocketAddr) -> Machine {
 ///
 /// `engine` overrides the socket of the engine. With `is_port_unused`, the caller knows that its
 /// agent has not opened the UDP port, so any other use of the port is a finding.
-pub async fn check_machine(data_dir: PathBuf, engine: Option<PathBuf>, is_port_unused: bool) -> Vec<Finding> {
+pub async fn check_machine(
+    data_dir: PathBuf,
+    engine: Option<PathBuf>,
+    is_port_unused: bool,
+) -> Vec<Finding> {
     let mut findings = Vec::from_iter(DataDir::verify(&data_dir).err().and_then(data_dir_finding));
     let settings = read_settings(&data_dir).unwrap_or_else(|error| {
         let fix = "delete the file, and pass all options to `peer start` again";
         findings.push(Finding::error(Check::Agent, format!("{error:#}"), fix));
         None
     });
-    let listen = settings.as_ref().map_or(DEFAULT_LISTEN, |settings| settings.listen);
+    let listen = settings
+        .as_ref()
+        .map_or(DEFAULT_LISTEN, |settings| settings.listen);
     if is_port_unused {
         findings.extend(check_port(listen));
     }
-    let advertise = settings.as_ref().and_then(|settings| settings.advertise).unwrap_or(listen);
+    let advertise = settings
+        .as_ref()
+        .and_then(|settings| settings.advertise)
+        .unwrap_or(listen);
     let machine = Machine {
         data_dir,
         addr: SocketAddr::new(advertise.ip(), listen.port()),
-        wants_kernel_mesh: settings.as_ref().is_none_or(|settings| settings.mesh != Some(MeshChoice::Userspace)),
-        engine: engine.or(settings.map_or_else(|| Some(DEFAULT_ENGINE.into()), |settings| settings.engine)),
+        wants_kernel_mesh: settings
+            .as_ref()
+            .is_none_or(|settings| settings.mesh != Some(MeshChoice::Userspace)),
+        engine: engine
+            .or(settings.map_or_else(|| Some(DEFAULT_ENGINE.into()), |settings| settings.engine)),
     };
     findings.extend(machine.check(false).await);
     findings
@@ -74,5 +86,9 @@ fn check_port(listen: SocketAddr) -> Option<Finding> {
         ),
         _ => "choose an address of this machine with `peer start --listen-addr`".to_owned(),
     };
-    Some(Finding::error(Check::Ports, format!("the agent cannot listen on UDP address {listen}: {error}"), fix))
+    Some(Finding::error(
+        Check::Ports,
+        format!("the agent cannot listen on UDP address {listen}: {error}"),
+        fix,
+    ))
 }

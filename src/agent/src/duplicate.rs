@@ -27,11 +27,22 @@ const UNTRACKED_OP: OpId = OpId(u64::MAX);
 /// Returns the other nodes' addresses, each with a flag that is true if the node was last seen
 /// down. The member table is saved only periodically, so the nodes' descriptions complete it.
 fn other_nodes(core: &Core, me: NodeId) -> BTreeMap<NodeId, (SocketAddr, bool)> {
-    let described =
-        core.query().nodes().into_iter().filter_map(|node| Some((node.id, (node.description?.addr, false))));
+    let described = core
+        .query()
+        .nodes()
+        .into_iter()
+        .filter_map(|node| Some((node.id, (node.description?.addr, false))));
     let members = core.query().member_table().into_iter();
-    let members = members.map(|member| (member.node, (member.addr, member.state == MemberState::Down)));
-    described.chain(members).filter(|(node, _)| *node != me).collect()
+    let members = members.map(|member| {
+        (
+            member.node,
+            (member.addr, member.state == MemberState::Down),
+        )
+    });
+    described
+        .chain(members)
+        .filter(|(node, _)| *node != me)
+        .collect()
 }
 
 /// Waits until a member has accepted or refused this agent, or until no member has responded.
@@ -53,7 +64,11 @@ pub(super) fn introduce(core: &Core, me: NodeId, net: Net) -> impl Future<Output
 pub(super) fn warnings(core: &Core, net: &Net, me: NodeId) -> Vec<String> {
     let describe = |(node, addr)| {
         let hostname = core.query().hostname(node);
-        let subject = if node == me { format!("this node ({hostname})") } else { format!("node {hostname}") };
+        let subject = if node == me {
+            format!("this node ({hostname})")
+        } else {
+            format!("node {hostname}")
+        };
         format!(
             "the agent at {addr} uses a copy of the data directory of {subject}, so it was refused and runs no tasks: run `peer status` on that machine for the next steps"
         )
@@ -72,13 +87,26 @@ pub(super) struct RefusedAgent {
 
 impl RefusedAgent {
     /// Logs the refusal, and makes it the response to all clients.
-    pub fn new(core: &Core, me: NodeId, refusal: Refusal, has_run_tasks: bool, condition: &AgentCondition) -> Self {
-        let error = RequestError::DuplicateNode { active: refusal.active };
+    pub fn new(
+        core: &Core,
+        me: NodeId,
+        refusal: Refusal,
+        has_run_tasks: bool,
+        condition: &AgentCondition,
+    ) -> Self {
+        let error = RequestError::DuplicateNode {
+            active: refusal.active,
+        };
         tracing::error!(by = %refusal.by, "{error}");
         condition.fail(error);
-        let others = other_nodes(core, me).into_iter().map(|(node, (addr, _))| (node, addr));
+        let others = other_nodes(core, me)
+            .into_iter()
+            .map(|(node, (addr, _))| (node, addr));
         let recipients = others.chain([(me, refusal.active)]).collect();
-        Self { recipients, has_run_tasks }
+        Self {
+            recipients,
+            has_run_tasks,
+        }
     }
 
     /// Stops the tasks and the traffic of this agent, and runs until the agent is stopped.
@@ -125,8 +153,15 @@ impl RefusedAgent {
             }
             _ => return,
         };
-        for container in containers.into_iter().filter(|c| matches!(c.state, ContainerState::Running { .. })) {
-            let stop = EngineOp::Stop { name: container.name, signal: None, grace: DEFAULT_STOP_GRACE };
+        for container in containers
+            .into_iter()
+            .filter(|c| matches!(c.state, ContainerState::Running { .. }))
+        {
+            let stop = EngineOp::Stop {
+                name: container.name,
+                signal: None,
+                grace: DEFAULT_STOP_GRACE,
+            };
             drivers.engine.submit(UNTRACKED_OP, stop);
         }
     }

@@ -185,7 +185,9 @@ impl EventLoop {
                 refused.run(&mut self.drivers, &mut inputs, &stop).await;
                 break;
             }
-            if urgent_streak < MAX_URGENT_STREAK && self.handle_urgent(&mut inputs, urgent_streak == 0) {
+            if urgent_streak < MAX_URGENT_STREAK
+                && self.handle_urgent(&mut inputs, urgent_streak == 0)
+            {
                 urgent_streak += 1;
                 continue;
             }
@@ -245,7 +247,11 @@ impl EventLoop {
     }
 
     fn time_to_deadline(&self) -> Duration {
-        self.core.deadline().map_or(Duration::from_secs(3600), |at| at.since(self.clock.now().mono))
+        self.core
+            .deadline()
+            .map_or(Duration::from_secs(3600), |at| {
+                at.since(self.clock.now().mono)
+            })
     }
 
     /// Handles one urgent event. Returns false if there is none.
@@ -271,10 +277,15 @@ impl EventLoop {
         if let Some(trace) = &mut self.observers.trace {
             trace.record_state(&self.core, now);
         }
-        self.observers.condition.set_worker(self.core.query().role(self.identity.node()) == Role::Worker);
+        self.observers
+            .condition
+            .set_worker(self.core.query().role(self.identity.node()) == Role::Worker);
         let cluster_events = self.core.take_events(now);
         // Only this node's tasks appear in its log. `name_task` adds them.
-        for event in cluster_events.iter().filter(|event| event.kind != ClusterEventKind::Task) {
+        for event in cluster_events
+            .iter()
+            .filter(|event| event.kind != ClusterEventKind::Task)
+        {
             if let Some(name) = event.attributes.get("name") {
                 log_names::insert(&event.id, name);
             }
@@ -289,20 +300,30 @@ impl EventLoop {
     /// Follows a change of the machine's address, updates the agent's warnings and logs new ones.
     /// Also updates the set of links that stay open.
     fn check_condition(&mut self) {
-        self.drivers.net.keep_links(self.core.query().regular_peers());
+        self.drivers
+            .net
+            .keep_links(self.core.query().regular_peers());
         if let Some(addr) = self.drivers.address.check(&self.drivers.dir, &Host) {
             self.drivers.net.reconnect();
-            self.drivers.router.iter().for_each(|router| router.set_address(addr));
+            self.drivers
+                .router
+                .iter()
+                .for_each(|router| router.set_address(addr));
             self.handle_event(Event::AddressChanged(addr));
         }
         let mut warnings = duplicate::warnings(&self.core, &self.drivers.net, self.identity.node());
         warnings.extend(self.drivers.address.warning());
         if let Err(error) = self.rotate_key_if_due() {
-            warnings.push(format!("cannot replace this node's signing key, so the old key stays valid: {error:#}"));
+            warnings.push(format!(
+                "cannot replace this node's signing key, so the old key stays valid: {error:#}"
+            ));
         }
         warnings.extend(self.key_file.retry(&self.drivers.dir));
         let previous = self.observers.condition.replace_warnings(warnings.clone());
-        for warning in warnings.into_iter().filter(|warning| !previous.contains(warning)) {
+        for warning in warnings
+            .into_iter()
+            .filter(|warning| !previous.contains(warning))
+        {
             self.log_notice(Notice::Warning(warning));
         }
     }
@@ -345,8 +366,12 @@ impl EventLoop {
             NetEvent::LinkLost { node } => self.handle_event(Event::LinkLost { node }),
             NetEvent::PortClosed { node } => self.handle_event(Event::AgentStopped { node }),
             NetEvent::Tunnel { from, send, recv } => self.dispatch_stream(from, send, recv),
-            NetEvent::Rejected { by, reason } => tracing::warn!(%by, reason, "a peer rejected the connection"),
-            NetEvent::RemovalRecord { from, bytes } => self.handle_event(Event::RemovalRecord { from, bytes }),
+            NetEvent::Rejected { by, reason } => {
+                tracing::warn!(%by, reason, "a peer rejected the connection")
+            }
+            NetEvent::RemovalRecord { from, bytes } => {
+                self.handle_event(Event::RemovalRecord { from, bytes })
+            }
             // The event only wakes the loop, which checks for a refusal before each event.
             NetEvent::Refused(_) => {}
         }
@@ -354,10 +379,30 @@ impl EventLoop {
 
     /// Passes an incoming stream to the handler that its first byte selects. A worker may open only
     /// the mesh's tunnels, relay streams and image streams.
-    fn dispatch_stream(&self, from: NodeId, send: peer_transport::SendStream, mut recv: peer_transport::RecvStream) {
-        let (mesh, StreamHandlers { runtime, containers, logs, node_stats, probes, doctor, volumes, images, api }) =
-            (self.drivers.mesh.clone(), self.drivers.streams.clone());
-        let (is_full, net) = (self.core.query().role(from) == Role::Full, self.drivers.net.clone());
+    fn dispatch_stream(
+        &self,
+        from: NodeId,
+        send: peer_transport::SendStream,
+        mut recv: peer_transport::RecvStream,
+    ) {
+        let (
+            mesh,
+            StreamHandlers {
+                runtime,
+                containers,
+                logs,
+                node_stats,
+                probes,
+                doctor,
+                volumes,
+                images,
+                api,
+            },
+        ) = (self.drivers.mesh.clone(), self.drivers.streams.clone());
+        let (is_full, net) = (
+            self.core.query().role(from) == Role::Full,
+            self.drivers.net.clone(),
+        );
         runtime.spawn(async move {
             match tokio::time::timeout(peer_mesh::TUNNEL_TIMEOUT, recv.read_u8()).await {
                 Ok(Ok(logs::STREAM_KIND)) if is_full => logs.serve(send, recv).await,
@@ -402,7 +447,13 @@ impl EventLoop {
                     _ => request == Request::Leave,
                 };
                 self.leaving |= removes_this_node && !self.removed;
-                span.in_scope(|| self.handle_event(Event::Request { id, request, actor: Some(actor) }));
+                span.in_scope(|| {
+                    self.handle_event(Event::Request {
+                        id,
+                        request,
+                        actor: Some(actor),
+                    })
+                });
                 // The core reports the removal at once, unless it rejects the request.
                 self.leaving &= self.removed;
             }
@@ -416,20 +467,35 @@ impl EventLoop {
                 trace.record_effect(&effect, self.clock.now());
             }
             match effect {
-                Effect::Send { to, addr, datagram, bytes } => {
+                Effect::Send {
+                    to,
+                    addr,
+                    datagram,
+                    bytes,
+                } => {
                     self.observers.metrics.record_sent(&bytes);
                     self.drivers.net.send(to, addr, bytes, datagram);
                 }
-                Effect::Persist { id, writes, is_retry: false } => self.drivers.disk.persist(id, writes),
-                Effect::Persist { id, writes, is_retry: true } => self.drivers.disk.retry_persist(id, writes),
+                Effect::Persist {
+                    id,
+                    writes,
+                    is_retry: false,
+                } => self.drivers.disk.persist(id, writes),
+                Effect::Persist {
+                    id,
+                    writes,
+                    is_retry: true,
+                } => self.drivers.disk.retry_persist(id, writes),
                 Effect::Engine { op, operation } => {
                     self.observers.metrics.start_engine_call(op, &operation);
-                    self.span_for_op(op).in_scope(|| self.drivers.engine.submit(op, operation));
+                    self.span_for_op(op)
+                        .in_scope(|| self.drivers.engine.submit(op, operation));
                 }
                 Effect::Publish { version, table } => self.drivers.mesh.apply(version, table),
-                Effect::AwaitDrained { task, deregistered_everywhere: everywhere } => {
-                    self.drivers.mesh.await_drained(task, everywhere)
-                }
+                Effect::AwaitDrained {
+                    task,
+                    deregistered_everywhere: everywhere,
+                } => self.drivers.mesh.await_drained(task, everywhere),
                 Effect::UpdateNetwork { version, changes } => {
                     if let Some(router) = &self.drivers.router {
                         router.update(version, changes);
@@ -493,11 +559,19 @@ impl EventLoop {
     /// later rollout and task lines.
     fn log_accepted_change(&self, reply: &Reply, request_span: &tracing::Span) {
         let Ok(receipt) = reply else { return };
-        let service = receipt.id.parse().ok().and_then(|id| self.core.query().change_of_service(id));
-        let write_status = receipt.pending().map_or("acknowledged", |warning| warning.message.as_str());
+        let service = receipt
+            .id
+            .parse()
+            .ok()
+            .and_then(|id| self.core.query().change_of_service(id));
+        let write_status = receipt
+            .pending()
+            .map_or("acknowledged", |warning| warning.message.as_str());
         if let Some((service, change)) = service {
             request_span.record("change", &change);
-            request_span.in_scope(|| tracing::info!(service, change, status = write_status, "change accepted"));
+            request_span.in_scope(|| {
+                tracing::info!(service, change, status = write_status, "change accepted")
+            });
         }
     }
 
@@ -508,11 +582,15 @@ impl EventLoop {
                 self.name_new_member(node);
                 tracing::info!(%node, "node is up");
             }
-            Notice::NodeDown(node) if self.core.query().is_removed(node) => tracing::info!(%node, "node was removed"),
+            Notice::NodeDown(node) if self.core.query().is_removed(node) => {
+                tracing::info!(%node, "node was removed")
+            }
             Notice::NodeDown(node) => tracing::warn!(%node, "node is down"),
             Notice::LeaseAcquired { term } => tracing::info!(term, "this node holds the lease"),
             Notice::WriteConflict { message, .. } => tracing::warn!("{message}"),
-            Notice::LeaseLost { term } => tracing::info!(term, "this node no longer holds the lease"),
+            Notice::LeaseLost { term } => {
+                tracing::info!(term, "this node no longer holds the lease")
+            }
             Notice::VoterSetChanged { voters } => {
                 let voters: Vec<String> = voters.iter().map(NodeId::to_string).collect();
                 tracing::info!(voters = voters.join(", "), "voter set changed");
@@ -524,14 +602,26 @@ impl EventLoop {
                 }
                 tracing::warn!(%task, change, phase, error, "task");
             }
-            Notice::RolloutState { service, state, message } => {
+            Notice::RolloutState {
+                service,
+                state,
+                message,
+            } => {
                 let (service, change) = self.core.query().change_of_service(service).unzip();
                 // The field name `message` is taken by the log line's own text.
                 tracing::info!(service, change, state, detail = message, "rollout");
             }
             Notice::RebalanceStarted { service, moves } => {
-                let service = self.core.query().change_of_service(service).map(|(name, _)| name);
-                tracing::info!(service, moves, "rebalancing automatically; see `peer cluster settings`");
+                let service = self
+                    .core
+                    .query()
+                    .change_of_service(service)
+                    .map(|(name, _)| name);
+                tracing::info!(
+                    service,
+                    moves,
+                    "rebalancing automatically; see `peer cluster settings`"
+                );
             }
             Notice::Removed => {
                 self.removed = true;

@@ -23,14 +23,20 @@ pub struct Inbox {
 impl Inbox {
     /// Wraps the transport's event queue.
     pub fn new(events: mpsc::Receiver<NetEvent>) -> Self {
-        Self { events, backlog: VecDeque::new(), backlog_bytes: 0 }
+        Self {
+            events,
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
+        }
     }
 
     /// Returns the oldest urgent event that has arrived, if any.
     pub fn try_recv_urgent(&mut self) -> Option<NetEvent> {
         while self.backlog.len() < MAX_BACKLOG_MESSAGES && self.backlog_bytes < MAX_BACKLOG_BYTES {
             let event = self.events.try_recv().ok()?;
-            let Some(size) = deferrable_size(&event) else { return Some(event) };
+            let Some(size) = deferrable_size(&event) else {
+                return Some(event);
+            };
             self.backlog_bytes += size;
             self.backlog.push_back(event);
         }
@@ -44,7 +50,9 @@ impl Inbox {
 
     /// Waits for the oldest event of any kind. Cancel-safe.
     pub async fn recv(&mut self) -> Option<NetEvent> {
-        let Some(event) = self.backlog.pop_front() else { return self.events.recv().await };
+        let Some(event) = self.backlog.pop_front() else {
+            return self.events.recv().await;
+        };
         self.backlog_bytes -= deferrable_size(&event).unwrap_or_default();
         peer_model::limits::shrink_if_empty(&mut self.backlog);
         Some(event)
@@ -53,7 +61,9 @@ impl Inbox {
 
 /// Returns the size of a message that can wait, or `None` if the event is urgent.
 fn deferrable_size(event: &NetEvent) -> Option<usize> {
-    let NetEvent::Message { bytes, .. } = event else { return None };
+    let NetEvent::Message { bytes, .. } = event else {
+        return None;
+    };
     (!matches!(traffic_category(bytes), "membership" | "lease")).then_some(bytes.len())
 }
 
@@ -67,20 +77,35 @@ mod tests {
     fn inbox_with(messages: &[&Message]) -> Inbox {
         let (sender, events) = mpsc::channel(messages.len());
         for message in messages {
-            sender.try_send(NetEvent::Message { from: NodeId::from_u128(1), bytes: codec::encode(*message) }).unwrap();
+            sender
+                .try_send(NetEvent::Message {
+                    from: NodeId::from_u128(1),
+                    bytes: codec::encode(*message),
+                })
+                .unwrap();
         }
         Inbox::new(events)
     }
 
     fn decode(event: Option<NetEvent>) -> Option<Message> {
-        let NetEvent::Message { bytes, .. } = event? else { return None };
+        let NetEvent::Message { bytes, .. } = event? else {
+            return None;
+        };
         codec::decode(&bytes, MAX_MESSAGE_BYTES).ok()
     }
 
     #[tokio::test]
     async fn gossip_and_lease_messages_overtake_records() {
-        let (first, second) = (Message::CompareHash { hash: 1 }, Message::Push { records: Vec::new() });
-        let (gossip, lease) = (Message::Gossip(vec![1]), Message::Lease(LeaseMessage::Renewed { round: 1, seq: 1 }));
+        let (first, second) = (
+            Message::CompareHash { hash: 1 },
+            Message::Push {
+                records: Vec::new(),
+            },
+        );
+        let (gossip, lease) = (
+            Message::Gossip(vec![1]),
+            Message::Lease(LeaseMessage::Renewed { round: 1, seq: 1 }),
+        );
         let mut inbox = inbox_with(&[&first, &gossip, &second, &lease]);
         for expected in [Some(gossip), Some(lease), None] {
             assert_eq!(decode(inbox.try_recv_urgent()), expected);
@@ -92,7 +117,12 @@ mod tests {
 
     #[tokio::test]
     async fn full_backlog_leaves_events_in_transport_queue() {
-        let (push, gossip) = (Message::Push { records: Vec::new() }, Message::Gossip(vec![1]));
+        let (push, gossip) = (
+            Message::Push {
+                records: Vec::new(),
+            },
+            Message::Gossip(vec![1]),
+        );
         let mut messages = vec![&push; MAX_BACKLOG_MESSAGES];
         messages.push(&gossip);
         let mut inbox = inbox_with(&messages);

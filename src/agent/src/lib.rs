@@ -19,7 +19,11 @@
 //! - `restore` creates a cluster from a backup.
 //! - [`trace`] records the agent's events in a file.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 mod address;
 mod admission;
@@ -44,7 +48,9 @@ pub mod trace;
 
 pub use autolock::{AutolockOptions, KeySource};
 pub use doctor::check_machine;
-pub use options::{AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshChoice, StartOptions};
+pub use options::{
+    AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshChoice, StartOptions,
+};
 pub use preflight::{DataDirBaseline, ping_engine};
 pub use restore::Restore;
 pub use run::run;
@@ -196,14 +202,27 @@ impl Agent {
         };
         if let Some(first_boot) = &mut first_boot {
             let founding_key = dir.unlock_key().filter(|_| first_boot.members.is_none());
-            first_boot.initial_values.extend(founding_key.as_ref().map(peer_core::Autolock::initial_value));
-            restore::add_records(config.restore.as_ref(), &dir, identity.cluster(), first_boot)?;
+            first_boot.initial_values.extend(
+                founding_key
+                    .as_ref()
+                    .map(peer_core::Autolock::initial_value),
+            );
+            restore::add_records(
+                config.restore.as_ref(),
+                &dir,
+                identity.cluster(),
+                first_boot,
+            )?;
         }
         if first_boot.is_none() {
             bootstrap::mark_complete(&dir)?;
         }
-        let (first_start, created_cluster) =
-            (first_boot.is_some(), first_boot.as_ref().is_some_and(|first_boot| first_boot.members.is_none()));
+        let (first_start, created_cluster) = (
+            first_boot.is_some(),
+            first_boot
+                .as_ref()
+                .is_some_and(|first_boot| first_boot.members.is_none()),
+        );
         let data_plane = data_plane::choose(&config, addr).await?;
         let stop = CancellationToken::new();
         let stop_unless_started = stop.clone().drop_guard();
@@ -236,8 +255,12 @@ impl Agent {
             first_boot,
             alloc_record: Arc::new,
         };
-        let mut core = Core::boot(boot, clock.now())
-            .with_context(|| format!("cannot load {}; it was not modified", dir.state_path().display()))?;
+        let mut core = Core::boot(boot, clock.now()).with_context(|| {
+            format!(
+                "cannot load {}; it was not modified",
+                dir.state_path().display()
+            )
+        })?;
         if created_cluster {
             api_tls::create_ca(&mut core, clock.now())?;
         }
@@ -259,50 +282,110 @@ impl Agent {
         if !created_cluster {
             // A node that has just joined has not received the cluster's settings yet.
             let settings = (!first_start).then(|| core.query().network_status().settings);
-            if let Some(warning) = bootstrap::ignored_network_flags_warning(&config.network, settings.as_ref()) {
+            if let Some(warning) =
+                bootstrap::ignored_network_flags_warning(&config.network, settings.as_ref())
+            {
                 tracing::warn!("{warning}");
             }
         }
-        let mut trace = config.trace_file.as_deref().map(TraceWriter::open).transpose()?;
+        let mut trace = config
+            .trace_file
+            .as_deref()
+            .map(TraceWriter::open)
+            .transpose()?;
         if let Some(trace) = &mut trace {
             trace.record_boot(&core, promised, clock.now());
         }
 
         let (commands, command_queue) = mpsc::channel(MAX_COMMANDS);
         let handle = AgentHandle::new(commands);
-        handle.condition().set_worker(core.query().role(identity.node()) == Role::Worker);
+        handle
+            .condition()
+            .set_worker(core.query().role(identity.node()) == Role::Worker);
         let (members, removed_nodes) = (core.query().roster(), core.query().removal_records());
         let runtime = ClusterRuntime::start()?;
-        let (net, net_events) =
-            start_net(&config, &identity, &members, &removed_nodes, &handle, runtime.handle()).await?;
+        let (net, net_events) = start_net(
+            &config,
+            &identity,
+            &members,
+            &removed_nodes,
+            &handle,
+            runtime.handle(),
+        )
+        .await?;
         stop_unless_started.disarm();
         let start_drivers = async {
             let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
-            let owner = ContainerOwner { cluster: identity.cluster(), node: identity.node() };
-            let read_only_connections =
-                if let AnyEngine::Docker(docker) = &engine { Some(docker.provide_api(&config.socket)) } else { None };
+            let owner = ContainerOwner {
+                cluster: identity.cluster(),
+                node: identity.node(),
+            };
+            let read_only_connections = if let AnyEngine::Docker(docker) = &engine {
+                Some(docker.provide_api(&config.socket))
+            } else {
+                None
+            };
             let logs = LogService::new(engine.clone(), owner, net.clone(), stop.clone());
             let volumes = Volumes::new(engine.clone(), owner);
-            let volumes = VolumeService::new(owner.node, volumes, handle.clone(), net.clone(), stop.clone());
-            let containers =
-                ContainerService::new(&config.api_config(), owner, handle.clone(), net.clone(), stop.clone());
-            let docker = if let AnyEngine::Docker(docker) = &engine { Some(docker.clone()) } else { None };
-            let images = ImageService::new(owner.node, docker, handle.clone(), net.clone(), stop.clone());
+            let volumes = VolumeService::new(
+                owner.node,
+                volumes,
+                handle.clone(),
+                net.clone(),
+                stop.clone(),
+            );
+            let containers = ContainerService::new(
+                &config.api_config(),
+                owner,
+                handle.clone(),
+                net.clone(),
+                stop.clone(),
+            );
+            let docker = if let AnyEngine::Docker(docker) = &engine {
+                Some(docker.clone())
+            } else {
+                None
+            };
+            let images = ImageService::new(
+                owner.node,
+                docker,
+                handle.clone(),
+                net.clone(),
+                stop.clone(),
+            );
             let bridges = engine.bridges(owner);
-            let attachments = cluster_network::start_bridges(&config, bridges.as_ref(), router.clone(), stop.clone());
+            let attachments = cluster_network::start_bridges(
+                &config,
+                bridges.as_ref(),
+                router.clone(),
+                stop.clone(),
+            );
             let disk_space = disk_space::start(&engine, dir.path(), handle.clone(), &stop).await;
-            let node_stats = NodeStats::start(owner.node, handle.clone(), engine.clone(), net.clone(), stop.clone());
+            let node_stats = NodeStats::start(
+                owner.node,
+                handle.clone(),
+                engine.clone(),
+                net.clone(),
+                stop.clone(),
+            );
             let engine = peer_engine::spawn(engine, owner, engine_sink, stop.clone());
             let (mesh_sink, mesh_events) = mpsc::channel(MAX_EVENTS);
             let tunnels = Arc::new(NetTunnels(net.clone()));
             let data_plane_description = data_plane.describe();
-            let mesh = data_plane.start(config.publish_on, tunnels, mesh_sink, stop.clone()).await?;
+            let mesh = data_plane
+                .start(config.publish_on, tunnels, mesh_sink, stop.clone())
+                .await?;
 
             let (counters, events) = (Arc::new(NoticeCounters::default()), EventLog::default());
             let metrics = Arc::new(MetricsRecorder::default());
-            let probes = ProbeService::new(identity.node(), handle.clone(), net.clone(), router.clone());
-            let doctor =
-                DoctorService::new(identity.node(), handle.clone(), net.clone(), doctor::machine(&config, addr));
+            let probes =
+                ProbeService::new(identity.node(), handle.clone(), net.clone(), router.clone());
+            let doctor = DoctorService::new(
+                identity.node(),
+                handle.clone(),
+                net.clone(),
+                doctor::machine(&config, addr),
+            );
             let sources = DashboardSources {
                 agent: handle.clone(),
                 counters: counters.clone(),
@@ -314,18 +397,29 @@ impl Agent {
                 routers: Arc::new(probes.clone()),
             };
             let relay = Relay::new(handle.clone(), net.clone());
-            let dashboard = serve_dashboard(&config, addr, &dir, sources, relay.clone(), stop.clone()).await?;
+            let dashboard =
+                serve_dashboard(&config, addr, &dir, sources, relay.clone(), stop.clone()).await?;
             let dashboard_url = dashboard.map(|dashboard| dashboard.link(addr.ip()));
             let log_source = Arc::new(logs.clone());
             let dependencies = api_dependencies(
                 dashboard_url.clone(),
                 Arc::new(containers.clone()),
-                (log_source, Arc::new(probes.clone()), Arc::new(volumes.clone()), images.clone()),
+                (
+                    log_source,
+                    Arc::new(probes.clone()),
+                    Arc::new(volumes.clone()),
+                    images.clone(),
+                ),
                 events.clone(),
                 (mesh.clone(), data_plane_description, bridges.clone()),
                 Arc::new(doctor.clone()),
             );
-            let api = Api::for_agent(&config.api_config(), handle.clone(), dependencies, stop.clone());
+            let api = Api::for_agent(
+                &config.api_config(),
+                handle.clone(),
+                dependencies,
+                stop.clone(),
+            );
             let tls_server = api_tls::start(&config, addr, api.clone(), relay).await?;
             if let Some(connections) = read_only_connections {
                 tokio::spawn(peer_api::read_only_socket::serve(api.clone(), connections));
@@ -346,8 +440,24 @@ impl Agent {
                 images,
                 api: tls_server,
             };
-            let drivers = Drivers { net, disk, engine, mesh, router, bridges, streams, dir, address };
-            let observers = Observers { counters, metrics, events, trace, condition: handle.condition().clone() };
+            let drivers = Drivers {
+                net,
+                disk,
+                engine,
+                mesh,
+                router,
+                bridges,
+                streams,
+                dir,
+                address,
+            };
+            let observers = Observers {
+                counters,
+                metrics,
+                events,
+                trace,
+                condition: handle.condition().clone(),
+            };
             let inputs = Inputs {
                 disk: disk_queue,
                 net: Inbox::new(net_events),
@@ -358,7 +468,14 @@ impl Agent {
                 disk_space,
                 commands: command_queue,
             };
-            let event_loop = EventLoop::new(core, identity.clone(), clock, drivers, observers, first_start);
+            let event_loop = EventLoop::new(
+                core,
+                identity.clone(),
+                clock,
+                drivers,
+                observers,
+                first_start,
+            );
             let task = runtime.handle().spawn(event_loop.run(inputs, stop.clone()));
             anyhow::Ok((dashboard_url, task))
         };
@@ -418,7 +535,12 @@ impl Agent {
     pub async fn wait_until_registered(&self, max_wait: Duration) {
         let registered = async {
             // Pause between queries, because each one runs in the agent's event loop.
-            while matches!(self.handle.query(|core| core.query().is_description_replicated()).await, Ok(false)) {
+            while matches!(
+                self.handle
+                    .query(|core| core.query().is_description_replicated())
+                    .await,
+                Ok(false)
+            ) {
                 tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
             }
         };
@@ -430,7 +552,14 @@ impl Agent {
     pub async fn token(&self) -> anyhow::Result<String> {
         let (token, secret) = Token::generate(self.identity.cluster())?;
         let lifetime = DEFAULT_TOKEN_LIFETIME;
-        self.handle.request(Request::CreateToken { secret, role: Role::Full, lifetime, max_uses: None }).await?;
+        self.handle
+            .request(Request::CreateToken {
+                secret,
+                role: Role::Full,
+                lifetime,
+                max_uses: None,
+            })
+            .await?;
         Ok(token.to_string())
     }
 }
@@ -480,7 +609,12 @@ async fn start_net(
 fn api_dependencies(
     dashboard_url: Option<String>,
     containers: Arc<ContainerService>,
-    (logs, routers, volumes, images): (Arc<dyn LogSource>, Arc<ProbeService>, Arc<VolumeService>, Arc<ImageService>),
+    (logs, routers, volumes, images): (
+        Arc<dyn LogSource>,
+        Arc<ProbeService>,
+        Arc<VolumeService>,
+        Arc<ImageService>,
+    ),
     events: EventLog,
     (mesh, data_plane_description, bridges): (Arc<dyn DataPlane>, String, Option<Bridges>),
     doctor: Arc<DoctorService>,
@@ -521,14 +655,26 @@ async fn serve_dashboard(
         DashboardChoice::On(addr) => addr,
     };
     let token = random::secret()?;
-    let tls =
-        Arc::new(DashboardTls::new(sources.agent.clone(), relay, api_tls::server_names(config, advertised, addr)));
-    let serve = |addr| peer_dashboard::serve(addr, token.clone(), sources.clone(), tls.clone(), stop.clone());
+    let tls = Arc::new(DashboardTls::new(
+        sources.agent.clone(),
+        relay,
+        api_tls::server_names(config, advertised, addr),
+    ));
+    let serve = |addr| {
+        peer_dashboard::serve(
+            addr,
+            token.clone(),
+            sources.clone(),
+            tls.clone(),
+            stop.clone(),
+        )
+    };
     if config.dashboard != DashboardChoice::Default {
         return serve(addr).await.map(Some);
     }
-    let saved_addr =
-        dir.read_private(DASHBOARD_ADDR_FILE)?.and_then(|bytes| String::from_utf8(bytes).ok()?.parse().ok());
+    let saved_addr = dir
+        .read_private(DASHBOARD_ADDR_FILE)?
+        .and_then(|bytes| String::from_utf8(bytes).ok()?.parse().ok());
     let saved_addr = saved_addr.filter(|saved_addr: &SocketAddr| saved_addr.ip() == addr.ip());
     let mut served = serve(saved_addr.unwrap_or(addr)).await;
     for addr in [addr, SocketAddr::new(addr.ip(), 0)] {
@@ -537,9 +683,12 @@ async fn serve_dashboard(
         }
     }
     if let Ok(dashboard) = &served
-        && let Err(error) = dir.write_private(DASHBOARD_ADDR_FILE, dashboard.addr.to_string().as_bytes())
+        && let Err(error) =
+            dir.write_private(DASHBOARD_ADDR_FILE, dashboard.addr.to_string().as_bytes())
     {
-        tracing::warn!("cannot save the dashboard address, so it may change at the next start: {error}");
+        tracing::warn!(
+            "cannot save the dashboard address, so it may change at the next start: {error}"
+        );
     }
     served.map(Some)
 }

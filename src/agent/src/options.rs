@@ -72,7 +72,11 @@ impl AgentConfig {
             EngineChoice::Docker(socket) => Some(socket.clone()),
             EngineChoice::Demo => None,
         };
-        ApiConfig { socket: self.socket.clone(), engine, agent_version: env!("CARGO_PKG_VERSION").to_owned() }
+        ApiConfig {
+            socket: self.socket.clone(),
+            engine,
+            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+        }
     }
 }
 
@@ -182,21 +186,36 @@ impl StartOptions {
         let dir = DataDir::open_with_retry(&self.data_dir)?;
         let saved = match dir.read_private(SETTINGS_FILE)? {
             Some(bytes) => Some(parse_settings(&bytes).with_context(|| {
-                format!("cannot use {}; it was not modified", dir.path().join(SETTINGS_FILE).display())
+                format!(
+                    "cannot use {}; it was not modified",
+                    dir.path().join(SETTINGS_FILE).display()
+                )
             })?),
             None => None,
         };
-        let listen = self.listen.or(saved.as_ref().map(|settings| settings.listen)).unwrap_or(DEFAULT_LISTEN);
-        let advertise = self.advertise.map(|(ip, port)| SocketAddr::new(ip, port.unwrap_or(listen.port())));
+        let listen = self
+            .listen
+            .or(saved.as_ref().map(|settings| settings.listen))
+            .unwrap_or(DEFAULT_LISTEN);
+        let advertise = self
+            .advertise
+            .map(|(ip, port)| SocketAddr::new(ip, port.unwrap_or(listen.port())));
         let engine = self.engine.or_else(|| {
-            saved.as_ref().map(|settings| settings.engine.clone().map_or(EngineChoice::Demo, EngineChoice::Docker))
+            saved.as_ref().map(|settings| {
+                settings
+                    .engine
+                    .clone()
+                    .map_or(EngineChoice::Demo, EngineChoice::Docker)
+            })
         });
         let config = AgentConfig {
             data_dir: self.data_dir,
             listen,
             advertise: advertise.or(saved.as_ref().and_then(|settings| settings.advertise)),
             join: self.join,
-            standby: self.standby.unwrap_or_else(|| saved.as_ref().is_some_and(|settings| settings.standby)),
+            standby: self
+                .standby
+                .unwrap_or_else(|| saved.as_ref().is_some_and(|settings| settings.standby)),
             engine: engine.unwrap_or_else(|| EngineChoice::Docker(DEFAULT_ENGINE.into())),
             socket: self
                 .socket
@@ -213,12 +232,17 @@ impl StartOptions {
                 .publish_on
                 .or(saved.as_ref().and_then(|settings| settings.publish_on))
                 .unwrap_or(ALL_INTERFACES),
-            mesh: self.mesh.or(saved.as_ref().and_then(|settings| settings.mesh)).unwrap_or_default(),
+            mesh: self
+                .mesh
+                .or(saved.as_ref().and_then(|settings| settings.mesh))
+                .unwrap_or_default(),
             dashboard: self
                 .dashboard
                 .or(saved.as_ref().and_then(|settings| settings.dashboard))
                 .unwrap_or(DashboardChoice::Default),
-            api: self.api.unwrap_or_else(|| saved.as_ref().and_then(|settings| settings.api)),
+            api: self
+                .api
+                .unwrap_or_else(|| saved.as_ref().and_then(|settings| settings.api)),
             autolock: crate::AutolockOptions::default(),
             restore: None,
             timing: Timing::default(),
@@ -250,8 +274,12 @@ impl StartOptions {
 /// not accessible.
 pub(super) fn read_settings(data_dir: &std::path::Path) -> anyhow::Result<Option<Settings>> {
     let path = data_dir.join(SETTINGS_FILE);
-    let Ok(bytes) = std::fs::read(&path) else { return Ok(None) };
-    parse_settings(&bytes).map(Some).with_context(|| format!("cannot use {}", path.display()))
+    let Ok(bytes) = std::fs::read(&path) else {
+        return Ok(None);
+    };
+    parse_settings(&bytes)
+        .map(Some)
+        .with_context(|| format!("cannot use {}", path.display()))
 }
 
 fn parse_settings(bytes: &[u8]) -> anyhow::Result<Settings> {
@@ -287,11 +315,17 @@ pub(super) fn check_address_family(config: &AgentConfig) -> anyhow::Result<()> {
 /// makes an agent stand in for the next release.
 pub(super) fn protocol() -> VersionRange {
     let is_next_release = std::env::var_os("PEER_TEST_NEXT_PROTOCOL").is_some();
-    VersionRange { max: VersionRange::CURRENT.max + u16::from(is_next_release), ..VersionRange::CURRENT }
+    VersionRange {
+        max: VersionRange::CURRENT.max + u16::from(is_next_release),
+        ..VersionRange::CURRENT
+    }
 }
 
 fn system_hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }
 
 #[cfg(test)]
@@ -325,11 +359,19 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let resolve = |listen: &str, advertise: &str| {
             let advertise = Some((advertise.parse().unwrap(), None));
-            StartOptions { listen: Some(listen.parse().unwrap()), advertise, ..options(dir.path()) }.resolve()
+            StartOptions {
+                listen: Some(listen.parse().unwrap()),
+                advertise,
+                ..options(dir.path())
+            }
+            .resolve()
         };
         for (listen, advertise) in [("[::1]:7984", "127.0.0.1"), ("0.0.0.0:7373", "::1")] {
             let error = resolve(listen, advertise).unwrap_err().to_string();
-            assert!(error.starts_with("--advertise-addr") && error.contains(listen), "{error}");
+            assert!(
+                error.starts_with("--advertise-addr") && error.contains(listen),
+                "{error}"
+            );
         }
         assert!(!dir.path().join(SETTINGS_FILE).exists());
         resolve("[::]:7373", "127.0.0.1").expect("the IPv6 wildcard accepts both families");
@@ -342,11 +384,23 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let resolve = |flag: Option<&str>| {
             let publish_on = flag.map(|ip| ip.parse().unwrap());
-            StartOptions { publish_on, ..options(dir.path()) }.resolve().unwrap().publish_on.to_string()
+            StartOptions {
+                publish_on,
+                ..options(dir.path())
+            }
+            .resolve()
+            .unwrap()
+            .publish_on
+            .to_string()
         };
-        let addresses: Vec<String> =
-            [None, Some("127.0.0.7"), None, Some("0.0.0.0"), None].into_iter().map(resolve).collect();
-        assert_eq!(addresses, ["0.0.0.0", "127.0.0.7", "127.0.0.7", "0.0.0.0", "0.0.0.0"]);
+        let addresses: Vec<String> = [None, Some("127.0.0.7"), None, Some("0.0.0.0"), None]
+            .into_iter()
+            .map(resolve)
+            .collect();
+        assert_eq!(
+            addresses,
+            ["0.0.0.0", "127.0.0.7", "127.0.0.7", "0.0.0.0", "0.0.0.0"]
+        );
     }
 
     #[test]
@@ -354,16 +408,25 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         options(dir.path()).resolve().unwrap();
         let path = dir.path().join(SETTINGS_FILE);
-        let good: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        let good: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
         let with = |key: &str, value: serde_json::Value| {
             let mut bad = good.clone();
             bad[key] = value;
             bad.to_string()
         };
-        for bad in ["".to_owned(), "]".to_owned(), with("engine", "podman".into()), with("version", 2.into())] {
+        for bad in [
+            "".to_owned(),
+            "]".to_owned(),
+            with("engine", "podman".into()),
+            with("version", 2.into()),
+        ] {
             std::fs::write(&path, &bad).unwrap();
             let error = format!("{:#}", options(dir.path()).resolve().unwrap_err());
-            assert!(error.contains(&path.display().to_string()) && error.contains("was not modified"), "{error}");
+            assert!(
+                error.contains(&path.display().to_string()) && error.contains("was not modified"),
+                "{error}"
+            );
             assert_eq!(std::fs::read_to_string(&path).unwrap(), bad);
         }
     }

@@ -23,7 +23,9 @@ pub struct DataDirBaseline {
 impl DataDirBaseline {
     /// Records the current state of `data_dir`.
     pub fn record(data_dir: &Path) -> Self {
-        let missing = data_dir.ancestors().take_while(|dir| std::fs::symlink_metadata(dir).is_err());
+        let missing = data_dir
+            .ancestors()
+            .take_while(|dir| std::fs::symlink_metadata(dir).is_err());
         Self {
             data_dir: data_dir.to_owned(),
             missing: missing.map(Path::to_owned).collect(),
@@ -39,7 +41,9 @@ impl DataDirBaseline {
     pub async fn check_engine(&self, config: &AgentConfig) -> anyhow::Result<()> {
         let resumes_standby = self.had_settings && config.standby && config.join.is_none();
         match &config.engine {
-            EngineChoice::Docker(socket) if !resumes_standby && !DataDir::open(&config.data_dir)?.is_member() => {
+            EngineChoice::Docker(socket)
+                if !resumes_standby && !DataDir::open(&config.data_dir)?.is_member() =>
+            {
                 Ok(ping_engine(socket).await?)
             }
             _ => Ok(()),
@@ -52,7 +56,9 @@ impl DataDirBaseline {
         if !self.data_dir.exists() {
             return;
         }
-        let Ok(dir) = DataDir::open(&self.data_dir) else { return };
+        let Ok(dir) = DataDir::open(&self.data_dir) else {
+            return;
+        };
         if dir.is_member() || dir.state_path().exists() {
             return;
         }
@@ -80,7 +86,10 @@ pub async fn ping_engine(socket: &Path) -> Result<(), StartError> {
         Err(_) => format!("no response within {} s", PING_TIMEOUT.as_secs()),
     };
     Err(StartError {
-        reason: format!("--engine unix://{}: cannot connect to the Docker Engine: {reason}", socket.display()),
+        reason: format!(
+            "--engine unix://{}: cannot connect to the Docker Engine: {reason}",
+            socket.display()
+        ),
         hint: "start Docker, set its socket with --engine unix:///PATH, or use --engine demo to simulate containers",
     })
 }
@@ -101,18 +110,36 @@ mod tests {
         let start = async |name: &str, standby: bool| {
             let path = root.path().join(name);
             let baseline = DataDirBaseline::record(&path);
-            let start_options = StartOptions { engine: missing.clone(), standby: Some(standby), ..options(&path) };
-            baseline.check_engine(&start_options.resolve().unwrap()).await
+            let start_options = StartOptions {
+                engine: missing.clone(),
+                standby: Some(standby),
+                ..options(&path)
+            };
+            baseline
+                .check_engine(&start_options.resolve().unwrap())
+                .await
         };
         let error = start("standby", true).await.unwrap_err().to_string();
-        assert!(error.starts_with("--engine unix:///") && error.contains("the socket does not exist"), "{error}");
-        start("standby", true).await.expect("a node that was on standby before needs no engine");
-        start("standby", false).await.expect_err("creating a cluster needs an engine");
+        assert!(
+            error.starts_with("--engine unix:///") && error.contains("the socket does not exist"),
+            "{error}"
+        );
+        start("standby", true)
+            .await
+            .expect("a node that was on standby before needs no engine");
+        start("standby", false)
+            .await
+            .expect_err("creating a cluster needs an engine");
         DataDir::open(root.path().join("standby"))
             .unwrap()
-            .save(&Identity::new_cluster(peer_identity::random::cluster_id().unwrap(), wall()).unwrap())
+            .save(
+                &Identity::new_cluster(peer_identity::random::cluster_id().unwrap(), wall())
+                    .unwrap(),
+            )
             .unwrap();
-        start("standby", false).await.expect("an existing member needs no engine");
+        start("standby", false)
+            .await
+            .expect("an existing member needs no engine");
     }
 
     #[test]
@@ -120,7 +147,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("deep/data");
         let baseline = DataDirBaseline::record(&path);
-        DataDir::open(&path).unwrap().write_private(SETTINGS_FILE, b"{}").unwrap();
+        DataDir::open(&path)
+            .unwrap()
+            .write_private(SETTINGS_FILE, b"{}")
+            .unwrap();
         baseline.undo();
         assert!(root.path().exists() && !root.path().join("deep").exists());
 
@@ -128,9 +158,15 @@ mod tests {
         std::fs::create_dir_all(&path).unwrap();
         std::fs::write(path.join("theirs"), b"x").unwrap();
         let baseline = DataDirBaseline::record(&path);
-        DataDir::open(&path).unwrap().write_private(SETTINGS_FILE, b"{}").unwrap();
+        DataDir::open(&path)
+            .unwrap()
+            .write_private(SETTINGS_FILE, b"{}")
+            .unwrap();
         baseline.undo();
-        let remaining: Vec<_> = std::fs::read_dir(&path).unwrap().map(|file| file.unwrap().file_name()).collect();
+        let remaining: Vec<_> = std::fs::read_dir(&path)
+            .unwrap()
+            .map(|file| file.unwrap().file_name())
+            .collect();
         assert_eq!(remaining, ["theirs"]);
 
         // The directory of a running agent is not touched.

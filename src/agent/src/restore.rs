@@ -47,24 +47,51 @@ impl Restore {
             return Ok(!is_member || data_dir.join(BOOTSTRAP).exists());
         }
         Err(StartError {
-            reason: format!("--restore {}: {} already belongs to a node", path.display(), data_dir.display()),
+            reason: format!(
+                "--restore {}: {} already belongs to a node",
+                path.display(),
+                data_dir.display()
+            ),
             hint: "a restore creates a new cluster: use an empty --data-dir, or omit --restore to start that node",
         })
     }
 
     /// Validates the `backup` from the file `path`. `network` overrides its network settings.
-    pub fn new(path: PathBuf, mut backup: Backup, network: &NetworkSettingsChange) -> anyhow::Result<Self> {
-        let error =
-            |reason: String, hint| StartError { reason: format!("--restore {}: {reason}", path.display()), hint };
+    pub fn new(
+        path: PathBuf,
+        mut backup: Backup,
+        network: &NetworkSettingsChange,
+    ) -> anyhow::Result<Self> {
+        let error = |reason: String, hint| StartError {
+            reason: format!("--restore {}: {reason}", path.display()),
+            hint,
+        };
         // New revisions must get later timestamps than the restored ones.
-        if backup.created.0.saturating_sub(peer_io_util::clock::wall().0) > MAX_CLOCK_DRIFT.as_millis() as u64 {
-            let reason = format!("the backup is from the future ({})", backup.created.rfc3339());
+        if backup
+            .created
+            .0
+            .saturating_sub(peer_io_util::clock::wall().0)
+            > MAX_CLOCK_DRIFT.as_millis() as u64
+        {
+            let reason = format!(
+                "the backup is from the future ({})",
+                backup.created.rfc3339()
+            );
             return Err(error(reason, "correct this machine's clock").into());
         }
         backup.network_settings = network.apply_to(backup.network_settings)?;
-        let (cluster, summary) = (backup.cluster, format!("{} from {}", backup.summary(), backup.created.rfc3339()));
-        let values = peer_core::restored_values(backup).map_err(|e| error(e.to_string(), "use another backup"))?;
-        Ok(Self { path, cluster, summary, values: Arc::new(Mutex::new(values)) })
+        let (cluster, summary) = (
+            backup.cluster,
+            format!("{} from {}", backup.summary(), backup.created.rfc3339()),
+        );
+        let values = peer_core::restored_values(backup)
+            .map_err(|e| error(e.to_string(), "use another backup"))?;
+        Ok(Self {
+            path,
+            cluster,
+            summary,
+            values: Arc::new(Mutex::new(values)),
+        })
     }
 }
 
@@ -84,12 +111,24 @@ pub(super) fn add_records(
     cluster: ClusterId,
     first_boot: &mut FirstBoot,
 ) -> anyhow::Result<()> {
-    let Some(path) = dir.read_private(RESTORED_FROM)? else { return Ok(()) };
-    let restore = restore.filter(|restore| restore.cluster == cluster).ok_or_else(|| StartError {
-        reason: format!("the restore from {} was interrupted", String::from_utf8_lossy(&path)),
-        hint: "repeat the start with --restore and the same backup, or use an empty --data-dir",
-    })?;
-    first_boot.initial_values.append(&mut restore.values.lock().unwrap_or_else(PoisonError::into_inner));
+    let Some(path) = dir.read_private(RESTORED_FROM)? else {
+        return Ok(());
+    };
+    let restore = restore
+        .filter(|restore| restore.cluster == cluster)
+        .ok_or_else(|| StartError {
+            reason: format!(
+                "the restore from {} was interrupted",
+                String::from_utf8_lossy(&path)
+            ),
+            hint: "repeat the start with --restore and the same backup, or use an empty --data-dir",
+        })?;
+    first_boot.initial_values.append(
+        &mut restore
+            .values
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner),
+    );
     tracing::info!("restoring {}", restore.summary);
     Ok(())
 }

@@ -42,15 +42,23 @@ type Shutdown<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 // The boxed futures make this function non-generic. The agent's code is then compiled once, in this
 // crate, and not again in each caller.
 #[inline(never)]
-pub fn run(config: AgentConfig, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, anyhow::Result<ExitReason>> {
+pub fn run(
+    config: AgentConfig,
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, anyhow::Result<ExitReason>> {
     Box::pin(run_process(config, shutdown))
 }
 
-async fn run_process(config: AgentConfig, shutdown: BoxFuture<'static, ()>) -> anyhow::Result<ExitReason> {
+async fn run_process(
+    config: AgentConfig,
+    shutdown: BoxFuture<'static, ()>,
+) -> anyhow::Result<ExitReason> {
     raise_descriptor_limit();
     keep_memory_private();
     let engine = match &config.engine {
-        EngineChoice::Docker(socket) => AnyEngine::parse(&socket.display().to_string(), &config.hostname),
+        EngineChoice::Docker(socket) => {
+            AnyEngine::parse(&socket.display().to_string(), &config.hostname)
+        }
         EngineChoice::Demo => AnyEngine::parse("demo", &config.hostname),
     };
     let engine = engine?;
@@ -79,13 +87,16 @@ async fn start_member(
 ) -> anyhow::Result<Agent> {
     let socket = config.socket.clone();
     let host = config.join.as_ref().map(|join| join.host.clone());
-    let agent = Agent::start_with_socket(config, engine, api_socket).await.map_err(|error| match host {
-        Some(host) if error.is::<JoinError>() => error.context(format!("--join {host}")),
-        _ => error,
-    })?;
+    let agent = Agent::start_with_socket(config, engine, api_socket)
+        .await
+        .map_err(|error| match host {
+            Some(host) if error.is::<JoinError>() => error.context(format!("--join {host}")),
+            _ => error,
+        })?;
     tracing::info!(node = %agent.node, addr = %agent.addr, socket = %socket.display(), "this node is up");
     // A closed stdout must not stop the agent.
-    let _ = std::io::stdout().write_all((welcome_message(&agent).await? + &autolock_message(&agent).await?).as_bytes());
+    let _ = std::io::stdout()
+        .write_all((welcome_message(&agent).await? + &autolock_message(&agent).await?).as_bytes());
     Ok(agent)
 }
 
@@ -95,13 +106,25 @@ async fn autolock_message(agent: &Agent) -> anyhow::Result<String> {
         return Ok(String::new());
     }
     let advice = "Store it outside the cluster. Without it, a restarted node cannot start.";
-    Ok(match agent.handle.query(|core| core.query().autolock()).await?.key() {
-        Some(key) if std::io::stdout().is_terminal() => {
-            format!("Autolock is on. The unlock key is:\n\n    {}\n\n{advice}\n", key.to_text())
-        }
-        Some(_) => format!("Autolock is on. Get the unlock key now with: peer unlock-key\n{advice}\n"),
-        None => String::new(),
-    })
+    Ok(
+        match agent
+            .handle
+            .query(|core| core.query().autolock())
+            .await?
+            .key()
+        {
+            Some(key) if std::io::stdout().is_terminal() => {
+                format!(
+                    "Autolock is on. The unlock key is:\n\n    {}\n\n{advice}\n",
+                    key.to_text()
+                )
+            }
+            Some(_) => {
+                format!("Autolock is on. Get the unlock key now with: peer unlock-key\n{advice}\n")
+            }
+            None => String::new(),
+        },
+    )
 }
 
 /// Waits for the unlock key, and starts the agent with it. Returns `None` on shutdown.
@@ -117,14 +140,21 @@ async fn unlock_and_start(
         unlocked = autolock::wait_for_key(&dir, config.autolock.source.as_ref(), requests) => unlocked,
         () = shutdown => None,
     };
-    let Some(Unlocked { key, reply }) = unlocked else { return Ok(None) };
+    let Some(Unlocked { key, reply }) = unlocked else {
+        return Ok(None);
+    };
     // Release the directory lock, because the agent acquires it itself.
     drop(dir);
     let mut config = with_saved_overrides(config)?;
     config.autolock.key = Some(key);
     let started = start_member(config, engine.clone(), Some(api_socket.clone())).await;
     if let Some(reply) = reply {
-        let _ = reply.send(started.as_ref().map(|agent| agent.node).map_err(|error| anyhow::anyhow!("{error:#}")));
+        let _ = reply.send(
+            started
+                .as_ref()
+                .map(|agent| agent.node)
+                .map_err(|error| anyhow::anyhow!("{error:#}")),
+        );
     }
     // Drop requests that arrived in the meantime. Their clients receive an error.
     while requests.try_recv().is_ok() {}
@@ -136,7 +166,11 @@ async fn unlock_and_start(
 async fn welcome_message(agent: &Agent) -> anyhow::Result<String> {
     if !agent.created_cluster {
         let joined = "This node has joined the cluster. See its nodes with: peer node ls\n";
-        return Ok(if agent.first_start { joined.to_owned() } else { String::new() });
+        return Ok(if agent.first_start {
+            joined.to_owned()
+        } else {
+            String::new()
+        });
     }
     let addr = agent.addr;
     if !std::io::stdout().is_terminal() {
@@ -161,7 +195,13 @@ async fn welcome_message(agent: &Agent) -> anyhow::Result<String> {
 fn raise_descriptor_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+    if let Err(error) = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    ) {
         tracing::debug!(%error, "cannot raise the open file limit");
     }
 }
@@ -170,11 +210,19 @@ fn raise_descriptor_limit() {
 /// plaintext secrets.
 fn keep_memory_private() {
     #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable) {
+    if let Err(error) =
+        rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)
+    {
         tracing::warn!(%error, "cannot disable core dumps");
     }
     use rustix::process::{Resource, Rlimit, setrlimit};
-    if let Err(error) = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }) {
+    if let Err(error) = setrlimit(
+        Resource::Core,
+        Rlimit {
+            current: Some(0),
+            maximum: Some(0),
+        },
+    ) {
         tracing::warn!(%error, "cannot disable core dumps");
     }
 }
@@ -202,21 +250,49 @@ async fn run_with_standby(
         loop {
             let dir = DataDir::open(&config.data_dir)?;
             let agent = if dir.is_locked()? {
-                unlock_and_start(dir, &config, &engine, &api_socket, &mut requests, shutdown.as_mut()).await?
+                unlock_and_start(
+                    dir,
+                    &config,
+                    &engine,
+                    &api_socket,
+                    &mut requests,
+                    shutdown.as_mut(),
+                )
+                .await?
             } else if dir.is_member() || config.join.is_some() {
                 drop(dir);
-                Some(start_member(with_saved_overrides(&config)?, engine.clone(), Some(api_socket.clone())).await?)
+                Some(
+                    start_member(
+                        with_saved_overrides(&config)?,
+                        engine.clone(),
+                        Some(api_socket.clone()),
+                    )
+                    .await?,
+                )
             } else {
                 tracing::info!(socket = %config.socket.display(), "on standby: waiting for docker swarm init or join");
-                wait_for_membership(dir, &config, &engine, &api_socket, &mut requests, shutdown.as_mut()).await?
+                wait_for_membership(
+                    dir,
+                    &config,
+                    &engine,
+                    &api_socket,
+                    &mut requests,
+                    shutdown.as_mut(),
+                )
+                .await?
             };
-            let Some(agent) = agent else { return Ok(ExitReason::Stopped) };
+            let Some(agent) = agent else {
+                return Ok(ExitReason::Stopped);
+            };
             let exit_reason = run_until_shutdown(agent, shutdown.as_mut()).await;
             if exit_reason == ExitReason::Stopped {
                 return Ok(exit_reason);
             }
             let is_erased = !DataDir::open(&config.data_dir)?.is_member();
-            anyhow::ensure!(is_erased, "cannot return to standby: this node's keys and state were not erased");
+            anyhow::ensure!(
+                is_erased,
+                "cannot return to standby: this node's keys and state were not erased"
+            );
             // This also completes the request that made the node leave.
             api_socket.set_standby();
             if config.join.is_some() || !config.standby {
@@ -247,7 +323,9 @@ async fn wait_for_membership(
             request = requests.recv() => request,
             () = shutdown.as_mut() => None,
         };
-        let Some(StandbyRequest { command, reply }) = request else { return Ok(None) };
+        let Some(StandbyRequest { command, reply }) = request else {
+            return Ok(None);
+        };
         let params = match command {
             StandbyCommand::InitOrJoin(params) => params,
             StandbyCommand::Unlock(_) => continue,
@@ -298,13 +376,23 @@ async fn become_member(
     config.autolock.for_new_cluster |= params.autolock;
     // These settings are part of the cluster's state, so they are not saved with the overrides.
     if params.join.is_none() && config.network.address_pools.is_none() {
-        config.network.subnet_prefix_len.get_or_insert(SWARM_SUBNET_SIZE);
+        config
+            .network
+            .subnet_prefix_len
+            .get_or_insert(SWARM_SUBNET_SIZE);
         // A machine with a route to all of Swarm's pool cannot use it, and gets peer's defaults.
-        config.network.address_pools = (!peer_netd::is_routed(PREFERRED_POOL)).then(|| vec![SWARM_POOL]);
+        config.network.address_pools =
+            (!peer_netd::is_routed(PREFERRED_POOL)).then(|| vec![SWARM_POOL]);
     }
     config.network = NetworkSettingsChange {
-        address_pools: params.network.address_pools.or(config.network.address_pools),
-        subnet_prefix_len: params.network.subnet_prefix_len.or(config.network.subnet_prefix_len),
+        address_pools: params
+            .network
+            .address_pools
+            .or(config.network.address_pools),
+        subnet_prefix_len: params
+            .network
+            .subnet_prefix_len
+            .or(config.network.subnet_prefix_len),
         ..config.network
     };
     let Some((hosts, token)) = params.join else {
@@ -312,8 +400,14 @@ async fn become_member(
     };
     let mut last_error = None;
     for host in hosts {
-        let join = Some(JoinTarget { host, token: token.clone() });
-        let config = AgentConfig { join, ..config.clone() };
+        let join = Some(JoinTarget {
+            host,
+            token: token.clone(),
+        });
+        let config = AgentConfig {
+            join,
+            ..config.clone()
+        };
         match Agent::start_with_socket(config, engine.clone(), Some(api_socket.clone())).await {
             Ok(agent) => return Ok(agent),
             Err(error) if matches!(error.downcast_ref(), Some(JoinError::Unreachable { .. })) => {
@@ -342,12 +436,15 @@ fn save_overrides(params: &BootstrapParams, config: &AgentConfig) -> anyhow::Res
     let overrides = MemberOverrides {
         version: MEMBER_VERSION,
         listen: params.listen,
-        advertise: params.advertise.map(|(ip, explicit_port)| SocketAddr::new(ip, explicit_port.unwrap_or(port))),
+        advertise: params
+            .advertise
+            .map(|(ip, explicit_port)| SocketAddr::new(ip, explicit_port.unwrap_or(port))),
         availability: params.availability,
     };
     let config = overrides.apply_to(config.clone());
     check_address_family(&config)?;
-    DataDir::open(&config.data_dir)?.write_private(MEMBER, &serde_json::to_vec_pretty(&overrides)?)?;
+    DataDir::open(&config.data_dir)?
+        .write_private(MEMBER, &serde_json::to_vec_pretty(&overrides)?)?;
     Ok(config)
 }
 
@@ -369,13 +466,27 @@ fn with_saved_overrides(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
         dir.remove_private(MEMBER)?;
         return Ok(config.clone());
     }
-    let Some(bytes) = dir.read_private(MEMBER)? else { return Ok(config.clone()) };
-    let error_context = || format!("cannot use {}; it was not modified", dir.path().join(MEMBER).display());
+    let Some(bytes) = dir.read_private(MEMBER)? else {
+        return Ok(config.clone());
+    };
+    let error_context = || {
+        format!(
+            "cannot use {}; it was not modified",
+            dir.path().join(MEMBER).display()
+        )
+    };
     let overrides: MemberOverrides = serde_json::from_slice(&bytes).with_context(error_context)?;
     if overrides.version != MEMBER_VERSION {
-        let age = if overrides.version > MEMBER_VERSION { "newer" } else { "older" };
-        return Err(anyhow::anyhow!("its version {} is {age} than the version this build supports", overrides.version)
-            .context(error_context()));
+        let age = if overrides.version > MEMBER_VERSION {
+            "newer"
+        } else {
+            "older"
+        };
+        return Err(anyhow::anyhow!(
+            "its version {} is {age} than the version this build supports",
+            overrides.version
+        )
+        .context(error_context()));
     }
     Ok(overrides.apply_to(config.clone()))
 }

@@ -11,7 +11,11 @@ use std::path::Path;
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 fn config(dir: &Path) -> AgentConfig {
-    let port = UdpSocket::bind((LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
+    let port = UdpSocket::bind((LOCALHOST, 0))
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
     AgentConfig {
         data_dir: dir.join("data"),
         listen: SocketAddr::new(LOCALHOST, port),
@@ -36,17 +40,29 @@ fn config(dir: &Path) -> AgentConfig {
 }
 
 async fn start(config: &AgentConfig) -> anyhow::Result<Agent> {
-    Agent::start(config.clone(), AnyEngine::Demo(DemoEngine::new().on_host(&config.hostname))).await
+    Agent::start(
+        config.clone(),
+        AnyEngine::Demo(DemoEngine::new().on_host(&config.hostname)),
+    )
+    .await
 }
 
 async fn start_error(config: &AgentConfig) -> anyhow::Error {
-    start(config).await.err().expect("the agent must fail to start")
+    start(config)
+        .await
+        .err()
+        .expect("the agent must fail to start")
 }
 
 /// Returns all files in the directory except the lock file.
 fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
-    let named = files.map(|file| (file.file_name().into_string().unwrap(), std::fs::read(file.path()).unwrap()));
+    let named = files.map(|file| {
+        (
+            file.file_name().into_string().unwrap(),
+            std::fs::read(file.path()).unwrap(),
+        )
+    });
     named.filter(|(name, _)| name != "lock").collect()
 }
 
@@ -62,7 +78,10 @@ async fn lease_is_renewed_while_queries_are_always_waiting() {
             assert!(Instant::now() < deadline, "the lease was not renewed");
             let slow_query = |core: &Core| {
                 std::thread::sleep(Duration::from_millis(5));
-                core.inspect().lease().held_until(peer_model::time::MonoTime(0)).map(|(_, expires_at)| expires_at)
+                core.inspect()
+                    .lease()
+                    .held_until(peer_model::time::MonoTime(0))
+                    .map(|(_, expires_at)| expires_at)
             };
             expiry_times.extend(agent.handle.query(slow_query).await.unwrap());
         }
@@ -76,17 +95,45 @@ async fn member_rejects_join_flag_only_for_another_cluster() {
     let (local_dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (local, other) = (config(local_dir.path()), config(other_dir.path()));
     let agent = start(&local).await.unwrap();
-    let own_cluster = JoinTarget { host: "127.0.0.1:1".into(), token: agent.token().await.unwrap() };
+    let own_cluster = JoinTarget {
+        host: "127.0.0.1:1".into(),
+        token: agent.token().await.unwrap(),
+    };
     agent.stop().await;
     let other_agent = start(&other).await.unwrap();
-    let join = Some(JoinTarget { host: other_agent.addr.to_string(), token: other_agent.token().await.unwrap() });
+    let join = Some(JoinTarget {
+        host: other_agent.addr.to_string(),
+        token: other_agent.token().await.unwrap(),
+    });
     let before = contents(&local.data_dir);
-    let error = start_error(&AgentConfig { join, ..local.clone() }).await;
-    assert!(error.to_string().contains(&local.data_dir.display().to_string()), "{error}");
-    assert!(error.downcast_ref::<StartError>().unwrap().hint.contains("peer leave"));
+    let error = start_error(&AgentConfig {
+        join,
+        ..local.clone()
+    })
+    .await;
+    assert!(
+        error
+            .to_string()
+            .contains(&local.data_dir.display().to_string()),
+        "{error}"
+    );
+    assert!(
+        error
+            .downcast_ref::<StartError>()
+            .unwrap()
+            .hint
+            .contains("peer leave")
+    );
     assert_eq!(contents(&local.data_dir), before);
     // A systemd unit passes `--join` at every start.
-    start(&AgentConfig { join: Some(own_cluster), ..local }).await.unwrap().stop().await;
+    start(&AgentConfig {
+        join: Some(own_cluster),
+        ..local
+    })
+    .await
+    .unwrap()
+    .stop()
+    .await;
     other_agent.stop().await;
 }
 
@@ -97,15 +144,26 @@ async fn failed_first_start_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let port_blocker = UdpSocket::bind(config.listen).unwrap();
-    assert!(start_error(&config).await.to_string().contains(&config.listen.to_string()));
-    let remaining: Vec<String> = contents(&config.data_dir).into_keys().filter(|name| name != "addr").collect();
+    assert!(
+        start_error(&config)
+            .await
+            .to_string()
+            .contains(&config.listen.to_string())
+    );
+    let remaining: Vec<String> = contents(&config.data_dir)
+        .into_keys()
+        .filter(|name| name != "addr")
+        .collect();
     assert_eq!(remaining, [""; 0]);
     drop(port_blocker);
     std::fs::write(&config.socket, "not a socket").unwrap();
     start_error(&config).await;
     std::fs::remove_file(&config.socket).unwrap();
     // The failed agent may not have released the port yet.
-    let config = AgentConfig { listen: self::config(dir.path()).listen, ..config };
+    let config = AgentConfig {
+        listen: self::config(dir.path()).listen,
+        ..config
+    };
     let agent = start(&config).await.unwrap();
     assert!(agent.first_start && agent.created_cluster);
     agent.stop().await;
@@ -124,7 +182,10 @@ async fn start_fails_when_state_file_is_missing() {
     let backup = std::fs::read(&state).unwrap();
     std::fs::remove_file(&state).unwrap();
     let error = start_error(&config).await;
-    assert!(error.to_string().contains("state.redb is missing"), "{error}");
+    assert!(
+        error.to_string().contains("state.redb is missing"),
+        "{error}"
+    );
     assert!(!state.exists(), "no new state file may be created");
     std::fs::write(&state, backup).unwrap();
     start(&config).await.unwrap().stop().await;
@@ -136,7 +197,10 @@ async fn interrupted_first_start_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let data_dir = DataDir::open(&config.data_dir).unwrap();
-    let bootstrapped = bootstrap::load_or_create_identity(&data_dir, &config, Clock::new().now().wall).await.unwrap();
+    let bootstrapped =
+        bootstrap::load_or_create_identity(&data_dir, &config, Clock::new().now().wall)
+            .await
+            .unwrap();
     drop(data_dir);
     let agent = start(&config).await.unwrap();
     assert!(agent.created_cluster);
@@ -158,7 +222,9 @@ async fn self_removal_exits_as_left() {
 #[test]
 fn first_start_flags_on_restart_produce_warning() {
     let agent_config = AgentConfig {
-        labels: [("zone", "east"), ("ssd", "")].map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
+        labels: [("zone", "east"), ("ssd", "")]
+            .map(|(k, v)| (k.to_owned(), v.to_owned()))
+            .into(),
         availability: Some(Availability::Drain),
         ..config(Path::new("/tmp"))
     };
@@ -166,25 +232,58 @@ fn first_start_flags_on_restart_produce_warning() {
     node_spec.labels.insert("ssd".into(), String::new());
     let warning = bootstrap::ignored_flags_warning(&agent_config, &node_spec).unwrap();
     assert!(
-        warning.starts_with("--label zone=east --availability drain applies only at a node's first start"),
+        warning.starts_with(
+            "--label zone=east --availability drain applies only at a node's first start"
+        ),
         "{warning}"
     );
-    assert!(warning.ends_with("peer node update --label-add zone=east --availability drain one"), "{warning}");
+    assert!(
+        warning.ends_with("peer node update --label-add zone=east --availability drain one"),
+        "{warning}"
+    );
     // Flags that match the node's spec cause no warning.
     node_spec.labels.insert("zone".into(), "east".into());
     node_spec.availability = Availability::Drain;
-    assert_eq!(bootstrap::ignored_flags_warning(&agent_config, &node_spec), None);
-    assert_eq!(bootstrap::ignored_flags_warning(&config(Path::new("/tmp")), &node_spec), None);
+    assert_eq!(
+        bootstrap::ignored_flags_warning(&agent_config, &node_spec),
+        None
+    );
+    assert_eq!(
+        bootstrap::ignored_flags_warning(&config(Path::new("/tmp")), &node_spec),
+        None
+    );
 }
 
 #[test]
 fn network_flags_warn_only_if_the_cluster_may_differ() {
     use peer_model::network::{NetworkSettings, NetworkSettingsChange};
-    let flags = NetworkSettingsChange { subnet_prefix_len: Some(20), encrypted: Some(false), ..Default::default() };
-    let warning = bootstrap::ignored_network_flags_warning(&flags, Some(&NetworkSettings::default())).unwrap();
-    assert!(warning.starts_with("--network-encryption off applies only"), "{warning}");
-    assert!(warning.ends_with("peer network settings --encryption off"), "{warning}");
-    let unencrypted = NetworkSettings { encrypted: false, ..NetworkSettings::default() };
-    assert_eq!(bootstrap::ignored_network_flags_warning(&flags, Some(&unencrypted)), None);
-    assert!(bootstrap::ignored_network_flags_warning(&flags, None).unwrap().contains("-mask-length 20"));
+    let flags = NetworkSettingsChange {
+        subnet_prefix_len: Some(20),
+        encrypted: Some(false),
+        ..Default::default()
+    };
+    let warning =
+        bootstrap::ignored_network_flags_warning(&flags, Some(&NetworkSettings::default()))
+            .unwrap();
+    assert!(
+        warning.starts_with("--network-encryption off applies only"),
+        "{warning}"
+    );
+    assert!(
+        warning.ends_with("peer network settings --encryption off"),
+        "{warning}"
+    );
+    let unencrypted = NetworkSettings {
+        encrypted: false,
+        ..NetworkSettings::default()
+    };
+    assert_eq!(
+        bootstrap::ignored_network_flags_warning(&flags, Some(&unencrypted)),
+        None
+    );
+    assert!(
+        bootstrap::ignored_network_flags_warning(&flags, None)
+            .unwrap()
+            .contains("-mask-length 20")
+    );
 }

@@ -31,7 +31,11 @@ impl TraceWriter {
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         let open = || {
             // The file is private because it contains service specs.
-            let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+            let file = File::options()
+                .create(true)
+                .append(true)
+                .mode(0o600)
+                .open(path)?;
             let written = file.metadata()?.len();
             Ok::<_, std::io::Error>((file, written))
         };
@@ -64,17 +68,27 @@ impl TraceWriter {
     }
 
     fn write(&mut self, entry: TraceEntry) {
-        let Some(file) = self.file.as_mut() else { return };
-        let line = |entry: &TraceEntry| serde_json::to_vec(entry).map(|bytes| [bytes.as_slice(), b"\n"].concat());
-        let written = line(&entry).map_err(std::io::Error::from).and_then(|bytes| {
-            let len = bytes.len() as u64;
-            let fits = self.remaining_bytes >= len;
-            self.remaining_bytes = self.remaining_bytes.saturating_sub(len);
-            if fits {
-                return file.write_all(&bytes).map(|()| true);
-            }
-            file.write_all(&line(&TraceEntry { events: vec![TraceEvent::SizeLimitReached], ..entry })?).map(|()| false)
-        });
+        let Some(file) = self.file.as_mut() else {
+            return;
+        };
+        let line = |entry: &TraceEntry| {
+            serde_json::to_vec(entry).map(|bytes| [bytes.as_slice(), b"\n"].concat())
+        };
+        let written = line(&entry)
+            .map_err(std::io::Error::from)
+            .and_then(|bytes| {
+                let len = bytes.len() as u64;
+                let fits = self.remaining_bytes >= len;
+                self.remaining_bytes = self.remaining_bytes.saturating_sub(len);
+                if fits {
+                    return file.write_all(&bytes).map(|()| true);
+                }
+                file.write_all(&line(&TraceEntry {
+                    events: vec![TraceEvent::SizeLimitReached],
+                    ..entry
+                })?)
+                .map(|()| false)
+            });
         match written {
             Ok(true) => {}
             Ok(false) => self.file = None,
@@ -100,19 +114,31 @@ mod tests {
         let entry = || TraceEntry {
             at: 1,
             wall: WallTime(2),
-            events: vec![TraceEvent::WriteAccepted { index: Hlc(3), pending: false }],
+            events: vec![TraceEvent::WriteAccepted {
+                index: Hlc(3),
+                pending: false,
+            }],
         };
         trace.remaining_bytes = 200;
         for _ in 0..10 {
             trace.write(entry());
         }
         let text = std::fs::read_to_string(&path).unwrap();
-        let entries: Vec<TraceEntry> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let entries: Vec<TraceEntry> = text
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
         assert!(entries.len() > 1 && text.len() < 300, "{text}");
         assert_eq!(entries[0], entry());
-        assert_eq!(entries.last().unwrap().events, [TraceEvent::SizeLimitReached]);
+        assert_eq!(
+            entries.last().unwrap().events,
+            [TraceEvent::SizeLimitReached]
+        );
         // A restarted agent appends to the same file.
         TraceWriter::open(&path).unwrap().write(entry());
-        assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), entries.len() + 1);
+        assert_eq!(
+            std::fs::read_to_string(&path).unwrap().lines().count(),
+            entries.len() + 1
+        );
     }
 }

@@ -18,8 +18,15 @@ pub fn from_any_case<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
 }
 
 /// Returns the key of `object` that spells `field`. The exact spelling takes precedence.
-pub(crate) fn find_key<'a>(object: &'a Map<String, Value>, field: &str) -> Option<(&'a String, &'a Value)> {
-    object.get_key_value(field).or_else(|| object.iter().find(|(key, _)| key.eq_ignore_ascii_case(field)))
+pub(crate) fn find_key<'a>(
+    object: &'a Map<String, Value>,
+    field: &str,
+) -> Option<(&'a String, &'a Value)> {
+    object.get_key_value(field).or_else(|| {
+        object
+            .iter()
+            .find(|(key, _)| key.eq_ignore_ascii_case(field))
+    })
 }
 
 struct AnyCase<'a>(&'a Value);
@@ -37,16 +44,23 @@ impl<'de> Deserializer<'de> for AnyCase<'de> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.0 {
-            Value::Array(list) => SeqDeserializer::new(list.iter().map(AnyCase)).deserialize_any(visitor),
-            Value::Object(map) => {
-                visitor.visit_map(MapDeserializer::new(map.iter().map(|(key, value)| (key.as_str(), AnyCase(value)))))
+            Value::Array(list) => {
+                SeqDeserializer::new(list.iter().map(AnyCase)).deserialize_any(visitor)
             }
+            Value::Object(map) => visitor.visit_map(MapDeserializer::new(
+                map.iter()
+                    .map(|(key, value)| (key.as_str(), AnyCase(value))),
+            )),
             scalar => scalar.deserialize_any(visitor),
         }
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        if self.0.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
+        if self.0.is_null() {
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(self)
+        }
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -55,13 +69,24 @@ impl<'de> Deserializer<'de> for AnyCase<'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let object = self.0.as_object().ok_or_else(|| Error::custom("expected an object"))?;
-        let entries = fields.iter().filter_map(|field| Some((*field, find_key(object, field)?.1)));
+        let object = self
+            .0
+            .as_object()
+            .ok_or_else(|| Error::custom("expected an object"))?;
+        let entries = fields
+            .iter()
+            .filter_map(|field| Some((*field, find_key(object, field)?.1)));
         let entries = entries.filter(|(_, value)| !value.is_null());
-        visitor.visit_map(MapDeserializer::new(entries.map(|(key, value)| (key, AnyCase(value)))))
+        visitor.visit_map(MapDeserializer::new(
+            entries.map(|(key, value)| (key, AnyCase(value))),
+        ))
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         self.0.deserialize_newtype_struct(name, visitor)
     }
 

@@ -36,12 +36,21 @@ pub struct Finding {
 impl Finding {
     /// Creates a finding with [`Severity::Error`] and without nodes.
     pub fn error(check: Check, problem: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { severity: Severity::Error, check, problem: problem.into(), fix: fix.into(), nodes: Vec::new() }
+        Self {
+            severity: Severity::Error,
+            check,
+            problem: problem.into(),
+            fix: fix.into(),
+            nodes: Vec::new(),
+        }
     }
 
     /// Creates a finding with [`Severity::Warning`] and without nodes.
     pub fn warning(check: Check, problem: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { severity: Severity::Warning, ..Self::error(check, problem, fix) }
+        Self {
+            severity: Severity::Warning,
+            ..Self::error(check, problem, fix)
+        }
     }
 
     /// Adds a node that has the problem.

@@ -117,17 +117,30 @@ pub struct ErrorBody {
 impl ErrorBody {
     /// Creates an error that refers to no field and no object.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: Some(code), ..Self::default() }
+        Self {
+            message: message.into(),
+            code: Some(code),
+            ..Self::default()
+        }
     }
 
     /// Creates an error about one field. The message is `<field>: <reason>`.
     pub fn for_field(code: ErrorCode, field: &str, reason: &str) -> Self {
-        Self { field: Some(field.to_owned()), ..Self::new(code, format!("{field}: {reason}")) }
+        Self {
+            field: Some(field.to_owned()),
+            ..Self::new(code, format!("{field}: {reason}"))
+        }
     }
 
     /// Adds the object that the error refers to.
     pub fn with_resource(self, kind: ResourceKind, name: impl Into<String>) -> Self {
-        Self { resource: Some(ResourceRef { kind, name: name.into() }), ..self }
+        Self {
+            resource: Some(ResourceRef {
+                kind,
+                name: name.into(),
+            }),
+            ..self
+        }
     }
 
     /// Returns whether the error has this code.
@@ -180,12 +193,20 @@ pub struct Warning {
 impl Warning {
     /// Creates a warning that refers to no field.
     pub fn new(code: WarningCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), field: None }
+        Self {
+            code,
+            message: message.into(),
+            field: None,
+        }
     }
 
     /// Creates a warning about one field. The message is `<field>: <reason>`.
     pub fn for_field(code: WarningCode, field: &str, reason: &str) -> Self {
-        Self { code, message: format!("{field}: {reason}"), field: Some(field.to_owned()) }
+        Self {
+            code,
+            message: format!("{field}: {reason}"),
+            field: Some(field.to_owned()),
+        }
     }
 
     /// Returns the JSON path and the reason, if the warning is about one field.
@@ -202,19 +223,35 @@ pub struct Warnings {
     #[serde(rename = "Warnings")]
     pub messages: Option<Vec<String>>,
     /// The same warnings with their codes, in the same order.
-    #[serde(rename = "PeerWarnings", deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        rename = "PeerWarnings",
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub coded: Vec<Warning>,
 }
 
 impl Warnings {
     /// Creates the warnings of a Docker endpoint, where an empty list is `null`.
     pub fn new(coded: Vec<Warning>) -> Self {
-        if coded.is_empty() { Self::default() } else { Self::never_null(coded) }
+        if coded.is_empty() {
+            Self::default()
+        } else {
+            Self::never_null(coded)
+        }
     }
 
     /// Creates the warnings of a `/peer` endpoint that returns an empty list as `[]`.
     pub fn never_null(coded: Vec<Warning>) -> Self {
-        Self { messages: Some(coded.iter().map(|warning| warning.message.clone()).collect()), coded }
+        Self {
+            messages: Some(
+                coded
+                    .iter()
+                    .map(|warning| warning.message.clone())
+                    .collect(),
+            ),
+            coded,
+        }
     }
 
     /// Returns all warnings. If the server sent no codes, each text gets [`WarningCode::General`].
@@ -222,17 +259,25 @@ impl Warnings {
         if !self.coded.is_empty() {
             return self.coded.clone();
         }
-        self.messages.iter().flatten().map(|message| Warning::new(WarningCode::General, message)).collect()
+        self.messages
+            .iter()
+            .flatten()
+            .map(|message| Warning::new(WarningCode::General, message))
+            .collect()
     }
 
     /// Returns whether the write still waits for a majority of the voters.
     pub fn is_pending(&self) -> bool {
-        self.coded.iter().any(|warning| warning.code == WarningCode::Pending)
+        self.coded
+            .iter()
+            .any(|warning| warning.code == WarningCode::Pending)
     }
 }
 
 fn field_and_reason<'a>(field: Option<&'a str>, message: &'a str) -> Option<(&'a str, &'a str)> {
     let field = field?;
-    let reason = message.strip_prefix(field).and_then(|rest| rest.strip_prefix(": "));
+    let reason = message
+        .strip_prefix(field)
+        .and_then(|rest| rest.strip_prefix(": "));
     Some((field, reason.unwrap_or(message)))
 }

@@ -78,6 +78,10 @@ pub use volume::*;
 /// Percent-encodes `text` for use as one path segment or one query value.
 pub fn percent_encode(text: &str) -> String {
     /// Everything except the unreserved characters of RFC 3986.
-    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'_')
+        .remove(b'.')
+        .remove(b'~');
     utf8_percent_encode(text, RESERVED).to_string()
 }

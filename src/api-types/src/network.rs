@@ -48,7 +48,10 @@ pub struct Network {
     #[serde(deserialize_with = "null_as_default", serialize_with = "empty_as_null")]
     pub labels: StringMap,
     /// The nodes that run tasks on a cluster network. Present only if `containers` is.
-    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub peers: Vec<NetworkPeer>,
     /// Why a cluster network has no subnet.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,7 +79,10 @@ pub struct NetworkAttachment {
     /// The network.
     pub network: SwarmNetwork,
     /// The task's addresses, in CIDR notation. Empty on a node-local network.
-    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub addresses: Vec<String>,
 }
 
@@ -140,7 +146,10 @@ pub struct NetworkDriver {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// Driver-specific options.
-    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "StringMap::is_empty")]
+    #[serde(
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "StringMap::is_empty"
+    )]
     pub options: StringMap,
 }
 
@@ -151,7 +160,10 @@ pub struct IpamOptions {
     /// The IPAM driver.
     pub driver: NetworkDriver,
     /// The subnets.
-    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub configs: Vec<SwarmIpamConfig>,
 }
 
@@ -221,7 +233,10 @@ pub struct NetworkCreateResponse {
     /// The texts of all warnings, joined with `; `.
     pub warning: String,
     /// The same warnings with their codes.
-    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub peer_warnings: Vec<Warning>,
 }
 
@@ -257,7 +272,12 @@ impl Ipam {
     /// Returns the settings that Docker reports for a network that was created without any.
     pub fn docker_default() -> Self {
         let extra = Map::from_iter([("Options".to_owned(), Value::Null)]);
-        Self { config: Some(Vec::new()), driver: Some("default".to_owned()), options: None, extra }
+        Self {
+            config: Some(Vec::new()),
+            driver: Some("default".to_owned()),
+            options: None,
+            extra,
+        }
     }
 }
 
@@ -278,7 +298,9 @@ lossless_struct! {
 impl IpamConfig {
     /// Returns whether the subnet is an IPv6 prefix.
     pub fn is_ipv6(&self) -> bool {
-        self.subnet.as_ref().is_some_and(|subnet| subnet.contains(':'))
+        self.subnet
+            .as_ref()
+            .is_some_and(|subnet| subnet.contains(':'))
     }
 
     /// Sets the addresses that are never allocated, by name. An empty map changes nothing.

@@ -46,7 +46,9 @@ impl Node {
 
     /// Returns whether the node is the leader.
     pub fn is_leader(&self) -> bool {
-        self.manager_status.as_ref().is_some_and(|status| status.leader)
+        self.manager_status
+            .as_ref()
+            .is_some_and(|status| status.leader)
     }
 
     /// Returns whether the node is down.

@@ -145,11 +145,20 @@ where
 
 /// Removes and returns the value of `key`, which matches in any case. A value that is `null` or is
 /// not a `T` stays in `object`, under `key`.
-pub(crate) fn take_field<T: DeserializeOwned>(object: &mut Map<String, Value>, key: &str) -> Option<T> {
+pub(crate) fn take_field<T: DeserializeOwned>(
+    object: &mut Map<String, Value>,
+    key: &str,
+) -> Option<T> {
     let spelling = find_key(object, key)?.0.clone();
     let value = object.remove(&spelling)?;
-    let parse = |value| from_any_case(value).or_else(|_| from_any_case(&with_empty_strings(value))).ok();
-    let field = Some(&value).filter(|value| !value.is_null()).and_then(parse);
+    let parse = |value| {
+        from_any_case(value)
+            .or_else(|_| from_any_case(&with_empty_strings(value)))
+            .ok()
+    };
+    let field = Some(&value)
+        .filter(|value| !value.is_null())
+        .and_then(parse);
     if field.is_none() {
         object.insert(key.to_owned(), value);
     }
@@ -157,9 +166,15 @@ pub(crate) fn take_field<T: DeserializeOwned>(object: &mut Map<String, Value>, k
 }
 
 /// Keeps only the `known` keys of `extra`. Returns the first of them whose value is not `null`.
-pub(crate) fn drop_unknown_keys(extra: &mut Map<String, Value>, known: &[&'static str]) -> Result<(), &'static str> {
+pub(crate) fn drop_unknown_keys(
+    extra: &mut Map<String, Value>,
+    known: &[&'static str],
+) -> Result<(), &'static str> {
     extra.retain(|key, _| known.contains(&key.as_str()));
-    known.iter().find(|key| extra.get(**key).is_some_and(|value| !value.is_null())).map_or(Ok(()), |key| Err(key))
+    known
+        .iter()
+        .find(|key| extra.get(**key).is_some_and(|value| !value.is_null()))
+        .map_or(Ok(()), |key| Err(key))
 }
 
 /// Returns whether a field has its zero value, which Go's `omitempty` leaves out.
@@ -168,16 +183,32 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// Serializes an empty map as `null`, as Docker does for the labels of a cluster network.
-pub(crate) fn empty_as_null<S: Serializer>(map: &StringMap, serializer: S) -> Result<S::Ok, S::Error> {
-    if map.is_empty() { serializer.serialize_none() } else { serializer.collect_map(map) }
+pub(crate) fn empty_as_null<S: Serializer>(
+    map: &StringMap,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    if map.is_empty() {
+        serializer.serialize_none()
+    } else {
+        serializer.collect_map(map)
+    }
 }
 
 /// Replaces the `null` entries of a list or map with `""`, which is how the server reads them.
 fn with_empty_strings(collection: &Value) -> Value {
-    let replace = |entry: &Value| if entry.is_null() { Value::from("") } else { entry.clone() };
+    let replace = |entry: &Value| {
+        if entry.is_null() {
+            Value::from("")
+        } else {
+            entry.clone()
+        }
+    };
     match collection {
         Value::Array(list) => list.iter().map(replace).collect(),
-        Value::Object(map) => map.iter().map(|(key, entry)| (key.clone(), replace(entry))).collect(),
+        Value::Object(map) => map
+            .iter()
+            .map(|(key, entry)| (key.clone(), replace(entry)))
+            .collect(),
         other => other.clone(),
     }
 }

@@ -50,7 +50,10 @@ pub struct Service<S = ServiceSpec, E = EndpointSpec> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_pending_detail: Option<String>,
     /// One message for each published port that routes to another service.
-    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub peer_port_conflicts: Vec<String>,
     /// The number of tasks that a rebalancing has yet to move, while one is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,7 +74,10 @@ impl Service {
 
     /// Returns the spec that `peer service rollback` restores.
     pub fn rollback_spec(&self) -> Option<&ServiceSpec> {
-        self.peer_rollback_spec.as_ref().or(self.previous_spec.as_ref().filter(|previous| **previous != self.spec))
+        self.peer_rollback_spec.as_ref().or(self
+            .previous_spec
+            .as_ref()
+            .filter(|previous| **previous != self.spec))
     }
 
     /// Returns the state of the latest update or rollback.
@@ -81,7 +87,9 @@ impl Service {
 
     /// Returns why the last write is pending, or `None` if it is not pending.
     pub fn pending_reason(&self) -> Option<&str> {
-        self.peer_pending_detail.as_deref().or(self.peer_pending.as_deref())
+        self.peer_pending_detail
+            .as_deref()
+            .or(self.peer_pending.as_deref())
     }
 }
 
@@ -92,10 +100,17 @@ pub struct Endpoint<E = EndpointSpec> {
     /// The requested settings.
     pub spec: E,
     /// The ports, with their assigned numbers.
-    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub ports: Vec<PortConfig>,
     /// The virtual IP on each of the service's networks.
-    #[serde(rename = "VirtualIPs", deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        rename = "VirtualIPs",
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub virtual_ips: Vec<VirtualIp>,
     /// Fields that this type does not declare.
     #[serde(flatten)]
@@ -154,7 +169,10 @@ string_enum! {
 impl UpdateState {
     /// Returns whether the state belongs to a rollback.
     pub fn is_rollback(&self) -> bool {
-        matches!(self, Self::RollbackStarted | Self::RollbackPaused | Self::RollbackCompleted)
+        matches!(
+            self,
+            Self::RollbackStarted | Self::RollbackPaused | Self::RollbackCompleted
+        )
     }
 
     /// Returns whether an update or a rollback is in progress.

@@ -72,16 +72,30 @@ impl ServiceSpec {
 
     /// Returns the requested ports. [`crate::Endpoint::ports`] has the assigned port numbers.
     pub fn ports(&self) -> &[PortConfig] {
-        self.endpoint_spec.as_ref().and_then(|endpoint| endpoint.ports.as_deref()).unwrap_or_default()
+        self.endpoint_spec
+            .as_ref()
+            .and_then(|endpoint| endpoint.ports.as_deref())
+            .unwrap_or_default()
     }
 
     /// Returns which mode the spec selects, if any.
     pub fn mode_kind(&self) -> Option<ModeKind> {
         match self.mode.as_ref()? {
-            ServiceMode { global: Some(_), .. } => Some(ModeKind::Global),
-            ServiceMode { replicated: Some(_), .. } => Some(ModeKind::Replicated),
-            ServiceMode { replicated_job: Some(_), .. } => Some(ModeKind::ReplicatedJob),
-            ServiceMode { global_job: Some(_), .. } => Some(ModeKind::GlobalJob),
+            ServiceMode {
+                global: Some(_), ..
+            } => Some(ModeKind::Global),
+            ServiceMode {
+                replicated: Some(_),
+                ..
+            } => Some(ModeKind::Replicated),
+            ServiceMode {
+                replicated_job: Some(_),
+                ..
+            } => Some(ModeKind::ReplicatedJob),
+            ServiceMode {
+                global_job: Some(_),
+                ..
+            } => Some(ModeKind::GlobalJob),
             _ => None,
         }
     }
@@ -122,7 +136,10 @@ lossless_struct! {
 impl TaskSpec {
     /// Returns the image, or `""`.
     pub fn image(&self) -> &str {
-        self.container_spec.as_ref().and_then(|container| container.image.as_deref()).unwrap_or_default()
+        self.container_spec
+            .as_ref()
+            .and_then(|container| container.image.as_deref())
+            .unwrap_or_default()
     }
 }
 
@@ -231,14 +248,28 @@ lossless_struct! {
 impl GenericResource {
     /// Creates one named unit of `kind`.
     pub fn named(kind: impl Into<String>, name: impl Into<String>) -> Self {
-        let spec = NamedGenericResource { kind: Some(kind.into()), value: Some(name.into()), ..Default::default() };
-        Self { named_resource_spec: Some(spec), ..Self::default() }
+        let spec = NamedGenericResource {
+            kind: Some(kind.into()),
+            value: Some(name.into()),
+            ..Default::default()
+        };
+        Self {
+            named_resource_spec: Some(spec),
+            ..Self::default()
+        }
     }
 
     /// Creates `count` interchangeable units of `kind`.
     pub fn discrete(kind: impl Into<String>, count: u64) -> Self {
-        let spec = DiscreteGenericResource { kind: Some(kind.into()), value: Some(count), ..Default::default() };
-        Self { discrete_resource_spec: Some(spec), ..Self::default() }
+        let spec = DiscreteGenericResource {
+            kind: Some(kind.into()),
+            value: Some(count),
+            ..Default::default()
+        };
+        Self {
+            discrete_resource_spec: Some(spec),
+            ..Self::default()
+        }
     }
 }
 
@@ -313,13 +344,22 @@ lossless_struct! {
 impl PlacementPreference {
     /// Creates a preference that spreads tasks over the values of `descriptor`.
     pub fn spread_over(descriptor: impl Into<String>) -> Self {
-        let spread = SpreadOver { spread_descriptor: Some(descriptor.into()), ..Default::default() };
-        Self { spread: Some(spread), ..Self::default() }
+        let spread = SpreadOver {
+            spread_descriptor: Some(descriptor.into()),
+            ..Default::default()
+        };
+        Self {
+            spread: Some(spread),
+            ..Self::default()
+        }
     }
 
     /// Returns the node attribute, or `""`.
     pub fn descriptor(&self) -> &str {
-        self.spread.as_ref().and_then(|spread| spread.spread_descriptor.as_deref()).unwrap_or_default()
+        self.spread
+            .as_ref()
+            .and_then(|spread| spread.spread_descriptor.as_deref())
+            .unwrap_or_default()
     }
 }
 

@@ -40,7 +40,10 @@ pub struct Task<S = TaskSpec> {
     /// The state that the orchestrator requests.
     pub desired_state: TaskState,
     /// The task's networks and its address on each.
-    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub networks_attachments: Vec<NetworkAttachment>,
     /// The run of the job that the task belongs to.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -109,7 +112,10 @@ pub struct ContainerStatus {
 #[serde(rename_all = "PascalCase", default)]
 pub struct PortStatus {
     /// The ports.
-    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub ports: Vec<PortConfig>,
 }
 
@@ -152,7 +158,11 @@ string_enum! {
 impl TaskState {
     /// Returns the position in the lifecycle, starting at 1 for `new`, or 0 for an unknown state.
     pub fn rank(&self) -> u64 {
-        Self::ALL.iter().zip(1..).find(|(state, _)| *state == self).map_or(0, |(_, rank)| rank)
+        Self::ALL
+            .iter()
+            .zip(1..)
+            .find(|(state, _)| *state == self)
+            .map_or(0, |(_, rank)| rank)
     }
 
     /// Returns whether the state comes after `running`.

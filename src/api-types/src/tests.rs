@@ -11,7 +11,10 @@ use crate::*;
 #[track_caller]
 fn round_trip<T: Serialize + DeserializeOwned>(text: &str) -> T {
     let parsed: T = serde_json::from_str(text).unwrap();
-    assert_eq!(serde_json::to_value(&parsed).unwrap(), serde_json::from_str::<Value>(text).unwrap());
+    assert_eq!(
+        serde_json::to_value(&parsed).unwrap(),
+        serde_json::from_str::<Value>(text).unwrap()
+    );
     parsed
 }
 
@@ -19,7 +22,11 @@ fn round_trip<T: Serialize + DeserializeOwned>(text: &str) -> T {
 #[track_caller]
 fn assert_fully_typed(spec: &ServiceSpec) {
     let debug = format!("{spec:?}");
-    assert_eq!(debug.matches("extra: {").count(), debug.matches("extra: {}").count(), "{debug}");
+    assert_eq!(
+        debug.matches("extra: {").count(),
+        debug.matches("extra: {}").count(),
+        "{debug}"
+    );
 }
 
 #[test]
@@ -34,16 +41,33 @@ fn recorded_specs_round_trip() {
     ] {
         assert_fully_typed(&round_trip(text));
     }
-    let stack: ServiceSpec = round_trip(include_str!("../../model/src/spec/testdata/stack-web.json"));
-    assert!(stack.container().unwrap().privileges.as_ref().unwrap().extra.contains_key("CredentialSpec"));
+    let stack: ServiceSpec =
+        round_trip(include_str!("../../model/src/spec/testdata/stack-web.json"));
+    assert!(
+        stack
+            .container()
+            .unwrap()
+            .privileges
+            .as_ref()
+            .unwrap()
+            .extra
+            .contains_key("CredentialSpec")
+    );
 }
 
 #[test]
 fn recorded_services_round_trip() {
-    let mut services: Vec<Service> = round_trip(include_str!("../../cli/src/fixtures/services_two.json"));
-    services.push(round_trip(include_str!("../../cli/src/fixtures/service_greeters.json")));
-    services.push(round_trip(include_str!("../../cli/src/fixtures/service_updated.json")));
-    services.push(round_trip(include_str!("../../cli/src/fixtures/update_before.json")));
+    let mut services: Vec<Service> =
+        round_trip(include_str!("../../cli/src/fixtures/services_two.json"));
+    services.push(round_trip(include_str!(
+        "../../cli/src/fixtures/service_greeters.json"
+    )));
+    services.push(round_trip(include_str!(
+        "../../cli/src/fixtures/service_updated.json"
+    )));
+    services.push(round_trip(include_str!(
+        "../../cli/src/fixtures/update_before.json"
+    )));
     for service in &services {
         assert!(service.extra.is_empty());
         assert_fully_typed(&service.spec);
@@ -85,7 +109,10 @@ fn spec_with_nulls_zeros_and_unexpected_values_round_trips() {
 fn spec_field_when_set_replaces_stored_null() {
     let mut spec: ServiceSpec = round_trip(r#"{"Labels": null}"#);
     spec.labels_mut().insert("a".to_owned(), "b".to_owned());
-    assert_eq!(serde_json::to_string(&spec).unwrap(), r#"{"Labels":{"a":"b"}}"#);
+    assert_eq!(
+        serde_json::to_string(&spec).unwrap(),
+        r#"{"Labels":{"a":"b"}}"#
+    );
 }
 
 #[test]
@@ -97,26 +124,54 @@ fn spec_label_with_null_value_reads_as_empty() {
 #[test]
 fn service_with_raw_spec_serializes_it_verbatim() {
     let raw = |text: &str| RawValue::from_string(text.to_owned()).unwrap();
-    let endpoint = Endpoint { spec: raw("{}"), ..Default::default() };
-    let service = Service { spec: raw(r#"{"Z":1.50,"A":2}"#), endpoint, ..Default::default() };
-    assert!(serde_json::to_string(&service).unwrap().contains(r#""Spec":{"Z":1.50,"A":2}"#));
+    let endpoint = Endpoint {
+        spec: raw("{}"),
+        ..Default::default()
+    };
+    let service = Service {
+        spec: raw(r#"{"Z":1.50,"A":2}"#),
+        endpoint,
+        ..Default::default()
+    };
+    assert!(
+        serde_json::to_string(&service)
+            .unwrap()
+            .contains(r#""Spec":{"Z":1.50,"A":2}"#)
+    );
 }
 
 #[test]
 fn node_with_blocked_ports_parses_port_numbers() {
-    let node: Node = serde_json::from_str(r#"{"PeerStatus": {"BlockedPorts": {"80": "in use"}}}"#).unwrap();
+    let node: Node =
+        serde_json::from_str(r#"{"PeerStatus": {"BlockedPorts": {"80": "in use"}}}"#).unwrap();
     assert_eq!(node.peer_status.unwrap().blocked_ports[&80], "in use");
 }
 
 #[test]
 fn warnings_serialize_as_texts_and_codes() {
     let render = |warnings| json!(UpdateResponse { warnings });
-    assert_eq!(render(Warnings::new(Vec::new())), json!({ "Warnings": null }));
-    assert_eq!(render(Warnings::never_null(Vec::new())), json!({ "Warnings": [] }));
+    assert_eq!(
+        render(Warnings::new(Vec::new())),
+        json!({ "Warnings": null })
+    );
+    assert_eq!(
+        render(Warnings::never_null(Vec::new())),
+        json!({ "Warnings": [] })
+    );
 
-    let body = render(Warnings::new(vec![Warning::new(WarningCode::Pending, "text")]));
-    assert_eq!(body, json!({ "Warnings": ["text"], "PeerWarnings": [{ "Code": "pending", "Message": "text" }] }));
-    assert!(round_trip::<UpdateResponse>(&body.to_string()).warnings.is_pending());
+    let body = render(Warnings::new(vec![Warning::new(
+        WarningCode::Pending,
+        "text",
+    )]));
+    assert_eq!(
+        body,
+        json!({ "Warnings": ["text"], "PeerWarnings": [{ "Code": "pending", "Message": "text" }] })
+    );
+    assert!(
+        round_trip::<UpdateResponse>(&body.to_string())
+            .warnings
+            .is_pending()
+    );
 }
 
 #[test]
@@ -131,7 +186,10 @@ fn field_error_carries_path_and_reason() {
 
 #[test]
 fn task_state_rank_follows_lifecycle() {
-    assert_eq!(["bogus", "new", "running", "complete"].map(|name| TaskState::from(name).rank()), [0, 1, 9, 10]);
+    assert_eq!(
+        ["bogus", "new", "running", "complete"].map(|name| TaskState::from(name).rank()),
+        [0, 1, 9, 10]
+    );
 }
 
 #[test]
@@ -142,7 +200,10 @@ fn keys_match_in_any_case_except_in_maps() {
     assert_eq!(request.listen_addr.as_deref(), Some("a"));
     let spec = json!(request.spec);
     assert_eq!(spec["Labels"], body["SPEC"]["labels"]);
-    assert_eq!(spec["TaskDefaults"], json!({ "LogDriver": { "Name": "syslog" } }));
+    assert_eq!(
+        spec["TaskDefaults"],
+        json!({ "LogDriver": { "Name": "syslog" } })
+    );
     assert!(from_any_case::<InitRequest>(&json!({ "spec": [] })).is_err());
 }
 

@@ -28,7 +28,9 @@ tokio::task_local! {
 
 /// Returns the value of [`ACTOR`]. Outside its scope, the actor is the agent itself.
 pub fn current_actor() -> Actor {
-    ACTOR.try_with(Actor::clone).unwrap_or_else(|_| Actor::agent())
+    ACTOR
+        .try_with(Actor::clone)
+        .unwrap_or_else(|_| Actor::agent())
 }
 
 /// A read-only function of the core. It runs inside the agent loop, so it must be fast.
@@ -66,12 +68,18 @@ impl AgentCondition {
 
     /// Replaces the warnings for `peer status`, and returns the previous ones.
     pub fn replace_warnings(&self, warnings: Vec<String>) -> Vec<String> {
-        std::mem::replace(&mut self.warnings.lock().unwrap_or_else(PoisonError::into_inner), warnings)
+        std::mem::replace(
+            &mut self.warnings.lock().unwrap_or_else(PoisonError::into_inner),
+            warnings,
+        )
     }
 
     /// Returns the current warnings.
     pub fn warnings(&self) -> Vec<String> {
-        self.warnings.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.warnings
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Sets the error of all commands that the loop drops from now on. Only the first call has an
@@ -84,7 +92,11 @@ impl AgentCondition {
 impl AgentHandle {
     /// Wraps the sending end of the agent's command channel.
     pub fn new(commands: mpsc::Sender<Command>) -> Self {
-        Self { commands, query_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)), condition: Arc::default() }
+        Self {
+            commands,
+            query_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
+            condition: Arc::default(),
+        }
     }
 
     /// Returns the problems that the agent loop reports.
@@ -103,7 +115,9 @@ impl AgentHandle {
         let deadline = Instant::now() + KEY_WAIT;
         loop {
             match self.request_once(request.clone()).await {
-                Err(RequestError::KeyRotationDue | RequestError::KeyUnavailable(_)) if Instant::now() < deadline => {
+                Err(RequestError::KeyRotationDue | RequestError::KeyUnavailable(_))
+                    if Instant::now() < deadline =>
+                {
                     tokio::time::sleep(KEY_RETRY_INTERVAL).await;
                 }
                 reply => return reply,
@@ -113,7 +127,13 @@ impl AgentHandle {
 
     async fn request_once(&self, request: Request) -> Reply {
         let (reply, receiver) = oneshot::channel();
-        self.send(Command::Request(Box::new(request), current_actor(), Span::current(), reply)).await?;
+        self.send(Command::Request(
+            Box::new(request),
+            current_actor(),
+            Span::current(),
+            reply,
+        ))
+        .await?;
         receiver.await.map_err(|_| self.failure())?
     }
 
@@ -140,11 +160,18 @@ impl AgentHandle {
     }
 
     async fn send(&self, command: Command) -> Result<(), RequestError> {
-        self.commands.send(command).await.map_err(|_| self.failure())
+        self.commands
+            .send(command)
+            .await
+            .map_err(|_| self.failure())
     }
 
     fn failure(&self) -> RequestError {
-        self.condition.failure.get().cloned().unwrap_or(RequestError::Stopping)
+        self.condition
+            .failure
+            .get()
+            .cloned()
+            .unwrap_or(RequestError::Stopping)
     }
 }
 
@@ -157,8 +184,14 @@ mod tests {
     async fn queries_are_limited_and_stalled_callers_hold_no_slot() {
         let (commands, mut queue) = mpsc::channel(100);
         let handle = AgentHandle::new(commands);
-        let mut callers: Vec<_> = (0..2 * MAX_CONCURRENT_QUERIES).map(|_| Box::pin(handle.query(|_| ()))).collect();
-        assert!(callers.iter_mut().all(|caller| caller.now_or_never().is_none()));
+        let mut callers: Vec<_> = (0..2 * MAX_CONCURRENT_QUERIES)
+            .map(|_| Box::pin(handle.query(|_| ())))
+            .collect();
+        assert!(
+            callers
+                .iter_mut()
+                .all(|caller| caller.now_or_never().is_none())
+        );
         for _ in 0..2 {
             // The paused clock advances only when all tasks are idle.
             tokio::time::sleep(Duration::from_secs(1)).await;

@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use peer_api_types::CanaryStatus;
 use peer_core::io::{Reply, Request, RequestError};
 use peer_core::view::{
-    ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RebalanceError, RevisionView, ServiceView,
-    TaskView, VolumeView,
+    ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RebalanceError,
+    RevisionView, ServiceView, TaskView, VolumeView,
 };
 use peer_core::{Core, Query};
 use peer_crypto::TokenSecret;
@@ -47,17 +47,41 @@ pub struct SnapshotScope {
 
 impl SnapshotScope {
     /// Only the cluster summary.
-    pub const CLUSTER: Self = Self { services: false, tasks: false, nodes: false, networks: false, volumes: false };
+    pub const CLUSTER: Self = Self {
+        services: false,
+        tasks: false,
+        nodes: false,
+        networks: false,
+        volumes: false,
+    };
     /// The cluster summary and the networks.
-    pub const NETWORKS: Self = Self { networks: true, ..Self::CLUSTER };
+    pub const NETWORKS: Self = Self {
+        networks: true,
+        ..Self::CLUSTER
+    };
     /// The cluster summary, the services and the networks.
-    pub const SERVICES: Self = Self { services: true, ..Self::NETWORKS };
+    pub const SERVICES: Self = Self {
+        services: true,
+        ..Self::NETWORKS
+    };
     /// The cluster summary and the nodes.
-    pub const NODES: Self = Self { nodes: true, ..Self::CLUSTER };
+    pub const NODES: Self = Self {
+        nodes: true,
+        ..Self::CLUSTER
+    };
     /// The cluster summary, the nodes and the bindings of volumes.
-    pub const VOLUMES: Self = Self { volumes: true, ..Self::NODES };
+    pub const VOLUMES: Self = Self {
+        volumes: true,
+        ..Self::NODES
+    };
     /// Everything.
-    pub const ALL: Self = Self { services: true, tasks: true, nodes: true, networks: true, volumes: true };
+    pub const ALL: Self = Self {
+        services: true,
+        tasks: true,
+        nodes: true,
+        networks: true,
+        volumes: true,
+    };
 }
 
 /// Narrows the lists of a [`Snapshot`], so that its cost depends on the response and not on the
@@ -104,7 +128,9 @@ fn find_tasks(query: Query<'_>, reference: &str) -> Vec<TaskView> {
     if !exact.is_empty() {
         return exact;
     }
-    query.tasks_by_id(query.filter_tasks(|task, status| render::task::has_row_with_prefix(task, status, id)))
+    query.tasks_by_id(
+        query.filter_tasks(|task, status| render::task::has_row_with_prefix(task, status, id)),
+    )
 }
 
 /// This node's view of the cluster at one instant.
@@ -135,12 +161,36 @@ impl Snapshot {
     /// Copies the lists selected by `scope` from the core.
     pub fn capture(core: &Core, scope: SnapshotScope) -> Self {
         let mut snapshot = Self {
-            services: if scope.services { core.query().services() } else { Vec::new() },
-            pending: if scope.services { core.query().pending_changes() } else { Vec::new() },
-            tasks: if scope.tasks { core.query().tasks() } else { Vec::new() },
-            nodes: if scope.nodes { core.query().nodes() } else { Vec::new() },
-            networks: if scope.networks { core.query().networks() } else { Vec::new() },
-            volumes: if scope.volumes { core.query().volumes() } else { Vec::new() },
+            services: if scope.services {
+                core.query().services()
+            } else {
+                Vec::new()
+            },
+            pending: if scope.services {
+                core.query().pending_changes()
+            } else {
+                Vec::new()
+            },
+            tasks: if scope.tasks {
+                core.query().tasks()
+            } else {
+                Vec::new()
+            },
+            nodes: if scope.nodes {
+                core.query().nodes()
+            } else {
+                Vec::new()
+            },
+            networks: if scope.networks {
+                core.query().networks()
+            } else {
+                Vec::new()
+            },
+            volumes: if scope.volumes {
+                core.query().volumes()
+            } else {
+                Vec::new()
+            },
             cluster: core.query().cluster(),
             network_status: core.query().network_status(),
             agent_warnings: Vec::new(),
@@ -155,31 +205,52 @@ impl Snapshot {
         let (mut services, mut nodes, mut tasks) = (BTreeSet::new(), None, Vec::new());
         match selection {
             Selection::All => return Self::capture(core, scope),
-            Selection::Services(references) => services.extend(references.iter().flat_map(|r| query.find_services(r))),
+            Selection::Services(references) => {
+                services.extend(references.iter().flat_map(|r| query.find_services(r)))
+            }
             Selection::FilteredServices(filters) => {
-                services
-                    .extend(query.filter_services(|service, spec| handlers::service::matches(&filters, service, spec)));
+                services.extend(query.filter_services(|service, spec| {
+                    handlers::service::matches(&filters, service, spec)
+                }));
             }
             Selection::Nodes(references) => {
-                nodes = Some(references.iter().flat_map(|r| query.find_nodes(r)).collect::<BTreeSet<_>>());
+                nodes = Some(
+                    references
+                        .iter()
+                        .flat_map(|r| query.find_nodes(r))
+                        .collect::<BTreeSet<_>>(),
+                );
             }
             Selection::Task(reference) => tasks = find_tasks(query, &reference),
             Selection::Container(prefix) => {
-                let ids = query.filter_tasks(|_, status| render::task::has_container_with_prefix(status, &prefix));
+                let ids = query.filter_tasks(|_, status| {
+                    render::task::has_container_with_prefix(status, &prefix)
+                });
                 tasks = query.tasks_by_id(ids);
             }
             Selection::Tasks(ids) => tasks = query.tasks_by_id(ids),
         }
         if scope.tasks && tasks.is_empty() {
-            let of_services = services.iter().flat_map(|service| query.task_ids_of(*service));
-            let on_nodes = nodes.iter().flatten().flat_map(|node| query.task_ids_on(*node));
+            let of_services = services
+                .iter()
+                .flat_map(|service| query.task_ids_of(*service));
+            let on_nodes = nodes
+                .iter()
+                .flatten()
+                .flat_map(|node| query.task_ids_on(*node));
             tasks = query.tasks_by_id(of_services.chain(on_nodes).collect::<BTreeSet<_>>());
         }
         services.extend(tasks.iter().map(|view| view.task.service));
         let services = services.into_iter().filter(|_| scope.services);
         let services: Vec<_> = services.filter_map(|id| query.service(id)).collect();
-        let nodes = scope.nodes.then(|| nodes.map_or_else(|| query.nodes(), |ids| query.nodes_by_id(ids)));
-        let networks = if scope.networks { query.networks_of(&services, &tasks) } else { Vec::new() };
+        let nodes = scope
+            .nodes
+            .then(|| nodes.map_or_else(|| query.nodes(), |ids| query.nodes_by_id(ids)));
+        let networks = if scope.networks {
+            query.networks_of(&services, &tasks)
+        } else {
+            Vec::new()
+        };
         Self {
             services,
             tasks,
@@ -197,12 +268,17 @@ impl Snapshot {
     /// Returns the hostname of a node, or its id if the node is unknown or was removed.
     pub fn hostname(&self, id: NodeId) -> String {
         let description = self.node(id).and_then(|node| node.description.as_ref());
-        description.map_or_else(|| id.to_string(), |description| description.hostname.clone())
+        description.map_or_else(
+            || id.to_string(),
+            |description| description.hostname.clone(),
+        )
     }
 
     /// Returns the binding of the volume with this name.
     pub fn volume(&self, name: &str) -> Option<&VolumeView> {
-        self.volumes.iter().find(|volume| volume.binding.name == name)
+        self.volumes
+            .iter()
+            .find(|volume| volume.binding.name == name)
     }
 
     /// Returns the network with this id.
@@ -214,9 +290,14 @@ impl Snapshot {
     pub fn port_owners(&self) -> BTreeMap<(Protocol, u16), &str> {
         let mut owners = BTreeMap::new();
         for view in self.services.iter().rev() {
-            let ports = view.spec.port_groups(&view.service.ports).into_iter().map(|group| group.first);
-            let ports =
-                ports.filter(|port| port.mode == PublishMode::Ingress).map(|port| (port.protocol, port.published));
+            let ports = view
+                .spec
+                .port_groups(&view.service.ports)
+                .into_iter()
+                .map(|group| group.first);
+            let ports = ports
+                .filter(|port| port.mode == PublishMode::Ingress)
+                .map(|port| (port.protocol, port.published));
             owners.extend(
                 ports
                     .filter(|port| !view.port_conflicts.contains_key(port))
@@ -242,24 +323,43 @@ pub trait Backend: Send + Sync + 'static {
         self.select(scope, Selection::All)
     }
     /// Returns a snapshot whose lists contain at least the selected objects.
-    fn select(&self, scope: SnapshotScope, selection: Selection) -> BoxFuture<'_, Result<Snapshot, RequestError>>;
+    fn select(
+        &self,
+        scope: SnapshotScope,
+        selection: Selection,
+    ) -> BoxFuture<'_, Result<Snapshot, RequestError>>;
     /// Returns the retained revisions of a service, oldest first.
-    fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>>;
+    fn revisions(
+        &self,
+        service: ServiceId,
+    ) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>>;
     /// Returns a service's latest canary release, with its samples.
-    fn canary(&self, service: ServiceId) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>>;
+    fn canary(
+        &self,
+        service: ServiceId,
+    ) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>>;
     /// Plans the rebalancing of these services.
-    fn rebalance_plan(&self, services: Vec<ServiceId>) -> BoxFuture<'_, Result<RebalancePlan, RequestError>>;
+    fn rebalance_plan(
+        &self,
+        services: Vec<ServiceId>,
+    ) -> BoxFuture<'_, Result<RebalancePlan, RequestError>>;
     /// Returns how a standalone container joins `network`, once this node has its addresses there.
     fn standalone_attachment(
         &self,
         network: ObjectId,
     ) -> BoxFuture<'_, Result<Option<OverlayAttachment>, RequestError>>;
     /// Returns the most specific entry of this node's network table that covers `address`.
-    fn network_address(&self, address: Ipv4Addr) -> BoxFuture<'_, Result<Option<Address>, RequestError>>;
+    fn network_address(
+        &self,
+        address: Ipv4Addr,
+    ) -> BoxFuture<'_, Result<Option<Address>, RequestError>>;
     /// Returns all objects of one kind, ordered by id.
     fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>>;
     /// Returns the client of the TCP API with this name, or all clients, sorted by name.
-    fn api_clients(&self, name: Option<String>) -> BoxFuture<'_, Result<Vec<ApiClient>, RequestError>>;
+    fn api_clients(
+        &self,
+        name: Option<String>,
+    ) -> BoxFuture<'_, Result<Vec<ApiClient>, RequestError>>;
     /// Returns the API's CA, if this node has it and can unseal its key.
     fn api_ca(&self) -> BoxFuture<'_, Result<Option<UnsealedApiCa>, RequestError>>;
     /// Returns whether this node is a worker.
@@ -273,33 +373,58 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the issued join tokens with their states, oldest first.
     fn join_tokens(&self) -> BoxFuture<'_, Result<Vec<(JoinToken, TokenState)>, RequestError>>;
     /// Returns the secret of a role's standing token, or `None` while the cluster key is unavailable.
-    fn standing_token(&self, role: Role) -> BoxFuture<'_, Result<Option<TokenSecret>, RequestError>>;
+    fn standing_token(
+        &self,
+        role: Role,
+    ) -> BoxFuture<'_, Result<Option<TokenSecret>, RequestError>>;
     /// Submits a write request and waits for the result.
     fn request(&self, request: Request) -> BoxFuture<'_, Reply>;
 }
 
 impl Backend for AgentHandle {
-    fn select(&self, scope: SnapshotScope, mut selection: Selection) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
-        let (agent_warnings, relay) = (self.condition().warnings(), crate::access::relaying_worker());
+    fn select(
+        &self,
+        scope: SnapshotScope,
+        mut selection: Selection,
+    ) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
+        let (agent_warnings, relay) = (
+            self.condition().warnings(),
+            crate::access::relaying_worker(),
+        );
         if let (Some(worker), Selection::Nodes(references)) = (relay, &mut selection) {
-            references.iter_mut().filter(|reference| *reference == "self").for_each(|r| *r = worker.to_string());
+            references
+                .iter_mut()
+                .filter(|reference| *reference == "self")
+                .for_each(|r| *r = worker.to_string());
         }
         Box::pin(self.query(move |core| {
-            let mut snapshot = Snapshot { agent_warnings, ..Snapshot::capture_selection(core, scope, selection) };
+            let mut snapshot = Snapshot {
+                agent_warnings,
+                ..Snapshot::capture_selection(core, scope, selection)
+            };
             // For a relayed client, the local node (`self`) is the worker that it connected to.
             if let Some(worker) = relay {
                 snapshot.cluster.node = worker;
-                snapshot.nodes.iter_mut().for_each(|node| node.is_self = node.id == worker);
+                snapshot
+                    .nodes
+                    .iter_mut()
+                    .for_each(|node| node.is_self = node.id == worker);
             }
             snapshot
         }))
     }
 
-    fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
+    fn revisions(
+        &self,
+        service: ServiceId,
+    ) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
         Box::pin(self.query(move |core| core.query().revisions(service)))
     }
 
-    fn canary(&self, service: ServiceId) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>> {
+    fn canary(
+        &self,
+        service: ServiceId,
+    ) -> BoxFuture<'_, Result<Option<CanaryStatus>, RequestError>> {
         Box::pin(self.query(move |core| core.query().canary(service)))
     }
 
@@ -307,7 +432,10 @@ impl Backend for AgentHandle {
         Box::pin(async { self.query(|core| core.query().metrics_token()).await? })
     }
 
-    fn rebalance_plan(&self, services: Vec<ServiceId>) -> BoxFuture<'_, Result<RebalancePlan, RequestError>> {
+    fn rebalance_plan(
+        &self,
+        services: Vec<ServiceId>,
+    ) -> BoxFuture<'_, Result<RebalancePlan, RequestError>> {
         Box::pin(self.query(move |core| core.query().rebalance_plan(&services)))
     }
 
@@ -318,10 +446,14 @@ impl Backend for AgentHandle {
         Box::pin(self.query(move |core| core.query().standalone_attachment(network)))
     }
 
-    fn network_address(&self, address: Ipv4Addr) -> BoxFuture<'_, Result<Option<Address>, RequestError>> {
+    fn network_address(
+        &self,
+        address: Ipv4Addr,
+    ) -> BoxFuture<'_, Result<Option<Address>, RequestError>> {
         Box::pin(self.query(move |core| {
             let addresses = &core.query().network_table()?.addresses;
-            let mut prefixes = std::iter::successors(Some(Ipv4Net::from(address)), Ipv4Net::supernet);
+            let mut prefixes =
+                std::iter::successors(Some(Ipv4Net::from(address)), Ipv4Net::supernet);
             prefixes.find_map(|prefix| addresses.get(&prefix)).cloned()
         }))
     }
@@ -330,7 +462,10 @@ impl Backend for AgentHandle {
         Box::pin(self.query(move |core| core.query().objects(kind)))
     }
 
-    fn api_clients(&self, name: Option<String>) -> BoxFuture<'_, Result<Vec<ApiClient>, RequestError>> {
+    fn api_clients(
+        &self,
+        name: Option<String>,
+    ) -> BoxFuture<'_, Result<Vec<ApiClient>, RequestError>> {
         Box::pin(self.query(move |core| match name {
             Some(name) => Vec::from_iter(core.query().api_client(&name).cloned()),
             None => core.query().api_clients(),
@@ -357,7 +492,10 @@ impl Backend for AgentHandle {
         Box::pin(self.query(|core| core.query().join_tokens()))
     }
 
-    fn standing_token(&self, role: Role) -> BoxFuture<'_, Result<Option<TokenSecret>, RequestError>> {
+    fn standing_token(
+        &self,
+        role: Role,
+    ) -> BoxFuture<'_, Result<Option<TokenSecret>, RequestError>> {
         Box::pin(self.query(move |core| core.query().standing_token(role).ok()))
     }
 

@@ -31,9 +31,26 @@ pub struct RecordedEvent {
 impl RecordedEvent {
     /// Returns the event in the format of Docker's `/events`.
     fn to_api(&self) -> Event {
-        let ClusterEvent { kind, action, id, attributes, .. } = &self.cluster_event;
-        let attributes = attributes.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
-        message(kind.as_str(), action, Actor { id: id.clone(), attributes }, self.time_nano)
+        let ClusterEvent {
+            kind,
+            action,
+            id,
+            attributes,
+            ..
+        } = &self.cluster_event;
+        let attributes = attributes
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), value.clone()))
+            .collect();
+        message(
+            kind.as_str(),
+            action,
+            Actor {
+                id: id.clone(),
+                attributes,
+            },
+            self.time_nano,
+        )
     }
 }
 
@@ -92,13 +109,28 @@ impl EventBatch {
     /// Returns the events that pass `filter` as Docker messages. If events were lost, a `lost`
     /// message comes first.
     pub fn messages(&self, filter: impl Fn(&RecordedEvent) -> bool) -> Vec<Event> {
-        let at = self.events.first().map_or(0, |event| event.time_nano.saturating_sub(1));
+        let at = self
+            .events
+            .first()
+            .map_or(0, |event| event.time_nano.saturating_sub(1));
         let lost = (self.lost > 0 || self.is_truncated).then(|| {
             let count = (!self.is_truncated).then(|| ("count".to_owned(), self.lost.to_string()));
             let attributes: StringMap = count.into_iter().collect();
-            message("events", "lost", Actor { id: String::new(), attributes }, at)
+            message(
+                "events",
+                "lost",
+                Actor {
+                    id: String::new(),
+                    attributes,
+                },
+                at,
+            )
         });
-        let events = self.events.iter().filter(|event| filter(event)).map(|event| event.to_api());
+        let events = self
+            .events
+            .iter()
+            .filter(|event| filter(event))
+            .map(|event| event.to_api());
         lost.into_iter().chain(events).collect()
     }
 }
@@ -110,13 +142,20 @@ impl EventLog {
         let before = buffer.count;
         for cluster_event in events {
             // The wall clock has millisecond resolution and can go backwards.
-            let time_nano = cluster_event.at.0.saturating_mul(1_000_000).max(buffer.last_nano + 1);
+            let time_nano = cluster_event
+                .at
+                .0
+                .saturating_mul(1_000_000)
+                .max(buffer.last_nano + 1);
             buffer.last_nano = time_nano;
             buffer.count += 1;
             if buffer.events.len() == MAX_RETAINED_EVENTS {
                 buffer.evicted_nano = buffer.events.pop_front().map(|event| event.time_nano);
             }
-            buffer.events.push_back(Arc::new(RecordedEvent { time_nano, cluster_event }));
+            buffer.events.push_back(Arc::new(RecordedEvent {
+                time_nano,
+                cluster_event,
+            }));
         }
         if buffer.count > before {
             self.0.count.send_replace(buffer.count);
@@ -125,24 +164,49 @@ impl EventLog {
 
     /// Returns a listener for future events.
     pub fn listen(&self) -> EventListener {
-        let next = self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner).count;
-        EventListener { events: self.clone(), next, is_truncated: false, count: self.0.count.subscribe() }
+        let next = self
+            .0
+            .buffer
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .count;
+        EventListener {
+            events: self.clone(),
+            next,
+            is_truncated: false,
+            count: self.0.count.subscribe(),
+        }
     }
 
     /// Returns a listener that starts with the retained events at or after `nano`.
     pub fn listen_since(&self, nano: u64) -> EventListener {
         let buffer = self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner);
-        let earlier = buffer.events.partition_point(|event| event.time_nano < nano);
+        let earlier = buffer
+            .events
+            .partition_point(|event| event.time_nano < nano);
         let next = buffer.first_sequence() + earlier as u64;
         let is_truncated = buffer.evicted_nano.is_some_and(|evicted| evicted >= nano);
-        EventListener { events: self.clone(), next, is_truncated, count: self.0.count.subscribe() }
+        EventListener {
+            events: self.clone(),
+            next,
+            is_truncated,
+            count: self.0.count.subscribe(),
+        }
     }
 
     /// Returns a listener that starts with the last `count` retained events.
     pub fn listen_from_last(&self, count: u64) -> EventListener {
         let buffer = self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = buffer.count.saturating_sub(count).max(buffer.first_sequence());
-        EventListener { events: self.clone(), next, is_truncated: false, count: self.0.count.subscribe() }
+        let next = buffer
+            .count
+            .saturating_sub(count)
+            .max(buffer.first_sequence());
+        EventListener {
+            events: self.clone(),
+            next,
+            is_truncated: false,
+            count: self.0.count.subscribe(),
+        }
     }
 }
 
@@ -159,12 +223,27 @@ pub struct EventListener {
 impl EventListener {
     /// Returns the next batch without waiting. It may be empty.
     pub fn take(&mut self) -> EventBatch {
-        let buffer = self.events.0.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let buffer = self
+            .events
+            .0
+            .buffer
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let lost = buffer.first_sequence().saturating_sub(self.next);
         let from = (self.next + lost - buffer.first_sequence()) as usize;
-        let events: Vec<_> = buffer.events.iter().skip(from).take(MAX_BATCH).cloned().collect();
+        let events: Vec<_> = buffer
+            .events
+            .iter()
+            .skip(from)
+            .take(MAX_BATCH)
+            .cloned()
+            .collect();
         self.next += lost + events.len() as u64;
-        EventBatch { lost, is_truncated: std::mem::take(&mut self.is_truncated), events }
+        EventBatch {
+            lost,
+            is_truncated: std::mem::take(&mut self.is_truncated),
+            events,
+        }
     }
 
     /// Waits for at least one event and returns the next batch.
@@ -202,15 +281,22 @@ mod tests {
     }
 
     fn ids(batch: &EventBatch) -> Vec<&str> {
-        batch.events.iter().map(|event| event.cluster_event.id.as_str()).collect()
+        batch
+            .events
+            .iter()
+            .map(|event| event.cluster_event.id.as_str())
+            .collect()
     }
 
     #[tokio::test]
     async fn listeners_receive_new_and_retained_events() {
         let events = EventLog::default();
         events.add([cluster_event(1), cluster_event(2)]);
-        let (mut from_now, mut since, mut last) =
-            (events.listen(), events.listen_since(2_000_000), events.listen_from_last(1));
+        let (mut from_now, mut since, mut last) = (
+            events.listen(),
+            events.listen_since(2_000_000),
+            events.listen_from_last(1),
+        );
         assert_eq!(ids(&since.next().await), ["2"]);
         assert_eq!(ids(&last.take()), ["2"]);
         assert!(from_now.take().events.is_empty());
@@ -231,10 +317,16 @@ mod tests {
             events.add([cluster_event(n)]);
         }
         let batch = slow.take();
-        assert_eq!((batch.lost, batch.events.len(), ids(&batch)[0]), (10, MAX_BATCH, "10"));
+        assert_eq!(
+            (batch.lost, batch.events.len(), ids(&batch)[0]),
+            (10, MAX_BATCH, "10")
+        );
         let messages = json!(batch.messages(|_| true));
         assert_eq!(
-            (&messages[0]["Action"], &messages[0]["Actor"]["Attributes"]["count"]),
+            (
+                &messages[0]["Action"],
+                &messages[0]["Actor"]["Attributes"]["count"]
+            ),
             (&json!("lost"), &json!("10"))
         );
         assert_eq!(slow.take().lost, 0);
@@ -244,7 +336,13 @@ mod tests {
     fn timestamps_increase_when_clock_does_not() {
         let events = EventLog::default();
         events.add([cluster_event(5), cluster_event(5), cluster_event(4)]);
-        let times: Vec<u64> = events.listen_from_last(9).take().events.iter().map(|event| event.time_nano).collect();
+        let times: Vec<u64> = events
+            .listen_from_last(9)
+            .take()
+            .events
+            .iter()
+            .map(|event| event.time_nano)
+            .collect();
         assert_eq!(times, [5_000_000, 5_000_001, 5_000_002]);
     }
 }

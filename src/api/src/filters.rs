@@ -24,31 +24,52 @@ enum Values {
 impl Filters {
     /// Parses the `filters` parameter. Fails on invalid JSON or on a key that is not in `accepted`.
     pub fn from_query(query: &Query, accepted: &[&str]) -> Result<Self, ApiError> {
-        query.text("filters").map_or_else(|| Ok(Self::default()), |text| Self::parse(text, accepted))
+        query
+            .text("filters")
+            .map_or_else(|| Ok(Self::default()), |text| Self::parse(text, accepted))
     }
 
     /// Parses the `filters` parameter and accepts every key.
     pub fn with_any_keys(query: &Query) -> Result<Self, ApiError> {
-        query.text("filters").map_or_else(|| Ok(Self::default()), Self::parse_json)
+        query
+            .text("filters")
+            .map_or_else(|| Ok(Self::default()), Self::parse_json)
     }
 
     fn parse(text: &str, accepted: &[&str]) -> Result<Self, ApiError> {
         let filters = Self::parse_json(text)?;
-        let Some(unknown) = filters.0.keys().find(|key| !accepted.contains(&key.as_str())) else { return Ok(filters) };
+        let Some(unknown) = filters
+            .0
+            .keys()
+            .find(|key| !accepted.contains(&key.as_str()))
+        else {
+            return Ok(filters);
+        };
         // Keys that start with `_` are internal to Docker, so the error does not list them.
-        let known: Vec<&str> = accepted.iter().copied().filter(|key| !key.starts_with('_')).collect();
-        let message = format!("invalid filter '{unknown}' (supported filters: {})", known.join(", "));
+        let known: Vec<&str> = accepted
+            .iter()
+            .copied()
+            .filter(|key| !key.starts_with('_'))
+            .collect();
+        let message = format!(
+            "invalid filter '{unknown}' (supported filters: {})",
+            known.join(", ")
+        );
         Err(ApiError::invalid(message).with_code(ErrorCode::InvalidFilter))
     }
 
     fn parse_json(text: &str) -> Result<Self, ApiError> {
-        let keys: BTreeMap<String, Values> =
-            serde_json::from_str(text).map_err(|error| ApiError::invalid(format!("invalid filters: {error}")))?;
+        let keys: BTreeMap<String, Values> = serde_json::from_str(text)
+            .map_err(|error| ApiError::invalid(format!("invalid filters: {error}")))?;
         let values = |values| match values {
             Values::Map(map) => map.into_keys().collect(),
             Values::List(list) => list.into_iter().collect(),
         };
-        Ok(Self(keys.into_iter().map(|(key, raw)| (key, values(raw))).collect()))
+        Ok(Self(
+            keys.into_iter()
+                .map(|(key, raw)| (key, values(raw)))
+                .collect(),
+        ))
     }
 
     /// Returns the values of `key`, or `None` if it has none.
@@ -58,7 +79,8 @@ impl Filters {
 
     /// Returns whether a value of `key` satisfies `matches`.
     pub fn any(&self, key: &str, matches: impl Fn(&str) -> bool) -> bool {
-        self.values(key).is_none_or(|values| values.iter().any(|value| matches(value)))
+        self.values(key)
+            .is_none_or(|values| values.iter().any(|value| matches(value)))
     }
 
     /// Returns whether `text` equals a value of `key`, ignoring ASCII case.
@@ -92,20 +114,28 @@ impl Filters {
     /// `name=value`.
     pub fn matches_labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         let matches = |selector: &String| match selector.split_once('=') {
-            Some((name, value)) if !value.is_empty() => labels.get(name).is_some_and(|actual| actual == value),
+            Some((name, value)) if !value.is_empty() => {
+                labels.get(name).is_some_and(|actual| actual == value)
+            }
             Some((name, _)) => labels.contains_key(name),
             None => labels.contains_key(selector),
         };
-        self.values(key).is_none_or(|values| values.iter().all(matches))
+        self.values(key)
+            .is_none_or(|values| values.iter().all(matches))
     }
 
     /// Fails if a value of `key` is not in `known`, ignoring ASCII case.
     pub fn validate(&self, key: &str, known: &[&str]) -> Result<(), ApiError> {
-        let unknown = self
-            .values(key)
-            .and_then(|values| values.iter().find(|v| !known.iter().any(|k| v.eq_ignore_ascii_case(k))));
+        let unknown = self.values(key).and_then(|values| {
+            values
+                .iter()
+                .find(|v| !known.iter().any(|k| v.eq_ignore_ascii_case(k)))
+        });
         unknown.map_or(Ok(()), |value| {
-            Err(ApiError::invalid(format!("invalid {key} filter: '{value}' (expected one of: {})", known.join(", "))))
+            Err(ApiError::invalid(format!(
+                "invalid {key} filter: '{value}' (expected one of: {})",
+                known.join(", ")
+            )))
         })
     }
 }
@@ -116,36 +146,62 @@ mod tests {
 
     #[test]
     fn map_and_list_forms_are_parsed() {
-        for text in [r#"{"name":{"web":true,"db":true}}"#, r#"{"name":["web","db"]}"#] {
+        for text in [
+            r#"{"name":{"web":true,"db":true}}"#,
+            r#"{"name":["web","db"]}"#,
+        ] {
             let filters = Filters::parse(text, &["name", "id"]).unwrap();
             assert!(filters.has_prefix("name", "web-1"), "{text}");
             assert!(filters.equals("name", "db"));
             assert!(!filters.has_prefix("name", "api"));
-            assert!(filters.has_prefix("id", "anything"), "an absent key matches everything");
+            assert!(
+                filters.has_prefix("id", "anything"),
+                "an absent key matches everything"
+            );
         }
     }
 
     #[test]
     fn contains_honours_regex_anchors() {
         let finds = |value: &str, text: &str| {
-            Filters::parse(&format!(r#"{{"name":["{value}"]}}"#), &["name"]).unwrap().contains("name", text)
+            Filters::parse(&format!(r#"{{"name":["{value}"]}}"#), &["name"])
+                .unwrap()
+                .contains("name", text)
         };
-        assert!(finds("ron", "front") && finds("^fr", "front") && finds("nt$", "front") && finds("^front$", "front"));
+        assert!(
+            finds("ron", "front")
+                && finds("^fr", "front")
+                && finds("nt$", "front")
+                && finds("^front$", "front")
+        );
         assert!(!finds("^ron", "front") && !finds("fro$", "front") && !finds("^front$", "front2"));
     }
 
     #[test]
     fn unknown_key_and_invalid_json_are_rejected() {
-        let failure = Filters::parse(r#"{"colour":{"red":true}}"#, &["_up-to-date", "name"]).unwrap_err();
-        assert_eq!(failure.body.message, "invalid filter 'colour' (supported filters: name)");
-        assert!(Filters::parse(r#"{"_up-to-date":{"true":true}}"#, &["_up-to-date", "name"]).is_ok());
+        let failure =
+            Filters::parse(r#"{"colour":{"red":true}}"#, &["_up-to-date", "name"]).unwrap_err();
+        assert_eq!(
+            failure.body.message,
+            "invalid filter 'colour' (supported filters: name)"
+        );
+        assert!(
+            Filters::parse(r#"{"_up-to-date":{"true":true}}"#, &["_up-to-date", "name"]).is_ok()
+        );
         assert!(Filters::parse("{", &["name"]).is_err());
     }
 
     #[test]
     fn labels_must_all_match() {
-        let labels = BTreeMap::from([("zone".to_owned(), "east".to_owned()), ("ssd".to_owned(), String::new())]);
-        let matches = |text: &str| Filters::parse(text, &["label"]).unwrap().matches_labels("label", &labels);
+        let labels = BTreeMap::from([
+            ("zone".to_owned(), "east".to_owned()),
+            ("ssd".to_owned(), String::new()),
+        ]);
+        let matches = |text: &str| {
+            Filters::parse(text, &["label"])
+                .unwrap()
+                .matches_labels("label", &labels)
+        };
         assert!(matches(r#"{"label":["zone=east","ssd"]}"#));
         assert!(!matches(r#"{"label":["zone=west","ssd"]}"#));
         assert!(!matches(r#"{"label":["zone","gpu"]}"#));

@@ -74,12 +74,21 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// The newest supported Docker API version.
-pub(crate) const API_VERSION: ApiVersion = ApiVersion { major: 1, minor: 50 };
+pub(crate) const API_VERSION: ApiVersion = ApiVersion {
+    major: 1,
+    minor: 50,
+};
 /// The oldest supported Docker API version.
-pub(crate) const MIN_API_VERSION: ApiVersion = ApiVersion { major: 1, minor: 24 };
+pub(crate) const MIN_API_VERSION: ApiVersion = ApiVersion {
+    major: 1,
+    minor: 24,
+};
 /// The API version that is advertised while the engine has never responded. It is that of Docker
 /// 20.10, the oldest supported engine, so a client that negotiates it can go on using it.
-const FALLBACK_API_VERSION: ApiVersion = ApiVersion { major: 1, minor: 41 };
+const FALLBACK_API_VERSION: ApiVersion = ApiVersion {
+    major: 1,
+    minor: 41,
+};
 /// How long in-flight responses may continue after the agent starts to shut down.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
@@ -135,13 +144,25 @@ pub async fn bind(
 
 async fn serve(socket: socket::Socket, api: Arc<Api>) -> anyhow::Result<()> {
     let stop = api.stop.clone();
-    serve_on(socket, axum::Router::new().fallback(router::handle_request).with_state(api), stop).await
+    serve_on(
+        socket,
+        axum::Router::new()
+            .fallback(router::handle_request)
+            .with_state(api),
+        stop,
+    )
+    .await
 }
 
-async fn serve_on(socket: socket::Socket, router: axum::Router, stop: CancellationToken) -> anyhow::Result<()> {
+async fn serve_on(
+    socket: socket::Socket,
+    router: axum::Router,
+    stop: CancellationToken,
+) -> anyhow::Result<()> {
     let service = router.into_make_service_with_connect_info::<access::Caller>();
-    let serving =
-        axum::serve(socket.listener, service).with_graceful_shutdown(stop.clone().cancelled_owned()).into_future();
+    let serving = axum::serve(socket.listener, service)
+        .with_graceful_shutdown(stop.clone().cancelled_owned())
+        .into_future();
     let result = tokio::select! {
         result = serving => result,
         () = async { stop.cancelled().await; tokio::time::sleep(STOP_GRACE).await } => Ok(()),
@@ -174,10 +195,18 @@ impl Api {
         Arc::new(Self::new(config, Arc::new(agent), deps, stop))
     }
 
-    fn new(config: &ApiConfig, backend: Arc<dyn Backend>, deps: ApiDependencies, stop: CancellationToken) -> Self {
+    fn new(
+        config: &ApiConfig,
+        backend: Arc<dyn Backend>,
+        deps: ApiDependencies,
+        stop: CancellationToken,
+    ) -> Self {
         Self {
             backend,
-            engine: config.engine.clone().map(|path| EngineProxy::new(path, stop.clone())),
+            engine: config
+                .engine
+                .clone()
+                .map(|path| EngineProxy::new(path, stop.clone())),
             deps,
             agent_version: config.agent_version.clone(),
             transfers: NameLocks::default(),
@@ -224,7 +253,10 @@ impl ApiVersion {
     /// Parses `MAJOR.MINOR`.
     pub fn parse(text: &str) -> Option<Self> {
         let (major, minor) = text.split_once('.')?;
-        Some(Self { major: major.parse().ok()?, minor: minor.parse().ok()? })
+        Some(Self {
+            major: major.parse().ok()?,
+            minor: minor.parse().ok()?,
+        })
     }
 }
 

@@ -23,13 +23,20 @@ pub fn find<'a, T>(
     }
     let mut matches: Vec<&T> = items.iter().filter(|item| has_name(item)).collect();
     if matches.is_empty() && !reference.is_empty() {
-        matches = items.iter().filter(|item| id(item).starts_with(reference)).collect();
+        matches = items
+            .iter()
+            .filter(|item| id(item).starts_with(reference))
+            .collect();
     }
     match matches.as_slice() {
         [only] => Ok(only),
         [] => Err(RequestError::not_found(kind, reference).into()),
         many => {
-            let ids: Vec<String> = many.iter().take(MAX_LISTED_IDS).map(|item| id(item)).collect();
+            let ids: Vec<String> = many
+                .iter()
+                .take(MAX_LISTED_IDS)
+                .map(|item| id(item))
+                .collect();
             Err(ApiError::invalid(format!(
                 "{kind} {reference} is ambiguous ({} matches found): use an id: {}",
                 many.len(),
@@ -57,9 +64,18 @@ pub fn node<'a>(snapshot: &'a Snapshot, reference: &str) -> Result<&'a NodeView,
     {
         return Ok(node);
     }
-    let has_name =
-        |node: &NodeView| node.description.as_ref().is_some_and(|description| description.hostname == reference);
-    find(&snapshot.nodes, ResourceKind::Node, reference, |node| node.id.to_string(), has_name)
+    let has_name = |node: &NodeView| {
+        node.description
+            .as_ref()
+            .is_some_and(|description| description.hostname == reference)
+    };
+    find(
+        &snapshot.nodes,
+        ResourceKind::Node,
+        reference,
+        |node| node.id.to_string(),
+        has_name,
+    )
 }
 
 #[cfg(test)]
@@ -73,9 +89,15 @@ mod tests {
         // two ids.
         let items = [("abc1", "web"), ("abc2", "abc1"), ("xyz3", "abc")];
         let resolve = |reference: &str| {
-            find(&items, ResourceKind::Service, reference, |i| i.0.to_owned(), |i| i.1 == reference)
-                .map(|i| i.0)
-                .map_err(|f| (f.status, f.body.message))
+            find(
+                &items,
+                ResourceKind::Service,
+                reference,
+                |i| i.0.to_owned(),
+                |i| i.1 == reference,
+            )
+            .map(|i| i.0)
+            .map_err(|f| (f.status, f.body.message))
         };
         assert_eq!(resolve("abc1"), Ok("abc1"));
         assert_eq!(resolve("web"), Ok("abc1"));
@@ -88,6 +110,9 @@ mod tests {
                 "service ab is ambiguous (2 matches found): use an id: abc1, abc2".to_owned()
             ))
         );
-        assert_eq!(resolve("q"), Err((StatusCode::NOT_FOUND, "service q not found".to_owned())));
+        assert_eq!(
+            resolve("q"),
+            Err((StatusCode::NOT_FOUND, "service q not found".to_owned()))
+        );
     }
 }

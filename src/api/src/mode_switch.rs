@@ -45,7 +45,9 @@ impl ModeSwitch {
         mpsc::Receiver<StandbyRequest>,
         impl Future<Output = anyhow::Result<()>> + Send + 'static,
     )> {
-        let engine = config.engine.map(|path| EngineProxy::new(path, stop.clone()));
+        let engine = config
+            .engine
+            .map(|path| EngineProxy::new(path, stop.clone()));
         EngineProxy::negotiate(engine.as_ref()).await;
         let socket = socket::bind(&config.socket).await?;
         let (requests, request_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
@@ -58,7 +60,9 @@ impl ModeSwitch {
             requests,
             stop: stop.clone(),
         });
-        let router = axum::Router::new().fallback(handle_request).with_state(switch.clone());
+        let router = axum::Router::new()
+            .fallback(handle_request)
+            .with_state(switch.clone());
         Ok((switch, request_receiver, serve_on(socket, router, stop)))
     }
 
@@ -91,8 +95,11 @@ impl ModeSwitch {
 }
 
 async fn handle_request(State(switch): State<Arc<ModeSwitch>>, request: Request) -> Response {
-    let Some(member) = switch.member() else { return standby::handle_request(&switch, request).await };
-    let is_leave = request.method() == "POST" && request::segments(request.uri()) == ["swarm", "leave"];
+    let Some(member) = switch.member() else {
+        return standby::handle_request(&switch, request).await;
+    };
+    let is_leave =
+        request.method() == "POST" && request::segments(request.uri()) == ["swarm", "leave"];
     let response = router::handle_request(State(member), request).await;
     if is_leave && response.status().is_success() {
         let mut member = switch.member.subscribe();

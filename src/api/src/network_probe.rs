@@ -95,13 +95,26 @@ pub struct ProbeService {
 impl ProbeService {
     /// Creates the service for the local node `node`, which may have no router.
     pub fn new(node: NodeId, agent: AgentHandle, net: Net, router: Option<RouterHandle>) -> Self {
-        Self { node, agent, net, router, running: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)) }
+        Self {
+            node,
+            agent,
+            net,
+            router,
+            running: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
+        }
     }
 
     /// Serves a request from another node. The caller has already read [`STREAM_KIND`].
-    pub async fn serve(&self, mut send: peer_transport::SendStream, mut recv: peer_transport::RecvStream) {
+    pub async fn serve(
+        &self,
+        mut send: peer_transport::SendStream,
+        mut recv: peer_transport::RecvStream,
+    ) {
         let serving = async {
-            let request = timeout(SHORT_TIMEOUT, recv.read_to_end(MAX_REQUEST_BYTES)).await.ok()?.ok()?;
+            let request = timeout(SHORT_TIMEOUT, recv.read_to_end(MAX_REQUEST_BYTES))
+                .await
+                .ok()?
+                .ok()?;
             let response = match codec::decode(&request, MAX_REQUEST_BYTES).ok()? {
                 ProbeRequest::Ping => codec::encode(&true),
                 ProbeRequest::Probe => codec::encode(&self.probe_locally().await),
@@ -119,40 +132,70 @@ impl ProbeService {
         addr: SocketAddr,
         request: ProbeRequest,
     ) -> io::Result<T> {
-        let (mut send, mut recv) = self.net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
+        let (mut send, mut recv) = self
+            .net
+            .open_tunnel(node, addr)
+            .await
+            .map_err(io::Error::other)?;
         send.write_u8(STREAM_KIND).await?;
         send.write_all(&codec::encode(&request)).await?;
         send.finish()?;
-        let response = recv.read_to_end(MAX_RESPONSE_BYTES).await.map_err(io::Error::other)?;
+        let response = recv
+            .read_to_end(MAX_RESPONSE_BYTES)
+            .await
+            .map_err(io::Error::other)?;
         codec::decode(&response, MAX_RESPONSE_BYTES).map_err(io::Error::other)
     }
 
     async fn probe_locally(&self) -> ProbeReport {
         let _permit = self.running.try_acquire().map_err(|_| ProbeError::Busy)?;
-        let router = self.router.as_ref().ok_or_else(|| ProbeError::Router("it has no router".to_owned()))?;
-        let results = router.probe().await.map_err(|error| ProbeError::Router(error.to_string()))?;
+        let router = self
+            .router
+            .as_ref()
+            .ok_or_else(|| ProbeError::Router("it has no router".to_owned()))?;
+        let results = router
+            .probe()
+            .await
+            .map_err(|error| ProbeError::Router(error.to_string()))?;
         let classify = |(node, result): (NodeId, ProbeResult)| async move {
             let probe = match result.round_trip {
-                Some(round_trip) => PathProbe::Works { round_trip, mtu: result.mtu },
+                Some(round_trip) => PathProbe::Works {
+                    round_trip,
+                    mtu: result.mtu,
+                },
                 None if self.ping(node).await => PathProbe::TunnelBlocked,
                 None => PathProbe::Blocked,
             };
             (node, probe)
         };
-        Ok(join_all(results.into_iter().map(classify)).await.into_iter().collect())
+        Ok(join_all(results.into_iter().map(classify))
+            .await
+            .into_iter()
+            .collect())
     }
 
     /// Returns whether the agent of `node` responds.
     async fn ping(&self, node: NodeId) -> bool {
-        let addr = self.agent.query(move |core| Some(core.query().node(node)?.description?.addr)).await;
+        let addr = self
+            .agent
+            .query(move |core| Some(core.query().node(node)?.description?.addr))
+            .await;
         let Ok(Some(addr)) = addr else { return false };
-        matches!(timeout(SHORT_TIMEOUT, self.request(node, addr, ProbeRequest::Ping)).await, Ok(Ok(true)))
+        matches!(
+            timeout(SHORT_TIMEOUT, self.request(node, addr, ProbeRequest::Ping)).await,
+            Ok(Ok(true))
+        )
     }
 }
 
 impl Routers for ProbeService {
     fn local_stats(&self) -> BoxFuture<'_, Option<RouterStats>> {
-        Box::pin(async { timeout(SHORT_TIMEOUT, self.router.as_ref()?.stats()).await.ok()?.ok() })
+        Box::pin(async {
+            timeout(SHORT_TIMEOUT, self.router.as_ref()?.stats())
+                .await
+                .ok()?
+                .ok()
+        })
     }
 
     fn probe(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, ProbeReport> {
@@ -160,9 +203,15 @@ impl Routers for ProbeService {
             if node == self.node {
                 return self.probe_locally().await;
             }
-            self.request(node, addr, ProbeRequest::Probe).await.unwrap_or(Err(ProbeError::NoResponse))
+            self.request(node, addr, ProbeRequest::Probe)
+                .await
+                .unwrap_or(Err(ProbeError::NoResponse))
         };
-        Box::pin(async { timeout(PROBE_TIMEOUT, probing).await.unwrap_or(Err(ProbeError::NoResponse)) })
+        Box::pin(async {
+            timeout(PROBE_TIMEOUT, probing)
+                .await
+                .unwrap_or(Err(ProbeError::NoResponse))
+        })
     }
 }
 
@@ -172,9 +221,16 @@ mod tests {
 
     #[test]
     fn probe_messages_match_golden_bytes() {
-        let works = PathProbe::Works { round_trip: Duration::new(1, 2_000), mtu: Some(1_420) };
+        let works = PathProbe::Works {
+            round_trip: Duration::new(1, 2_000),
+            mtu: Some(1_420),
+        };
         let report: ProbeReport = Ok([(NodeId::from_u128(0x0102), works.clone())].into());
-        let probes = [("Works", works), ("TunnelBlocked", PathProbe::TunnelBlocked), ("Blocked", PathProbe::Blocked)];
+        let probes = [
+            ("Works", works),
+            ("TunnelBlocked", PathProbe::TunnelBlocked),
+            ("Blocked", PathProbe::Blocked),
+        ];
         let errors = [
             ("NoResponse", ProbeError::NoResponse),
             ("Busy", ProbeError::Busy),
@@ -182,7 +238,10 @@ mod tests {
         ];
         peer_golden::check("probe-stream.txt", |golden| {
             golden.bytes("STREAM_KIND", &[STREAM_KIND]);
-            golden.variants("ProbeRequest", &[("Ping", ProbeRequest::Ping), ("Probe", ProbeRequest::Probe)]);
+            golden.variants(
+                "ProbeRequest",
+                &[("Ping", ProbeRequest::Ping), ("Probe", ProbeRequest::Probe)],
+            );
             golden.value("ProbeReport::Ok", &report);
             golden.value("ProbeReport::Err", &ProbeReport::Err(ProbeError::Busy));
             golden.variants("PathProbe", &probes);

@@ -32,7 +32,13 @@ impl UpgradeTracker {
     /// Returns a tracker and a receiver that closes when the last clone of the tracker is dropped.
     pub fn new() -> (Self, mpsc::Receiver<()>) {
         let (open, all_closed) = mpsc::channel(1);
-        (Self { cancel: CancellationToken::new(), _open: open }, all_closed)
+        (
+            Self {
+                cancel: CancellationToken::new(),
+                _open: open,
+            },
+            all_closed,
+        )
     }
 }
 
@@ -75,41 +81,66 @@ pub enum FetchError {
 impl EngineProxy {
     /// Creates a proxy for the engine at `socket`. Open streams end when `stop` is cancelled.
     pub fn new(socket: PathBuf, stop: CancellationToken) -> Self {
-        Self { socket, stop, api_version: Mutex::new(None) }
+        Self {
+            socket,
+            stop,
+            api_version: Mutex::new(None),
+        }
     }
 
     /// Returns the API version that a node with this engine advertises. It never exceeds the
     /// engine's version, because passthrough requests use it too.
     pub fn advertised_version(engine: Option<&Self>) -> ApiVersion {
-        engine.map_or(API_VERSION, |engine| engine.api_version().unwrap_or(FALLBACK_API_VERSION).min(API_VERSION))
+        engine.map_or(API_VERSION, |engine| {
+            engine
+                .api_version()
+                .unwrap_or(FALLBACK_API_VERSION)
+                .min(API_VERSION)
+        })
     }
 
     /// Reads the engine's API version, so that the agent's first response already advertises it.
     pub async fn negotiate(engine: Option<&Self>) {
         let Some(engine) = engine else { return };
         // If this fails, the first later response of the engine sets the version.
-        let _ = engine.fetch_body(empty_request(Method::HEAD, "/_ping"), REQUEST_TIMEOUT).await;
+        let _ = engine
+            .fetch_body(empty_request(Method::HEAD, "/_ping"), REQUEST_TIMEOUT)
+            .await;
     }
 
     /// Takes over the API version that `other` has read from the same engine.
     pub fn inherit_version(&self, other: &Self) {
-        *self.api_version.lock().unwrap_or_else(PoisonError::into_inner) = other.api_version();
+        *self
+            .api_version
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = other.api_version();
     }
 
     fn api_version(&self) -> Option<ApiVersion> {
-        *self.api_version.lock().unwrap_or_else(PoisonError::into_inner)
+        *self
+            .api_version
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Pings the engine and returns the response headers, or `None` on an error or a timeout.
     pub async fn ping(&self) -> Option<HeaderMap> {
         let sending = self.send(empty_request(Method::HEAD, "/_ping"));
-        let response = tokio::time::timeout(PING_TIMEOUT, sending).await.ok()?.ok()?;
+        let response = tokio::time::timeout(PING_TIMEOUT, sending)
+            .await
+            .ok()?
+            .ok()?;
         Some(response.headers().clone())
     }
 
     /// Sends `GET path` and parses the JSON response.
-    pub async fn get_json<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, FetchError> {
-        let bytes = self.fetch_body(empty_request(Method::GET, path), REQUEST_TIMEOUT).await?;
+    pub async fn get_json<T: serde::de::DeserializeOwned>(
+        &self,
+        path: &str,
+    ) -> Result<T, FetchError> {
+        let bytes = self
+            .fetch_body(empty_request(Method::GET, path), REQUEST_TIMEOUT)
+            .await?;
         Ok(serde_json::from_slice(&bytes)?)
     }
 
@@ -124,7 +155,9 @@ impl EngineProxy {
             let body = Body::new(response.into_body());
             Ok(axum::body::to_bytes(body, MAX_API_BODY_BYTES).await?)
         };
-        tokio::time::timeout(limit, sending).await.unwrap_or(Err(FetchError::Timeout(limit)))
+        tokio::time::timeout(limit, sending)
+            .await
+            .unwrap_or(Err(FetchError::Timeout(limit)))
     }
 
     /// Forwards a request and streams the response back. After a protocol upgrade, relays data in
@@ -140,23 +173,37 @@ impl EngineProxy {
                 self.socket.display()
             ))
         };
-        let stream = UnixStream::connect(&self.socket).await.map_err(|error| unavailable(&error))?;
-        let response = send_on(stream, request).await.map_err(|error| unavailable(&error))?;
+        let stream = UnixStream::connect(&self.socket)
+            .await
+            .map_err(|error| unavailable(&error))?;
+        let response = send_on(stream, request)
+            .await
+            .map_err(|error| unavailable(&error))?;
         self.record_api_version(response.headers());
         Ok(response)
     }
 
     fn record_api_version(&self, headers: &HeaderMap) {
-        let version = headers.get("api-version").and_then(|value| value.to_str().ok()).and_then(ApiVersion::parse);
+        let version = headers
+            .get("api-version")
+            .and_then(|value| value.to_str().ok())
+            .and_then(ApiVersion::parse);
         if version.is_some() {
-            *self.api_version.lock().unwrap_or_else(PoisonError::into_inner) = version;
+            *self
+                .api_version
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner) = version;
         }
     }
 }
 
 /// Passes a request to `send` and streams the response back. After a protocol upgrade, relays data in
 /// both directions. Open streams end when `stop` is cancelled.
-pub async fn proxy<F>(mut request: Request, stop: &CancellationToken, send: impl FnOnce(Request) -> F) -> ApiResult
+pub async fn proxy<F>(
+    mut request: Request,
+    stop: &CancellationToken,
+    send: impl FnOnce(Request) -> F,
+) -> ApiResult
 where
     F: Future<Output = Result<EngineResponse, ApiError>>,
 {
@@ -173,11 +220,21 @@ where
     }
     // Log and event streams are endless and must not block shutdown. End them with an error, so
     // that the client does not mistake a truncated body for a complete one.
-    let shutdown_error = stop.clone().cancelled_owned().map(|()| Err(axum::Error::new("the agent is stopping")));
+    let shutdown_error = stop
+        .clone()
+        .cancelled_owned()
+        .map(|()| Err(axum::Error::new("the agent is stopping")));
     Ok(response.map(|body| {
-        let chunks = Body::new(body).into_data_stream().map(Some).chain(stream::once(async { None }));
+        let chunks = Body::new(body)
+            .into_data_stream()
+            .map(Some)
+            .chain(stream::once(async { None }));
         let ended = stream::select(chunks, shutdown_error.into_stream().map(Some));
-        Body::from_stream(ended.take_while(|part| future::ready(part.is_some())).filter_map(future::ready))
+        Body::from_stream(
+            ended
+                .take_while(|part| future::ready(part.is_some()))
+                .filter_map(future::ready),
+        )
     }))
 }
 
@@ -186,7 +243,8 @@ pub async fn send_on<S>(stream: S, request: Request) -> hyper::Result<EngineResp
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "connection to the engine ended");
@@ -200,20 +258,32 @@ pub fn empty_request(method: Method, path: &str) -> Request {
     let mut request = Request::new(Body::empty());
     *request.method_mut() = method;
     *request.uri_mut() = path.parse().unwrap_or(Uri::from_static("/_ping"));
-    request.headers_mut().insert(header::HOST, HeaderValue::from_static("docker"));
+    request
+        .headers_mut()
+        .insert(header::HOST, HeaderValue::from_static("docker"));
     request
 }
 
 /// Returns only the path and query of `uri`, which is the form that a server expects.
 fn origin_form(uri: &Uri) -> Uri {
-    uri.path_and_query().and_then(|path| path.as_str().parse().ok()).unwrap_or(Uri::from_static("/"))
+    uri.path_and_query()
+        .and_then(|path| path.as_str().parse().ok())
+        .unwrap_or(Uri::from_static("/"))
 }
 
 /// Copies data between two upgraded connections until both directions have ended, the agent stops
 /// or the client's certificate is revoked. The directions end independently: a client that has
 /// closed its input can still read the output.
-async fn relay(client: OnUpgrade, engine: OnUpgrade, stop: CancellationToken, upgrades: Option<UpgradeTracker>) {
-    let cancel = upgrades.as_ref().map(|upgrades| upgrades.cancel.clone()).unwrap_or_default();
+async fn relay(
+    client: OnUpgrade,
+    engine: OnUpgrade,
+    stop: CancellationToken,
+    upgrades: Option<UpgradeTracker>,
+) {
+    let cancel = upgrades
+        .as_ref()
+        .map(|upgrades| upgrades.cancel.clone())
+        .unwrap_or_default();
     let copying = async {
         let (client, engine) = tokio::try_join!(client, engine).map_err(std::io::Error::other)?;
         let (from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
@@ -235,11 +305,16 @@ async fn relay(client: OnUpgrade, engine: OnUpgrade, stop: CancellationToken, up
 
 /// Copies a client's input until it ends. Input that the engine no longer accepts is discarded,
 /// because the output of a process that has exited may still be in transit.
-async fn copy_input(mut client: impl AsyncRead + Unpin, mut engine: impl AsyncWrite + Unpin) -> std::io::Result<()> {
+async fn copy_input(
+    mut client: impl AsyncRead + Unpin,
+    mut engine: impl AsyncWrite + Unpin,
+) -> std::io::Result<()> {
     let mut buffer = Vec::with_capacity(INPUT_BUFFER_BYTES);
     while client.read_buf(&mut buffer).await? > 0 {
         if engine.write_all(&buffer).await.is_err() || engine.flush().await.is_err() {
-            return tokio::io::copy(&mut client, &mut tokio::io::sink()).await.map(drop);
+            return tokio::io::copy(&mut client, &mut tokio::io::sink())
+                .await
+                .map(drop);
         }
         buffer.clear();
     }

@@ -39,7 +39,10 @@ pub(crate) type RelayStream = Join<RecvStream, SendStream>;
 pub(crate) enum RelayRequest {
     /// Requests [`RelayResponse::Ready`]. The TLS connection of the client at `source` follows.
     /// `names` are the worker's names and addresses for the server certificate.
-    Client { source: SocketAddr, names: Vec<String> },
+    Client {
+        source: SocketAddr,
+        names: Vec<String>,
+    },
     /// Requests [`RelayResponse::Certificate`].
     DashboardCertificate,
 }
@@ -103,15 +106,24 @@ impl Relay {
         let mut failure = io::Error::other("no full node is reachable");
         for (node, addr) in self.candidates().await? {
             let opening = async {
-                let (send, recv) = self.net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
+                let (send, recv) = self
+                    .net
+                    .open_tunnel(node, addr)
+                    .await
+                    .map_err(io::Error::other)?;
                 let mut stream = tokio::io::join(recv, send);
                 stream.write_u8(STREAM_KIND).await?;
                 write_message(&mut stream, request).await?;
                 Ok::<_, io::Error>((read_message(&mut stream).await?, stream))
             };
-            match timeout(RESPONSE_TIMEOUT, opening).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            match timeout(RESPONSE_TIMEOUT, opening)
+                .await
+                .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            {
                 Ok(opened) => return Ok(opened),
-                Err(error) => failure = io::Error::other(format!("no full node responded ({addr}: {error})")),
+                Err(error) => {
+                    failure = io::Error::other(format!("no full node responded ({addr}: {error})"))
+                }
             }
         }
         Err(failure)
@@ -128,23 +140,32 @@ impl Relay {
                 is_up && !node.is_self && query.role(node.id) == Role::Full
             });
             nodes.sort_by_key(|node| (node.liveness, !node.is_leader, node.id));
-            let with_addr = nodes.iter().filter_map(|node| Some((node.id, query.member_address(node.id)?)));
+            let with_addr = nodes
+                .iter()
+                .filter_map(|node| Some((node.id, query.member_address(node.id)?)));
             with_addr.take(MAX_CANDIDATES).collect()
         });
         candidates.await.map_err(io::Error::other)
     }
 }
 
-pub(crate) async fn write_message(stream: &mut RelayStream, message: &impl Serialize) -> io::Result<()> {
+pub(crate) async fn write_message(
+    stream: &mut RelayStream,
+    message: &impl Serialize,
+) -> io::Result<()> {
     let bytes = codec::encode(message);
-    stream.write_u16(u16::try_from(bytes.len()).map_err(io::Error::other)?).await?;
+    stream
+        .write_u16(u16::try_from(bytes.len()).map_err(io::Error::other)?)
+        .await?;
     stream.write_all(&bytes).await
 }
 
 pub(crate) async fn read_message<T: DeserializeOwned>(stream: &mut RelayStream) -> io::Result<T> {
     let length = usize::from(stream.read_u16().await?);
     if length > MAX_MESSAGE_BYTES {
-        return Err(io::Error::other(format!("{length} bytes, more than the {MAX_MESSAGE_BYTES} allowed")));
+        return Err(io::Error::other(format!(
+            "{length} bytes, more than the {MAX_MESSAGE_BYTES} allowed"
+        )));
     }
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes).await?;
@@ -157,15 +178,30 @@ mod tests {
 
     #[test]
     fn relay_messages_match_golden_bytes() {
-        let client = RelayRequest::Client { source: "10.0.0.1:1001".parse().unwrap(), names: vec!["node1".into()] };
-        let certificate = RelayResponse::Certificate(CertifiedKey { chain_pem: "chain".into(), key_pem: "key".into() });
+        let client = RelayRequest::Client {
+            source: "10.0.0.1:1001".parse().unwrap(),
+            names: vec!["node1".into()],
+        };
+        let certificate = RelayResponse::Certificate(CertifiedKey {
+            chain_pem: "chain".into(),
+            key_pem: "key".into(),
+        });
         peer_golden::check("api-stream.txt", |golden| {
             golden.bytes("STREAM_KIND", &[STREAM_KIND]);
             golden.variants(
                 "RelayRequest",
-                &[("Client", client), ("DashboardCertificate", RelayRequest::DashboardCertificate)],
+                &[
+                    ("Client", client),
+                    ("DashboardCertificate", RelayRequest::DashboardCertificate),
+                ],
             );
-            golden.variants("RelayResponse", &[("Ready", RelayResponse::Ready), ("Certificate", certificate)]);
+            golden.variants(
+                "RelayResponse",
+                &[
+                    ("Ready", RelayResponse::Ready),
+                    ("Certificate", certificate),
+                ],
+            );
         });
     }
 }

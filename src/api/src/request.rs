@@ -37,7 +37,12 @@ impl ParsedRequest {
         let (parts, body) = request.into_parts();
         let body = read_body(body).await?;
         let version = version_prefix(&parts.uri);
-        Ok(Self { query: Query::from_uri(&parts.uri)?, body, version, headers: parts.headers })
+        Ok(Self {
+            query: Query::from_uri(&parts.uri)?,
+            body,
+            version,
+            headers: parts.headers,
+        })
     }
 
     /// Returns the body after checking that it is a JSON object.
@@ -49,7 +54,11 @@ impl ParsedRequest {
     /// Returns the `X-Registry-Auth` header unmodified. It contains credentials and must not be
     /// logged.
     pub fn registry_auth(&self) -> Result<Option<String>, ApiError> {
-        let Some(value) = self.headers.get("x-registry-auth").filter(|value| !value.is_empty()) else {
+        let Some(value) = self
+            .headers
+            .get("x-registry-auth")
+            .filter(|value| !value.is_empty())
+        else {
             return Ok(None);
         };
         match value.to_str() {
@@ -64,14 +73,23 @@ impl ParsedRequest {
 
 /// Returns the percent-decoded path segments, without a version prefix such as `v1.47`.
 pub fn segments(uri: &Uri) -> Vec<String> {
-    let mut segments = uri.path().split('/').filter(|segment| !segment.is_empty()).peekable();
+    let mut segments = uri
+        .path()
+        .split('/')
+        .filter(|segment| !segment.is_empty())
+        .peekable();
     segments.next_if(|first| version(first).is_some());
-    segments.map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned()).collect()
+    segments
+        .map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned())
+        .collect()
 }
 
 /// Returns the API version at the start of a path, if it has one.
 pub fn version_prefix(uri: &Uri) -> Option<ApiVersion> {
-    uri.path().split('/').find(|segment| !segment.is_empty()).and_then(version)
+    uri.path()
+        .split('/')
+        .find(|segment| !segment.is_empty())
+        .and_then(version)
 }
 
 fn version(segment: &str) -> Option<ApiVersion> {
@@ -92,13 +110,20 @@ impl Query {
 
     /// Returns the value of `key`, or `None` if it is absent or empty.
     pub fn text(&self, key: &str) -> Option<&str> {
-        self.0.get(key).map(String::as_str).filter(|value| !value.is_empty())
+        self.0
+            .get(key)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
     }
 
     /// Parses a boolean as Docker does. Every value is true except "", "0", "no", "false" and
     /// "none".
     pub fn flag(&self, key: &str) -> bool {
-        let value = self.0.get(key).map(|value| value.trim().to_ascii_lowercase()).unwrap_or_default();
+        let value = self
+            .0
+            .get(key)
+            .map(|value| value.trim().to_ascii_lowercase())
+            .unwrap_or_default();
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
 
@@ -107,15 +132,23 @@ impl Query {
     pub fn version(&self, kind: &str, current: Hlc) -> Result<Hlc, ApiError> {
         let text = self.0.get("version").map_or("", String::as_str);
         let version = text.parse().map_err(|_| {
-            ApiError::invalid(format!("invalid {kind} version '{text}': expected the object's Version.Index"))
+            ApiError::invalid(format!(
+                "invalid {kind} version '{text}': expected the object's Version.Index"
+            ))
         })?;
-        Ok(if rounded_by_javascript(text, version, current.0) { current } else { Hlc(version) })
+        Ok(if rounded_by_javascript(text, version, current.0) {
+            current
+        } else {
+            Hlc(version)
+        })
     }
 
     /// Like [`Self::version`], but returns `None` if the parameter is absent. The write is then
     /// unconditional.
     pub fn optional_version(&self, kind: &str, current: Hlc) -> Result<Option<Hlc>, ApiError> {
-        self.text("version").map(|_| self.version(kind, current)).transpose()
+        self.text("version")
+            .map(|_| self.version(kind, current))
+            .transpose()
     }
 }
 
@@ -149,7 +182,8 @@ async fn read_body(body: Body) -> Result<String, ApiError> {
 
 /// Parses a request body. As in Docker, its keys match in any case.
 pub fn json<T: DeserializeOwned>(text: &str) -> Result<T, ApiError> {
-    from_any_case(&parse(text)?).map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))
+    from_any_case(&parse(text)?)
+        .map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))
 }
 
 /// Returns the error for the key that `drop_unknown_keys` reports.
@@ -187,29 +221,53 @@ mod tests {
     #[test]
     fn flags_are_parsed_like_docker() {
         let query = Query::from_uri(&"/x?a=1&b=0&c=False&d=&e=yes".parse().unwrap()).unwrap();
-        assert_eq!(["a", "b", "c", "d", "e", "f"].map(|key| query.flag(key)), [true, false, false, false, true, false]);
+        assert_eq!(
+            ["a", "b", "c", "d", "e", "f"].map(|key| query.flag(key)),
+            [true, false, false, false, true, false]
+        );
     }
 
     #[test]
     fn version_rounded_by_javascript_is_accepted() {
         let current = Hlc(1_780_000_000_123 << 16 | 5);
         let version = |text: &str| {
-            Query::from_uri(&format!("/x?version={text}").parse().unwrap()).unwrap().version("service", current)
+            Query::from_uri(&format!("/x?version={text}").parse().unwrap())
+                .unwrap()
+                .version("service", current)
         };
         let rounded = format!("{}", current.0 as f64);
         assert_ne!(rounded, current.0.to_string());
         assert_eq!(version(&rounded).unwrap(), current);
         // A client with 64-bit integers must send the exact version.
-        assert_eq!(version(&(current.0 - 1).to_string()).unwrap(), Hlc(current.0 - 1));
+        assert_eq!(
+            version(&(current.0 - 1).to_string()).unwrap(),
+            Hlc(current.0 - 1)
+        );
         assert_eq!(version(&current.0.to_string()).unwrap(), current);
-        assert!(version("").unwrap_err().body.message.contains("invalid service version"));
+        assert!(
+            version("")
+                .unwrap_err()
+                .body
+                .message
+                .contains("invalid service version")
+        );
     }
 
     #[test]
     fn json_error_reports_line_and_column() {
         let failure = json::<IgnoredAny>("{\n \"a\": tru }").unwrap_err();
         assert_eq!(failure.status, StatusCode::BAD_REQUEST);
-        assert!(failure.body.message.contains("line 2 column"), "{}", failure.body.message);
-        assert!(json::<IgnoredAny>("  ").unwrap_err().body.message.contains("no body"));
+        assert!(
+            failure.body.message.contains("line 2 column"),
+            "{}",
+            failure.body.message
+        );
+        assert!(
+            json::<IgnoredAny>("  ")
+                .unwrap_err()
+                .body
+                .message
+                .contains("no body")
+        );
     }
 }

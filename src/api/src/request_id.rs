@@ -16,7 +16,11 @@ const MAX_CHARS: usize = 64;
 pub fn from_headers(headers: &HeaderMap) -> String {
     let given = headers.get(HEADER).and_then(|value| value.to_str().ok());
     let is_valid = |id: &&str| {
-        !id.is_empty() && id.len() <= MAX_CHARS && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b))
+        !id.is_empty()
+            && id.len() <= MAX_CHARS
+            && id
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b))
     };
     // If the random source fails, all ids are the same, but the request still succeeds.
     let generated = || format!("{:016x}", random::number().unwrap_or_default());
@@ -42,7 +46,10 @@ mod tests {
     #[test]
     fn client_id_is_kept_only_if_valid() {
         let id_for = |text: &str| {
-            from_headers(&HeaderMap::from_iter([("x-request-id".parse().unwrap(), text.parse().unwrap())]))
+            from_headers(&HeaderMap::from_iter([(
+                "x-request-id".parse().unwrap(),
+                text.parse().unwrap(),
+            )]))
         };
         for valid in ["deploy-17", "0af7651916cd43dd8448eb211c80319c", "a.b_c:d"] {
             assert_eq!(id_for(valid), valid);

@@ -7,7 +7,9 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use peer_api_types::{CreateResponse, ErrorBody, ErrorCode, ResourceKind, UpdateResponse, Warnings};
+use peer_api_types::{
+    CreateResponse, ErrorBody, ErrorCode, ResourceKind, UpdateResponse, Warnings,
+};
 use peer_core::io::{RequestError, WriteReceipt};
 use peer_model::network::NetworkSpecError;
 use peer_model::node::ParseAvailabilityError;
@@ -31,12 +33,18 @@ pub struct ApiError {
 impl ApiError {
     /// Creates an error with the given status and the general code for that status.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self::with_body(status, ErrorBody::new(ErrorCode::from_status(status.as_u16()), message))
+        Self::with_body(
+            status,
+            ErrorBody::new(ErrorCode::from_status(status.as_u16()), message),
+        )
     }
 
     /// Creates an error with the given status and body.
     pub fn with_body(status: StatusCode, body: ErrorBody) -> Self {
-        Self { status, body: Box::new(body) }
+        Self {
+            status,
+            body: Box::new(body),
+        }
     }
 
     /// Replaces the general code with a more specific one.
@@ -125,7 +133,9 @@ fn docker_prefix(error: &RequestError) -> &'static str {
         | RequestError::DemotesLastFullNode
         | RequestError::DemotionLosesQuorum => FAILED_PRECONDITION,
         RequestError::AlreadyExists(resource) => match resource.kind {
-            ResourceKind::Service => "rpc error: code = AlreadyExists desc = name conflicts with an existing object: ",
+            ResourceKind::Service => {
+                "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
+            }
             ResourceKind::Network => "",
             _ => "rpc error: code = AlreadyExists desc = ",
         },
@@ -158,11 +168,15 @@ pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
             body.push(b'\n');
             let mut response = Response::new(Body::from(body));
             *response.status_mut() = status;
-            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            response
+                .headers_mut()
+                .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
             response
         }
         // Not expected: the response types have no maps with non-string keys.
-        Err(error) => ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+        Err(error) => {
+            ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
+        }
     }
 }
 
@@ -173,10 +187,18 @@ pub fn ok(value: &impl Serialize) -> ApiResult {
 
 /// Builds Docker's 201 response for a created object.
 pub fn created(receipt: WriteReceipt) -> ApiResult {
-    Ok(json(StatusCode::CREATED, &CreateResponse { id: receipt.id, warnings: Warnings::new(receipt.warnings) }))
+    Ok(json(
+        StatusCode::CREATED,
+        &CreateResponse {
+            id: receipt.id,
+            warnings: Warnings::new(receipt.warnings),
+        },
+    ))
 }
 
 /// Builds Docker's 200 response for an update.
 pub fn updated(receipt: WriteReceipt) -> ApiResult {
-    ok(&UpdateResponse { warnings: Warnings::new(receipt.warnings) })
+    ok(&UpdateResponse {
+        warnings: Warnings::new(receipt.warnings),
+    })
 }

@@ -3,8 +3,8 @@
 use super::containers::{self, Dispatched};
 use super::handlers::image;
 use super::handlers::{
-    audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object, peer, rebalance,
-    service, standalone, swarm, system, task, token, volume,
+    audit, autolock, backup, canary, cert, cluster_network, events, logs, network, node, object,
+    peer, rebalance, service, standalone, swarm, system, task, token, volume,
 };
 use super::request::{self, ParsedRequest};
 use super::request_id;
@@ -18,8 +18,9 @@ use std::sync::Arc;
 use tracing::Instrument;
 
 /// First path segments that the agent handles itself. [`route`] lists the full paths.
-pub(super) const AGENT_PATHS: &[&str] =
-    &["_ping", "configs", "info", "nodes", "peer", "secrets", "services", "swarm", "tasks", "version"];
+pub(super) const AGENT_PATHS: &[&str] = &[
+    "_ping", "configs", "info", "nodes", "peer", "secrets", "services", "swarm", "tasks", "version",
+];
 
 /// Handles one request inside a tracing span and adds the request id to the response.
 pub async fn handle_request(State(api): State<Arc<Api>>, request: Request) -> Response {
@@ -38,7 +39,9 @@ pub async fn handle_request(State(api): State<Arc<Api>>, request: Request) -> Re
 
 /// Returns whether the agent handles a path itself, without the engine.
 pub(super) fn is_agent_path(segments: &[&str]) -> bool {
-    segments.first().is_some_and(|first| AGENT_PATHS.contains(first))
+    segments
+        .first()
+        .is_some_and(|first| AGENT_PATHS.contains(first))
 }
 
 /// Routes a request that has passed the permission check.
@@ -59,31 +62,60 @@ pub(super) async fn respond(api: Arc<Api>, request: Request) -> Response {
         && let Some(pushed) = image::inspect_pushed(&api, &segments).await
     {
         let mut response = super::response::json(axum::http::StatusCode::OK, &pushed);
-        add_server_headers(api.api_version(), &api.agent_version, response.headers_mut());
+        add_server_headers(
+            api.api_version(),
+            &api.agent_version,
+            response.headers_mut(),
+        );
         return response;
     }
     match &api.engine {
-        _ if is_engine_only => network::forward(&api, &segments, request).await.unwrap_or_else(ApiError::into_response),
+        _ if is_engine_only => network::forward(&api, &segments, request)
+            .await
+            .unwrap_or_else(ApiError::into_response),
         // A network belongs either to the cluster or to the engine, so the handler decides.
         _ if segments.first() == Some(&"networks") => {
-            let mut response = network::route(&api, &segments, request).await.unwrap_or_else(ApiError::into_response);
-            add_server_headers(api.api_version(), &api.agent_version, response.headers_mut());
+            let mut response = network::route(&api, &segments, request)
+                .await
+                .unwrap_or_else(ApiError::into_response);
+            add_server_headers(
+                api.api_version(),
+                &api.agent_version,
+                response.headers_mut(),
+            );
             response
         }
         Some(engine) if method == Method::POST && segments == ["containers", "create"] => {
-            standalone::create_container(&api, engine, request).await.unwrap_or_else(ApiError::into_response)
+            standalone::create_container(&api, engine, request)
+                .await
+                .unwrap_or_else(ApiError::into_response)
         }
         Some(engine)
-            if method == Method::GET && matches!(*segments, ["containers", "json"] | ["containers", _, "json"]) =>
+            if method == Method::GET
+                && matches!(
+                    *segments,
+                    ["containers", "json"] | ["containers", _, "json"]
+                ) =>
         {
-            standalone::forward_container_query(&api, engine, request).await.unwrap_or_else(ApiError::into_response)
+            standalone::forward_container_query(&api, engine, request)
+                .await
+                .unwrap_or_else(ApiError::into_response)
         }
         _ if method == Method::GET && segments == ["events"] => {
-            let mut response = events::stream(&api, request).await.unwrap_or_else(ApiError::into_response);
-            add_server_headers(api.api_version(), &api.agent_version, response.headers_mut());
+            let mut response = events::stream(&api, request)
+                .await
+                .unwrap_or_else(ApiError::into_response);
+            add_server_headers(
+                api.api_version(),
+                &api.agent_version,
+                response.headers_mut(),
+            );
             response
         }
-        Some(engine) if !is_agent_path => engine.forward(request).await.unwrap_or_else(ApiError::into_response),
+        Some(engine) if !is_agent_path => engine
+            .forward(request)
+            .await
+            .unwrap_or_else(ApiError::into_response),
         _ => {
             let result = if is_agent_path {
                 handle_agent_path(&api, &segments, request).await
@@ -92,7 +124,11 @@ pub(super) async fn respond(api: Arc<Api>, request: Request) -> Response {
                 without_engine(&method, &segments)
             };
             let mut response = result.unwrap_or_else(ApiError::into_response);
-            add_server_headers(api.api_version(), &api.agent_version, response.headers_mut());
+            add_server_headers(
+                api.api_version(),
+                &api.agent_version,
+                response.headers_mut(),
+            );
             response
         }
     }
@@ -131,10 +167,19 @@ pub(super) fn check_version(call: &ParsedRequest, advertised: ApiVersion) -> Res
 async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedRequest) -> ApiResult {
     match (method, segments) {
         ("GET" | "HEAD", ["_ping"]) => {
-            let swarm = if api.backend.is_worker() { "active/worker" } else { "active/manager" };
+            let swarm = if api.backend.is_worker() {
+                "active/worker"
+            } else {
+                "active/manager"
+            };
             system::ping(api.engine.as_ref(), swarm).await
         }
-        ("GET", ["version"]) => system::version(api.engine.as_ref(), &api.agent_version, || api.api_version()).await,
+        ("GET", ["version"]) => {
+            system::version(api.engine.as_ref(), &api.agent_version, || {
+                api.api_version()
+            })
+            .await
+        }
         ("GET", ["info"]) => system::info(api).await,
 
         ("GET", ["nodes"]) => node::list(api, call).await,
@@ -161,8 +206,12 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("POST", ["swarm", "unlock"]) => autolock::unlock(),
         ("POST", ["peer", "unlock-key", "rotate"]) => autolock::rotate(api).await,
 
-        (_, ["secrets", rest @ ..]) => object::route(api, ObjectKind::Secret, method, rest, call).await,
-        (_, ["configs", rest @ ..]) => object::route(api, ObjectKind::Config, method, rest, call).await,
+        (_, ["secrets", rest @ ..]) => {
+            object::route(api, ObjectKind::Secret, method, rest, call).await
+        }
+        (_, ["configs", rest @ ..]) => {
+            object::route(api, ObjectKind::Config, method, rest, call).await
+        }
 
         ("GET", ["peer", "status"]) => peer::status(api).await,
         ("GET", ["peer", "doctor"]) => crate::doctor::diagnose(api).await,
@@ -170,7 +219,9 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("GET", ["peer", "mesh"]) => peer::mesh(api).await,
         ("GET", ["peer", "network", "check"]) => cluster_network::check(api).await,
         ("GET", ["peer", "network", "settings"]) => cluster_network::settings(api).await,
-        ("POST", ["peer", "network", "settings"]) => cluster_network::update_settings(api, call).await,
+        ("POST", ["peer", "network", "settings"]) => {
+            cluster_network::update_settings(api, call).await
+        }
         ("GET", ["peer", "tokens"]) => token::list(api).await,
         ("POST", ["peer", "tokens"]) => token::issue(api, call).await,
         ("POST", ["peer", "tokens", "rotate"]) => token::rotate(api, call).await,
@@ -178,9 +229,13 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("GET", ["peer", "metrics", "token"]) => peer::metrics_token(api).await,
         ("POST", ["peer", "metrics", "token", "rotate"]) => peer::rotate_metrics_token(api).await,
         ("GET", ["peer", "services", service, "history"]) => peer::history(api, service).await,
-        ("POST", ["peer", "services", service, "rollback"]) => peer::rollback(api, service, call).await,
+        ("POST", ["peer", "services", service, "rollback"]) => {
+            peer::rollback(api, service, call).await
+        }
         ("GET", ["peer", "services", service, "canary"]) => canary::inspect(api, service).await,
-        ("POST", ["peer", "services", service, "promote"]) => canary::promote(api, service, call).await,
+        ("POST", ["peer", "services", service, "promote"]) => {
+            canary::promote(api, service, call).await
+        }
         ("POST", ["peer", "services", service, "abort"]) => canary::abort(api, service, call).await,
         ("POST", ["peer", "secrets", reference, "renew"]) => {
             object::renew(api, ObjectKind::Secret, reference, call).await
@@ -211,7 +266,10 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         ("POST", ["peer", "recover"]) => peer::recover(api).await,
         ("POST", ["peer", "stop"]) => peer::stop(api).await,
 
-        _ => Err(ApiError::not_found(format!("page not found: {method} /{}", segments.join("/")))),
+        _ => Err(ApiError::not_found(format!(
+            "page not found: {method} /{}",
+            segments.join("/")
+        ))),
     }
 }
 
@@ -219,9 +277,9 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
 pub(super) fn without_engine(method: &Method, segments: &[&str]) -> ApiResult {
     match segments {
         // On a 404 the docker CLI warns that it cannot pin the image digest, and continues.
-        ["distribution", ..] => {
-            Err(ApiError::not_found("cannot look up the image digest in the registry: this node has no Docker Engine"))
-        }
+        ["distribution", ..] => Err(ApiError::not_found(
+            "cannot look up the image digest in the registry: this node has no Docker Engine",
+        )),
         // `docker inspect` matches on "not supported" and then tries services and tasks.
         _ => Err(ApiError::unsupported(format!(
             "{method} /{} is not supported on this node: it needs a Docker Engine, but this node has none; the node, service and task endpoints are available",
@@ -231,7 +289,11 @@ pub(super) fn without_engine(method: &Method, segments: &[&str]) -> ApiResult {
 }
 
 /// Adds the server identification headers that Docker sends with every response.
-pub(super) fn add_server_headers(version: ApiVersion, agent_version: &str, headers: &mut HeaderMap) {
+pub(super) fn add_server_headers(
+    version: ApiVersion,
+    agent_version: &str,
+    headers: &mut HeaderMap,
+) {
     let mut set_default = |name: &'static str, value: String| {
         if let Ok(value) = HeaderValue::try_from(value) {
             headers.entry(name).or_insert(value);

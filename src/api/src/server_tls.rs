@@ -31,12 +31,20 @@ pub(crate) fn api_config(certified: &CertifiedKey) -> anyhow::Result<Arc<ServerC
 }
 
 /// As between nodes, session resumption is disabled, so every client proves that it has its key.
-fn config(certified: &CertifiedKey, clients: Arc<dyn ClientCertVerifier>) -> anyhow::Result<Arc<ServerConfig>> {
-    let chain = CertificateDer::pem_slice_iter(certified.chain_pem.as_bytes()).collect::<Result<_, _>>()?;
-    let mut tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(clients)
-        .with_single_cert(chain, PrivateKeyDer::from_pem_slice(certified.key_pem.as_bytes())?)?;
+fn config(
+    certified: &CertifiedKey,
+    clients: Arc<dyn ClientCertVerifier>,
+) -> anyhow::Result<Arc<ServerConfig>> {
+    let chain =
+        CertificateDer::pem_slice_iter(certified.chain_pem.as_bytes()).collect::<Result<_, _>>()?;
+    let mut tls =
+        ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_client_cert_verifier(clients)
+            .with_single_cert(
+                chain,
+                PrivateKeyDer::from_pem_slice(certified.key_pem.as_bytes())?,
+            )?;
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     tls.send_tls13_tickets = 0;
     tls.session_storage = Arc::new(NoServerSessionStorage {});
@@ -105,15 +113,26 @@ impl DashboardTls {
     /// Creates the source for a dashboard that clients reach under `names`.
     pub fn new(agent: AgentHandle, relay: Relay, mut names: Vec<String>) -> Self {
         names.push(DASHBOARD_NAME.to_owned());
-        Self { agent, relay, names, current: Mutex::default() }
+        Self {
+            agent,
+            relay,
+            names,
+            current: Mutex::default(),
+        }
     }
 
     /// Returns the configuration for a new connection. The certificate is self-signed until one
     /// from the CA is available.
     pub async fn config(&self) -> anyhow::Result<Arc<ServerConfig>> {
-        let trust_root = self.agent.query(|core| core.query().cluster().trust_root).await?;
+        let trust_root = self
+            .agent
+            .query(|core| core.query().cluster().trust_root)
+            .await?;
         let mut current = self.current.lock().await;
-        if let Some(current) = current.as_ref().filter(|c| c.trust_root == trust_root && Instant::now() < c.renew_at) {
+        if let Some(current) = current
+            .as_ref()
+            .filter(|c| c.trust_root == trust_root && Instant::now() < c.renew_at)
+        {
             return Ok(current.config.clone());
         }
         let build = |certified| config(&certified, Arc::new(NoClientAuth));
@@ -122,16 +141,32 @@ impl DashboardTls {
             (Err(_), Some(previous)) => (previous.config, RETRY_DELAY),
             (Err(error), None) => {
                 tracing::warn!("the dashboard uses a self-signed certificate for now: {error:#}");
-                (build(certs::issue_server(None, self.names.clone(), wall_time())?)?, RETRY_DELAY)
+                (
+                    build(certs::issue_server(None, self.names.clone(), wall_time())?)?,
+                    RETRY_DELAY,
+                )
             }
         };
-        *current = Some(Current { config: config.clone(), trust_root, renew_at: Instant::now() + valid_for });
+        *current = Some(Current {
+            config: config.clone(),
+            trust_root,
+            renew_at: Instant::now() + valid_for,
+        });
         Ok(config)
     }
 
     async fn issue(&self) -> anyhow::Result<CertifiedKey> {
-        match self.agent.query(|core| core.query().api_ca()).await?.filter(|_| !self.agent.is_worker()) {
-            Some(ca) => Ok(certs::issue_server(Some(&ca), self.names.clone(), wall_time())?),
+        match self
+            .agent
+            .query(|core| core.query().api_ca())
+            .await?
+            .filter(|_| !self.agent.is_worker())
+        {
+            Some(ca) => Ok(certs::issue_server(
+                Some(&ca),
+                self.names.clone(),
+                wall_time(),
+            )?),
             None => Ok(self.relay.dashboard_certificate().await?),
         }
     }

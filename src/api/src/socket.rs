@@ -37,13 +37,21 @@ impl SocketFile {
 
 fn identity(path: &Path) -> Option<[u64; 4]> {
     let meta = std::fs::symlink_metadata(path).ok()?;
-    Some([meta.dev(), meta.ino(), meta.ctime().cast_unsigned(), meta.ctime_nsec().cast_unsigned()])
+    Some([
+        meta.dev(),
+        meta.ino(),
+        meta.ctime().cast_unsigned(),
+        meta.ctime_nsec().cast_unsigned(),
+    ])
 }
 
 /// Creates the socket and its directory. Fails if another agent listens on `path`, or `path` is not
 /// a socket.
 pub async fn bind(path: &Path) -> anyhow::Result<Socket> {
-    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+    if let Some(parent) = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+    {
         DirBuilder::new()
             .recursive(true)
             .mode(0o755)
@@ -51,12 +59,16 @@ pub async fn bind(path: &Path) -> anyhow::Result<Socket> {
             .with_context(|| format!("creating {} for the API's socket", parent.display()))?;
     }
     clear_stale(path).await?;
-    let listener = UnixListener::bind(path).with_context(|| format!("listening on {}", path.display()))?;
+    let listener =
+        UnixListener::bind(path).with_context(|| format!("listening on {}", path.display()))?;
     // Set the group before the mode, so that the wrong group never gets access.
     set_group(path);
     std::fs::set_permissions(path, Permissions::from_mode(MODE))
         .with_context(|| format!("setting the mode of {}", path.display()))?;
-    let file = SocketFile { path: path.to_owned(), identity: identity(path) };
+    let file = SocketFile {
+        path: path.to_owned(),
+        identity: identity(path),
+    };
     Ok(Socket { listener, file })
 }
 
@@ -65,22 +77,37 @@ async fn clear_stale(path: &Path) -> anyhow::Result<()> {
     let meta: Metadata = match std::fs::symlink_metadata(path) {
         Ok(meta) => meta,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error).with_context(|| format!("reading the metadata of {}", path.display())),
+        Err(error) => {
+            return Err(error)
+                .with_context(|| format!("reading the metadata of {}", path.display()));
+        }
     };
     if !meta.file_type().is_socket() {
-        bail!("{} exists and is not a socket: move it or choose another path for the API socket", path.display());
+        bail!(
+            "{} exists and is not a socket: move it or choose another path for the API socket",
+            path.display()
+        );
     }
     match UnixStream::connect(path).await {
-        Ok(_) => bail!("--socket {}: another agent is listening on this socket: choose another path", path.display()),
+        Ok(_) => bail!(
+            "--socket {}: another agent is listening on this socket: choose another path",
+            path.display()
+        ),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            std::fs::remove_file(path).with_context(|| format!("removing the stale socket {}", path.display()))
+            std::fs::remove_file(path)
+                .with_context(|| format!("removing the stale socket {}", path.display()))
         }
-        Err(error) => Err(error).with_context(|| format!("checking whether {} is in use", path.display())),
+        Err(error) => {
+            Err(error).with_context(|| format!("checking whether {} is in use", path.display()))
+        }
     }
 }
 
 fn set_group(path: &Path) {
-    let Some(gid) = std::fs::read_to_string("/etc/group").ok().and_then(|text| group_id(&text, GROUP)) else {
+    let Some(gid) = std::fs::read_to_string("/etc/group")
+        .ok()
+        .and_then(|text| group_id(&text, GROUP))
+    else {
         return;
     };
     if let Err(error) = std::os::unix::fs::chown(path, None, Some(gid)) {
@@ -115,12 +142,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/peer.sock");
         let first = bind(&path).await.unwrap();
-        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, MODE);
-        assert!(bind(&path).await.err().unwrap().to_string().contains("another agent is listening"));
+        assert_eq!(
+            std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            MODE
+        );
+        assert!(
+            bind(&path)
+                .await
+                .err()
+                .unwrap()
+                .to_string()
+                .contains("another agent is listening")
+        );
         drop(first.listener);
         let second = bind(&path).await.unwrap();
         first.file.remove();
-        assert!(path.exists(), "the first agent must not remove the second agent's socket");
+        assert!(
+            path.exists(),
+            "the first agent must not remove the second agent's socket"
+        );
         second.file.remove();
         assert!(!path.exists());
     }
@@ -130,7 +170,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("precious");
         std::fs::write(&path, "data").unwrap();
-        assert!(bind(&path).await.err().unwrap().to_string().contains("not a socket"));
+        assert!(
+            bind(&path)
+                .await
+                .err()
+                .unwrap()
+                .to_string()
+                .contains("not a socket")
+        );
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "data");
     }
 }

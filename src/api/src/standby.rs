@@ -15,8 +15,8 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use peer_api_types::{
-    self as api, ClusterNetworkSettings, EmptyResponse, ErrorCode, InitRequest, JoinRequest, LocalNodeState, SwarmInfo,
-    SwarmSpec,
+    self as api, ClusterNetworkSettings, EmptyResponse, ErrorCode, InitRequest, JoinRequest,
+    LocalNodeState, SwarmInfo, SwarmSpec,
 };
 use peer_crypto::{UnlockError, UnlockKey};
 use peer_model::ids::NodeId;
@@ -84,9 +84,14 @@ pub async fn handle_request(switch: &ModeSwitch, request: Request) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let is_agent_path = segments.first().is_some_and(|first| router::AGENT_PATHS.contains(first));
+    let is_agent_path = segments
+        .first()
+        .is_some_and(|first| router::AGENT_PATHS.contains(first));
     let final_response = match &switch.engine {
-        Some(engine) if !is_agent_path => engine.forward(request).await.unwrap_or_else(ApiError::into_response),
+        Some(engine) if !is_agent_path => engine
+            .forward(request)
+            .await
+            .unwrap_or_else(ApiError::into_response),
         _ => {
             let result = if is_agent_path {
                 handle_agent_path(switch, &segments, request).await
@@ -99,7 +104,11 @@ pub async fn handle_request(switch: &ModeSwitch, request: Request) -> Response {
                 }
             };
             let mut response = result.unwrap_or_else(ApiError::into_response);
-            router::add_server_headers(api_version(switch), &switch.agent_version, response.headers_mut());
+            router::add_server_headers(
+                api_version(switch),
+                &switch.agent_version,
+                response.headers_mut(),
+            );
             response
         }
     };
@@ -109,7 +118,8 @@ pub async fn handle_request(switch: &ModeSwitch, request: Request) -> Response {
 
 /// Returns a response that stays open and empty until `stop` is cancelled.
 fn empty_stream(stop: CancellationToken) -> Response {
-    let never = futures_util::stream::pending::<Result<axum::body::Bytes, std::convert::Infallible>>();
+    let never =
+        futures_util::stream::pending::<Result<axum::body::Bytes, std::convert::Infallible>>();
     Response::new(Body::from_stream(never.take_until(stop.cancelled_owned())))
 }
 
@@ -122,17 +132,30 @@ async fn handle_agent_path(switch: &ModeSwitch, segments: &[&str], request: Requ
     let call = ParsedRequest::read(request).await?;
     router::check_version(&call, api_version(switch))?;
     let is_locked = switch.is_locked();
-    let state = if is_locked { LocalNodeState::Locked } else { LocalNodeState::Inactive };
+    let state = if is_locked {
+        LocalNodeState::Locked
+    } else {
+        LocalNodeState::Inactive
+    };
     match (method.as_str(), segments) {
         ("GET" | "HEAD", ["_ping"]) => {
-            system::ping(switch.engine.as_ref(), if is_locked { "locked" } else { "inactive" }).await
+            system::ping(
+                switch.engine.as_ref(),
+                if is_locked { "locked" } else { "inactive" },
+            )
+            .await
         }
         ("GET", ["version"]) => {
-            system::version(switch.engine.as_ref(), &switch.agent_version, || api_version(switch)).await
+            system::version(switch.engine.as_ref(), &switch.agent_version, || {
+                api_version(switch)
+            })
+            .await
         }
         ("GET", ["info"]) => info(switch, state).await,
         ("POST", ["swarm", "unlock"]) if is_locked => unlock(switch, &call).await,
-        ("POST", ["swarm", "init" | "join"]) if is_locked => Err(ApiError::unavailable(swarm::ALREADY_MEMBER)),
+        ("POST", ["swarm", "init" | "join"]) if is_locked => {
+            Err(ApiError::unavailable(swarm::ALREADY_MEMBER))
+        }
         ("POST", ["swarm", "leave"]) if is_locked => Err(locked_error(LOCKED_LEAVE)),
         ("POST", ["swarm", "init"]) => init(switch, &call).await,
         ("POST", ["swarm", "join"]) => {
@@ -162,7 +185,8 @@ fn locked_error(message: &str) -> ApiError {
 
 async fn unlock(switch: &ModeSwitch, call: &ParsedRequest) -> ApiResult {
     let body: api::UnlockRequest = request::json(&call.body)?;
-    let key = UnlockKey::parse(&body.unlock_key).map_err(|error| ApiError::invalid(error.to_string()))?;
+    let key =
+        UnlockKey::parse(&body.unlock_key).map_err(|error| ApiError::invalid(error.to_string()))?;
     match send_command(switch, StandbyCommand::Unlock(key)).await {
         Ok(Ok(_)) => response::ok(&EmptyResponse {}),
         Ok(Err(error)) if error.is::<UnlockError>() => Err(ApiError::invalid(error.to_string())),
@@ -174,7 +198,10 @@ async fn unlock(switch: &ModeSwitch, call: &ParsedRequest) -> ApiResult {
 }
 
 async fn info(switch: &ModeSwitch, local_node_state: LocalNodeState) -> ApiResult {
-    let swarm = SwarmInfo { local_node_state, ..SwarmInfo::default() };
+    let swarm = SwarmInfo {
+        local_node_state,
+        ..SwarmInfo::default()
+    };
     system::info_response(switch.engine.as_ref(), swarm, &[], || {
         system::agent_only_info(&switch.hostname, &switch.agent_version)
     })
@@ -188,13 +215,24 @@ async fn init_or_join(switch: &ModeSwitch, params: BootstrapParams) -> Result<No
     }
 }
 
-async fn send_command(switch: &ModeSwitch, command: StandbyCommand) -> Result<anyhow::Result<NodeId>, ApiError> {
+async fn send_command(
+    switch: &ModeSwitch,
+    command: StandbyCommand,
+) -> Result<anyhow::Result<NodeId>, ApiError> {
     let (reply, receiver) = oneshot::channel();
-    if switch.requests.try_send(StandbyRequest { command, reply }).is_err() {
-        return Err(ApiError::unavailable("this node is about to become part of a swarm: try again in a moment"));
+    if switch
+        .requests
+        .try_send(StandbyRequest { command, reply })
+        .is_err()
+    {
+        return Err(ApiError::unavailable(
+            "this node is about to become part of a swarm: try again in a moment",
+        ));
     }
     // The sender is dropped if another init or join succeeded first, or the agent is stopping.
-    receiver.await.map_err(|_| ApiError::unavailable(swarm::ALREADY_MEMBER))
+    receiver
+        .await
+        .map_err(|_| ApiError::unavailable(swarm::ALREADY_MEMBER))
 }
 
 /// Creates a cluster and then stores its settings, as Docker does. The response has no place for
@@ -211,7 +249,9 @@ async fn init(switch: &ModeSwitch, call: &ParsedRequest) -> ApiResult {
                 "the cluster was created with the default settings: {error}; set yours with `docker swarm update`"
             ))
         })?;
-        swarm_settings::warnings(&spec, port).iter().for_each(|warning| tracing::warn!("{}", warning.message));
+        swarm_settings::warnings(&spec, port)
+            .iter()
+            .for_each(|warning| tracing::warn!("{}", warning.message));
     }
     response::ok(&node.to_string())
 }
@@ -228,17 +268,29 @@ fn parse_init(body: InitRequest) -> Result<(BootstrapParams, SwarmSpec), ApiErro
     let spec = swarm_settings::for_init(spec)?;
     let default_addr_pool = body.default_addr_pool.filter(|pools| !pools.is_empty());
     // Without a pool, Docker's default mask length does not override the agent's options.
-    let is_chosen = |size: &u32| *size != 0 && (*size != u32::from(SWARM_SUBNET_SIZE) || default_addr_pool.is_some());
+    let is_chosen = |size: &u32| {
+        *size != 0 && (*size != u32::from(SWARM_SUBNET_SIZE) || default_addr_pool.is_some())
+    };
     let subnet_size = Some(body.subnet_size).filter(is_chosen);
-    let network =
-        NetworkSettingsChange::parse(&ClusterNetworkSettings { default_addr_pool, subnet_size, ..Default::default() })?;
+    let network = NetworkSettingsChange::parse(&ClusterNetworkSettings {
+        default_addr_pool,
+        subnet_size,
+        ..Default::default()
+    })?;
     warn_about_data_path(body.data_path_addr.as_deref());
     let params = parse_params(
         body.listen_addr.as_deref(),
         body.advertise_addr.as_deref(),
         body.availability.as_ref().map(api::Availability::as_str),
     )?;
-    Ok((BootstrapParams { network, autolock: spec.encryption_config.auto_lock_managers, ..params }, spec))
+    Ok((
+        BootstrapParams {
+            network,
+            autolock: spec.encryption_config.auto_lock_managers,
+            ..params
+        },
+        spec,
+    ))
 }
 
 fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
@@ -273,12 +325,17 @@ fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
         body.advertise_addr.as_deref(),
         body.availability.as_ref().map(api::Availability::as_str),
     )?;
-    Ok(BootstrapParams { join: Some((remotes, token.trim().to_owned())), ..params })
+    Ok(BootstrapParams {
+        join: Some((remotes, token.trim().to_owned())),
+        ..params
+    })
 }
 
 fn warn_about_data_path(addr: Option<&str>) {
     if addr.is_some_and(|addr| !addr.is_empty()) {
-        tracing::warn!("--data-path-addr has no effect: all traffic between nodes uses --advertise-addr");
+        tracing::warn!(
+            "--data-path-addr has no effect: all traffic between nodes uses --advertise-addr"
+        );
     }
 }
 
@@ -293,7 +350,10 @@ fn parse_params(
         Some(text) => Some(listen_addr(text)?).filter(|addr| *addr != swarm_default),
         None => None,
     };
-    let advertise = advertise.filter(|text| !text.is_empty()).map(advertise_addr).transpose()?;
+    let advertise = advertise
+        .filter(|text| !text.is_empty())
+        .map(advertise_addr)
+        .transpose()?;
     if let (None, Some((_, Some(port)))) = (listen, advertise) {
         // As in Swarm, listen on the advertised port unless a listen address is given.
         listen = Some(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port));
@@ -302,7 +362,13 @@ fn parse_params(
         Some(text) => Some(text.to_ascii_lowercase().parse()?),
         None => None,
     };
-    Ok(BootstrapParams { join: None, listen, advertise, availability, ..BootstrapParams::default() })
+    Ok(BootstrapParams {
+        join: None,
+        listen,
+        advertise,
+        availability,
+        ..BootstrapParams::default()
+    })
 }
 
 fn listen_addr(text: &str) -> Result<SocketAddr, ApiError> {
@@ -310,8 +376,8 @@ fn listen_addr(text: &str) -> Result<SocketAddr, ApiError> {
     let addr = match bare_port {
         Some(port) => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port),
         None => {
-            let (ip, port) =
-                parse_ip_and_port(text).map_err(|reason| invalid_addr("listen", text, &reason.to_string()))?;
+            let (ip, port) = parse_ip_and_port(text)
+                .map_err(|reason| invalid_addr("listen", text, &reason.to_string()))?;
             SocketAddr::new(ip, port.unwrap_or(SWARM_PORT))
         }
     };
@@ -322,7 +388,8 @@ fn listen_addr(text: &str) -> Result<SocketAddr, ApiError> {
 }
 
 fn advertise_addr(text: &str) -> Result<(IpAddr, Option<u16>), ApiError> {
-    let (ip, port) = parse_ip_and_port(text).map_err(|reason| invalid_addr("advertise", text, &reason.to_string()))?;
+    let (ip, port) = parse_ip_and_port(text)
+        .map_err(|reason| invalid_addr("advertise", text, &reason.to_string()))?;
     if ip.is_unspecified() || ip.is_multicast() || port == Some(0) {
         return Err(ApiError::invalid(
             "advertise address must be a non-zero IP address or network interface (with optional port number)",
@@ -341,9 +408,15 @@ mod tests {
 
     #[test]
     fn cli_defaults_are_treated_as_unset() {
-        assert_eq!(parse_params(Some("0.0.0.0:2377"), Some(""), Some("")).unwrap(), BootstrapParams::default());
+        assert_eq!(
+            parse_params(Some("0.0.0.0:2377"), Some(""), Some("")).unwrap(),
+            BootstrapParams::default()
+        );
         let params = parse_params(Some("0.0.0.0:2377"), Some("10.0.0.5"), Some("Drain")).unwrap();
-        assert_eq!((params.listen, params.advertise), (None, Some(("10.0.0.5".parse().unwrap(), None))));
+        assert_eq!(
+            (params.listen, params.advertise),
+            (None, Some(("10.0.0.5".parse().unwrap(), None)))
+        );
         assert_eq!(params.availability, Some(Availability::Drain));
         let params = parse_params(Some("0.0.0.0:2377"), Some("10.0.0.5:2377"), None).unwrap();
         assert_eq!(
@@ -351,16 +424,30 @@ mod tests {
             Some("0.0.0.0:2377".parse().unwrap()),
             "joining nodes connect to the advertised port"
         );
-        assert_eq!(parse_params(Some("10.0.0.5"), None, None).unwrap().listen, Some("10.0.0.5:2377".parse().unwrap()));
-        assert_eq!(parse_params(Some(":7400"), None, None).unwrap().listen, Some("0.0.0.0:7400".parse().unwrap()));
+        assert_eq!(
+            parse_params(Some("10.0.0.5"), None, None).unwrap().listen,
+            Some("10.0.0.5:2377".parse().unwrap())
+        );
+        assert_eq!(
+            parse_params(Some(":7400"), None, None).unwrap().listen,
+            Some("0.0.0.0:7400".parse().unwrap())
+        );
     }
 
     #[test]
     fn invalid_addresses_are_rejected() {
-        for (listen, advertise) in
-            [("x", ""), ("1.2.3.4:0", ""), ("", "nosuch0"), ("", "0.0.0.0"), ("", "::"), ("", "1.2.3.4:0")]
-        {
-            assert!(parse_params(Some(listen), Some(advertise), None).is_err(), "{listen} {advertise}");
+        for (listen, advertise) in [
+            ("x", ""),
+            ("1.2.3.4:0", ""),
+            ("", "nosuch0"),
+            ("", "0.0.0.0"),
+            ("", "::"),
+            ("", "1.2.3.4:0"),
+        ] {
+            assert!(
+                parse_params(Some(listen), Some(advertise), None).is_err(),
+                "{listen} {advertise}"
+            );
         }
         assert!(parse_params(None, None, Some("sleepy")).is_err());
     }

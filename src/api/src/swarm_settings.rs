@@ -6,7 +6,8 @@
 
 use crate::response::ApiError;
 use peer_api_types::{
-    CaConfig, DispatcherConfig, OrchestrationConfig, RaftConfig, SwarmSpec, Warning, WarningCode, omit_empty,
+    CaConfig, DispatcherConfig, OrchestrationConfig, RaftConfig, SwarmSpec, Warning, WarningCode,
+    omit_empty,
 };
 use peer_core::io::Request as CoreRequest;
 use peer_core::view::ClusterView;
@@ -23,7 +24,9 @@ const SECOND_NS: u64 = 1_000_000_000;
 pub fn defaults(task_history: usize) -> SwarmSpec {
     SwarmSpec {
         name: NAME.to_owned(),
-        orchestration: OrchestrationConfig { task_history_retention_limit: i64::try_from(task_history + 1).ok() },
+        orchestration: OrchestrationConfig {
+            task_history_retention_limit: i64::try_from(task_history + 1).ok(),
+        },
         raft: RaftConfig {
             snapshot_interval: 10_000,
             keep_old_snapshots: 0,
@@ -31,15 +34,23 @@ pub fn defaults(task_history: usize) -> SwarmSpec {
             election_tick: 10,
             heartbeat_tick: 1,
         },
-        dispatcher: DispatcherConfig { heartbeat_period: 5 * SECOND_NS },
-        ca_config: CaConfig { node_cert_expiry: 90 * 24 * 3600 * SECOND_NS, ..CaConfig::default() },
+        dispatcher: DispatcherConfig {
+            heartbeat_period: 5 * SECOND_NS,
+        },
+        ca_config: CaConfig {
+            node_cert_expiry: 90 * 24 * 3600 * SECOND_NS,
+            ..CaConfig::default()
+        },
         ..SwarmSpec::default()
     }
 }
 
 /// Returns the cluster's spec.
 pub fn current(cluster: &ClusterView) -> SwarmSpec {
-    let stored = cluster.swarm_settings.as_ref().and_then(|settings| serde_json::from_str(&settings.spec_json).ok());
+    let stored = cluster
+        .swarm_settings
+        .as_ref()
+        .and_then(|settings| serde_json::from_str(&settings.spec_json).ok());
     let mut spec = stored.unwrap_or_else(|| defaults(cluster.task_history));
     // The unlock key has its own record, which `peer` commands change without the spec.
     spec.encryption_config.auto_lock_managers = cluster.autolock.is_on();
@@ -48,7 +59,10 @@ pub fn current(cluster: &ClusterView) -> SwarmSpec {
 
 /// Returns the `DataPathPort` of `swarm init`, or 0.
 pub fn data_path_port(cluster: &ClusterView) -> u32 {
-    cluster.swarm_settings.as_ref().map_or(0, |settings| settings.data_path_port)
+    cluster
+        .swarm_settings
+        .as_ref()
+        .map_or(0, |settings| settings.data_path_port)
 }
 
 /// The settings that [`for_init`] and [`warnings`] treat alike, with their JSON paths.
@@ -56,11 +70,20 @@ fn tuning(spec: &mut SwarmSpec) -> [(&'static str, &mut u64); 7] {
     [
         ("Raft.SnapshotInterval", &mut spec.raft.snapshot_interval),
         ("Raft.KeepOldSnapshots", &mut spec.raft.keep_old_snapshots),
-        ("Raft.LogEntriesForSlowFollowers", &mut spec.raft.log_entries_for_slow_followers),
+        (
+            "Raft.LogEntriesForSlowFollowers",
+            &mut spec.raft.log_entries_for_slow_followers,
+        ),
         ("Raft.ElectionTick", &mut spec.raft.election_tick),
         ("Raft.HeartbeatTick", &mut spec.raft.heartbeat_tick),
-        ("Dispatcher.HeartbeatPeriod", &mut spec.dispatcher.heartbeat_period),
-        ("CAConfig.NodeCertExpiry", &mut spec.ca_config.node_cert_expiry),
+        (
+            "Dispatcher.HeartbeatPeriod",
+            &mut spec.dispatcher.heartbeat_period,
+        ),
+        (
+            "CAConfig.NodeCertExpiry",
+            &mut spec.ca_config.node_cert_expiry,
+        ),
     ]
 }
 
@@ -79,19 +102,25 @@ pub fn for_init(mut spec: SwarmSpec) -> Result<SwarmSpec, ApiError> {
 pub fn for_update(mut spec: SwarmSpec) -> Result<SwarmSpec, ApiError> {
     let ca = &spec.ca_config;
     if !["", NAME].contains(&spec.name.as_str()) {
-        return Err(ApiError::invalid(format!("swarm spec must be named {NAME:?}")));
+        return Err(ApiError::invalid(format!(
+            "swarm spec must be named {NAME:?}"
+        )));
     }
     if !ca.external_cas.is_empty() {
         let reason = "a peer cluster does not support external CAs, and nothing was changed";
         return Err(ApiError::unsupported_field("CAConfig.ExternalCAs", reason));
     }
     if !ca.signing_ca_cert.is_empty() || !ca.signing_ca_key.is_empty() {
-        let reason =
-            "a peer cluster creates its own CA, and nothing was changed: rotate it without --ca-cert and --ca-key";
-        return Err(ApiError::unsupported_field("CAConfig.SigningCACert", reason));
+        let reason = "a peer cluster creates its own CA, and nothing was changed: rotate it without --ca-cert and --ca-key";
+        return Err(ApiError::unsupported_field(
+            "CAConfig.SigningCACert",
+            reason,
+        ));
     }
     NAME.clone_into(&mut spec.name);
-    spec.orchestration.task_history_retention_limit.get_or_insert(0);
+    spec.orchestration
+        .task_history_retention_limit
+        .get_or_insert(0);
     Ok(spec)
 }
 
@@ -102,13 +131,24 @@ pub fn write(
     version: Option<Hlc>,
     rotate_tokens: BTreeSet<Role>,
 ) -> CoreRequest {
-    let settings = SwarmSettings { spec_json: serde_json::json!(spec).to_string(), data_path_port };
-    CoreRequest::UpdateSwarm { version, settings, task_history: task_history(spec), rotate_tokens }
+    let settings = SwarmSettings {
+        spec_json: serde_json::json!(spec).to_string(),
+        data_path_port,
+    };
+    CoreRequest::UpdateSwarm {
+        version,
+        settings,
+        task_history: task_history(spec),
+        rotate_tokens,
+    }
 }
 
 /// Returns how many earlier tasks of each slot the spec keeps.
 fn task_history(spec: &SwarmSpec) -> usize {
-    let limit = spec.orchestration.task_history_retention_limit.unwrap_or_default();
+    let limit = spec
+        .orchestration
+        .task_history_retention_limit
+        .unwrap_or_default();
     usize::try_from(limit).map_or(usize::MAX, |limit| limit.saturating_sub(1))
 }
 
@@ -117,16 +157,37 @@ fn task_history(spec: &SwarmSpec) -> usize {
 pub fn warnings(spec: &SwarmSpec, data_path_port: u32) -> Vec<Warning> {
     let (mut copy, mut defaults) = (spec.clone(), defaults(DEFAULT_TASK_HISTORY));
     let tuned = tuning(&mut copy).into_iter().zip(tuning(&mut defaults));
-    let tuned = tuned.filter(|((_, value), (_, default))| ![0, **default].contains(value)).map(|((field, _), _)| field);
+    let tuned = tuned
+        .filter(|((_, value), (_, default))| ![0, **default].contains(value))
+        .map(|((field, _), _)| field);
     let others = [
-        spec.task_defaults.log_driver.is_some().then_some("TaskDefaults.LogDriver"),
+        spec.task_defaults
+            .log_driver
+            .is_some()
+            .then_some("TaskDefaults.LogDriver"),
         (data_path_port != 0).then_some("DataPathPort"),
     ];
-    let warn = |field| Warning::for_field(WarningCode::NoEffect, field, "stored, but has no effect in a peer cluster");
-    let mut warnings: Vec<Warning> = tuned.chain(others.into_iter().flatten()).map(warn).collect();
+    let warn = |field| {
+        Warning::for_field(
+            WarningCode::NoEffect,
+            field,
+            "stored, but has no effect in a peer cluster",
+        )
+    };
+    let mut warnings: Vec<Warning> = tuned
+        .chain(others.into_iter().flatten())
+        .map(warn)
+        .collect();
     if task_history(spec) > MAX_TASK_HISTORY {
-        let reason = format!("a peer cluster keeps at most {} tasks per replica", MAX_TASK_HISTORY + 1);
-        warnings.push(Warning::for_field(WarningCode::NoEffect, "Orchestration.TaskHistoryRetentionLimit", &reason));
+        let reason = format!(
+            "a peer cluster keeps at most {} tasks per replica",
+            MAX_TASK_HISTORY + 1
+        );
+        warnings.push(Warning::for_field(
+            WarningCode::NoEffect,
+            "Orchestration.TaskHistoryRetentionLimit",
+            &reason,
+        ));
     }
     warnings
 }
@@ -140,13 +201,26 @@ mod tests {
     fn only_changed_settings_without_effect_get_a_warning() {
         let fields = |spec, port| -> Vec<String> {
             let spec = for_init(serde_json::from_value(spec).unwrap()).unwrap();
-            warnings(&spec, port).into_iter().filter_map(|warning| warning.field).collect()
+            warnings(&spec, port)
+                .into_iter()
+                .filter_map(|warning| warning.field)
+                .collect()
         };
-        assert!(fields(json!({ "Labels": { "a": "b" }, "Raft": { "ElectionTick": 10 } }), 0).is_empty());
+        assert!(
+            fields(
+                json!({ "Labels": { "a": "b" }, "Raft": { "ElectionTick": 10 } }),
+                0
+            )
+            .is_empty()
+        );
         let tuned = json!({ "Raft": { "ElectionTick": 3 }, "Orchestration": { "TaskHistoryRetentionLimit": -1 } });
         assert_eq!(
             fields(tuned, 4242),
-            ["Raft.ElectionTick", "DataPathPort", "Orchestration.TaskHistoryRetentionLimit"]
+            [
+                "Raft.ElectionTick",
+                "DataPathPort",
+                "Orchestration.TaskHistoryRetentionLimit"
+            ]
         );
     }
 }

@@ -52,8 +52,9 @@ const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Binds the TCP listener.
 pub async fn bind(addr: SocketAddr) -> anyhow::Result<TcpListener> {
-    let listener =
-        TcpListener::bind(addr).await.with_context(|| format!("--api tcp://{addr}: cannot listen on this address"))?;
+    let listener = TcpListener::bind(addr)
+        .await
+        .with_context(|| format!("--api tcp://{addr}: cannot listen on this address"))?;
     // Accepted connections inherit TCP keepalive, so a client that disappears frees its connection
     // slot.
     peer_mesh::configure_socket(&listener);
@@ -99,7 +100,9 @@ impl TlsServer {
 
     /// Accepts connections until the API stops. `names` are this node's names and addresses.
     pub async fn listen(self: Arc<Self>, listener: TcpListener, names: Vec<String>, relay: Relay) {
-        while let Some((stream, addr)) = accept_loop::accept(&listener, "the API over TCP", &self.api.stop).await {
+        while let Some((stream, addr)) =
+            accept_loop::accept(&listener, "the API over TCP", &self.api.stop).await
+        {
             let source = Source { addr, relay: None };
             let Some(slot) = self.handshakes.try_acquire(addr.ip()) else {
                 self.log_rejection(source, "too many handshakes in progress");
@@ -122,19 +125,31 @@ impl TlsServer {
 
     /// Serves a stream of the node `worker` at `ip`. The caller has already read
     /// [`relay::STREAM_KIND`].
-    pub async fn serve_relay(&self, worker: NodeId, ip: IpAddr, send: SendStream, recv: RecvStream) {
-        let Some(slot) = self.handshakes.try_acquire(ip).filter(|_| !self.api.backend.is_worker()) else { return };
+    pub async fn serve_relay(
+        &self,
+        worker: NodeId,
+        ip: IpAddr,
+        send: SendStream,
+        recv: RecvStream,
+    ) {
+        let Some(slot) = self
+            .handshakes
+            .try_acquire(ip)
+            .filter(|_| !self.api.backend.is_worker())
+        else {
+            return;
+        };
         let mut stream = tokio::io::join(recv, send);
         let responding = async {
             let request = relay::read_message(&mut stream).await?;
-            let ca = cert::current_ca(&self.api).await.map_err(|error| anyhow!(error.body.message))?;
+            let ca = cert::current_ca(&self.api)
+                .await
+                .map_err(|error| anyhow!(error.body.message))?;
             let response = match request {
                 RelayRequest::Client { .. } => RelayResponse::Ready,
-                RelayRequest::DashboardCertificate => RelayResponse::Certificate(certs::issue_server(
-                    Some(&ca),
-                    vec![DASHBOARD_NAME.to_owned()],
-                    wall_time(),
-                )?),
+                RelayRequest::DashboardCertificate => RelayResponse::Certificate(
+                    certs::issue_server(Some(&ca), vec![DASHBOARD_NAME.to_owned()], wall_time())?,
+                ),
             };
             relay::write_message(&mut stream, &response).await?;
             anyhow::Ok(request)
@@ -144,13 +159,24 @@ impl TlsServer {
             request = timeout(HANDSHAKE_TIMEOUT, responding) => request,
         };
         if let Ok(Ok(RelayRequest::Client { source, names })) = request {
-            let source = Source { addr: source, relay: Some(worker) };
-            self.api.stop.run_until_cancelled(self.serve_connection(stream, source, names, slot)).await;
+            let source = Source {
+                addr: source,
+                relay: Some(worker),
+            };
+            self.api
+                .stop
+                .run_until_cancelled(self.serve_connection(stream, source, names, slot))
+                .await;
         }
     }
 
-    async fn serve_connection<S>(&self, stream: S, source: Source, names: Vec<String>, slot: ConnectionSlot)
-    where
+    async fn serve_connection<S>(
+        &self,
+        stream: S,
+        source: Source,
+        names: Vec<String>,
+        slot: ConnectionSlot,
+    ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let authenticated = tokio::select! {
@@ -164,29 +190,45 @@ impl TlsServer {
         };
         drop(slot);
         let Ok(_permit) = self.authenticated.try_acquire() else {
-            let reason = format!("{MAX_CONNECTIONS} client connections are already open (MAX_CONNECTIONS)");
+            let reason =
+                format!("{MAX_CONNECTIONS} client connections are already open (MAX_CONNECTIONS)");
             return self.log_rejection(source, reason);
         };
         tracing::debug!(from = %source, client = client.name, "API client connected");
-        serve_client(self.api.clone(), tls, client, source, REVOCATION_CHECK_INTERVAL).await;
+        serve_client(
+            self.api.clone(),
+            tls,
+            client,
+            source,
+            REVOCATION_CHECK_INTERVAL,
+        )
+        .await;
     }
 
     /// Completes the handshake and checks that the client's key is listed. If it is not, the client
     /// gets the reason in response to its first request.
-    async fn authenticate<S>(&self, stream: S, names: Vec<String>) -> anyhow::Result<(TlsStream<S>, ClientIdentity)>
+    async fn authenticate<S>(
+        &self,
+        stream: S,
+        names: Vec<String>,
+    ) -> anyhow::Result<(TlsStream<S>, ClientIdentity)>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
         // A certificate costs about as much as the handshake, so each connection gets a new one. It
         // is therefore never expired, and always from the current CA.
-        let ca = cert::current_ca(&self.api).await.map_err(|error| anyhow!(error.body.message))?;
+        let ca = cert::current_ca(&self.api)
+            .await
+            .map_err(|error| anyhow!(error.body.message))?;
         let config = server_tls::api_config(&certs::issue_server(Some(&ca), names, wall_time())?)?;
         let tls = hello.into_stream(config).await?;
         let chain = tls.get_ref().1.peer_certificates();
         let client = chain.and_then(|chain| ClientIdentity::from_cert(chain.first()?));
         let client = client.context("not a client certificate")?;
-        let Err(error) = cert::role_of(&self.api, &client).await else { return Ok((tls, client)) };
+        let Err(error) = cert::role_of(&self.api, &client).await else {
+            return Ok((tls, client));
+        };
         let refuse = service_fn(|request: hyper::Request<Incoming>| {
             let error = error.clone();
             async move {
@@ -195,12 +237,20 @@ impl TlsServer {
             }
         });
         // The client may be gone.
-        let _ = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(tls), refuse).await;
+        let _ = http1::Builder::new()
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(tls), refuse)
+            .await;
         Err(anyhow!(error.body.message))
     }
 
     fn log_rejection(&self, source: Source, reason: impl Display) {
-        if self.log_throttle.lock().unwrap_or_else(PoisonError::into_inner).allow(Instant::now()) {
+        if self
+            .log_throttle
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .allow(Instant::now())
+        {
             tracing::info!(from = %source, "rejected an API connection: {reason}");
         }
     }
@@ -208,7 +258,11 @@ impl TlsServer {
 
 /// Returns the client's current role. A node that was demoted serves no client itself.
 async fn current_role(api: &Api, client: &ClientIdentity) -> Result<ClientRole, ApiError> {
-    if api.backend.is_worker() { Err(access::not_a_manager()) } else { cert::role_of(api, client).await }
+    if api.backend.is_worker() {
+        Err(access::not_a_manager())
+    } else {
+        cert::role_of(api, client).await
+    }
 }
 
 /// Serves one client until the connection and its upgraded streams have ended, its certificate is
@@ -233,17 +287,30 @@ pub(super) async fn serve_client<S>(
                 Ok(role) => role,
                 Err(failure) => return Ok::<_, Infallible>(failure.into_response()),
             };
-            let actor = Actor { client: client.name.clone(), source: source.to_string() };
+            let actor = Actor {
+                client: client.name.clone(),
+                source: source.to_string(),
+            };
             let mut request: Request = request.map(Body::new);
             request.extensions_mut().insert(upgrades);
-            request.extensions_mut().insert(ConnectInfo(Caller { actor, role, relay: source.relay }));
+            request.extensions_mut().insert(ConnectInfo(Caller {
+                actor,
+                role,
+                relay: source.relay,
+            }));
             Ok(router::handle_request(State(api), request).await)
         }
     });
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT);
     let serving = async {
-        if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).with_upgrades().await {
+        if let Err(error) = builder
+            .serve_connection(TokioIo::new(stream), service)
+            .with_upgrades()
+            .await
+        {
             tracing::debug!(client = client.name, %error, "API connection failed");
         }
         // Upgraded streams run in their own tasks. Each holds a clone of the tracker until it ends.
@@ -259,13 +326,21 @@ pub(super) async fn serve_client<S>(
 }
 
 /// Returns the reason once this node may no longer serve the client.
-async fn wait_for_loss_of_access(api: &Api, client: &ClientIdentity, check_interval: Duration) -> &'static str {
+async fn wait_for_loss_of_access(
+    api: &Api,
+    client: &ClientIdentity,
+    check_interval: Duration,
+) -> &'static str {
     loop {
         tokio::time::sleep(check_interval).await;
         if api.backend.is_worker() {
             return "this node is now a worker";
         }
-        if let Err(ApiError { status: StatusCode::FORBIDDEN, .. }) = cert::role_of(api, client).await {
+        if let Err(ApiError {
+            status: StatusCode::FORBIDDEN,
+            ..
+        }) = cert::role_of(api, client).await
+        {
             return "the client certificate was revoked or has expired";
         }
     }

@@ -50,7 +50,9 @@ pub enum BackupError {
     #[error("wrong key or passphrase")]
     WrongKey,
     /// The file is encrypted with a passphrase whose cost is above the limit.
-    #[error("the passphrase of this file needs more than 1 GiB of memory: encrypt it again with the age tool")]
+    #[error(
+        "the passphrase of this file needs more than 1 GiB of memory: encrypt it again with the age tool"
+    )]
     ExcessiveWork,
     /// The file fails authentication.
     #[error("the file is truncated or damaged")]
@@ -64,7 +66,9 @@ pub enum BackupError {
         column: usize,
     },
     /// A later release has written the file with this version.
-    #[error("the backup has version {0}, but this release reads only version {VERSION}: upgrade peer")]
+    #[error(
+        "the backup has version {0}, but this release reads only version {VERSION}: upgrade peer"
+    )]
     UnsupportedVersion(u32),
     /// The encryption failed.
     #[error("cannot encrypt the backup: {0}")]
@@ -80,13 +84,22 @@ pub struct Recipient {
 impl std::str::FromStr for Recipient {
     type Err = BackupError;
 
-    #[expect(deprecated, reason = "most installed versions of age-keygen generate only X25519 keys")]
+    #[expect(
+        deprecated,
+        reason = "most installed versions of age-keygen generate only X25519 keys"
+    )]
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let key: Box<dyn age::Recipient + Send + Sync> = match text.parse::<pq::Recipient>() {
             Ok(key) => Box::new(key),
-            Err(_) => Box::new(text.parse::<x25519::Recipient>().map_err(|_| BackupError::InvalidRecipient)?),
+            Err(_) => Box::new(
+                text.parse::<x25519::Recipient>()
+                    .map_err(|_| BackupError::InvalidRecipient)?,
+            ),
         };
-        Ok(Self { text: text.to_owned(), key })
+        Ok(Self {
+            text: text.to_owned(),
+            key,
+        })
     }
 }
 
@@ -103,14 +116,22 @@ impl DecryptionKey {
     /// Generates a key pair.
     pub fn generate() -> (Self, Recipient) {
         let identity = pq::Identity::generate();
-        let recipient = Recipient { text: identity.to_public().to_string(), key: Box::new(identity.to_public()) };
+        let recipient = Recipient {
+            text: identity.to_public().to_string(),
+            key: Box::new(identity.to_public()),
+        };
         (Self(vec![Box::new(identity)]), recipient)
     }
 
     /// Parses a file that `age-keygen` has written.
     pub fn from_identity_file(content: &[u8]) -> Result<Self, BackupError> {
-        let identities = age::IdentityFile::from_buffer(content).ok().and_then(|file| file.into_identities().ok());
-        identities.filter(|identities| !identities.is_empty()).map(Self).ok_or(BackupError::InvalidIdentity)
+        let identities = age::IdentityFile::from_buffer(content)
+            .ok()
+            .and_then(|file| file.into_identities().ok());
+        identities
+            .filter(|identities| !identities.is_empty())
+            .map(Self)
+            .ok_or(BackupError::InvalidIdentity)
     }
 
     /// Wraps a passphrase.
@@ -134,23 +155,42 @@ pub fn check_recipients(recipients: &[Recipient]) -> Result<(), BackupError> {
     if !(1..=MAX_RECIPIENTS).contains(&recipients.len()) {
         return Err(BackupError::RecipientCount);
     }
-    let post_quantum = recipients.iter().filter(|recipient| recipient.text.parse::<pq::Recipient>().is_ok()).count();
-    if [0, recipients.len()].contains(&post_quantum) { Ok(()) } else { Err(BackupError::MixedRecipients) }
+    let post_quantum = recipients
+        .iter()
+        .filter(|recipient| recipient.text.parse::<pq::Recipient>().is_ok())
+        .count();
+    if [0, recipients.len()].contains(&post_quantum) {
+        Ok(())
+    } else {
+        Err(BackupError::MixedRecipients)
+    }
 }
 
 /// Returns the file for `backup`. Each of the `recipients` can decrypt it.
 pub fn encrypt(backup: &Backup, recipients: &[Recipient]) -> Result<Vec<u8>, BackupError> {
     check_recipients(recipients)?;
-    encrypt_bytes(&encode(backup)?, recipients.iter().map(|recipient| recipient.key.as_ref() as &dyn age::Recipient))
+    encrypt_bytes(
+        &encode(backup)?,
+        recipients
+            .iter()
+            .map(|recipient| recipient.key.as_ref() as &dyn age::Recipient),
+    )
 }
 
 /// Decrypts `file` with `key`, and encrypts it again with `passphrase`. This takes about a second.
 ///
 /// A client uses it with a temporary key, so that the passphrase never reaches an agent.
-pub fn protect_with_passphrase(file: &[u8], key: &DecryptionKey, passphrase: String) -> Result<Vec<u8>, BackupError> {
+pub fn protect_with_passphrase(
+    file: &[u8],
+    key: &DecryptionKey,
+    passphrase: String,
+) -> Result<Vec<u8>, BackupError> {
     let mut recipient = scrypt::Recipient::new(SecretString::from(passphrase));
     recipient.set_work_factor(WORK_FACTOR);
-    encrypt_bytes(&decrypt_bytes(file, key)?, [&recipient as &dyn age::Recipient].into_iter())
+    encrypt_bytes(
+        &decrypt_bytes(file, key)?,
+        [&recipient as &dyn age::Recipient].into_iter(),
+    )
 }
 
 /// Returns true if `file` is encrypted with a passphrase, and false if it is encrypted to recipients.
@@ -164,20 +204,31 @@ pub fn decrypt(file: &[u8], key: &DecryptionKey) -> Result<Backup, BackupError> 
 }
 
 fn encode(backup: &Backup) -> Result<Vec<u8>, BackupError> {
-    serde_json::to_vec(&Payload { format: FORMAT.to_owned(), version: VERSION, backup }).map_err(encryption_error)
+    serde_json::to_vec(&Payload {
+        format: FORMAT.to_owned(),
+        version: VERSION,
+        backup,
+    })
+    .map_err(encryption_error)
 }
 
 fn decode(plaintext: &[u8]) -> Result<Backup, BackupError> {
     // The parser's message can quote the plaintext, so only its position is reported.
-    let malformed = |error: serde_json::Error| BackupError::Malformed { line: error.line(), column: error.column() };
-    let header: Payload<serde::de::IgnoredAny> = serde_json::from_slice(plaintext).map_err(malformed)?;
+    let malformed = |error: serde_json::Error| BackupError::Malformed {
+        line: error.line(),
+        column: error.column(),
+    };
+    let header: Payload<serde::de::IgnoredAny> =
+        serde_json::from_slice(plaintext).map_err(malformed)?;
     if header.format != FORMAT {
         return Err(BackupError::Malformed { line: 1, column: 1 });
     }
     if header.version != VERSION {
         return Err(BackupError::UnsupportedVersion(header.version));
     }
-    Ok(serde_json::from_slice::<Payload<Backup>>(plaintext).map_err(malformed)?.backup)
+    Ok(serde_json::from_slice::<Payload<Backup>>(plaintext)
+        .map_err(malformed)?
+        .backup)
 }
 
 fn encrypt_bytes<'a>(
@@ -185,10 +236,16 @@ fn encrypt_bytes<'a>(
     recipients: impl Iterator<Item = &'a dyn age::Recipient>,
 ) -> Result<Vec<u8>, BackupError> {
     let encryptor = Encryptor::with_recipients(recipients).map_err(encryption_error)?;
-    let mut writer = encryptor.wrap_output(Vec::new()).map_err(encryption_error)?;
+    let mut writer = encryptor
+        .wrap_output(Vec::new())
+        .map_err(encryption_error)?;
     writer.write_all(plaintext).map_err(encryption_error)?;
     let file = writer.finish().map_err(encryption_error)?;
-    if file.len() > MAX_BACKUP_BYTES { Err(BackupError::TooLarge) } else { Ok(file) }
+    if file.len() > MAX_BACKUP_BYTES {
+        Err(BackupError::TooLarge)
+    } else {
+        Ok(file)
+    }
 }
 
 fn encryption_error(error: impl ToString) -> BackupError {
@@ -203,14 +260,21 @@ fn read_header(file: &[u8]) -> Result<Decryptor<&[u8]>, BackupError> {
 }
 
 fn decrypt_bytes(file: &[u8], key: &DecryptionKey) -> Result<Vec<u8>, BackupError> {
-    let identities = key.0.iter().map(|identity| identity.as_ref() as &dyn age::Identity);
-    let mut reader = read_header(file)?.decrypt(identities).map_err(|error| match error {
-        DecryptError::NoMatchingKeys | DecryptError::DecryptionFailed => BackupError::WrongKey,
-        DecryptError::ExcessiveWork { .. } => BackupError::ExcessiveWork,
-        _ => BackupError::Damaged,
-    })?;
+    let identities = key
+        .0
+        .iter()
+        .map(|identity| identity.as_ref() as &dyn age::Identity);
+    let mut reader = read_header(file)?
+        .decrypt(identities)
+        .map_err(|error| match error {
+            DecryptError::NoMatchingKeys | DecryptError::DecryptionFailed => BackupError::WrongKey,
+            DecryptError::ExcessiveWork { .. } => BackupError::ExcessiveWork,
+            _ => BackupError::Damaged,
+        })?;
     let mut plaintext = Vec::new();
-    reader.read_to_end(&mut plaintext).map_err(|_| BackupError::Damaged)?;
+    reader
+        .read_to_end(&mut plaintext)
+        .map_err(|_| BackupError::Damaged)?;
     Ok(plaintext)
 }
 

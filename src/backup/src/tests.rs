@@ -19,9 +19,18 @@ fn sample(secret: Vec<u8>) -> Backup {
     let (created, updated) = (WallTime(1_000), WallTime(2_000));
     let object = |kind, name: &str, data| {
         let spec_json = format!(r#"{{"Name":"{name}"}}"#);
-        BackupObject { kind, spec_json, data, created, updated }
+        BackupObject {
+            kind,
+            spec_json,
+            data,
+            created,
+            updated,
+        }
     };
-    let id = RevisionId { hlc: Hlc::new(updated, 2), author: node };
+    let id = RevisionId {
+        hlc: Hlc::new(updated, 2),
+        author: node,
+    };
     let service = Service {
         id: ServiceId::from_name(cluster, "web"),
         name: "web".into(),
@@ -33,8 +42,17 @@ fn sample(secret: Vec<u8>) -> Backup {
         rolled_back: true,
         ports: peer_model::spec::parse(SPEC).unwrap().ports,
     };
-    let author = Some(Actor { client: "ann".into(), source: "192.0.2.1:4000".into() });
-    let revision = BackupRevision { id, spec_json: SPEC.into(), registry_auth: Some("auth".into()), created, author };
+    let author = Some(Actor {
+        client: "ann".into(),
+        source: "192.0.2.1:4000".into(),
+    });
+    let revision = BackupRevision {
+        id,
+        spec_json: SPEC.into(),
+        registry_auth: Some("auth".into()),
+        created,
+        author,
+    };
     let former = FormerNode {
         hostname: "node1".into(),
         was_worker: true,
@@ -52,12 +70,21 @@ fn sample(secret: Vec<u8>) -> Backup {
             encrypted: true,
             direct_ports: false,
         },
-        swarm_settings: Some(SwarmSettings { spec_json: "{}".into(), data_path_port: 4_789 }),
+        swarm_settings: Some(SwarmSettings {
+            spec_json: "{}".into(),
+            data_path_port: 4_789,
+        }),
         task_history: 6,
         rebalance_policy: RebalancePolicy::Even,
         ingress: BackupIngress::Custom(object(ObjectKind::Network, "edge", Vec::new())),
-        objects: vec![object(ObjectKind::Secret, "password", secret), object(ObjectKind::Config, "motd", vec![0, 255])],
-        services: vec![BackupService { service, revisions: vec![revision] }],
+        objects: vec![
+            object(ObjectKind::Secret, "password", secret),
+            object(ObjectKind::Config, "motd", vec![0, 255]),
+        ],
+        services: vec![BackupService {
+            service,
+            revisions: vec![revision],
+        }],
         nodes: [(node, former)].into(),
         volumes: [("data".into(), node)].into(),
     }
@@ -67,13 +94,16 @@ fn sample(secret: Vec<u8>) -> Backup {
 fn plaintext_matches_golden_text() {
     let backup = sample(b"s3cret".to_vec());
     let plaintext = encode(&backup).unwrap();
-    peer_golden::check("backup.txt", |golden| golden.text("version-1", str::from_utf8(&plaintext).unwrap()));
+    peer_golden::check("backup.txt", |golden| {
+        golden.text("version-1", str::from_utf8(&plaintext).unwrap())
+    });
     assert_eq!(decode(&plaintext), Ok(backup));
 }
 
 #[test]
 fn each_recipient_decrypts_and_other_key_does_not() {
-    let (backup, [first, second, other]) = (sample(vec![1]), [(); 3].map(|()| DecryptionKey::generate()));
+    let (backup, [first, second, other]) =
+        (sample(vec![1]), [(); 3].map(|()| DecryptionKey::generate()));
     let file = encrypt(&backup, &[first.1, second.1]).unwrap();
     assert_eq!(needs_passphrase(&file), Ok(false));
     assert_eq!(decrypt(&file, &first.0), Ok(backup.clone()));
@@ -89,7 +119,14 @@ fn truncated_or_changed_file_is_rejected() {
     let (backup, (key, recipient)) = (sample(vec![7; 60_000]), DecryptionKey::generate());
     let file = encrypt(&backup, &[recipient]).unwrap();
     let end_of_header = file.len() - encode(&backup).unwrap().len() - 2 * 16;
-    for length in [0, 10, end_of_header - 20, end_of_header, end_of_header + CHUNK_BYTES, file.len() - 1] {
+    for length in [
+        0,
+        10,
+        end_of_header - 20,
+        end_of_header,
+        end_of_header + CHUNK_BYTES,
+        file.len() - 1,
+    ] {
         let error = decrypt(&file[..length], &key).unwrap_err();
         assert!(error.to_string().contains("truncated"), "{length}: {error}");
     }
@@ -102,8 +139,14 @@ fn truncated_or_changed_file_is_rejected() {
 fn later_version_and_other_content_are_rejected_without_quoting_them() {
     let later = br#"{"format":"peer backup","version":2,"backup":{"new":1}}"#;
     assert_eq!(decode(later), Err(BackupError::UnsupportedVersion(2)));
-    for plaintext in ["s3cret", r#"{"format":"peer backup","version":1,"backup":"s3cret"}"#] {
+    for plaintext in [
+        "s3cret",
+        r#"{"format":"peer backup","version":1,"backup":"s3cret"}"#,
+    ] {
         let error = decode(plaintext.as_bytes()).unwrap_err();
-        assert!(matches!(error, BackupError::Malformed { .. }) && !error.to_string().contains("s3cret"), "{error}");
+        assert!(
+            matches!(error, BackupError::Malformed { .. }) && !error.to_string().contains("s3cret"),
+            "{error}"
+        );
     }
 }

@@ -49,12 +49,18 @@ enum FilterError {
 /// more likely a misspelled level.
 fn parse_filter(text: &str) -> Result<String, FilterError> {
     for directive in text.split(',') {
-        let level = directive.rsplit_once('=').map_or(directive, |(_, level)| level);
+        let level = directive
+            .rsplit_once('=')
+            .map_or(directive, |(_, level)| level);
         if !LEVELS.contains(&level.trim().to_ascii_lowercase().as_str()) {
-            return Err(FilterError::UnknownLevel { directive: directive.to_owned() });
+            return Err(FilterError::UnknownLevel {
+                directive: directive.to_owned(),
+            });
         }
     }
-    EnvFilter::try_new(text).map(|_| text.to_owned()).map_err(FilterError::Syntax)
+    EnvFilter::try_new(text)
+        .map(|_| text.to_owned())
+        .map_err(FilterError::Syntax)
 }
 
 /// Limits a bare `info` or `warn` to peer's own crates. Libraries then log only errors, unless a
@@ -65,7 +71,11 @@ fn silence_libraries(directives: &str) -> String {
         level @ ("info" | "warn") => format!("error,peer={level}"),
         _ => directive.to_owned(),
     };
-    directives.split(',').map(limit).collect::<Vec<_>>().join(",")
+    directives
+        .split(',')
+        .map(limit)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Adds names to the ids in a log line and writes it to stderr. Each write must be a whole line.
@@ -78,7 +88,9 @@ impl Write for NamingWriter {
             LogFormat::Text => log_names::annotate_text(&line),
             LogFormat::Json => log_names::annotate_json(&line),
         };
-        io::stderr().write_all(line.as_bytes()).map(|()| bytes.len())
+        io::stderr()
+            .write_all(line.as_bytes())
+            .map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -92,7 +104,11 @@ impl Write for NamingWriter {
 /// logs omit timestamps under systemd, because the journal adds its own.
 pub fn log_to_stderr(args: &LogArgs, default: &str) {
     let directives = args.log_level.clone();
-    let directives = directives.or_else(|| std::env::var("PEER_LOG").or_else(|_| std::env::var("RUST_LOG")).ok());
+    let directives = directives.or_else(|| {
+        std::env::var("PEER_LOG")
+            .or_else(|_| std::env::var("RUST_LOG"))
+            .ok()
+    });
     let filter = EnvFilter::try_new(silence_libraries(directives.as_deref().unwrap_or(default)))
         .unwrap_or_else(|_| EnvFilter::new(silence_libraries(default)));
     let format = args.log_format;
@@ -103,7 +119,12 @@ pub fn log_to_stderr(args: &LogArgs, default: &str) {
         .log_internal_errors(false);
     // This fails only if a subscriber is already installed, which then stays in use.
     let _ = match args.log_format {
-        LogFormat::Json => builder.json().flatten_event(true).with_current_span(false).with_span_list(true).try_init(),
+        LogFormat::Json => builder
+            .json()
+            .flatten_event(true)
+            .with_current_span(false)
+            .with_span_list(true)
+            .try_init(),
         LogFormat::Text => {
             let ansi = std::io::stderr().is_terminal() && colours_enabled();
             let builder = builder.with_ansi(ansi).with_target(false);
@@ -123,10 +144,15 @@ mod tests {
     #[test]
     fn library_warnings_are_logged_only_on_request() {
         let enabled = |directives: &str| {
-            let subscriber = tracing_subscriber::fmt().with_env_filter(silence_libraries(directives)).finish();
+            let subscriber = tracing_subscriber::fmt()
+                .with_env_filter(silence_libraries(directives))
+                .finish();
             tracing::subscriber::with_default(subscriber, || {
                 let own = tracing::enabled!(target: "peer_agent::run", tracing::Level::INFO);
-                (own, tracing::enabled!(target: "quinn_udp", tracing::Level::WARN))
+                (
+                    own,
+                    tracing::enabled!(target: "quinn_udp", tracing::Level::WARN),
+                )
             })
         };
         assert_eq!(enabled("info"), (true, false));
@@ -137,11 +163,22 @@ mod tests {
 
     #[test]
     fn filter_accepts_module_levels_and_rejects_typos() {
-        for text in ["debug", "info,peer_core=debug", "off", "warn,peer_transport=trace,quinn=off"] {
+        for text in [
+            "debug",
+            "info,peer_core=debug",
+            "off",
+            "warn,peer_transport=trace,quinn=off",
+        ] {
             assert_eq!(parse_filter(text).unwrap(), text);
         }
         for text in ["verbose", "info,peer_core", "peer=loud", ""] {
-            assert!(parse_filter(text).unwrap_err().to_string().contains("expected off, error"), "{text}");
+            assert!(
+                parse_filter(text)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("expected off, error"),
+                "{text}"
+            );
         }
     }
 }

@@ -3,7 +3,11 @@
 //! This crate holds the commands that run agents: [`start`] runs one agent, and [`demo`] runs a
 //! cluster on the local machine. Both set up their log with [`logging`]. An agent runs [`net`] as
 //! its network daemon. All other commands are clients of the HTTP API and live in [`peer_cli`].
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 #[cfg(test)]
 #[path = "../../../tests/book/syntax.rs"]
@@ -33,8 +37,13 @@ fn main() -> ExitCode {
         LocalCommand::Greeter(args) => demo::run_greeter(&args),
         LocalCommand::Net(net::NetArgs {}) => net::run(),
     };
-    let check_machine: peer_cli::MachineCheck =
-        |options| Box::pin(peer_agent::check_machine(options.data_dir, options.engine, options.is_port_unused));
+    let check_machine: peer_cli::MachineCheck = |options| {
+        Box::pin(peer_agent::check_machine(
+            options.data_dir,
+            options.engine,
+            options.is_port_unused,
+        ))
+    };
     match peer_cli::run(std::env::args_os(), run_local, check_machine) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -57,8 +66,15 @@ mod tests {
     fn every_command_shows_examples() {
         fn walk(command: &clap::Command) {
             if !command.has_subcommands() {
-                let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-                assert!(help.starts_with("Examples:\n"), "{} has no examples", command.get_name());
+                let help = command
+                    .get_after_help()
+                    .map(ToString::to_string)
+                    .unwrap_or_default();
+                assert!(
+                    help.starts_with("Examples:\n"),
+                    "{} has no examples",
+                    command.get_name()
+                );
             }
             command.get_subcommands().for_each(walk);
         }

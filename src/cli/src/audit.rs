@@ -34,27 +34,72 @@ pub struct AuditArgs {
     list: ListArgs,
 }
 
-const HEADER: [&str; 8] = ["TIME", "CLIENT", "SOURCE", "NODE", "ACTION", "OBJECT", "REVISION", "OUTCOME"];
-const FIELDS: [&str; 8] = ["Time", "Client", "Source", "Node", "Action", "Object", "Revision", "Outcome"];
+const HEADER: [&str; 8] = [
+    "TIME", "CLIENT", "SOURCE", "NODE", "ACTION", "OBJECT", "REVISION", "OUTCOME",
+];
+const FIELDS: [&str; 8] = [
+    "Time", "Client", "Source", "Node", "Action", "Object", "Revision", "Outcome",
+];
 
 /// Runs `peer audit`.
-pub async fn audit(args: &AuditArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn audit(
+    args: &AuditArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let mut filters = args.list.filter.clone();
-    filters.extend(args.objects.iter().map(|name| ("object".to_owned(), name.clone())));
-    let (filters, since) = (encode_filters(&filters), args.since.map(|since| since.to_unix_seconds(console.now())));
+    filters.extend(
+        args.objects
+            .iter()
+            .map(|name| ("object".to_owned(), name.clone())),
+    );
+    let (filters, since) = (
+        encode_filters(&filters),
+        args.since.map(|since| since.to_unix_seconds(console.now())),
+    );
     let candidates = [("filters", filters.as_deref()), ("since", since.as_deref())];
-    let parameters: Vec<(&str, &str)> = candidates.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+    let parameters: Vec<(&str, &str)> = candidates
+        .into_iter()
+        .filter_map(|(key, value)| Some((key, value?)))
+        .collect();
     let entries: Vec<AuditEntry> = client.get(&with_query("/peer/audit", &parameters)).await?;
-    list::print_rows(&args.list, &HEADER, entries.into_iter().map(row).collect(), console)
+    list::print_rows(
+        &args.list,
+        &HEADER,
+        entries.into_iter().map(row).collect(),
+        console,
+    )
 }
 
 fn row(entry: AuditEntry) -> Row {
-    let AuditEntry { id, time, client, source, node_id, hostname, action, object, revision, outcome } = entry;
-    let revision = revision.map(|number| number.to_string()).unwrap_or_default();
-    let seconds = time.split_once('.').map_or_else(|| time.clone(), |(seconds, _)| format!("{seconds}Z"));
-    let mut row =
-        Row::new(id.clone(), &FIELDS, vec![seconds, client, source, hostname, action, object, revision, outcome]);
-    row.fields
-        .extend([("ID", id), ("NodeID", node_id), ("Time", time)].map(|(key, text)| (key.to_owned(), text.into())));
+    let AuditEntry {
+        id,
+        time,
+        client,
+        source,
+        node_id,
+        hostname,
+        action,
+        object,
+        revision,
+        outcome,
+    } = entry;
+    let revision = revision
+        .map(|number| number.to_string())
+        .unwrap_or_default();
+    let seconds = time
+        .split_once('.')
+        .map_or_else(|| time.clone(), |(seconds, _)| format!("{seconds}Z"));
+    let mut row = Row::new(
+        id.clone(),
+        &FIELDS,
+        vec![
+            seconds, client, source, hostname, action, object, revision, outcome,
+        ],
+    );
+    row.fields.extend(
+        [("ID", id), ("NodeID", node_id), ("Time", time)]
+            .map(|(key, text)| (key.to_owned(), text.into())),
+    );
     row
 }

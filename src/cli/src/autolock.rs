@@ -48,14 +48,24 @@ pub struct UnlockKeyArgs {
 
 /// Runs `peer unlock`.
 pub async fn unlock(client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let line = read_key(console).map_err(|error| CliError::new(format!("cannot read the unlock key: {error}")))?;
+    let line = read_key(console)
+        .map_err(|error| CliError::new(format!("cannot read the unlock key: {error}")))?;
     if line.as_bytes().last() == Some(&INTERRUPT) {
         return Err(CliError::interrupted());
     }
-    let request = UnlockRequest { unlock_key: line.trim().to_owned() };
-    let _: EmptyResponse = client.post("/swarm/unlock", &request).await.map_err(|error| {
-        if error.is(ErrorCode::InvalidArgument) { CliError::from(error).hint(WRONG_KEY_HINT) } else { error.into() }
-    })?;
+    let request = UnlockRequest {
+        unlock_key: line.trim().to_owned(),
+    };
+    let _: EmptyResponse = client
+        .post("/swarm/unlock", &request)
+        .await
+        .map_err(|error| {
+            if error.is(ErrorCode::InvalidArgument) {
+                CliError::from(error).hint(WRONG_KEY_HINT)
+            } else {
+                error.into()
+            }
+        })?;
     console.line("This node is unlocked.")
 }
 
@@ -68,18 +78,27 @@ fn read_key(console: &mut Console) -> io::Result<String> {
     };
     // Ctrl-C ends the line instead of the process, so that the terminal is always restored.
     let mut hidden = original.clone();
-    hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
+    hidden
+        .local_modes
+        .remove(LocalModes::ECHO | LocalModes::ISIG);
     hidden.special_codes[SpecialCodeIndex::VEOL] = INTERRUPT;
     tcsetattr(&stdin, OptionalActions::Now, &hidden)?;
     console.print_to_err("Enter the unlock key: ");
-    let result = stdin.lock().fill_buf().map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+    let result = stdin
+        .lock()
+        .fill_buf()
+        .map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     console.print_to_err("\n");
     tcsetattr(&stdin, OptionalActions::Now, &original)?;
     result
 }
 
 /// Runs `peer unlock-key`.
-pub async fn unlock_key(args: &UnlockKeyArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn unlock_key(
+    args: &UnlockKeyArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     if args.rotate {
         let response: UpdateResponse = client.post_empty("/peer/unlock-key/rotate").await?;
         console.print_warnings(&response.warnings);
@@ -105,7 +124,8 @@ pub async fn print_key(client: &Client, console: &mut Console) -> Result<(), Cli
 async fn fetch_key(client: &Client) -> Result<String, CliError> {
     let UnlockKeyResponse { unlock_key } = client.get("/swarm/unlockkey").await?;
     if unlock_key.is_empty() {
-        return Err(CliError::new("no unlock key is set").hint("turn autolock on: peer cluster settings --autolock on"));
+        return Err(CliError::new("no unlock key is set")
+            .hint("turn autolock on: peer cluster settings --autolock on"));
     }
     Ok(unlock_key)
 }

@@ -45,10 +45,18 @@ pub struct BackupArgs {
 }
 
 /// Runs `peer cluster backup`.
-pub async fn backup(args: &BackupArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn backup(
+    args: &BackupArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     // The error omits the value, which could be a private key.
-    let parse = |text: &String| text.parse().map_err(|error| CliError::usage(format!("--recipient: {error}")));
-    let mut recipients: Vec<Recipient> = args.recipient.iter().map(parse).collect::<Result<_, _>>()?;
+    let parse = |text: &String| {
+        text.parse()
+            .map_err(|error| CliError::usage(format!("--recipient: {error}")))
+    };
+    let mut recipients: Vec<Recipient> =
+        args.recipient.iter().map(parse).collect::<Result<_, _>>()?;
     let output_error = |error: io::Error| file_error("--output", &args.output, error);
     let directory = output_directory(&args.output).map_err(output_error)?;
     let with_passphrase = if recipients.is_empty() {
@@ -59,16 +67,29 @@ pub async fn backup(args: &BackupArgs, client: &Client, console: &mut Console) -
         None
     };
     let mut temporary = tempfile::NamedTempFile::new_in(directory).map_err(output_error)?;
-    let request = BackupRequest { recipients: recipients.iter().map(Recipient::to_string).collect() };
+    let request = BackupRequest {
+        recipients: recipients.iter().map(Recipient::to_string).collect(),
+    };
     let response: BackupResponse = client.post("/peer/backup", &request).await?;
-    let invalid = |error: &dyn Display| CliError::new(format!("invalid backup from the agent: {error}"));
-    let mut file = STANDARD.decode(&response.data).map_err(|error| invalid(&error))?;
+    let invalid =
+        |error: &dyn Display| CliError::new(format!("invalid backup from the agent: {error}"));
+    let mut file = STANDARD
+        .decode(&response.data)
+        .map_err(|error| invalid(&error))?;
     if let Some((key, passphrase)) = with_passphrase {
-        file = peer_backup::protect_with_passphrase(&file, &key, passphrase).map_err(|error| invalid(&error))?;
+        file = peer_backup::protect_with_passphrase(&file, &key, passphrase)
+            .map_err(|error| invalid(&error))?;
     }
-    temporary.write_all(&file).and_then(|()| temporary.as_file().sync_all()).map_err(output_error)?;
-    temporary.persist(&args.output).map_err(|error| output_error(error.error))?;
-    File::open(directory).and_then(|directory| directory.sync_all()).map_err(output_error)?;
+    temporary
+        .write_all(&file)
+        .and_then(|()| temporary.as_file().sync_all())
+        .map_err(output_error)?;
+    temporary
+        .persist(&args.output)
+        .map_err(|error| output_error(error.error))?;
+    File::open(directory)
+        .and_then(|directory| directory.sync_all())
+        .map_err(output_error)?;
     console.print_warnings(&response.warnings);
     console.line(&format!("{}: {}", args.output.display(), response.summary))
 }
@@ -76,10 +97,17 @@ pub async fn backup(args: &BackupArgs, client: &Client, console: &mut Console) -
 /// Returns the directory of `path`. Fails if renaming a file to `path` would replace a device or a
 /// link, such as `/dev/stdout`.
 fn output_directory(path: &Path) -> io::Result<&Path> {
-    if path == Path::new("-") || path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
+    if path == Path::new("-")
+        || path
+            .symlink_metadata()
+            .is_ok_and(|metadata| !metadata.is_file())
+    {
         return Err(io::Error::other("expected the path of a regular file"));
     }
-    Ok(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+    Ok(path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new(".")))
 }
 
 /// The flags of `peer start` that create a cluster from a backup.
@@ -92,7 +120,12 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "FILE", requires = "restore")]
     restore_identity: Option<PathBuf>,
     /// Decrypt the backup with the passphrase in the first line of this file (default: prompt)
-    #[arg(long, value_name = "FILE", requires = "restore", conflicts_with = "restore_identity")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "restore",
+        conflicts_with = "restore_identity"
+    )]
     restore_passphrase_file: Option<PathBuf>,
 }
 
@@ -102,14 +135,21 @@ impl RestoreArgs {
         let error = |error| file_error("--restore", path, error);
         let file = read_file("--restore", path, MAX_BACKUP_BYTES)?;
         let needs_passphrase = peer_backup::needs_passphrase(&file).map_err(error)?;
-        let key = match (needs_passphrase, &self.restore_identity, &self.restore_passphrase_file) {
+        let key = match (
+            needs_passphrase,
+            &self.restore_identity,
+            &self.restore_passphrase_file,
+        ) {
             (false, Some(keys), _) => {
                 let content = read_file("--restore-identity", keys, MAX_KEY_FILE_BYTES)?;
-                DecryptionKey::from_identity_file(&content).map_err(|e| file_error("--restore-identity", keys, e))?
+                DecryptionKey::from_identity_file(&content)
+                    .map_err(|e| file_error("--restore-identity", keys, e))?
             }
             (false, None, _) => {
-                return Err(file_error("--restore", path, "the backup is encrypted to a key")
-                    .hint("add the file with that key: --restore-identity FILE"));
+                return Err(
+                    file_error("--restore", path, "the backup is encrypted to a key")
+                        .hint("add the file with that key: --restore-identity FILE"),
+                );
             }
             (true, Some(_), _) => {
                 return Err(file_error("--restore", path, "the backup is encrypted with a passphrase")
@@ -118,9 +158,10 @@ impl RestoreArgs {
             (true, None, Some(file)) => {
                 DecryptionKey::from_passphrase(read_passphrase("--restore-passphrase-file", file)?)
             }
-            (true, None, None) => {
-                DecryptionKey::from_passphrase(prompt("Passphrase of the backup: ", "--restore-passphrase-file")?)
-            }
+            (true, None, None) => DecryptionKey::from_passphrase(prompt(
+                "Passphrase of the backup: ",
+                "--restore-passphrase-file",
+            )?),
         };
         peer_backup::decrypt(&file, &key).map_err(error)
     }
@@ -132,9 +173,14 @@ fn file_error(flag: &str, path: &Path, reason: impl Display) -> CliError {
 
 fn read_file(flag: &str, path: &Path, max_bytes: usize) -> Result<Vec<u8>, CliError> {
     let mut content = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut content));
+    let read =
+        File::open(path).and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut content));
     if read.map_err(|error| file_error(flag, path, error))? > max_bytes {
-        return Err(file_error(flag, path, format!("the file is larger than the limit of {max_bytes} bytes")));
+        return Err(file_error(
+            flag,
+            path,
+            format!("the file is larger than the limit of {max_bytes} bytes"),
+        ));
     }
     Ok(content)
 }
@@ -142,7 +188,8 @@ fn read_file(flag: &str, path: &Path, max_bytes: usize) -> Result<Vec<u8>, CliEr
 fn read_passphrase(flag: &str, path: &Path) -> Result<String, CliError> {
     let text = String::from_utf8(read_file(flag, path, MAX_KEY_FILE_BYTES)?).unwrap_or_default();
     let line = text.lines().next().filter(|line| !line.is_empty());
-    line.map(str::to_owned).ok_or_else(|| file_error(flag, path, "expected a passphrase in the first line"))
+    line.map(str::to_owned)
+        .ok_or_else(|| file_error(flag, path, "expected a passphrase in the first line"))
 }
 
 /// Reads the passphrase of a new backup from `file`, or twice from the terminal.
@@ -162,8 +209,10 @@ fn new_passphrase(file: Option<&Path>) -> Result<String, CliError> {
 fn prompt(question: &str, flags: &str) -> Result<String, CliError> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
-        return Err(CliError::usage("a passphrase is required, but standard input is not a terminal")
-            .hint(format!("add {flags}")));
+        return Err(CliError::usage(
+            "a passphrase is required, but standard input is not a terminal",
+        )
+        .hint(format!("add {flags}")));
     }
     let read = || {
         let original = tcgetattr(&stdin)?;
@@ -171,11 +220,20 @@ fn prompt(question: &str, flags: &str) -> Result<String, CliError> {
         hidden.local_modes = (original.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
         tcsetattr(&stdin, OptionalActions::Now, &hidden)?;
         let mut line = String::new();
-        let result = io::stderr().write_all(question.as_bytes()).and_then(|()| stdin.read_line(&mut line));
+        let result = io::stderr()
+            .write_all(question.as_bytes())
+            .and_then(|()| stdin.read_line(&mut line));
         tcsetattr(&stdin, OptionalActions::Now, &original)?;
         result.map(|_| line)
     };
-    let line = read().map_err(|error: io::Error| CliError::new(format!("cannot read the passphrase: {error}")))?;
-    let passphrase = line.lines().next().filter(|passphrase| !passphrase.is_empty());
-    passphrase.map(str::to_owned).ok_or_else(|| CliError::usage("the passphrase is empty"))
+    let line = read().map_err(|error: io::Error| {
+        CliError::new(format!("cannot read the passphrase: {error}"))
+    })?;
+    let passphrase = line
+        .lines()
+        .next()
+        .filter(|passphrase| !passphrase.is_empty());
+    passphrase
+        .map(str::to_owned)
+        .ok_or_else(|| CliError::usage("the passphrase is empty"))
 }

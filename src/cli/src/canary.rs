@@ -8,18 +8,24 @@ use std::time::Duration;
 
 /// Returns the service's canary release if it is in progress.
 pub fn active(service: &Service) -> Option<&CanaryStatus> {
-    service.peer_canary.as_ref().filter(|canary| is_active(canary))
+    service
+        .peer_canary
+        .as_ref()
+        .filter(|canary| is_active(canary))
 }
 
 /// Returns the release that is in progress, or that ended during the service's latest rollout.
 pub fn of_latest_rollout(service: &Service) -> Option<&CanaryStatus> {
     let time = |text: &str| text.parse::<Timestamp>().ok();
-    let started = service.update_status.as_ref().and_then(|update| time(update.started_at.as_deref()?));
-    let has_ended_since = |canary: &CanaryStatus| started.is_some() && time(&canary.since) >= started;
-    service
-        .peer_canary
+    let started = service
+        .update_status
         .as_ref()
-        .filter(|canary| is_active(canary) || canary.state != "superseded" && has_ended_since(canary))
+        .and_then(|update| time(update.started_at.as_deref()?));
+    let has_ended_since =
+        |canary: &CanaryStatus| started.is_some() && time(&canary.since) >= started;
+    service.peer_canary.as_ref().filter(|canary| {
+        is_active(canary) || canary.state != "superseded" && has_ended_since(canary)
+    })
 }
 
 /// Returns true if the release has not ended.
@@ -34,12 +40,19 @@ pub fn is_waiting(canary: &CanaryStatus) -> bool {
 
 /// Returns true if the analysis has rejected the release.
 pub fn is_worse(canary: &CanaryStatus) -> bool {
-    matches!(canary.verdict.as_str(), "more_errors" | "slower" | "more_failed_connections")
+    matches!(
+        canary.verdict.as_str(),
+        "more_errors" | "slower" | "more_failed_connections"
+    )
 }
 
 /// Returns a label for a table, such as `canary 10%` or `canary rolled back`.
 pub fn label(canary: &CanaryStatus) -> String {
-    if is_active(canary) { format!("canary {}%", canary.percent) } else { format!("canary {}", state(canary, None)) }
+    if is_active(canary) {
+        format!("canary {}%", canary.percent)
+    } else {
+        format!("canary {}", state(canary, None))
+    }
 }
 
 /// Returns the label and the verdict. A verdict that did not decide the release is in parentheses.
@@ -58,15 +71,29 @@ pub fn state(canary: &CanaryStatus, now: Option<Timestamp>) -> String {
     let Some(step) = canary.steps.get(canary.step).filter(|_| is_active(canary)) else {
         return canary.state.replace('_', " ");
     };
-    let (position, percent) = (format!("step {} of {}", canary.step + 1, canary.steps.len()), canary.percent);
+    let (position, percent) = (
+        format!("step {} of {}", canary.step + 1, canary.steps.len()),
+        canary.percent,
+    );
     let end = match (canary.state.as_str(), step.duration, now) {
-        ("starting", ..) => return format!("{position}, starting the tasks for {}% of the traffic", step.percent),
+        ("starting", ..) => {
+            return format!(
+                "{position}, starting the tasks for {}% of the traffic",
+                step.percent
+            );
+        }
         ("waiting", ..) => ", waiting for promotion".to_owned(),
         (_, None, _) => String::new(),
         (_, Some(nanos), None) => format!(" for {}", format_duration(nanos)),
         (_, Some(nanos), Some(now)) => {
             let elapsed = units::age(&canary.since, now).unwrap_or_default();
-            format!(", {}s left", Duration::from_nanos(nanos).saturating_sub(elapsed).as_millis().div_ceil(1_000))
+            format!(
+                ", {}s left",
+                Duration::from_nanos(nanos)
+                    .saturating_sub(elapsed)
+                    .as_millis()
+                    .div_ceil(1_000)
+            )
         }
     };
     format!("{position}, {percent}% of the traffic{end}")
@@ -83,11 +110,19 @@ pub fn steps(canary: &CanaryStatus) -> String {
 
 /// Describes the traffic of one revision.
 pub fn traffic(traffic: &RevisionTraffic) -> String {
-    let RevisionTraffic { total, failed, median_ms, p95_ms } = *traffic;
+    let RevisionTraffic {
+        total,
+        failed,
+        median_ms,
+        p95_ms,
+    } = *traffic;
     if total == 0 {
         return "no traffic yet".to_owned();
     }
-    let counts = format!("{failed} of {total} failed ({:.1}%)", 100.0 * failed as f64 / total as f64);
+    let counts = format!(
+        "{failed} of {total} failed ({:.1}%)",
+        100.0 * failed as f64 / total as f64
+    );
     match median_ms.zip(p95_ms) {
         Some((median, p95)) => format!("{counts}, median {median:.1} ms, p95 {p95:.1} ms"),
         None => counts,
@@ -96,7 +131,11 @@ pub fn traffic(traffic: &RevisionTraffic) -> String {
 
 /// Returns the sentence that explains the verdict, or the verdict alone before the first analysis.
 pub fn verdict(canary: &CanaryStatus) -> String {
-    if canary.summary.is_empty() { canary.verdict.replace('_', " ") } else { canary.summary.clone() }
+    if canary.summary.is_empty() {
+        canary.verdict.replace('_', " ")
+    } else {
+        canary.summary.clone()
+    }
 }
 
 #[cfg(test)]
@@ -108,11 +147,21 @@ mod tests {
     #[test]
     fn timed_step_counts_down_only_with_a_clock() {
         let steps = json!([{ "Percent": 10, "Duration": 60_000_000_000u64 }, { "Percent": 50 }]);
-        let canary =
-            from_json(json!({ "State": "running", "Percent": 10, "Since": "2026-11-22T20:35:00Z", "Steps": steps }));
+        let canary = from_json(
+            json!({ "State": "running", "Percent": 10, "Since": "2026-11-22T20:35:00Z", "Steps": steps }),
+        );
         let at = |time: &str| state(&canary, time.parse().ok());
-        assert_eq!(state(&canary, None), "step 1 of 2, 10% of the traffic for 1m0s");
-        assert_eq!(at("2026-11-22T20:35:18Z"), "step 1 of 2, 10% of the traffic, 42s left");
-        assert_eq!(at("2026-11-22T20:45:00Z"), "step 1 of 2, 10% of the traffic, 0s left");
+        assert_eq!(
+            state(&canary, None),
+            "step 1 of 2, 10% of the traffic for 1m0s"
+        );
+        assert_eq!(
+            at("2026-11-22T20:35:18Z"),
+            "step 1 of 2, 10% of the traffic, 42s left"
+        );
+        assert_eq!(
+            at("2026-11-22T20:45:00Z"),
+            "step 1 of 2, 10% of the traffic, 0s left"
+        );
     }
 }

@@ -6,7 +6,9 @@ use super::error::CliError;
 use super::list::{self, ListArgs, Row};
 use super::units;
 use clap::{Args, Subcommand};
-use peer_api_types::{ClientCert, ErrorBody, IssueCertRequest, IssueCertResponse, UpdateResponse, percent_encode};
+use peer_api_types::{
+    ClientCert, ErrorBody, IssueCertRequest, IssueCertResponse, UpdateResponse, percent_encode,
+};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -32,7 +34,9 @@ pub enum CertCommand {
     )]
     Ls(LsArgs),
     /// Revoke all current certificates of a client on all nodes
-    #[command(after_help = "Examples:\n  peer cert revoke ann\n  peer cert revoke ann && peer cert issue --client ann")]
+    #[command(
+        after_help = "Examples:\n  peer cert revoke ann\n  peer cert revoke ann && peer cert issue --client ann"
+    )]
     Revoke(RevokeArgs),
 }
 
@@ -47,7 +51,12 @@ pub struct IssueArgs {
     #[arg(long, value_name = "read|admin", value_parser = ["read", "admin"], hide_possible_values = true)]
     role: Option<String>,
     /// Output directory (default: the current directory)
-    #[arg(long, value_name = "DIR", default_value = ".", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "DIR",
+        default_value = ".",
+        hide_default_value = true
+    )]
     out: PathBuf,
 }
 
@@ -66,7 +75,11 @@ pub struct LsArgs {
 }
 
 /// Runs a `peer cert` subcommand.
-pub async fn run(command: &CertCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn run(
+    command: &CertCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match command {
         CertCommand::Ca => {
             let swarm: peer_api_types::Swarm = client.get("/swarm").await?;
@@ -76,13 +89,18 @@ pub async fn run(command: &CertCommand, client: &Client, console: &mut Console) 
         CertCommand::Ls(args) => ls(&args.list, client, console).await,
         CertCommand::Revoke(args) => {
             let path = format!("/peer/certs/{}/revoke", percent_encode(&args.name));
-            let response: UpdateResponse = client.post_empty(&path).await.map_err(|error| match error {
-                error if error.is_not_found() => {
-                    CliError::new(format!("no such client: {}: no certificate was issued to it", args.name))
-                        .hint("list clients with: peer cert ls")
-                }
-                error => error_for_flag("NAME", error),
-            })?;
+            let response: UpdateResponse =
+                client
+                    .post_empty(&path)
+                    .await
+                    .map_err(|error| match error {
+                        error if error.is_not_found() => CliError::new(format!(
+                            "no such client: {}: no certificate was issued to it",
+                            args.name
+                        ))
+                        .hint("list clients with: peer cert ls"),
+                        error => error_for_flag("NAME", error),
+                    })?;
             console.print_warnings(&response.warnings);
             console.line(&args.name)
         }
@@ -99,13 +117,34 @@ async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(
             (false, false) => "valid",
         };
         let ago = |time: &str| units::format_ago(time, console.now());
-        let expires = cert.expires_at.split('T').next().unwrap_or_default().to_owned();
+        let expires = cert
+            .expires_at
+            .split('T')
+            .next()
+            .unwrap_or_default()
+            .to_owned();
         let (created, changed) = (ago(&cert.created_at), ago(&cert.updated_at));
-        let cells = vec![cert.name.clone(), cert.roles.join(","), status.to_owned(), expires, created, changed];
-        Row::new(cert.name, &["Name", "Role", "Status", "Expires", "Created", "Changed"], cells)
+        let cells = vec![
+            cert.name.clone(),
+            cert.roles.join(","),
+            status.to_owned(),
+            expires,
+            created,
+            changed,
+        ];
+        Row::new(
+            cert.name,
+            &["Name", "Role", "Status", "Expires", "Created", "Changed"],
+            cells,
+        )
     };
     let rows = certs.into_iter().map(row).collect();
-    list::print_rows(args, &["NAME", "ROLE", "STATUS", "EXPIRES", "CREATED", "CHANGED"], rows, console)
+    list::print_rows(
+        args,
+        &["NAME", "ROLE", "STATUS", "EXPIRES", "CREATED", "CHANGED"],
+        rows,
+        console,
+    )
 }
 
 /// Converts an API error, replacing the request field `Name` with the flag that set it.
@@ -118,20 +157,38 @@ fn error_for_flag(flag: &str, error: ApiError) -> CliError {
 
 async fn issue(args: &IssueArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let dir = &args.out;
-    let io_error = |path: &Path, error: std::io::Error| CliError::new(format!("{}: {error}", path.display()));
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| io_error(dir, error))?;
+    let io_error =
+        |path: &Path, error: std::io::Error| CliError::new(format!("{}: {error}", path.display()));
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .map_err(|error| io_error(dir, error))?;
     let files = ["ca.pem", "cert.pem", "key.pem"];
     if let Some(name) = files.iter().find(|name| dir.join(name).exists()) {
-        return Err(CliError::new(format!("{} already exists", dir.join(name).display()))
-            .hint("choose another directory: --out DIR"));
+        return Err(
+            CliError::new(format!("{} already exists", dir.join(name).display()))
+                .hint("choose another directory: --out DIR"),
+        );
     }
-    let request = IssueCertRequest { name: args.client.clone(), role: args.role.clone() };
+    let request = IssueCertRequest {
+        name: args.client.clone(),
+        role: args.role.clone(),
+    };
     let response = client.post("/peer/certs", &request).await;
-    let response: IssueCertResponse = response.map_err(|error| error_for_flag("--client", error))?;
+    let response: IssueCertResponse =
+        response.map_err(|error| error_for_flag("--client", error))?;
     console.print_warnings(&response.warnings);
-    for (name, pem) in files.into_iter().zip([response.ca, response.cert, response.key]) {
+    for (name, pem) in files
+        .into_iter()
+        .zip([response.ca, response.cert, response.key])
+    {
         let path = dir.join(name);
-        let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+        let file = std::fs::OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path);
         let result = file.and_then(|mut file| file.write_all(pem.as_bytes()));
         result.map_err(|error| io_error(&path, error))?;
         console.line(&path.display().to_string())?;
@@ -143,6 +200,8 @@ async fn issue(args: &IssueArgs, client: &Client, console: &mut Console) -> Resu
 pub async fn rotate_keys(client: &Client, console: &mut Console) -> Result<(), CliError> {
     let response: UpdateResponse = client.post_empty("/peer/rotate-keys").await?;
     console.print_warnings(&response.warnings);
-    console.line("The cluster key and the API's CA were replaced, and each node is replacing its own key.")?;
+    console.line(
+        "The cluster key and the API's CA were replaced, and each node is replacing its own key.",
+    )?;
     console.line("Existing clients keep working. To make one distrust the old CA, replace its ca.pem with the output of: peer cert ca")
 }

@@ -91,8 +91,12 @@ impl ApiError {
     /// Errors that the agent relays from the Docker Engine have no code. They get the general code
     /// for their status.
     pub fn rejected(status: u16, mut body: ErrorBody) -> Self {
-        body.code.get_or_insert_with(|| ErrorCode::from_status(status));
-        Self::Rejected { status, body: Box::new(body) }
+        body.code
+            .get_or_insert_with(|| ErrorCode::from_status(status));
+        Self::Rejected {
+            status,
+            body: Box::new(body),
+        }
     }
 
     /// Returns the body of the error response, or `None` if there was no such response.
@@ -124,8 +128,10 @@ impl From<ApiError> for CliError {
         match error {
             ApiError::Rejected { body, .. } => rejection_error(&body),
             ApiError::Unreachable { error, .. } => error,
-            ApiError::InvalidResponse(reason) => CliError::new(format!("invalid response from the agent: {reason}"))
-                .hint("check that the agent and this command have the same version"),
+            ApiError::InvalidResponse(reason) => {
+                CliError::new(format!("invalid response from the agent: {reason}"))
+                    .hint("check that the agent and this command have the same version")
+            }
         }
     }
 }
@@ -138,13 +144,17 @@ fn rejection_error(body: &ErrorBody) -> CliError {
             CliError::new("update conflict: another client changed the object at the same time")
                 .hint("check its current state and try again")
         }
-        (Some(ErrorCode::NotFound), Some(ResourceRef { kind, name })) if *kind != ResourceKind::Client => {
+        (Some(ErrorCode::NotFound), Some(ResourceRef { kind, name }))
+            if *kind != ResourceKind::Client =>
+        {
             no_such(kind.as_str(), name)
         }
         (Some(ErrorCode::AlreadyExists), resource) => {
             CliError::new(message).hint(already_exists_hint(resource.as_ref()))
         }
-        (Some(ErrorCode::Locked), _) => CliError::new("this node is locked").hint("unlock it with: peer unlock"),
+        (Some(ErrorCode::Locked), _) => {
+            CliError::new("this node is locked").hint("unlock it with: peer unlock")
+        }
         (Some(ErrorCode::InvalidFilter), _) => CliError::usage(format!("--filter: {message}")),
         _ => CliError::new(message),
     }
@@ -152,10 +162,16 @@ fn rejection_error(body: &ErrorBody) -> CliError {
 
 fn already_exists_hint(existing: Option<&ResourceRef>) -> String {
     match existing {
-        Some(ResourceRef { kind: ResourceKind::Service, name }) => {
+        Some(ResourceRef {
+            kind: ResourceKind::Service,
+            name,
+        }) => {
             format!("change it with: peer service update {name}, or choose another --name")
         }
-        Some(ResourceRef { kind: kind @ (ResourceKind::Secret | ResourceKind::Config), name }) => {
+        Some(ResourceRef {
+            kind: kind @ (ResourceKind::Secret | ResourceKind::Config),
+            name,
+        }) => {
             format!("to change its content: peer {kind} update {name} FILE")
         }
         _ => "choose another name".to_owned(),
@@ -179,7 +195,10 @@ pub type ApiResult<T> = Result<T, ApiError>;
 impl Client {
     /// Creates a client for the agent on the given unix socket.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { transport: Transport::Socket(socket.into()), host_source: None }
+        Self {
+            transport: Transport::Socket(socket.into()),
+            host_source: None,
+        }
     }
 
     /// Creates a client for the host given by `--host` or `PEER_HOST`, or for the default socket.
@@ -191,7 +210,11 @@ impl Client {
                 let transport = match host.strip_prefix("tcp://") {
                     Some(address) => Transport::Remote(RemoteAgent::new(source, address, tls)?),
                     None if *tls != TlsFiles::default() => {
-                        let kind = if host.starts_with("ssh://") { "SSH" } else { "a unix socket" };
+                        let kind = if host.starts_with("ssh://") {
+                            "SSH"
+                        } else {
+                            "a unix socket"
+                        };
                         return Err(CliError::usage(format!(
                             "{source} {host}: TLS options cannot be used with {kind}"
                         ))
@@ -202,7 +225,10 @@ impl Client {
                         None => Transport::Socket(parse_socket_path(source, host)?),
                     },
                 };
-                Ok(Self { transport, host_source: Some(source) })
+                Ok(Self {
+                    transport,
+                    host_source: Some(source),
+                })
             }
             None => Ok(Self::new(discover_socket())),
         }
@@ -210,22 +236,37 @@ impl Client {
 
     /// Creates a client for an agent that is reached over SSH.
     pub(crate) fn over_ssh(agent: SshAgent) -> Self {
-        Self { transport: Transport::Ssh(agent), host_source: None }
+        Self {
+            transport: Transport::Ssh(agent),
+            host_source: None,
+        }
     }
 
     /// Returns the agent's socket, if the client connects to it directly.
     pub(crate) fn socket(&self) -> Option<&Path> {
-        if let Transport::Socket(socket) = &self.transport { Some(socket) } else { None }
+        if let Transport::Socket(socket) = &self.transport {
+            Some(socket)
+        } else {
+            None
+        }
     }
 
     /// Returns the SSH connection, if the client uses one.
     pub(crate) fn ssh_session(&self) -> Option<&Session> {
-        if let Transport::Ssh(agent) = &self.transport { Some(&agent.session) } else { None }
+        if let Transport::Ssh(agent) = &self.transport {
+            Some(&agent.session)
+        } else {
+            None
+        }
     }
 
     /// Returns the agent's socket, or `None` if the agent is on another machine.
     pub(crate) fn local_socket(&self) -> Option<&Path> {
-        if let Transport::Socket(socket) = &self.transport { Some(socket) } else { None }
+        if let Transport::Socket(socket) = &self.transport {
+            Some(socket)
+        } else {
+            None
+        }
     }
 
     /// Returns whether a flag or an environment variable selected the agent.
@@ -249,7 +290,11 @@ impl Client {
     }
 
     /// Sends a POST request with a JSON body and parses the response.
-    pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> ApiResult<T> {
+    pub async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> ApiResult<T> {
         self.post_with_auth(path, body, None).await
     }
 
@@ -263,7 +308,11 @@ impl Client {
         // `Value` sorts the keys. The agent compares the text of two specs to detect an update that
         // changes nothing, so the order must not depend on the type.
         let body = serde_json::to_value(body).map_err(|error| request_error(path, &error))?;
-        parse_response(&self.send(Method::POST, path, Some(&body), auth, TIMEOUT).await?)
+        parse_response(
+            &self
+                .send(Method::POST, path, Some(&body), auth, TIMEOUT)
+                .await?,
+        )
     }
 
     /// Sends a POST request without a body and parses the response.
@@ -290,13 +339,16 @@ impl Client {
         timeout: Duration,
     ) -> ApiResult<String> {
         let round_trip = self.round_trip(method, path, body, auth);
-        tokio::time::timeout(timeout, round_trip).await.unwrap_or_else(|_| Err(timeout_error(timeout)))
+        tokio::time::timeout(timeout, round_trip)
+            .await
+            .unwrap_or_else(|_| Err(timeout_error(timeout)))
     }
 
     /// Sends a GET request and returns the body as a stream. Only the response headers have a
     /// timeout.
     pub(crate) async fn stream(&self, path: &str) -> ApiResult<ResponseStream> {
-        self.open_stream(build_request(Method::GET, path, None, None)?, TIMEOUT).await
+        self.open_stream(build_request(Method::GET, path, None, None)?, TIMEOUT)
+            .await
     }
 
     /// Like [`Self::stream`], for a POST request that may upload a tar archive.
@@ -309,48 +361,98 @@ impl Client {
         let mut request = build_request(Method::POST, path, None, None)?;
         if let Some(archive) = archive {
             *request.body_mut() = Either::Right(archive);
-            request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
+            request
+                .headers_mut()
+                .insert(CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
         }
         self.open_stream(request, timeout).await
     }
 
     /// Sends a POST request that upgrades the connection to a byte stream, and returns that stream.
-    pub(crate) async fn upgrade(&self, path: &str, body: &Value) -> ApiResult<TokioIo<hyper::upgrade::Upgraded>> {
+    pub(crate) async fn upgrade(
+        &self,
+        path: &str,
+        body: &Value,
+    ) -> ApiResult<TokioIo<hyper::upgrade::Upgraded>> {
         let mut request = build_request(Method::POST, path, Some(body), None)?;
-        request.headers_mut().insert(hyper::header::CONNECTION, HeaderValue::from_static("Upgrade"));
-        request.headers_mut().insert(hyper::header::UPGRADE, HeaderValue::from_static("tcp"));
+        request.headers_mut().insert(
+            hyper::header::CONNECTION,
+            HeaderValue::from_static("Upgrade"),
+        );
+        request
+            .headers_mut()
+            .insert(hyper::header::UPGRADE, HeaderValue::from_static("tcp"));
         let upgrading = async {
             let (response, _connection) = self.open(request).await?;
             let status = response.status();
             if status == StatusCode::SWITCHING_PROTOCOLS {
-                return hyper::upgrade::on(response).await.map(TokioIo::new).map_err(|error| connection_lost(&error));
+                return hyper::upgrade::on(response)
+                    .await
+                    .map(TokioIo::new)
+                    .map_err(|error| connection_lost(&error));
             }
-            let collected = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
-            let bytes = collected.map_err(|error| ApiError::InvalidResponse(error.to_string()))?.to_bytes();
-            Err(error_from_response(status, &String::from_utf8_lossy(&bytes)))
+            let collected = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
+                .collect()
+                .await;
+            let bytes = collected
+                .map_err(|error| ApiError::InvalidResponse(error.to_string()))?
+                .to_bytes();
+            Err(error_from_response(
+                status,
+                &String::from_utf8_lossy(&bytes),
+            ))
         };
-        tokio::time::timeout(TIMEOUT, upgrading).await.unwrap_or_else(|_| Err(timeout_error(TIMEOUT)))
+        tokio::time::timeout(TIMEOUT, upgrading)
+            .await
+            .unwrap_or_else(|_| Err(timeout_error(TIMEOUT)))
     }
 
     /// Like [`Self::stream`], for a POST request with a JSON body.
-    pub(crate) async fn post_json_stream(&self, path: &str, body: &Value) -> ApiResult<ResponseStream> {
-        self.open_stream(build_request(Method::POST, path, Some(body), None)?, TIMEOUT).await
+    pub(crate) async fn post_json_stream(
+        &self,
+        path: &str,
+        body: &Value,
+    ) -> ApiResult<ResponseStream> {
+        self.open_stream(
+            build_request(Method::POST, path, Some(body), None)?,
+            TIMEOUT,
+        )
+        .await
     }
 
-    async fn open_stream(&self, request: Request<RequestBody>, timeout: Duration) -> ApiResult<ResponseStream> {
-        let opened =
-            tokio::time::timeout(timeout, self.open(request)).await.unwrap_or_else(|_| Err(timeout_error(timeout)));
+    async fn open_stream(
+        &self,
+        request: Request<RequestBody>,
+        timeout: Duration,
+    ) -> ApiResult<ResponseStream> {
+        let opened = tokio::time::timeout(timeout, self.open(request))
+            .await
+            .unwrap_or_else(|_| Err(timeout_error(timeout)));
         let (response, connection) = opened?;
-        let content_type = response.headers().get(CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok());
+        let content_type = response
+            .headers()
+            .get(CONTENT_TYPE)
+            .and_then(|content_type| content_type.to_str().ok());
         let multiplexed = content_type == Some("application/vnd.docker.multiplexed-stream");
         let status = response.status();
-        let mut stream = ResponseStream { body: response.into_body(), multiplexed, connection };
+        let mut stream = ResponseStream {
+            body: response.into_body(),
+            multiplexed,
+            connection,
+        };
         if status.is_success() {
             return Ok(stream);
         }
-        let collected = Limited::new(&mut stream.body, MAX_RESPONSE_BYTES).collect().await;
-        let bytes = collected.map_err(|error| ApiError::InvalidResponse(error.to_string()))?.to_bytes();
-        Err(error_from_response(status, &String::from_utf8_lossy(&bytes)))
+        let collected = Limited::new(&mut stream.body, MAX_RESPONSE_BYTES)
+            .collect()
+            .await;
+        let bytes = collected
+            .map_err(|error| ApiError::InvalidResponse(error.to_string()))?
+            .to_bytes();
+        Err(error_from_response(
+            status,
+            &String::from_utf8_lossy(&bytes),
+        ))
     }
 
     async fn open(
@@ -358,20 +460,26 @@ impl Client {
         request: Request<RequestBody>,
     ) -> ApiResult<(Response<Incoming>, JoinHandle<hyper::Result<()>>)> {
         let unreachable = |error| ApiError::Unreachable { error, sent: false };
-        let stream: Box<dyn AsyncStream> = match &self.transport {
-            Transport::Socket(socket) => {
-                let stream = UnixStream::connect(socket).await;
-                Box::new(stream.map_err(|error| unreachable(self.connect_error_with_source(socket, &error)))?)
-            }
-            Transport::Remote(remote) => Box::new(remote.connect().await.map_err(unreachable)?),
-            Transport::Ssh(agent) => Box::new(agent.connect().await.map_err(unreachable)?),
-        };
+        let stream: Box<dyn AsyncStream> =
+            match &self.transport {
+                Transport::Socket(socket) => {
+                    let stream = UnixStream::connect(socket).await;
+                    Box::new(stream.map_err(|error| {
+                        unreachable(self.connect_error_with_source(socket, &error))
+                    })?)
+                }
+                Transport::Remote(remote) => Box::new(remote.connect().await.map_err(unreachable)?),
+                Transport::Ssh(agent) => Box::new(agent.connect().await.map_err(unreachable)?),
+            };
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| connection_lost(&error))?;
         // This task ends with the request. Its errors are reported through `sender`.
         let connection = tokio::spawn(connection.with_upgrades());
-        let response = sender.send_request(request).await.map_err(|error| connection_lost(&error))?;
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(|error| connection_lost(&error))?;
         Ok((response, connection))
     }
 
@@ -383,7 +491,9 @@ impl Client {
             Some(source) => format!("{source} unix://{}: {}", socket.display(), error.message()),
             None => error.message().to_owned(),
         };
-        let hint = error.hint_text().unwrap_or("check the path of the agent's socket");
+        let hint = error
+            .hint_text()
+            .unwrap_or("check the path of the agent's socket");
         CliError::new(message).hint(format!(
             "{hint}; to use another agent, set --host (-H) or PEER_HOST to ssh://USER@NODE or unix:///PATH"
         ))
@@ -398,11 +508,19 @@ impl Client {
     ) -> ApiResult<String> {
         let (response, connection) = self.open(build_request(method, path, body, auth)?).await?;
         let status = response.status();
-        let collected = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        let collected = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
+            .collect()
+            .await;
         connection.abort();
-        let bytes = collected.map_err(|error| ApiError::InvalidResponse(error.to_string()))?.to_bytes();
+        let bytes = collected
+            .map_err(|error| ApiError::InvalidResponse(error.to_string()))?
+            .to_bytes();
         let text = String::from_utf8_lossy(&bytes).into_owned();
-        if status.is_success() { Ok(text) } else { Err(error_from_response(status, &text)) }
+        if status.is_success() {
+            Ok(text)
+        } else {
+            Err(error_from_response(status, &text))
+        }
     }
 }
 
@@ -423,7 +541,13 @@ impl ResponseStream {
     /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> ApiResult<Option<Bytes>> {
         loop {
-            match self.body.frame().await.transpose().map_err(|error| connection_lost(&error))? {
+            match self
+                .body
+                .frame()
+                .await
+                .transpose()
+                .map_err(|error| connection_lost(&error))?
+            {
                 None => return Ok(None),
                 Some(frame) => {
                     if let Ok(bytes) = frame.into_data() {
@@ -455,13 +579,21 @@ fn build_request(
     body: Option<&Value>,
     auth: Option<&str>,
 ) -> ApiResult<Request<RequestBody>> {
-    let bytes = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
+    let bytes = body
+        .map(|body| Bytes::from(body.to_string()))
+        .unwrap_or_default();
     let mut request = Request::new(Either::Left(Full::new(bytes)));
     *request.method_mut() = method;
-    *request.uri_mut() = path.parse().map_err(|error: hyper::http::uri::InvalidUri| request_error(path, &error))?;
-    request.headers_mut().insert(HOST, HeaderValue::from_static("peer"));
+    *request.uri_mut() = path
+        .parse()
+        .map_err(|error: hyper::http::uri::InvalidUri| request_error(path, &error))?;
+    request
+        .headers_mut()
+        .insert(HOST, HeaderValue::from_static("peer"));
     if body.is_some() {
-        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        request
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     }
     if let Some(auth) = auth {
         let value = HeaderValue::from_str(auth).map_err(|error| request_error(path, &error))?;
@@ -481,14 +613,17 @@ pub(crate) fn parse_response<T: DeserializeOwned>(text: &str) -> ApiResult<T> {
 }
 
 fn timeout_error(timeout: Duration) -> ApiError {
-    let error = CliError::new(format!("the agent did not respond within {} s", timeout.as_secs()))
-        .hint("check its log: journalctl -u peer");
+    let error = CliError::new(format!(
+        "the agent did not respond within {} s",
+        timeout.as_secs()
+    ))
+    .hint("check its log: journalctl -u peer");
     ApiError::Unreachable { error, sent: true }
 }
 
 fn connection_lost(error: &hyper::Error) -> ApiError {
-    let error =
-        CliError::new(format!("lost the connection to the agent: {error}")).hint("check its log: journalctl -u peer");
+    let error = CliError::new(format!("lost the connection to the agent: {error}"))
+        .hint("check its log: journalctl -u peer");
     ApiError::Unreachable { error, sent: true }
 }
 
@@ -504,10 +639,10 @@ pub(crate) fn connect_error(socket: &Path, error: &std::io::Error) -> CliError {
             .hint("specify the socket of a running agent, such as unix:///run/peer/peer.sock"),
         ErrorKind::ConnectionRefused => CliError::new(format!("no agent is listening on {path}"))
             .hint("is the agent running? start it with: peer start"),
-        ErrorKind::PermissionDenied => {
-            CliError::new(format!("permission denied while connecting to the agent on {path}"))
-                .hint("use sudo or join the group peer: sudo usermod -aG peer \"$USER\"")
-        }
+        ErrorKind::PermissionDenied => CliError::new(format!(
+            "permission denied while connecting to the agent on {path}"
+        ))
+        .hint("use sudo or join the group peer: sudo usermod -aG peer \"$USER\""),
         _ => CliError::new(format!("cannot connect to the agent on {path}: {error}")),
     }
 }
@@ -566,7 +701,9 @@ pub fn default_data_dir() -> PathBuf {
     if is_root() {
         return PathBuf::from(SYSTEM_DATA_DIR);
     }
-    let home = std::env::var_os("HOME").filter(|home| !home.is_empty()).unwrap_or_else(|| "/".into());
+    let home = std::env::var_os("HOME")
+        .filter(|home| !home.is_empty())
+        .unwrap_or_else(|| "/".into());
     Path::new(&home).join(".local/share/peer")
 }
 
@@ -603,9 +740,16 @@ mod tests {
             parse_socket_path("--host", "unix:///run/peer/peer.sock").unwrap(),
             Path::new("/run/peer/peer.sock")
         );
-        assert_eq!(parse_socket_path("--host", "/tmp/p.sock").unwrap(), Path::new("/tmp/p.sock"));
+        assert_eq!(
+            parse_socket_path("--host", "/tmp/p.sock").unwrap(),
+            Path::new("/tmp/p.sock")
+        );
         for bad in ["ssh://10.0.0.1", "unix://", "peer.sock", ""] {
-            assert_eq!(parse_socket_path("--host", bad).unwrap_err().code(), 2, "{bad}");
+            assert_eq!(
+                parse_socket_path("--host", bad).unwrap_err().code(),
+                2,
+                "{bad}"
+            );
         }
     }
 
@@ -622,28 +766,68 @@ mod tests {
     async fn connect_failure_reports_cause_and_hint() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("none.sock");
-        let error = CliError::from(Client::new(&socket).get::<Value>("/nodes").await.unwrap_err());
+        let error = CliError::from(
+            Client::new(&socket)
+                .get::<Value>("/nodes")
+                .await
+                .unwrap_err(),
+        );
         assert!(error.message().starts_with("no agent found"), "{error}");
         let hint = error.hint_text().unwrap();
-        assert!(hint.contains("peer start") && hint.contains("--host (-H) or PEER_HOST"), "{hint}");
-        let spec = HostSpec { host: socket.display().to_string(), source: "PEER_HOST", tls: TlsFiles::default() };
-        let error = CliError::from(Client::for_host(Some(&spec)).unwrap().get::<Value>("/nodes").await.unwrap_err());
+        assert!(
+            hint.contains("peer start") && hint.contains("--host (-H) or PEER_HOST"),
+            "{hint}"
+        );
+        let spec = HostSpec {
+            host: socket.display().to_string(),
+            source: "PEER_HOST",
+            tls: TlsFiles::default(),
+        };
+        let error = CliError::from(
+            Client::for_host(Some(&spec))
+                .unwrap()
+                .get::<Value>("/nodes")
+                .await
+                .unwrap_err(),
+        );
         assert!(error.message().starts_with("PEER_HOST unix:///"), "{error}");
         // A stale socket without a listener.
         drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
-        let error = CliError::from(Client::new(&socket).get::<Value>("/nodes").await.unwrap_err());
-        assert!(error.message().starts_with("no agent is listening on"), "{error}");
+        let error = CliError::from(
+            Client::new(&socket)
+                .get::<Value>("/nodes")
+                .await
+                .unwrap_err(),
+        );
+        assert!(
+            error.message().starts_with("no agent is listening on"),
+            "{error}"
+        );
         // Paths that are not sockets.
         for path in [dir.path().to_owned(), dir.path().join("file")] {
             if path != dir.path() {
                 std::fs::write(&path, "").unwrap();
             }
-            let error = CliError::from(Client::new(&path).get::<Value>("/nodes").await.unwrap_err());
-            assert_eq!(error.message(), format!("{} is not a socket", path.display()));
-            assert!(error.hint_text().unwrap().contains("unix:///run/peer/peer.sock"));
+            let error =
+                CliError::from(Client::new(&path).get::<Value>("/nodes").await.unwrap_err());
+            assert_eq!(
+                error.message(),
+                format!("{} is not a socket", path.display())
+            );
+            assert!(
+                error
+                    .hint_text()
+                    .unwrap()
+                    .contains("unix:///run/peer/peer.sock")
+            );
         }
         let denied = connect_error(&socket, &ErrorKind::PermissionDenied.into());
-        assert!(denied.hint_text().unwrap().contains("use sudo or join the group peer"));
+        assert!(
+            denied
+                .hint_text()
+                .unwrap()
+                .contains("use sudo or join the group peer")
+        );
     }
 
     #[test]
@@ -667,12 +851,23 @@ mod tests {
             ),
         ] {
             let expected = format!("{kind} {name} already exists");
-            let body = with_prefix(ErrorCode::AlreadyExists, prefix, &expected).with_resource(kind, name);
+            let body =
+                with_prefix(ErrorCode::AlreadyExists, prefix, &expected).with_resource(kind, name);
             let error = CliError::from(ApiError::rejected(409, body));
-            assert_eq!((error.message(), error.hint_text()), (expected.as_str(), Some(hint)));
+            assert_eq!(
+                (error.message(), error.hint_text()),
+                (expected.as_str(), Some(hint))
+            );
         }
-        let body = with_prefix(ErrorCode::InvalidArgument, "rpc error: code = InvalidArgument desc = ", "no");
-        assert_eq!(CliError::from(ApiError::rejected(400, body)).message(), "no");
+        let body = with_prefix(
+            ErrorCode::InvalidArgument,
+            "rpc error: code = InvalidArgument desc = ",
+            "no",
+        );
+        assert_eq!(
+            CliError::from(ApiError::rejected(400, body)).message(),
+            "no"
+        );
     }
 
     #[tokio::test]
@@ -687,7 +882,10 @@ mod tests {
         let error = CliError::from(error);
         assert_eq!(error.message(), "no such service: web");
         assert_eq!(error.hint_text(), Some("list them with: peer service ls"));
-        let response = client.post::<Value>("/x?a=1", &json!({ "k": "v" })).await.unwrap();
+        let response = client
+            .post::<Value>("/x?a=1", &json!({ "k": "v" }))
+            .await
+            .unwrap();
         assert_eq!(response, json!({ "path": "/x?a=1", "body": { "k": "v" } }));
     }
 }

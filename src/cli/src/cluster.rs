@@ -9,7 +9,8 @@ use super::template;
 use super::units;
 use clap::{Args, Subcommand};
 use peer_api_types::{
-    ClusterSettings, ClusterStatus, DashboardResponse, Liveness, NetworkStatus, NodeCounts, NodeSummary, UpdateResponse,
+    ClusterSettings, ClusterStatus, DashboardResponse, Liveness, NetworkStatus, NodeCounts,
+    NodeSummary, UpdateResponse,
 };
 use std::time::{Duration, Instant};
 
@@ -100,7 +101,11 @@ pub struct SettingsArgs {
 }
 
 /// Runs a `peer cluster` subcommand.
-pub async fn run(command: &ClusterCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn run(
+    command: &ClusterCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match command {
         ClusterCommand::Backup(args) => crate::backup::backup(args, client, console).await,
         ClusterCommand::Recover(args) => recover(args, SUSPICION_DELAY, client, console).await,
@@ -110,10 +115,16 @@ pub async fn run(command: &ClusterCommand, client: &Client, console: &mut Consol
     }
 }
 
-async fn settings(args: &SettingsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn settings(
+    args: &SettingsArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     const PATH: &str = "/peer/settings";
-    let change =
-        ClusterSettings { rebalance: args.rebalance.clone(), autolock: args.autolock.map(|state| state == Switch::On) };
+    let change = ClusterSettings {
+        rebalance: args.rebalance.clone(),
+        autolock: args.autolock.map(|state| state == Switch::On),
+    };
     if change != ClusterSettings::default() {
         let response: UpdateResponse = client.post(PATH, &change).await?;
         console.print_warnings(&response.warnings);
@@ -121,8 +132,18 @@ async fn settings(args: &SettingsArgs, client: &Client, console: &mut Console) -
     match args.format.as_deref() {
         None | Some("") => {
             let settings: ClusterSettings = client.get(PATH).await?;
-            console.line(&format!("Rebalance:  {}", settings.rebalance.unwrap_or_default()))?;
-            console.line(&format!("Autolock:   {}", if settings.autolock == Some(true) { "on" } else { "off" }))?;
+            console.line(&format!(
+                "Rebalance:  {}",
+                settings.rebalance.unwrap_or_default()
+            ))?;
+            console.line(&format!(
+                "Autolock:   {}",
+                if settings.autolock == Some(true) {
+                    "on"
+                } else {
+                    "off"
+                }
+            ))?;
             if change.autolock == Some(true) {
                 console.line("")?;
                 super::autolock::print_key(client, console).await?;
@@ -141,7 +162,11 @@ pub async fn dashboard(client: &Client, console: &mut Console) -> Result<(), Cli
 }
 
 /// Runs `peer status`.
-pub async fn status(args: &StatusArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn status(
+    args: &StatusArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match args.format.as_deref() {
         None | Some("") => {
             let status: ClusterStatus = client.get("/peer/status").await?;
@@ -161,13 +186,22 @@ pub async fn status(args: &StatusArgs, client: &Client, console: &mut Console) -
 
 fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
     let created = units::format_ago(&status.created_at, now).to_lowercase();
-    let NodeSummary { id, hostname, addr, state, .. } = &status.node;
+    let NodeSummary {
+        id,
+        hostname,
+        addr,
+        state,
+        ..
+    } = &status.node;
     let leader = match &status.leader {
         Some(leader) => format!("{}, term {}", leader.node.hostname, leader.term),
         None => "none".to_owned(),
     };
     let mut lines = vec![
-        ("Cluster", format!("{}, created {created}", status.cluster_id)),
+        (
+            "Cluster",
+            format!("{}, created {created}", status.cluster_id),
+        ),
         ("This node", format!("{hostname} ({id}) at {addr}, {state}")),
         ("Agent", status.agent_version.clone()),
         ("Network", format_network(&status.network)),
@@ -186,14 +220,31 @@ fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
         lines.insert(2, ("Role", "worker".to_owned()));
     }
     if status.refused_records > 0 {
-        lines.push(("Rejected", format!("{} records (check for clock skew between nodes)", status.refused_records)));
+        lines.push((
+            "Rejected",
+            format!(
+                "{} records (check for clock skew between nodes)",
+                status.refused_records
+            ),
+        ));
     }
     for pending in &status.pending {
-        let subject = pending.service.as_deref().or(pending.change.as_deref()).unwrap_or_default();
-        let reason = if pending.detail.is_empty() { &pending.reason } else { &pending.detail };
+        let subject = pending
+            .service
+            .as_deref()
+            .or(pending.change.as_deref())
+            .unwrap_or_default();
+        let reason = if pending.detail.is_empty() {
+            &pending.reason
+        } else {
+            &pending.detail
+        };
         lines.push(("Pending", format!("{subject}: {reason}")));
     }
-    lines.iter().map(|(label, value)| format!("{:<12}{value}\n", format!("{label}:"))).collect()
+    lines
+        .iter()
+        .map(|(label, value)| format!("{:<12}{value}\n", format!("{label}:")))
+        .collect()
 }
 
 fn format_network(network: &NetworkStatus) -> String {
@@ -209,7 +260,11 @@ fn format_network(network: &NetworkStatus) -> String {
     }
     .to_owned();
     if !network.unreachable.is_empty() {
-        let names: Vec<&str> = network.unreachable.iter().map(|node| node.hostname.as_str()).collect();
+        let names: Vec<&str> = network
+            .unreachable
+            .iter()
+            .map(|node| node.hostname.as_str())
+            .collect();
         text.push_str(&format!(", cannot reach {}", names.join(", ")));
     }
     text
@@ -219,14 +274,20 @@ fn format_network(network: &NetworkStatus) -> String {
 /// down.
 fn format_quorum(status: &ClusterStatus) -> String {
     let voters = &status.voters;
-    let alive = voters.iter().filter(|voter| voter.liveness == Liveness::Alive).count();
+    let alive = voters
+        .iter()
+        .filter(|voter| voter.liveness == Liveness::Alive)
+        .count();
     let is_majority = |count: usize| count * 2 > voters.len();
     match status.quorum {
         false => format!("NO: only {alive} of {} voters reachable", voters.len()),
         // A two-node cluster has one voter. With two voters, losing either node would lose the
         // quorum.
         true if voters.len() == 1 && status.nodes.total > 1 => {
-            format!("yes, but {} is the only voter: while it is down, changes stay pending", format_voters(voters))
+            format!(
+                "yes, but {} is the only voter: while it is down, changes stay pending",
+                format_voters(voters)
+            )
         }
         true if is_majority(alive.saturating_sub(1)) || alive == voters.len() => "yes".to_owned(),
         true if is_majority(alive) => {
@@ -235,27 +296,47 @@ fn format_quorum(status: &ClusterStatus) -> String {
                 voters.len()
             )
         }
-        true => format!("uncertain: only {alive} of {} voters reachable", voters.len()),
+        true => format!(
+            "uncertain: only {alive} of {} voters reachable",
+            voters.len()
+        ),
     }
 }
 
 fn format_nodes(nodes: NodeCounts) -> String {
-    let NodeCounts { total, ready, away: stopped, down } = nodes;
+    let NodeCounts {
+        total,
+        ready,
+        away: stopped,
+        down,
+    } = nodes;
     let mut parts = vec![format!("{ready} ready")];
     parts.extend((stopped > 0).then(|| format!("{stopped} stopped")));
     parts.push(format!("{down} down"));
     // The remaining nodes are alive, but their Docker Engine is unreachable.
     let engine_unreachable = total.saturating_sub(ready + stopped + down);
-    parts.extend((engine_unreachable > 0).then(|| format!("{engine_unreachable} with an unreachable engine")));
+    parts.extend(
+        (engine_unreachable > 0)
+            .then(|| format!("{engine_unreachable} with an unreachable engine")),
+    );
     format!("{total} ({})", parts.join(", "))
 }
 
 /// Summarizes the task counts. Finished tasks are only kept for `service ps`, so they are counted
 /// separately.
 fn format_tasks(status: &ClusterStatus) -> String {
-    let (running, finished, on_down_nodes) = (status.tasks_running, status.tasks_ended, status.tasks_on_down_nodes);
-    let not_started = status.tasks.saturating_sub(running + finished + on_down_nodes);
-    let mut summary = format!("{running} running ({} on this node)", status.tasks_running_here);
+    let (running, finished, on_down_nodes) = (
+        status.tasks_running,
+        status.tasks_ended,
+        status.tasks_on_down_nodes,
+    );
+    let not_started = status
+        .tasks
+        .saturating_sub(running + finished + on_down_nodes);
+    let mut summary = format!(
+        "{running} running ({} on this node)",
+        status.tasks_running_here
+    );
     if not_started > 0 {
         summary.push_str(&format!(", {not_started} not running yet"));
     }
@@ -271,13 +352,21 @@ fn format_tasks(status: &ClusterStatus) -> String {
 /// Lists the names of the voters, each followed by its liveness unless it is alive.
 fn format_voters(voters: &[NodeSummary]) -> String {
     let format_voter = |voter: &NodeSummary| {
-        let name = if voter.hostname.is_empty() { &voter.id } else { &voter.hostname };
+        let name = if voter.hostname.is_empty() {
+            &voter.id
+        } else {
+            &voter.hostname
+        };
         match &voter.liveness {
             Liveness::Alive => name.clone(),
             liveness => format!("{name} ({liveness})"),
         }
     };
-    voters.iter().map(format_voter).collect::<Vec<_>>().join(", ")
+    voters
+        .iter()
+        .map(format_voter)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// How long the failure detector can take to suspect voters that have just failed.
@@ -298,15 +387,24 @@ async fn wait_for_lost_quorum(
         if !status.quorum {
             return Ok(status);
         }
-        let alive = status.voters.iter().filter(|voter| voter.liveness == Liveness::Alive).count();
+        let alive = status
+            .voters
+            .iter()
+            .filter(|voter| voter.liveness == Liveness::Alive)
+            .count();
         let is_sole_voter = matches!(&status.voters[..], [voter] if voter.id == status.node.id);
-        if is_sole_voter || alive * 2 > status.voters.len() && started.elapsed() >= suspicion_delay {
-            return Err(CliError::new("a majority of the voters is alive: there is nothing to recover"));
+        if is_sole_voter || alive * 2 > status.voters.len() && started.elapsed() >= suspicion_delay
+        {
+            return Err(CliError::new(
+                "a majority of the voters is alive: there is nothing to recover",
+            ));
         }
         if started.elapsed() >= SUSPICION_TIMEOUT {
             let voters = format_voters(&status.voters);
-            return Err(CliError::new(format!("cannot determine whether the voters are alive: {voters}"))
-                .hint("run this command again when `peer status` shows \"Quorum: NO\""));
+            return Err(CliError::new(format!(
+                "cannot determine whether the voters are alive: {voters}"
+            ))
+            .hint("run this command again when `peer status` shows \"Quorum: NO\""));
         }
         if !std::mem::replace(&mut has_explained, true) {
             console.note("Checking whether the voters are still alive...");
@@ -362,7 +460,9 @@ mod tests {
         let agent = FakeAgent::start(|_| (200, sample_status()));
         let (mut console, out, err) = console(false);
         console.set_now("2026-11-22T22:26:09Z");
-        status(&StatusArgs { format: None }, &agent.client(), &mut console).await.unwrap();
+        status(&StatusArgs { format: None }, &agent.client(), &mut console)
+            .await
+            .unwrap();
         assert_eq!(
             out.text(),
             "Cluster:    c1, created 2 hours ago\nThis node:  node1 (n1) at 10.0.0.1:7373, ready\nAgent:      0.1.0\n\
@@ -378,10 +478,18 @@ mod tests {
     fn quorum_line_warns_when_one_failure_would_lose_it() {
         let quorum_text = |alive: usize, total: usize| {
             let voter = |n: usize| json!({ "Liveness": if n < alive { "alive" } else { "down" } });
-            format_quorum(&from_json(json!({ "Quorum": true, "Voters": (0..total).map(voter).collect::<Vec<_>>() })))
+            format_quorum(&from_json(
+                json!({ "Quorum": true, "Voters": (0..total).map(voter).collect::<Vec<_>>() }),
+            ))
         };
-        assert_eq!([quorum_text(1, 1), quorum_text(3, 3), quorum_text(4, 5)], ["yes"; 3]);
-        assert_eq!(quorum_text(2, 3), "yes, but only 2 of 3 voters reachable: if one more fails, changes stay pending");
+        assert_eq!(
+            [quorum_text(1, 1), quorum_text(3, 3), quorum_text(4, 5)],
+            ["yes"; 3]
+        );
+        assert_eq!(
+            quorum_text(2, 3),
+            "yes, but only 2 of 3 voters reachable: if one more fails, changes stay pending"
+        );
         assert!(quorum_text(1, 3).starts_with("uncertain"));
         let single_voter = json!({ "Quorum": true, "Voters": [{ "Hostname": "node1", "Liveness": "alive" }], "Nodes": { "Total": 3 } });
         assert_eq!(
@@ -397,7 +505,14 @@ mod tests {
             _ => (200, json!({ "Warnings": null })),
         });
         let (mut console, _, err) = console(false);
-        recover(&RecoverArgs { yes: true }, Duration::ZERO, &agent.client(), &mut console).await.unwrap();
+        recover(
+            &RecoverArgs { yes: true },
+            Duration::ZERO,
+            &agent.client(),
+            &mut console,
+        )
+        .await
+        .unwrap();
         assert!(
             err.text().contains("node1, node2 (down)") && err.text().contains("the 2 of 5 nodes"),
             "{}",
@@ -415,8 +530,14 @@ mod tests {
             (200, status)
         });
         let (mut console, out, err) = console(false);
-        let error =
-            recover(&RecoverArgs { yes: true }, Duration::ZERO, &agent.client(), &mut console).await.unwrap_err();
+        let error = recover(
+            &RecoverArgs { yes: true },
+            Duration::ZERO,
+            &agent.client(),
+            &mut console,
+        )
+        .await
+        .unwrap_err();
         assert!(error.message().contains("nothing to recover"), "{error}");
         assert_eq!((out.text().as_str(), err.text().as_str()), ("", ""));
         assert_eq!(agent.requests(), ["GET /peer/status"]);
@@ -424,19 +545,41 @@ mod tests {
 
     #[tokio::test]
     async fn recover_waits_until_failed_voters_are_declared_down() {
-        for (states, suspicion_delay) in [(["alive", "suspect"], SUSPICION_TIMEOUT), (["suspect"; 2], Duration::ZERO)] {
+        for (states, suspicion_delay) in [
+            (["alive", "suspect"], SUSPICION_TIMEOUT),
+            (["suspect"; 2], Duration::ZERO),
+        ] {
             let polls = std::sync::atomic::AtomicUsize::new(0);
             let agent = FakeAgent::start(move |request| {
                 let mut status = sample_status();
-                if let Some(state) = states.get(polls.fetch_add(1, std::sync::atomic::Ordering::Relaxed)) {
+                if let Some(state) =
+                    states.get(polls.fetch_add(1, std::sync::atomic::Ordering::Relaxed))
+                {
                     status["Quorum"] = true.into();
                     status["Voters"][1]["Liveness"] = (*state).into();
                 }
-                (200, if request.method == "GET" { status } else { json!({}) })
+                (
+                    200,
+                    if request.method == "GET" {
+                        status
+                    } else {
+                        json!({})
+                    },
+                )
             });
             let (mut console, _, _) = console(false);
-            recover(&RecoverArgs { yes: true }, suspicion_delay, &agent.client(), &mut console).await.unwrap();
-            assert_eq!(agent.requests()[2..], ["GET /peer/status", "POST /peer/recover"]);
+            recover(
+                &RecoverArgs { yes: true },
+                suspicion_delay,
+                &agent.client(),
+                &mut console,
+            )
+            .await
+            .unwrap();
+            assert_eq!(
+                agent.requests()[2..],
+                ["GET /peer/status", "POST /peer/recover"]
+            );
         }
     }
 
@@ -448,7 +591,14 @@ mod tests {
             (200, status)
         });
         let (mut console, out, _) = console(false);
-        status(&StatusArgs { format: None }, &agent.client(), &mut console).await.unwrap();
-        assert!(out.text().contains("Nodes:      5 (2 ready, 1 stopped, 2 down)\n"), "{}", out.text());
+        status(&StatusArgs { format: None }, &agent.client(), &mut console)
+            .await
+            .unwrap();
+        assert!(
+            out.text()
+                .contains("Nodes:      5 (2 ready, 1 stopped, 2 down)\n"),
+            "{}",
+            out.text()
+        );
     }
 }

@@ -22,26 +22,46 @@ const COMPLETE_ENV: &str = "PEER_COMPLETE";
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prints completions if the shell requested them. Returns false for a normal invocation.
-pub fn try_complete(args: &[OsString], command: impl Fn() -> clap::Command) -> Result<bool, clap::Error> {
-    let typed = args.iter().skip_while(|arg| *arg != "--").skip(1).map(|arg| arg.to_string_lossy().into_owned());
+pub fn try_complete(
+    args: &[OsString],
+    command: impl Fn() -> clap::Command,
+) -> Result<bool, clap::Error> {
+    let typed = args
+        .iter()
+        .skip_while(|arg| *arg != "--")
+        .skip(1)
+        .map(|arg| arg.to_string_lossy().into_owned());
     let typed: Vec<String> = typed.collect();
-    let (host, is_flag) = (host_argument(&typed), typed.last().is_some_and(|word| word.starts_with('-')));
+    let (host, is_flag) = (
+        host_argument(&typed),
+        typed.last().is_some_and(|word| word.starts_with('-')),
+    );
     let command = || {
         let mut command = command();
         // Building the command adds the help flags, so that they are handled below too.
         command.build();
-        with_completers(if is_flag { command } else { without_flags(command) }, "", host.as_deref())
+        with_completers(
+            if is_flag {
+                command
+            } else {
+                without_flags(command)
+            },
+            "",
+            host.as_deref(),
+        )
     };
     let current_dir = std::env::current_dir().ok();
-    clap_complete::CompleteEnv::with_factory(command).var(COMPLETE_ENV).try_complete(args, current_dir.as_deref())
+    clap_complete::CompleteEnv::with_factory(command)
+        .var(COMPLETE_ENV)
+        .try_complete(args, current_dir.as_deref())
 }
 
 /// Returns the script that registers `peer`'s completion with the named shell.
 pub fn script(shell: &str) -> Result<String, CliError> {
     let mut script = Vec::new();
-    let result = Shells::builtins()
-        .completer(shell)
-        .map(|completer| completer.write_registration(COMPLETE_ENV, "peer", "peer", "peer", &mut script));
+    let result = Shells::builtins().completer(shell).map(|completer| {
+        completer.write_registration(COMPLETE_ENV, "peer", "peer", "peer", &mut script)
+    });
     match result {
         Some(Ok(())) => {
             let mut script = String::from_utf8_lossy(&script).into_owned();
@@ -60,10 +80,20 @@ pub fn script(shell: &str) -> Result<String, CliError> {
 /// Returns the last `-H` or `--host` value on the command line, falling back to `PEER_HOST`.
 fn host_argument(typed: &[String]) -> Option<String> {
     let flag_value = typed.iter().zip(typed.iter().skip(1)).rev();
-    let flag_value =
-        flag_value.filter(|(flag, _)| *flag == "-H" || *flag == "--host").map(|(_, host)| host.clone()).next();
-    let inline_value = || typed.iter().rev().find_map(|word| word.strip_prefix("--host=").map(str::to_owned));
-    flag_value.or_else(inline_value).or_else(|| std::env::var("PEER_HOST").ok()).filter(|host| !host.is_empty())
+    let flag_value = flag_value
+        .filter(|(flag, _)| *flag == "-H" || *flag == "--host")
+        .map(|(_, host)| host.clone())
+        .next();
+    let inline_value = || {
+        typed
+            .iter()
+            .rev()
+            .find_map(|word| word.strip_prefix("--host=").map(str::to_owned))
+    };
+    flag_value
+        .or_else(inline_value)
+        .or_else(|| std::env::var("PEER_HOST").ok())
+        .filter(|host| !host.is_empty())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,20 +131,37 @@ impl NameKind {
     /// Fetches the object names. Returns `None` on any failure, because completion cannot show
     /// errors.
     fn names(self, host: Option<&str>) -> Option<BTreeSet<String>> {
-        let spec = host.map(|host| HostSpec { host: host.to_owned(), source: "--host", tls: TlsFiles::default() });
-        let spec = AgentChoice { host: spec, context: None }.resolve().ok()?;
+        let spec = host.map(|host| HostSpec {
+            host: host.to_owned(),
+            source: "--host",
+            tls: TlsFiles::default(),
+        });
+        let spec = AgentChoice {
+            host: spec,
+            context: None,
+        }
+        .resolve()
+        .ok()?;
         let client = Client::for_host(spec.as_ref()).ok()?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .ok()?;
         match self {
-            Self::Service | Self::ServiceScale => runtime.block_on(fetch_names(&client, "/services", Service::name)),
+            Self::Service | Self::ServiceScale => {
+                runtime.block_on(fetch_names(&client, "/services", Service::name))
+            }
             Self::Node => runtime.block_on(fetch_names(&client, "/nodes", Node::hostname)),
-            Self::Network => runtime.block_on(fetch_names(&client, "/networks", cluster_network_name)),
+            Self::Network => {
+                runtime.block_on(fetch_names(&client, "/networks", cluster_network_name))
+            }
             Self::Secret => runtime.block_on(fetch_names(&client, "/secrets", Object::name)),
             Self::Config => runtime.block_on(fetch_names(&client, "/configs", Object::name)),
             Self::Stack => runtime.block_on(fetch_names(&client, "/services", stack_name)),
             Self::Volume => {
-                let list: VolumeList =
-                    runtime.block_on(client.get_with_timeout("/peer/volumes", None, FETCH_TIMEOUT)).ok()?;
+                let list: VolumeList = runtime
+                    .block_on(client.get_with_timeout("/peer/volumes", None, FETCH_TIMEOUT))
+                    .ok()?;
                 Some(list.volumes.into_iter().map(|volume| volume.name).collect())
             }
         }
@@ -126,13 +173,27 @@ async fn fetch_names<T: DeserializeOwned>(
     path: &str,
     name: fn(&T) -> &str,
 ) -> Option<BTreeSet<String>> {
-    let objects: Vec<T> = client.get_with_timeout(path, None, FETCH_TIMEOUT).await.ok()?;
-    Some(objects.iter().map(name).filter(|name| !name.is_empty()).map(str::to_owned).collect())
+    let objects: Vec<T> = client
+        .get_with_timeout(path, None, FETCH_TIMEOUT)
+        .await
+        .ok()?;
+    Some(
+        objects
+            .iter()
+            .map(name)
+            .filter(|name| !name.is_empty())
+            .map(str::to_owned)
+            .collect(),
+    )
 }
 
 /// Returns the name of a network that services can use, or `""`.
 fn cluster_network_name(network: &Network) -> &str {
-    if network.scope == Scope::Swarm && !network.ingress { &network.name } else { "" }
+    if network.scope == Scope::Swarm && !network.ingress {
+        &network.name
+    } else {
+        ""
+    }
 }
 
 fn stack_name(service: &Service) -> &str {
@@ -141,32 +202,61 @@ fn stack_name(service: &Service) -> &str {
 
 /// Hides all flags. They are only suggested after the user has typed a hyphen.
 fn without_flags(command: clap::Command) -> clap::Command {
-    let command = command.mut_args(|arg| if arg.is_positional() { arg } else { arg.hide(true) });
+    let command = command.mut_args(|arg| {
+        if arg.is_positional() {
+            arg
+        } else {
+            arg.hide(true)
+        }
+    });
     command.mut_subcommands(without_flags)
 }
 
 /// Adds value completers to a command and its subcommands. `parent` is the name of the parent
 /// command.
 fn with_completers(command: clap::Command, parent: &str, host: Option<&str>) -> clap::Command {
-    let (name, is_create) = (command.get_name().to_owned(), command.get_name() == "create");
+    let (name, is_create) = (
+        command.get_name().to_owned(),
+        command.get_name() == "create",
+    );
     let command = command.mut_args(|arg| {
-        let value_name = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
+        let value_name = arg
+            .get_value_names()
+            .and_then(|names| names.first())
+            .map_or("", |name| name.as_str());
         let names_new_object = is_create && arg.is_positional();
         if value_name.starts_with("FILE") {
             return arg.value_hint(ValueHint::AnyPath);
         }
         let Some(kind) = NameKind::for_arg(&arg, parent).filter(|_| !names_new_object) else {
-            let words: Vec<String> = value_name.split('|').filter(|word| is_literal(word)).map(str::to_owned).collect();
+            let words: Vec<String> = value_name
+                .split('|')
+                .filter(|word| is_literal(word))
+                .map(str::to_owned)
+                .collect();
             let has_literals = !words.is_empty() && arg.get_possible_values().is_empty();
             let candidates = move || words.iter().map(CompletionCandidate::new).collect();
-            return if has_literals { arg.add(ArgValueCandidates::new(candidates)) } else { arg };
+            return if has_literals {
+                arg.add(ArgValueCandidates::new(candidates))
+            } else {
+                arg
+            };
         };
         let host = host.map(str::to_owned);
         arg.add(ArgValueCompleter::new(move |typed: &OsStr| {
             let typed = typed.to_string_lossy();
             let names = kind.names(host.as_deref()).unwrap_or_default().into_iter();
-            let names = names.map(|name| if kind == NameKind::ServiceScale { format!("{name}=") } else { name });
-            names.filter(|name| name.starts_with(&*typed)).map(CompletionCandidate::new).collect()
+            let names = names.map(|name| {
+                if kind == NameKind::ServiceScale {
+                    format!("{name}=")
+                } else {
+                    name
+                }
+            });
+            names
+                .filter(|name| name.starts_with(&*typed))
+                .map(CompletionCandidate::new)
+                .collect()
         }))
     });
     command.mut_subcommands(|subcommand| with_completers(subcommand, &name, host))
@@ -183,9 +273,19 @@ mod tests {
 
     #[test]
     fn last_host_flag_wins() {
-        let host = |typed: &str| host_argument(&typed.split(' ').map(str::to_owned).collect::<Vec<_>>());
-        assert_eq!(host("peer -H unix:///a service ls").as_deref(), Some("unix:///a"));
-        assert_eq!(host("peer -H unix:///a service ls --host unix:///b").as_deref(), Some("unix:///b"));
-        assert_eq!(host("peer --host=unix:///c service rm ").as_deref(), Some("unix:///c"));
+        let host =
+            |typed: &str| host_argument(&typed.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        assert_eq!(
+            host("peer -H unix:///a service ls").as_deref(),
+            Some("unix:///a")
+        );
+        assert_eq!(
+            host("peer -H unix:///a service ls --host unix:///b").as_deref(),
+            Some("unix:///b")
+        );
+        assert_eq!(
+            host("peer --host=unix:///c service rm ").as_deref(),
+            Some("unix:///c")
+        );
     }
 }

@@ -26,7 +26,9 @@ enum Shell {
 
 /// Generate a man page for each command
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  peer man /usr/local/share/man/man1\n  peer man . && man ./peer-service-create.1")]
+#[command(
+    after_help = "Examples:\n  peer man /usr/local/share/man/man1\n  peer man . && man ./peer-service-create.1"
+)]
 pub struct ManArgs {
     /// Output directory, created if it does not exist
     #[arg(value_name = "DIR")]
@@ -45,18 +47,26 @@ pub fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<(), 
 
 /// Runs `peer man` for `command` and its subcommands.
 pub fn man(args: &ManArgs, command: clap::Command, console: &mut Console) -> Result<(), CliError> {
-    let io_error = |error: std::io::Error| CliError::new(format!("{}: {error}", args.dir.display()));
+    let io_error =
+        |error: std::io::Error| CliError::new(format!("{}: {error}", args.dir.display()));
     let is_new = !args.dir.exists();
     std::fs::create_dir_all(&args.dir).map_err(io_error)?;
     let pages = count_pages(&command);
     clap_mangen::generate_to(command, &args.dir).map_err(io_error)?;
     let suffix = if is_new { " (directory created)" } else { "" };
-    console.line(&format!("{pages} man pages written to {}{suffix}", args.dir.display()))
+    console.line(&format!(
+        "{pages} man pages written to {}{suffix}",
+        args.dir.display()
+    ))
 }
 
 /// Counts `command` and all its visible subcommands, recursively. Each gets one man page.
 fn count_pages(command: &clap::Command) -> usize {
-    1 + command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).map(count_pages).sum::<usize>()
+    1 + command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set())
+        .map(count_pages)
+        .sum::<usize>()
 }
 
 #[cfg(test)]
@@ -71,16 +81,28 @@ mod tests {
     #[test]
     fn man_writes_page_for_every_visible_command() {
         let dir = tempfile::tempdir().unwrap();
-        let args = ManArgs { dir: dir.path().join("man") };
+        let args = ManArgs {
+            dir: dir.path().join("man"),
+        };
         for suffix in [" (directory created)", ""] {
             let (mut console, out, _) = console(false);
             man(&args, command(), &mut console).unwrap();
             let count = std::fs::read_dir(&args.dir).unwrap().count();
-            assert_eq!(out.text(), format!("{count} man pages written to {}{suffix}\n", args.dir.display()));
+            assert_eq!(
+                out.text(),
+                format!(
+                    "{count} man pages written to {}{suffix}\n",
+                    args.dir.display()
+                )
+            );
         }
-        for page in
-            ["peer.1", "peer-service-create.1", "peer-stack-deploy.1", "peer-secret-update.1", "peer-cert-issue.1"]
-        {
+        for page in [
+            "peer.1",
+            "peer-service-create.1",
+            "peer-stack-deploy.1",
+            "peer-secret-update.1",
+            "peer-cert-issue.1",
+        ] {
             let text = std::fs::read_to_string(dir.path().join("man").join(page)).unwrap();
             assert!(text.contains("Examples") && text.contains(".TH"), "{page}");
         }

@@ -24,7 +24,8 @@ impl Console {
     /// Creates a console for the stdout and stderr of this process.
     pub fn stdio() -> Self {
         let (out, err) = (std::io::stdout(), std::io::stderr());
-        let is_terminal = out.is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
+        let is_terminal =
+            out.is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
         let colours = err.is_terminal() && colours_enabled();
         Self {
             out: Box::new(out),
@@ -39,7 +40,11 @@ impl Console {
 
     /// Creates a console that writes to the given buffers.
     #[cfg(test)]
-    pub fn with_buffers(out: impl Write + Send + 'static, err: impl Write + Send + 'static, is_terminal: bool) -> Self {
+    pub fn with_buffers(
+        out: impl Write + Send + 'static,
+        err: impl Write + Send + 'static,
+        is_terminal: bool,
+    ) -> Self {
         Self {
             out: Box::new(out),
             err: Box::new(err),
@@ -68,10 +73,13 @@ impl Console {
     /// Writes text to stdout. A closed pipe (`peer service ls | head -1`) returns an error without
     /// a message.
     pub fn print(&mut self, text: &str) -> Result<(), CliError> {
-        self.out.write_all(text.as_bytes()).and_then(|()| self.out.flush()).map_err(|error| match error.kind() {
-            std::io::ErrorKind::BrokenPipe => CliError::silent(),
-            _ => CliError::new(format!("cannot write to standard output: {error}")),
-        })
+        self.out
+            .write_all(text.as_bytes())
+            .and_then(|()| self.out.flush())
+            .map_err(|error| match error.kind() {
+                std::io::ErrorKind::BrokenPipe => CliError::silent(),
+                _ => CliError::new(format!("cannot write to standard output: {error}")),
+            })
     }
 
     /// Like [`Console::print`], with a trailing newline.
@@ -91,14 +99,21 @@ impl Console {
 
     /// Writes a line with the prefix `warning:` to stderr.
     pub fn warn(&mut self, text: &str) {
-        let label = if self.colours { "\x1b[1;33mwarning:\x1b[0m" } else { "warning:" };
+        let label = if self.colours {
+            "\x1b[1;33mwarning:\x1b[0m"
+        } else {
+            "warning:"
+        };
         let _ = writeln!(self.err, "{label} {text}");
     }
 
     /// Prints the warnings of a response. Returns true if the write is pending until a quorum is
     /// available.
     pub fn print_warnings(&mut self, warnings: &Warnings) -> bool {
-        warnings.to_vec().iter().for_each(|warning| self.warn(&warning.message));
+        warnings
+            .to_vec()
+            .iter()
+            .for_each(|warning| self.warn(&warning.message));
         warnings.is_pending()
     }
 
@@ -119,13 +134,21 @@ impl Console {
     /// Prompts on stderr and returns true for "y" or "yes". Fails if stdin is not a terminal.
     pub fn confirm(&mut self, question: &str) -> Result<bool, CliError> {
         if !std::io::stdin().is_terminal() {
-            return Err(CliError::new("confirmation is required, but standard input is not a terminal")
-                .hint("add --yes to skip the confirmation"));
+            return Err(CliError::new(
+                "confirmation is required, but standard input is not a terminal",
+            )
+            .hint("add --yes to skip the confirmation"));
         }
         let _ = write!(self.err, "{question} [y/N] ");
         let _ = self.err.flush();
         let mut input = String::new();
-        std::io::stdin().lock().read_line(&mut input).map_err(|error| CliError::new(error.to_string()))?;
-        Ok(matches!(input.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+        std::io::stdin()
+            .lock()
+            .read_line(&mut input)
+            .map_err(|error| CliError::new(error.to_string()))?;
+        Ok(matches!(
+            input.trim().to_ascii_lowercase().as_str(),
+            "y" | "yes"
+        ))
     }
 }

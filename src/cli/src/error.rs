@@ -22,34 +22,51 @@ const EXIT_INTERRUPTED: u8 = 130;
 impl CliError {
     /// Creates a general failure (exit code 1).
     pub fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), hint: None, code: EXIT_FAILURE }
+        Self {
+            message: message.into(),
+            hint: None,
+            code: EXIT_FAILURE,
+        }
     }
 
     /// Creates a usage error (exit code 2): the arguments are invalid regardless of the cluster
     /// state.
     pub fn usage(message: impl Into<String>) -> Self {
-        Self { code: EXIT_USAGE, ..Self::new(message) }
+        Self {
+            code: EXIT_USAGE,
+            ..Self::new(message)
+        }
     }
 
     /// Creates the error for an agent whose node was removed (exit code 3). Restarting the agent
     /// does not help.
     pub fn removed(message: impl Into<String>) -> Self {
-        Self { code: EXIT_REMOVED, ..Self::new(message) }
+        Self {
+            code: EXIT_REMOVED,
+            ..Self::new(message)
+        }
     }
 
     /// Creates the error for a change that is pending without a quorum (exit code 4). The command
     /// does not wait for the quorum.
     pub fn pending(service: &str) -> Self {
-        let message =
-            format!("{service}: change accepted, but not applied until a majority of the voters is available");
-        Self { code: EXIT_PENDING, ..Self::new(message) }
-            .hint("there is no need to repeat the command; see which voters are down with: peer status")
+        let message = format!(
+            "{service}: change accepted, but not applied until a majority of the voters is available"
+        );
+        Self {
+            code: EXIT_PENDING,
+            ..Self::new(message)
+        }
+        .hint("there is no need to repeat the command; see which voters are down with: peer status")
     }
 
     /// Creates the error for Ctrl-C (exit code 130). It has no message; the caller prints any
     /// explanation.
     pub fn interrupted() -> Self {
-        Self { code: EXIT_INTERRUPTED, ..Self::new("") }
+        Self {
+            code: EXIT_INTERRUPTED,
+            ..Self::new("")
+        }
     }
 
     /// Creates a failure without a message (exit code 1), for when there is nothing more to print.
@@ -59,12 +76,18 @@ impl CliError {
 
     /// Creates a failure without a message that passes on the exit status of another program.
     pub fn exit_status(code: u8) -> Self {
-        Self { code, ..Self::silent() }
+        Self {
+            code,
+            ..Self::silent()
+        }
     }
 
     /// Sets the hint that is printed below the message.
     pub fn hint(self, hint: impl Into<String>) -> Self {
-        Self { hint: Some(hint.into()), ..self }
+        Self {
+            hint: Some(hint.into()),
+            ..self
+        }
     }
 
     /// Returns the message, which is empty for a silent error.
@@ -79,7 +102,10 @@ impl CliError {
 
     /// Copies the exit code of `other`. Used when several errors with the same code are combined.
     pub fn with_code_of(self, other: &Self) -> Self {
-        Self { code: other.code, ..self }
+        Self {
+            code: other.code,
+            ..self
+        }
     }
 
     /// Returns true if the command was interrupted by Ctrl-C.
@@ -104,8 +130,13 @@ impl CliError {
         if self.message.is_empty() {
             return String::new();
         }
-        let label =
-            |name: &str, code: &str| if colours { format!("\x1b[{code}m{name}:\x1b[0m") } else { format!("{name}:") };
+        let label = |name: &str, code: &str| {
+            if colours {
+                format!("\x1b[{code}m{name}:\x1b[0m")
+            } else {
+                format!("{name}:")
+            }
+        };
         let mut text = format!("{} {}\n", label("error", "1;31"), self.message);
         if let Some(hint) = &self.hint {
             text.push_str(&format!("{} {hint}\n", label("hint", "1;36")));
@@ -118,17 +149,28 @@ impl CliError {
 /// there are no errors.
 pub fn combine_errors(errors: Vec<CliError>) -> Result<(), CliError> {
     let mut errors = errors.into_iter();
-    let Some(first) = errors.next() else { return Ok(()) };
+    let Some(first) = errors.next() else {
+        return Ok(());
+    };
     let rest: Vec<CliError> = errors.collect();
     if rest.is_empty() {
         return Err(first);
     }
-    let messages: Vec<&str> =
-        std::iter::once(&first).chain(&rest).map(CliError::message).filter(|m| !m.is_empty()).collect();
+    let messages: Vec<&str> = std::iter::once(&first)
+        .chain(&rest)
+        .map(CliError::message)
+        .filter(|m| !m.is_empty())
+        .collect();
     let combined = CliError::new(messages.join("\nerror: "));
-    let combined =
-        if rest.iter().all(|error| error.code() == first.code()) { combined.with_code_of(&first) } else { combined };
-    Err(first.hint_text().into_iter().fold(combined, |combined, hint| combined.hint(hint)))
+    let combined = if rest.iter().all(|error| error.code() == first.code()) {
+        combined.with_code_of(&first)
+    } else {
+        combined
+    };
+    Err(first
+        .hint_text()
+        .into_iter()
+        .fold(combined, |combined, hint| combined.hint(hint)))
 }
 
 /// Returns false if `NO_COLOR` is set to a non-empty value. See <https://no-color.org>.
@@ -151,8 +193,15 @@ mod tests {
     #[test]
     fn error_renders_message_and_hint() {
         let error = CliError::new("no response").hint("start the agent with: peer start");
-        assert_eq!(error.render(false), "error: no response\nhint: start the agent with: peer start\n");
-        assert!(error.render(true).starts_with("\x1b[1;31merror:\x1b[0m no response"));
+        assert_eq!(
+            error.render(false),
+            "error: no response\nhint: start the agent with: peer start\n"
+        );
+        assert!(
+            error
+                .render(true)
+                .starts_with("\x1b[1;31merror:\x1b[0m no response")
+        );
         assert_eq!(CliError::interrupted().render(false), "");
         assert_eq!((error.code(), CliError::usage("x").code()), (1, 2));
     }

@@ -20,8 +20,7 @@ Examples:
   peer events --format '{{.Type}} {{.Action}} {{.Actor.Attributes.name}}'";
 
 /// The filter keys that have an effect. Like Docker's, the API ignores all others.
-const FILTERS: &str =
-    "config, container, daemon, event, image, label, network, node, plugin, scope, secret, service, type, volume";
+const FILTERS: &str = "config, container, daemon, event, image, label, network, node, plugin, scope, secret, service, type, volume";
 
 /// Maximum size of one event. Engine events can be large because they include all labels.
 const MAX_LINE_BYTES: usize = 2 * 1024 * 1024;
@@ -48,19 +47,41 @@ pub struct EventsArgs {
 }
 
 /// Runs `peer events`.
-pub async fn events(args: &EventsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    if let Some((key, _)) = args.filter.iter().find(|(key, _)| !FILTERS.split(", ").any(|known| known == key)) {
-        return Err(CliError::usage(format!("--filter: invalid filter '{key}' (supported filters: {FILTERS})")));
+pub async fn events(
+    args: &EventsArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    if let Some((key, _)) = args
+        .filter
+        .iter()
+        .find(|(key, _)| !FILTERS.split(", ").any(|known| known == key))
+    {
+        return Err(CliError::usage(format!(
+            "--filter: invalid filter '{key}' (supported filters: {FILTERS})"
+        )));
     }
     let filters = encode_filters(&args.filter).unwrap_or_default();
-    let seconds = |time: Option<Since>| time.map(|time| time.to_unix_seconds(console.now())).unwrap_or_default();
+    let seconds = |time: Option<Since>| {
+        time.map(|time| time.to_unix_seconds(console.now()))
+            .unwrap_or_default()
+    };
     let (since, until) = (seconds(args.since), seconds(args.until));
-    let candidates = [("filters", filters.as_str()), ("since", &since), ("until", &until)];
-    let parameters: Vec<(&str, &str)> = candidates.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+    let candidates = [
+        ("filters", filters.as_str()),
+        ("since", &since),
+        ("until", &until),
+    ];
+    let parameters: Vec<(&str, &str)> = candidates
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty())
+        .collect();
     let mut lines = JsonLines::open(client, &with_query("/events", &parameters)).await?;
     while let Some(event) = lines.next::<Value>().await? {
         if event["Type"] == "events" && event["Action"] == "lost" {
-            console.warn("some events are missing, because the node keeps only its most recent events");
+            console.warn(
+                "some events are missing, because the node keeps only its most recent events",
+            );
         }
         let line = match args.format.as_deref() {
             None | Some("") => format_event(&serde_json::from_value(event).map_err(invalid_event)?),
@@ -81,7 +102,10 @@ pub struct JsonLines {
 impl JsonLines {
     /// Starts a streaming GET request for `path`.
     pub async fn open(client: &Client, path: &str) -> Result<Self, CliError> {
-        Ok(Self { stream: client.stream(path).await?, buffer: Vec::new() })
+        Ok(Self {
+            stream: client.stream(path).await?,
+            buffer: Vec::new(),
+        })
     }
 
     /// Returns the next value, or `None` at the end of the stream.
@@ -89,10 +113,14 @@ impl JsonLines {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
-                return serde_json::from_slice(&line).map(Some).map_err(invalid_event);
+                return serde_json::from_slice(&line)
+                    .map(Some)
+                    .map_err(invalid_event);
             }
             if self.buffer.len() > MAX_LINE_BYTES {
-                return Err(CliError::new(format!("an event exceeds the limit of {MAX_LINE_BYTES} bytes")));
+                return Err(CliError::new(format!(
+                    "an event exceeds the limit of {MAX_LINE_BYTES} bytes"
+                )));
             }
             match self.stream.next().await? {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),
@@ -114,8 +142,19 @@ pub fn event_time(event: &Event) -> jiff::Timestamp {
 /// Formats an event like `docker events`: `2026-11-22T20:37:27.953532810Z service update
 /// 5x2yxqyuz0ip (name=web, replicas.new=3)`.
 fn format_event(event: &Event) -> String {
-    let mut line = format!("{:.9} {} {} {}", event_time(event), event.kind, event.action, event.actor.id);
-    let pairs: Vec<String> = event.actor.attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let mut line = format!(
+        "{:.9} {} {} {}",
+        event_time(event),
+        event.kind,
+        event.action,
+        event.actor.id
+    );
+    let pairs: Vec<String> = event
+        .actor
+        .attributes
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
     if !pairs.is_empty() {
         line.push_str(&format!(" ({})", pairs.join(", ")));
     }
@@ -135,7 +174,10 @@ fn template_fields(event: &Value) -> Value {
         ("ID", "id"),
         ("From", "from"),
     ];
-    GO_NAMES_AND_KEYS.into_iter().map(|(name, key)| (name, event.get(key).cloned().unwrap_or_default())).collect()
+    GO_NAMES_AND_KEYS
+        .into_iter()
+        .map(|(name, key)| (name, event.get(key).cloned().unwrap_or_default()))
+        .collect()
 }
 
 #[cfg(test)]
@@ -153,7 +195,12 @@ mod tests {
     }
 
     async fn run_events(args: EventsArgs) -> (Result<(), CliError>, String, Vec<String>) {
-        let agent = FakeAgent::start(|_| (200, crate::testing::json_lines_response(&[event(), event()])));
+        let agent = FakeAgent::start(|_| {
+            (
+                200,
+                crate::testing::json_lines_response(&[event(), event()]),
+            )
+        });
         let (mut console, out, _) = console(false);
         console.set_now("2026-11-22T20:26:09Z");
         let result = events(&args, &agent.client(), &mut console).await;
@@ -161,38 +208,75 @@ mod tests {
     }
 
     fn args(format: Option<&str>) -> EventsArgs {
-        EventsArgs { filter: Vec::new(), since: None, until: None, format: format.map(str::to_owned) }
+        EventsArgs {
+            filter: Vec::new(),
+            since: None,
+            until: None,
+            format: format.map(str::to_owned),
+        }
     }
 
     #[tokio::test]
     async fn events_use_docker_output_format() {
-        let line = "2026-11-22T20:37:27.953532810Z service update 5x2y (image.new=web:2, name=web)\n";
+        let line =
+            "2026-11-22T20:37:27.953532810Z service update 5x2y (image.new=web:2, name=web)\n";
         let (result, out, requests) = run_events(args(None)).await;
         result.unwrap();
-        assert_eq!((out, requests), (line.repeat(2), vec!["GET /events".to_owned()]));
-        let (_, out, _) = run_events(args(Some("{{.Type}}/{{.Scope}} {{.Actor.Attributes.name}}"))).await;
+        assert_eq!(
+            (out, requests),
+            (line.repeat(2), vec!["GET /events".to_owned()])
+        );
+        let (_, out, _) = run_events(args(Some(
+            "{{.Type}}/{{.Scope}} {{.Actor.Attributes.name}}",
+        )))
+        .await;
         assert_eq!(out, "service/swarm web\n".repeat(2));
         let (_, out, _) = run_events(args(Some("json"))).await;
-        assert_eq!(serde_json::from_str::<Value>(out.lines().next().unwrap()).unwrap(), event());
+        assert_eq!(
+            serde_json::from_str::<Value>(out.lines().next().unwrap()).unwrap(),
+            event()
+        );
     }
 
     #[tokio::test]
     async fn lost_events_cause_warning_in_every_format() {
         let lost = json!({ "Type": "events", "Action": "lost", "scope": "swarm", "time": 1, "timeNano": 1,
             "Actor": { "ID": "", "Attributes": {} } });
-        let agent = FakeAgent::start(move |_| (200, crate::testing::json_lines_response(&[event(), lost.clone()])));
+        let agent = FakeAgent::start(move |_| {
+            (
+                200,
+                crate::testing::json_lines_response(&[event(), lost.clone()]),
+            )
+        });
         for format in [None, Some("json"), Some("{{.Actor.ID}}")] {
             let (mut console, _, err) = console(false);
-            events(&args(format), &agent.client(), &mut console).await.unwrap();
-            assert_eq!(err.text().matches("some events are missing").count(), 1, "{}", err.text());
+            events(&args(format), &agent.client(), &mut console)
+                .await
+                .unwrap();
+            assert_eq!(
+                err.text().matches("some events are missing").count(),
+                1,
+                "{}",
+                err.text()
+            );
         }
     }
 
     #[tokio::test]
     async fn unknown_filter_is_rejected() {
         let filter = vec![("colour".to_owned(), "red".to_owned())];
-        let (result, _, requests) = run_events(EventsArgs { filter, ..args(None) }).await;
-        assert!(result.unwrap_err().to_string().contains("invalid filter 'colour'") && requests.is_empty());
+        let (result, _, requests) = run_events(EventsArgs {
+            filter,
+            ..args(None)
+        })
+        .await;
+        assert!(
+            result
+                .unwrap_err()
+                .to_string()
+                .contains("invalid filter 'colour'")
+                && requests.is_empty()
+        );
     }
 
     #[tokio::test]
@@ -207,7 +291,9 @@ mod tests {
         let filters = r#"{"type":{"task":true}}"#;
         assert_eq!(
             requests,
-            [format!("GET /events?filters={filters}&since=1795379160.000000000&until=1795379169.000000000")]
+            [format!(
+                "GET /events?filters={filters}&since=1795379160.000000000&until=1795379169.000000000"
+            )]
         );
     }
 }

@@ -4,7 +4,9 @@ use crate::client::Client;
 use crate::error::CliError;
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, STANDARD, URL_SAFE};
-use peer_api_types::{DistributionInspect, OciPlatform, Platform, ServiceSpec, omit_empty, percent_encode};
+use peer_api_types::{
+    DistributionInspect, OciPlatform, Platform, ServiceSpec, omit_empty, percent_encode,
+};
 use peer_model::image::{DOCKER_HUB, ImageRef};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -45,11 +47,27 @@ pub struct UnresolvedImage(String);
 
 /// Resolves the image's tag, and writes the digest and the supported platforms into `spec`. If the
 /// lookup fails, `spec` is unchanged.
-pub async fn pin_digest(client: &Client, spec: &mut ServiceSpec, auth: Option<&str>) -> Result<(), UnresolvedImage> {
+pub async fn pin_digest(
+    client: &Client,
+    spec: &mut ServiceSpec,
+    auth: Option<&str>,
+) -> Result<(), UnresolvedImage> {
     let image = spec.image().to_owned();
-    let path = format!("/distribution/{}/json", image.split('/').map(encode_segment).collect::<Vec<_>>().join("/"));
-    let response = client.get_with_timeout::<DistributionInspect>(&path, auth, LOOKUP_TIMEOUT).await;
-    let Some(distribution) = response.ok().filter(|response| !response.descriptor.digest.is_empty()) else {
+    let path = format!(
+        "/distribution/{}/json",
+        image
+            .split('/')
+            .map(encode_segment)
+            .collect::<Vec<_>>()
+            .join("/")
+    );
+    let response = client
+        .get_with_timeout::<DistributionInspect>(&path, auth, LOOKUP_TIMEOUT)
+        .await;
+    let Some(distribution) = response
+        .ok()
+        .filter(|response| !response.descriptor.digest.is_empty())
+    else {
         return Err(UnresolvedImage(image));
     };
     if ImageRef::parse(&image).digest.is_none() {
@@ -71,8 +89,13 @@ fn encode_segment(part: &str) -> String {
 /// Converts a registry platform to a placement platform. Like the docker CLI, it omits the
 /// architecture `arm`, because nodes report ARM variants under other names.
 fn platform(registry_platform: OciPlatform) -> Platform {
-    let architecture = omit_empty(registry_platform.architecture).filter(|architecture| architecture != "arm");
-    Platform { architecture, os: Some(registry_platform.os), ..Default::default() }
+    let architecture =
+        omit_empty(registry_platform.architecture).filter(|architecture| architecture != "arm");
+    Platform {
+        architecture,
+        os: Some(registry_platform.os),
+        ..Default::default()
+    }
 }
 
 /// The part of Docker's `config.json` that holds registry credentials.
@@ -114,34 +137,57 @@ pub fn stored_auth(image: &str) -> Result<Option<String>, CliError> {
     match std::fs::read_to_string(config_file()) {
         Ok(text) => auth_from_config(&text, registry(image)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(CliError::new(format!("cannot read {}: {error}", config_file().display()))),
+        Err(error) => Err(CliError::new(format!(
+            "cannot read {}: {error}",
+            config_file().display()
+        ))),
     }
 }
 
 fn config_file() -> PathBuf {
-    let dir = std::env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let home = || Path::new(&std::env::var_os("HOME").unwrap_or_else(|| "/".into())).join(".docker");
+    let dir = std::env::var_os("DOCKER_CONFIG")
+        .filter(|dir| !dir.is_empty())
+        .map(PathBuf::from);
+    let home =
+        || Path::new(&std::env::var_os("HOME").unwrap_or_else(|| "/".into())).join(".docker");
     dir.unwrap_or_else(home).join("config.json")
 }
 
 fn auth_from_config(config: &str, registry: &str) -> Result<Option<String>, CliError> {
     let invalid_config = |reason: String| {
-        CliError::new(format!("invalid Docker config.json: {reason}")).hint("log in again with: docker login")
+        CliError::new(format!("invalid Docker config.json: {reason}"))
+            .hint("log in again with: docker login")
     };
-    let config: DockerConfig = serde_json::from_str(config).map_err(|error| invalid_config(error.to_string()))?;
-    let Some((key, entry)) =
-        config.auths.into_iter().flatten().find(|(key, _)| registry_of_config_key(key) == registry)
+    let config: DockerConfig =
+        serde_json::from_str(config).map_err(|error| invalid_config(error.to_string()))?;
+    let Some((key, entry)) = config
+        .auths
+        .into_iter()
+        .flatten()
+        .find(|(key, _)| registry_of_config_key(key) == registry)
     else {
         return Ok(None);
     };
     let entry = entry.unwrap_or_default();
-    let (mut user, mut password) = (entry.username.unwrap_or_default(), entry.password.unwrap_or_default());
-    let encoded = entry.auth.as_deref().unwrap_or_default().trim_end_matches('\0');
+    let (mut user, mut password) = (
+        entry.username.unwrap_or_default(),
+        entry.password.unwrap_or_default(),
+    );
+    let encoded = entry
+        .auth
+        .as_deref()
+        .unwrap_or_default()
+        .trim_end_matches('\0');
     if !encoded.is_empty() {
-        let decoded = AUTH_ENCODING.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-        let decoded = decoded.ok_or_else(|| invalid_config(format!("the entry for {key} is not valid base64")))?;
-        let (name, secret) =
-            decoded.split_once(':').ok_or_else(|| invalid_config(format!("the entry for {key} has no user name")))?;
+        let decoded = AUTH_ENCODING
+            .decode(encoded)
+            .ok()
+            .and_then(|bytes| String::from_utf8(bytes).ok());
+        let decoded = decoded
+            .ok_or_else(|| invalid_config(format!("the entry for {key} is not valid base64")))?;
+        let (name, secret) = decoded
+            .split_once(':')
+            .ok_or_else(|| invalid_config(format!("the entry for {key} has no user name")))?;
         (user, password) = (name.to_owned(), secret.trim_end_matches('\0').to_owned());
     }
     let token = entry.identitytoken.unwrap_or_default();
@@ -155,7 +201,12 @@ fn auth_from_config(config: &str, registry: &str) -> Result<Option<String>, CliE
         return Err(CliError::new(format!("the credentials for {key} are {reason}"))
             .hint("store them in Docker's config.json: remove the credsStore setting and run docker login again"));
     }
-    let auth = RegistryAuth { username: user, password, identitytoken: token, serveraddress: key };
+    let auth = RegistryAuth {
+        username: user,
+        password,
+        identitytoken: token,
+        serveraddress: key,
+    };
     Ok(Some(URL_SAFE.encode(json!(auth).to_string())))
 }
 
@@ -184,7 +235,9 @@ mod tests {
             "kept.example": {},
         }, "credsStore": "desktop" });
         let auth = |registry: &str| auth_from_config(&config.to_string(), registry);
-        let decoded = |text: String| serde_json::from_slice::<Value>(&URL_SAFE.decode(text).unwrap()).unwrap();
+        let decoded = |text: String| {
+            serde_json::from_slice::<Value>(&URL_SAFE.decode(text).unwrap()).unwrap()
+        };
         assert_eq!(
             decoded(auth("docker.io").unwrap().unwrap()),
             json!({ "username": "me", "password": "secret:colon", "serveraddress": "https://index.docker.io/v1/" })
@@ -194,7 +247,12 @@ mod tests {
             json!({ "identitytoken": "T", "serveraddress": "registry.example:5000" })
         );
         assert_eq!(auth("other.example").unwrap(), None);
-        assert!(auth("kept.example").unwrap_err().message().contains("desktop"));
+        assert!(
+            auth("kept.example")
+                .unwrap_err()
+                .message()
+                .contains("desktop")
+        );
         assert!(auth_from_config("{", "docker.io").is_err());
     }
 
@@ -205,7 +263,10 @@ mod tests {
     #[tokio::test]
     async fn tag_is_pinned_to_digest() {
         let agent = FakeAgent::start(|request| {
-            assert_eq!(request.path, "/distribution/registry.example:5000/acme/web:1/json");
+            assert_eq!(
+                request.path,
+                "/distribution/registry.example:5000/acme/web:1/json"
+            );
             assert_eq!(request.auth.as_deref(), Some("abc"));
             (
                 200,
@@ -214,7 +275,9 @@ mod tests {
             )
         });
         let mut spec = spec("registry.example:5000/acme/web:1");
-        pin_digest(&agent.client(), &mut spec, Some("abc")).await.unwrap();
+        pin_digest(&agent.client(), &mut spec, Some("abc"))
+            .await
+            .unwrap();
         assert_eq!(
             json!(spec.task_template),
             json!({
@@ -227,7 +290,10 @@ mod tests {
     async fn failed_lookup_keeps_image_and_warns() {
         let agent = FakeAgent::start(|_| (404, json!({ "message": "no such image" })));
         let mut spec = spec("web:1");
-        let warning = pin_digest(&agent.client(), &mut spec, None).await.unwrap_err().to_string();
+        let warning = pin_digest(&agent.client(), &mut spec, None)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(warning.starts_with("image web:1 could not be accessed on a registry to record"));
         assert_eq!(spec.image(), "web:1");
     }

@@ -39,7 +39,10 @@ impl<'a, T> InspectFormat<'a, T> {
 const OPTIONAL_FIELDS: [&str; 4] = ["PreviousSpec", "UpdateStatus", "JobStatus", "ServiceStatus"];
 
 fn with_optional_fields(mut value: Value) -> Value {
-    if let Some(service) = value.as_object_mut().filter(|object| object.contains_key("Endpoint")) {
+    if let Some(service) = value
+        .as_object_mut()
+        .filter(|object| object.contains_key("Endpoint"))
+    {
         for name in OPTIONAL_FIELDS {
             service.entry(name).or_insert(Value::Null);
         }
@@ -57,11 +60,14 @@ pub fn print_objects<T: DeserializeOwned>(
         InspectFormat::Json => console.line(&indented(&format!("[{}]", bodies.join(",")))),
         InspectFormat::JsonLines => bodies.iter().try_for_each(|text| console.line(text.trim())),
         InspectFormat::Template(template) => bodies.iter().try_for_each(|text| {
-            console.line(&template::render(template, &with_optional_fields(parse_response(text)?))?)
+            console.line(&template::render(
+                template,
+                &with_optional_fields(parse_response(text)?),
+            )?)
         }),
-        InspectFormat::Pretty(pretty) => {
-            bodies.iter().try_for_each(|text| console.print(&pretty(&parse_response(text)?, console.now())))
-        }
+        InspectFormat::Pretty(pretty) => bodies
+            .iter()
+            .try_for_each(|text| console.print(&pretty(&parse_response(text)?, console.now()))),
     }
 }
 
@@ -69,7 +75,10 @@ pub fn print_objects<T: DeserializeOwned>(
 fn indented(text: &str) -> String {
     let mut out = String::with_capacity(text.len() * 2);
     let mut depth = 0usize;
-    let mut chars = text.chars().filter(|c| !matches!(c, '\n' | '\r' | '\t')).peekable();
+    let mut chars = text
+        .chars()
+        .filter(|c| !matches!(c, '\n' | '\r' | '\t'))
+        .peekable();
     let mut in_string = false;
     let newline = |out: &mut String, depth: usize| {
         out.push('\n');

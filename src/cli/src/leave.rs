@@ -43,7 +43,11 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `peer leave`.
-pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn leave(
+    args: &LeaveArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let status = status_after_discovery(client).await?;
     let (id, name) = (&status.node.id, &status.node.hostname);
     let is_last_node = status.nodes.total <= 1;
@@ -61,12 +65,16 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
         )));
     }
     let removal = if args.force || is_worker {
-        client.post_empty::<UpdateResponse>("/swarm/leave?force=1").await
+        client
+            .post_empty::<UpdateResponse>("/swarm/leave?force=1")
+            .await
     } else {
         check_quorum(&status)?;
         drain(id, name, args, client, console).await?;
         // Unlike the request above, this one fails if the node has become the last node meanwhile.
-        client.delete::<UpdateResponse>(&with_query(&node::node_path(id), &[("force", "1")])).await
+        client
+            .delete::<UpdateResponse>(&with_query(&node::node_path(id), &[("force", "1")]))
+            .await
     };
     let unconfirmed = match removal {
         Ok(response) => {
@@ -82,7 +90,10 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
             return Err(error.into());
         }
         // The agent may have exited before it could respond.
-        Err(error @ (ApiError::Unreachable { sent: true, .. } | ApiError::Rejected { status: 503, .. })) => Some(error),
+        Err(
+            error @ (ApiError::Unreachable { sent: true, .. }
+            | ApiError::Rejected { status: 503, .. }),
+        ) => Some(error),
         Err(error) => return Err(error.into()),
     };
     let agent_state = wait_for_exit(client).await;
@@ -141,7 +152,13 @@ enum AgentState {
     Running,
 }
 
-async fn drain(id: &str, name: &str, args: &LeaveArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn drain(
+    id: &str,
+    name: &str,
+    args: &LeaveArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     node::update(
         id,
         |spec| {
@@ -152,8 +169,9 @@ async fn drain(id: &str, name: &str, args: &LeaveArgs, client: &Client, console:
         console,
     )
     .await?;
-    let drained_hint =
-        format!("the node stays drained; reactivate it with: peer node update --availability active {name}");
+    let drained_hint = format!(
+        "the node stays drained; reactivate it with: peer node update --availability active {name}"
+    );
     let drained = tokio::select! {
         drained = wait_until_drained(id, args.timeout, client, console) => drained?,
         _ = tokio::signal::ctrl_c() => {
@@ -164,7 +182,10 @@ async fn drain(id: &str, name: &str, args: &LeaveArgs, client: &Client, console:
     if drained {
         return Ok(());
     }
-    Err(CliError::new(format!("timed out: {name} still runs tasks and has not left the cluster")).hint(drained_hint))
+    Err(CliError::new(format!(
+        "timed out: {name} still runs tasks and has not left the cluster"
+    ))
+    .hint(drained_hint))
 }
 
 /// Waits until no task runs on the node. Returns false on timeout.
@@ -179,7 +200,11 @@ async fn wait_until_drained(
     loop {
         let remaining = count_active_tasks(id, client).await?;
         if last_count != Some(remaining) {
-            let tasks = if remaining == 1 { "1 task".to_owned() } else { format!("{remaining} tasks") };
+            let tasks = if remaining == 1 {
+                "1 task".to_owned()
+            } else {
+                format!("{remaining} tasks")
+            };
             console.line(&format!("draining: {tasks} remaining"))?;
             (last_count, last_change) = (Some(remaining), Instant::now());
         }
@@ -208,19 +233,37 @@ async fn wait_until_drained(
 
 async fn fetch_tasks(filters: &[(&str, &str)], client: &Client) -> ApiResult<Vec<Task>> {
     let filters = encode_filters(filters).unwrap_or_default();
-    client.get(&with_query("/tasks", &[("filters", &filters)])).await
+    client
+        .get(&with_query("/tasks", &[("filters", &filters)]))
+        .await
 }
 
 async fn count_active_tasks(id: &str, client: &Client) -> ApiResult<usize> {
     let tasks = fetch_tasks(&[("node", id)], client).await?;
-    Ok(tasks.iter().filter(|task| !task.status.state.is_terminal()).count())
+    Ok(tasks
+        .iter()
+        .filter(|task| !task.status.state.is_terminal())
+        .count())
 }
 
 /// Returns the reasons why tasks have not been assigned to a node.
 async fn pending_reasons(client: &Client) -> ApiResult<BTreeSet<String>> {
-    let tasks = fetch_tasks(&[("desired-state", "running"), ("desired-state", "ready")], client).await?;
-    let unassigned = tasks.into_iter().filter(|task| task.node_id.is_empty()).map(|task| task.status);
-    let reasons = unassigned.map(|status| if status.err.is_empty() { status.message } else { status.err });
+    let tasks = fetch_tasks(
+        &[("desired-state", "running"), ("desired-state", "ready")],
+        client,
+    )
+    .await?;
+    let unassigned = tasks
+        .into_iter()
+        .filter(|task| task.node_id.is_empty())
+        .map(|task| task.status);
+    let reasons = unassigned.map(|status| {
+        if status.err.is_empty() {
+            status.message
+        } else {
+            status.err
+        }
+    });
     Ok(reasons.filter(|reason| !reason.is_empty()).collect())
 }
 
@@ -245,39 +288,65 @@ mod tests {
     use serde_json::json;
 
     fn args(force: bool) -> LeaveArgs {
-        LeaveArgs { force, timeout: None }
+        LeaveArgs {
+            force,
+            timeout: None,
+        }
     }
 
     #[tokio::test]
     async fn last_node_requires_force() {
         let agent = FakeAgent::start(|_| {
             let node = json!({ "ID": "n1", "Hostname": "node1" });
-            (200, json!({ "Node": node, "Nodes": { "Total": 1 }, "Voters": [node] }))
+            (
+                200,
+                json!({ "Node": node, "Nodes": { "Total": 1 }, "Voters": [node] }),
+            )
         });
         let (mut console, _, _) = console(false);
-        let error = leave(&args(false), &agent.client(), &mut console).await.unwrap_err();
-        assert_eq!(error.hint_text(), Some("to leave anyway: peer leave --force"));
+        let error = leave(&args(false), &agent.client(), &mut console)
+            .await
+            .unwrap_err();
+        assert_eq!(
+            error.hint_text(),
+            Some("to leave anyway: peer leave --force")
+        );
         assert_eq!(agent.requests(), ["GET /peer/status"]);
     }
 
     #[tokio::test]
     async fn leave_without_quorum_fails_at_once() {
         let agent = FakeAgent::start(|request| match request.path.as_str() {
-            "/peer/status" => (200, json!({ "Nodes": { "Total": 3 }, "Voters": [{ "ID": "n2" }], "Quorum": false })),
+            "/peer/status" => (
+                200,
+                json!({ "Nodes": { "Total": 3 }, "Voters": [{ "ID": "n2" }], "Quorum": false }),
+            ),
             _ => (503, json!({ "message": "too few voters" })),
         });
         let (mut console, _, _) = console(false);
-        let error = leave(&args(false), &agent.client(), &mut console).await.unwrap_err();
-        assert!(error.message().ends_with("the cluster has no quorum"), "{error}");
-        let error = leave(&args(true), &agent.client(), &mut console).await.unwrap_err();
+        let error = leave(&args(false), &agent.client(), &mut console)
+            .await
+            .unwrap_err();
+        assert!(
+            error.message().ends_with("the cluster has no quorum"),
+            "{error}"
+        );
+        let error = leave(&args(true), &agent.client(), &mut console)
+            .await
+            .unwrap_err();
         assert!(error.message().contains("too few voters"), "{error}");
         let status = "GET /peer/status";
-        assert_eq!(agent.requests(), [status, status, "POST /swarm/leave?force=1", status]);
+        assert_eq!(
+            agent.requests(),
+            [status, status, "POST /swarm/leave?force=1", status]
+        );
     }
 
     #[tokio::test]
     async fn standby_agent_is_recognized_by_error_code() {
-        let agent = FakeAgent::start(|_| error_response(503, ErrorBody::new(ErrorCode::Standby, "any text")));
+        let agent = FakeAgent::start(|_| {
+            error_response(503, ErrorBody::new(ErrorCode::Standby, "any text"))
+        });
         assert_eq!(wait_for_exit(&agent.client()).await, AgentState::OnStandby);
     }
 
@@ -290,58 +359,84 @@ mod tests {
             request_count += 1;
             let node_count = if request_count < 3 { 1 } else { 4 };
             match request.path.as_str() {
-                "/peer/status" => {
-                    (200, json!({ "Node": { "ID": "n1" }, "Nodes": { "Total": node_count }, "Voters": [] }))
-                }
+                "/peer/status" => (
+                    200,
+                    json!({ "Node": { "ID": "n1" }, "Nodes": { "Total": node_count }, "Voters": [] }),
+                ),
                 _ => (500, json!({ "message": "end of test" })),
             }
         });
         let (mut console, _, _) = console(false);
-        let error = leave(&args(false), &agent.client(), &mut console).await.unwrap_err();
+        let error = leave(&args(false), &agent.client(), &mut console)
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("end of test"), "{error}");
-        assert_eq!(agent.requests(), ["GET /peer/status", "GET /peer/status", "GET /peer/status", "GET /nodes/n1"]);
+        assert_eq!(
+            agent.requests(),
+            [
+                "GET /peer/status",
+                "GET /peer/status",
+                "GET /peer/status",
+                "GET /nodes/n1"
+            ]
+        );
     }
 
     #[tokio::test]
     async fn leave_drains_node_before_removing_it() {
         let mut polls = 0;
         let mut removed = false;
-        let agent = FakeAgent::start(move |request| match (request.method.as_str(), request.path.as_str()) {
-            ("GET", "/peer/status") if removed => (503, json!({ "message": "stopping" })),
-            ("GET", "/peer/status") => {
-                (200, json!({ "Node": { "ID": "n1", "Hostname": "node1" }, "Nodes": { "Total": 3 } }))
+        let agent = FakeAgent::start(move |request| {
+            match (request.method.as_str(), request.path.as_str()) {
+                ("GET", "/peer/status") if removed => (503, json!({ "message": "stopping" })),
+                ("GET", "/peer/status") => (
+                    200,
+                    json!({ "Node": { "ID": "n1", "Hostname": "node1" }, "Nodes": { "Total": 3 } }),
+                ),
+                ("GET", "/nodes/n1") => (
+                    200,
+                    json!({ "ID": "n1", "Version": { "Index": 3 }, "Spec": { "Availability": "active" } }),
+                ),
+                ("POST", "/nodes/n1/update?version=3") => {
+                    assert_eq!(request.body["Availability"], "drain");
+                    (200, json!({}))
+                }
+                ("GET", r#"/tasks?filters={"node":{"n1":true}}"#) => {
+                    polls += 1;
+                    let state = if polls == 1 { "running" } else { "shutdown" };
+                    (
+                        200,
+                        json!([{ "Status": { "State": state } }, { "Status": { "State": "failed" } }]),
+                    )
+                }
+                ("DELETE", "/nodes/n1?force=1") => {
+                    removed = true;
+                    // The agent sometimes stops before it can confirm the removal.
+                    (503, json!({ "message": "the agent is stopping" }))
+                }
+                other => panic!("{other:?}"),
             }
-            ("GET", "/nodes/n1") => {
-                (200, json!({ "ID": "n1", "Version": { "Index": 3 }, "Spec": { "Availability": "active" } }))
-            }
-            ("POST", "/nodes/n1/update?version=3") => {
-                assert_eq!(request.body["Availability"], "drain");
-                (200, json!({}))
-            }
-            ("GET", r#"/tasks?filters={"node":{"n1":true}}"#) => {
-                polls += 1;
-                let state = if polls == 1 { "running" } else { "shutdown" };
-                (200, json!([{ "Status": { "State": state } }, { "Status": { "State": "failed" } }]))
-            }
-            ("DELETE", "/nodes/n1?force=1") => {
-                removed = true;
-                // The agent sometimes stops before it can confirm the removal.
-                (503, json!({ "message": "the agent is stopping" }))
-            }
-            other => panic!("{other:?}"),
         });
         let (mut console, out, err) = console(false);
         let (client, args) = (agent.client(), args(false));
         // Simulate the agent exiting after the removal.
         let agent_exit = async {
-            while !agent.requests().iter().any(|request| request.starts_with("DELETE")) {
+            while !agent
+                .requests()
+                .iter()
+                .any(|request| request.starts_with("DELETE"))
+            {
                 tokio::task::yield_now().await;
             }
             std::fs::remove_file(agent.socket()).unwrap();
         };
         let (result, ()) = tokio::join!(leave(&args, &client, &mut console), agent_exit);
         result.unwrap();
-        assert!(err.text().contains("peer start --join HOST --token TOKEN"), "{}", err.text());
+        assert!(
+            err.text().contains("peer start --join HOST --token TOKEN"),
+            "{}",
+            err.text()
+        );
         assert_eq!(
             out.text(),
             "draining: 1 task remaining\ndraining: 0 tasks remaining\nNode node1 left the cluster.\n"

@@ -17,8 +17,15 @@
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change is
 //! pending without a quorum, 130 interrupted.
-#![allow(rustdoc::broken_intra_doc_links, reason = "help texts use brackets for optional parts")]
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    rustdoc::broken_intra_doc_links,
+    reason = "help texts use brackets for optional parts"
+)]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 mod audit;
 mod autolock;
@@ -169,7 +176,9 @@ pub fn run<L: Subcommand>(
     };
     match cli.command {
         AnyCommand::Local(local) => run_local(local),
-        AnyCommand::Client(client_command) => run_client(client_command, agent, command::<L>, check_machine),
+        AnyCommand::Client(client_command) => {
+            run_client(client_command, agent, command::<L>, check_machine)
+        }
     }
 }
 
@@ -189,13 +198,26 @@ fn run_client(
         Command::DialStdio(_) => {
             // The contexts of the remote user must not redirect the connection.
             let client = Client::for_host(agent.host.as_ref())?;
-            ssh::dial_stdio::run(client.socket().ok_or_else(|| CliError::usage("dial-stdio requires a unix socket"))?)
+            ssh::dial_stdio::run(
+                client
+                    .socket()
+                    .ok_or_else(|| CliError::usage("dial-stdio requires a unix socket"))?,
+            )
         }
         command => {
             let client = Client::for_host(agent.resolve()?.as_ref())?;
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))?;
-            let result = runtime.block_on(run_client_command(command, &client, &mut console, check_machine));
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
+            let runtime = runtime.map_err(|error| {
+                CliError::new(format!("cannot start the async runtime: {error}"))
+            })?;
+            let result = runtime.block_on(run_client_command(
+                command,
+                &client,
+                &mut console,
+                check_machine,
+            ));
             // Do not wait for a read of standard input that is still blocked.
             runtime.shutdown_background();
             result
@@ -258,24 +280,42 @@ enum ParseError {
 }
 
 /// Parses the arguments. For an unsupported Docker flag or command, the error has an explanation.
-fn parse_or_explain<L: Subcommand>(args: impl IntoIterator<Item = OsString>) -> Result<ParsedArgs<L>, ParseError> {
+fn parse_or_explain<L: Subcommand>(
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<ParsedArgs<L>, ParseError> {
     let args: Vec<OsString> = args.into_iter().collect();
-    parse(args.iter().cloned()).map_err(|error| match unsupported_flags::explain(&error, &Cli::<L>::command(), &args) {
-        Some(explanation) => ParseError::Unsupported(explanation),
-        None => ParseError::Clap(error),
+    parse(args.iter().cloned()).map_err(|error| {
+        match unsupported_flags::explain(&error, &Cli::<L>::command(), &args) {
+            Some(explanation) => ParseError::Unsupported(explanation),
+            None => ParseError::Clap(error),
+        }
     })
 }
 
-fn parse<L: Subcommand>(args: impl IntoIterator<Item = OsString>) -> Result<ParsedArgs<L>, clap::Error> {
+fn parse<L: Subcommand>(
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<ParsedArgs<L>, clap::Error> {
     let mut command = allow_repeated_flags(command::<L>()).mut_subcommand("service", |service| {
-        service.mut_subcommand("create", allow_hyphen_values).mut_subcommand("update", allow_hyphen_values)
+        service
+            .mut_subcommand("create", allow_hyphen_values)
+            .mut_subcommand("update", allow_hyphen_values)
     });
     command.build();
-    let matches =
-        command.try_get_matches_from_mut(args).map_err(|error| help_if_subcommand_missing(error, &command))?;
+    let matches = command
+        .try_get_matches_from_mut(args)
+        .map_err(|error| help_if_subcommand_missing(error, &command))?;
     let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
-    let host = host_spec(&matches).map(|spec| HostSpec { tls: tls_files(&matches), ..spec });
-    Ok((cli, AgentChoice { host, context: innermost(&matches, CONTEXT_ARG) }))
+    let host = host_spec(&matches).map(|spec| HostSpec {
+        tls: tls_files(&matches),
+        ..spec
+    });
+    Ok((
+        cli,
+        AgentChoice {
+            host,
+            context: innermost(&matches, CONTEXT_ARG),
+        },
+    ))
 }
 
 /// Replaces clap's "missing subcommand" error with the help text.
@@ -283,13 +323,23 @@ fn parse<L: Subcommand>(args: impl IntoIterator<Item = OsString>) -> Result<Pars
 /// clap reports that error when only a host is given, even through `PEER_HOST`, and the error lists
 /// hidden commands.
 fn help_if_subcommand_missing(error: clap::Error, command: &clap::Command) -> clap::Error {
-    let Some(ContextValue::String(command_path)) = error.get(ContextKind::InvalidSubcommand) else { return error };
+    let Some(ContextValue::String(command_path)) = error.get(ContextKind::InvalidSubcommand) else {
+        return error;
+    };
     if error.kind() != ErrorKind::MissingSubcommand {
         return error;
     }
-    let without_env = command.clone().mut_arg(HOST_ARG, |arg| arg.env(Resettable::Reset));
-    let words = command_path.split_whitespace().map(str::to_owned).collect::<Vec<String>>();
-    without_env.try_get_matches_from(words).err().unwrap_or(error)
+    let without_env = command
+        .clone()
+        .mut_arg(HOST_ARG, |arg| arg.env(Resettable::Reset));
+    let words = command_path
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect::<Vec<String>>();
+    without_env
+        .try_get_matches_from(words)
+        .err()
+        .unwrap_or(error)
 }
 
 const HOST_ARG: &str = "daemon-host";
@@ -300,7 +350,9 @@ const CONTEXT_ARG: &str = "context";
 /// Commands where the docker CLI uses `--host` for something else (`service create`) get only `-H`.
 /// A global clap argument cannot make that exception.
 fn with_connection_flags(command: clap::Command) -> clap::Command {
-    let long_name_in_use = command.get_arguments().any(|arg| arg.get_long() == Some("host"));
+    let long_name_in_use = command
+        .get_arguments()
+        .any(|arg| arg.get_long() == Some("host"));
     let arg = Arg::new(HOST_ARG)
         .short('H')
         .value_name("AGENT")
@@ -308,20 +360,51 @@ fn with_connection_flags(command: clap::Command) -> clap::Command {
         .help("Agent to connect to: unix:///PATH, ssh://USER@HOST or tcp://HOST:PORT [env: PEER_HOST]")
         .help_heading("Global options")
         .display_order(1_000);
-    let arg = if long_name_in_use { arg } else { arg.long("host") };
+    let arg = if long_name_in_use {
+        arg
+    } else {
+        arg.long("host")
+    };
     let is_root = command.get_name() == "peer";
-    let command = command.arg(if is_root { arg.env("PEER_HOST").hide_env(true) } else { arg });
+    let command = command.arg(if is_root {
+        arg.env("PEER_HOST").hide_env(true)
+    } else {
+        arg
+    });
     let flag = |id: &'static str, help: &'static str| {
         // Only the top-level help shows these flags.
-        Arg::new(id).long(id).help(help).help_heading("Global options").display_order(1_001).hide(!is_root)
+        Arg::new(id)
+            .long(id)
+            .help(help)
+            .help_heading("Global options")
+            .display_order(1_001)
+            .hide(!is_root)
     };
     let file = |arg: Arg| arg.value_name("FILE").value_parser(ValueParser::path_buf());
     let command = command
-        .arg(flag(CONTEXT_ARG, "Docker context that names the agent [env: DOCKER_CONTEXT]").value_name("CONTEXT"))
-        .arg(file(flag(CA_ARG, "CA certificate of the cluster, for -H tcp://HOST:PORT [env: PEER_CERT_PATH]")))
-        .arg(file(flag(CERT_ARG, "Client certificate from peer cert issue, for -H tcp://HOST:PORT")))
+        .arg(
+            flag(
+                CONTEXT_ARG,
+                "Docker context that names the agent [env: DOCKER_CONTEXT]",
+            )
+            .value_name("CONTEXT"),
+        )
+        .arg(file(flag(
+            CA_ARG,
+            "CA certificate of the cluster, for -H tcp://HOST:PORT [env: PEER_CERT_PATH]",
+        )))
+        .arg(file(flag(
+            CERT_ARG,
+            "Client certificate from peer cert issue, for -H tcp://HOST:PORT",
+        )))
         .arg(file(flag(KEY_ARG, "Client key, for -H tcp://HOST:PORT")))
-        .arg(flag("tlsverify", "Accepted for docker compatibility; TLS is always verified").action(ArgAction::SetTrue));
+        .arg(
+            flag(
+                "tlsverify",
+                "Accepted for docker compatibility; TLS is always verified",
+            )
+            .action(ArgAction::SetTrue),
+        );
     command.mut_subcommands(with_connection_flags)
 }
 
@@ -331,26 +414,35 @@ const KEY_ARG: &str = "tlskey";
 
 fn tls_files(matches: &ArgMatches) -> TlsFiles {
     let path = |id| innermost::<PathBuf>(matches, id);
-    TlsFiles { ca: path(CA_ARG), cert: path(CERT_ARG), key: path(KEY_ARG) }
+    TlsFiles {
+        ca: path(CA_ARG),
+        cert: path(CERT_ARG),
+        key: path(KEY_ARG),
+    }
 }
 
 /// Returns the value of a flag from the innermost command that has one.
 fn innermost<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Option<T> {
-    let inner = matches.subcommand().and_then(|(_, inner)| innermost(inner, id));
+    let inner = matches
+        .subcommand()
+        .and_then(|(_, inner)| innermost(inner, id));
     inner.or_else(|| matches.try_get_one::<T>(id).ok().flatten().cloned())
 }
 
 /// Makes the last value win if a single-value flag is repeated, as in the docker CLI. Scripts rely
 /// on this to override defaults. List flags still accumulate.
 fn allow_repeated_flags(command: clap::Command) -> clap::Command {
-    command.args_override_self(true).mut_subcommands(allow_repeated_flags)
+    command
+        .args_override_self(true)
+        .mut_subcommands(allow_repeated_flags)
 }
 
 /// Allows flag values that start with a hyphen, as in the docker CLI: `--args "-v"`, `--env-add
 /// -X=1`.
 fn allow_hyphen_values(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| {
-        let takes_value = arg.get_action().takes_values() && !arg.is_positional() && !arg.is_require_equals_set();
+        let takes_value =
+            arg.get_action().takes_values() && !arg.is_positional() && !arg.is_require_equals_set();
         arg.allow_hyphen_values(takes_value)
     })
 }
@@ -359,11 +451,19 @@ fn allow_hyphen_values(command: clap::Command) -> clap::Command {
 fn host_spec(matches: &ArgMatches) -> Option<HostSpec> {
     let inner = matches.subcommand().and_then(|(_, inner)| host_spec(inner));
     inner.or_else(|| {
-        let host = matches.try_get_one::<String>(HOST_ARG).ok().flatten()?.clone();
+        let host = matches
+            .try_get_one::<String>(HOST_ARG)
+            .ok()
+            .flatten()?
+            .clone();
         let from_env = matches.value_source(HOST_ARG) == Some(ValueSource::EnvVariable);
         let source = if from_env { "PEER_HOST" } else { "--host" };
         // An empty variable counts as unset.
-        (!from_env || !host.is_empty()).then_some(HostSpec { host, source, tls: TlsFiles::default() })
+        (!from_env || !host.is_empty()).then_some(HostSpec {
+            host,
+            source,
+            tls: TlsFiles::default(),
+        })
     })
 }
 
@@ -387,23 +487,42 @@ mod tests {
             "peer service ls --host unix:///a",
             "peer service create -H unix:///a nginx",
         ] {
-            assert_eq!(parse_line(line).unwrap().1.as_deref(), Some("unix:///a"), "{line}");
+            assert_eq!(
+                parse_line(line).unwrap().1.as_deref(),
+                Some("unix:///a"),
+                "{line}"
+            );
         }
-        let (command, host) = parse_line("peer -H unix:///a service create --host db:10.0.0.9 nginx").unwrap();
+        let (command, host) =
+            parse_line("peer -H unix:///a service create --host db:10.0.0.9 nginx").unwrap();
         assert_eq!(host.as_deref(), Some("unix:///a"));
-        let Command::Service(service::ServiceCommand::Create(create)) = command else { panic!("{command:?}") };
+        let Command::Service(service::ServiceCommand::Create(create)) = command else {
+            panic!("{command:?}")
+        };
         assert_eq!(create.host, ["10.0.0.9 db"]);
     }
 
     #[test]
     fn repeated_flags_override_and_list_flags_accumulate() {
         let line = "peer service create --replicas 2 --name a --name b --replicas 5 -q -q -e A=1 -e B=2 nginx";
-        let Command::Service(service::ServiceCommand::Create(create)) = parse_line(line).unwrap().0 else { panic!() };
+        let Command::Service(service::ServiceCommand::Create(create)) = parse_line(line).unwrap().0
+        else {
+            panic!()
+        };
         let spec = serde_json::json!(create.to_spec().unwrap());
         assert_eq!(spec["Name"], "b");
         assert_eq!(spec["Mode"]["Replicated"]["Replicas"], 5);
-        assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Env"], serde_json::json!(["A=1", "B=2"]));
-        assert_eq!(parse_line("peer service ls -H unix:///a -H unix:///b").unwrap().1.as_deref(), Some("unix:///b"));
+        assert_eq!(
+            spec["TaskTemplate"]["ContainerSpec"]["Env"],
+            serde_json::json!(["A=1", "B=2"])
+        );
+        assert_eq!(
+            parse_line("peer service ls -H unix:///a -H unix:///b")
+                .unwrap()
+                .1
+                .as_deref(),
+            Some("unix:///b")
+        );
     }
 
     #[test]
@@ -415,7 +534,10 @@ mod tests {
             "peer service rollback --to abc web",
         ] {
             let error = parse_line(line).unwrap_err().to_string();
-            assert!(error.contains("expected a whole number, 0 or more"), "{line}: {error}");
+            assert!(
+                error.contains("expected a whole number, 0 or more"),
+                "{line}: {error}"
+            );
         }
     }
 
@@ -429,9 +551,16 @@ mod tests {
             ("peer -H unix:///a node", "peer node"),
         ] {
             let error = parse_line(line).unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand, "{line}");
+            assert_eq!(
+                error.kind(),
+                ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand,
+                "{line}"
+            );
             let help = error.to_string();
-            assert!(help.contains(&format!("Usage: {command} ")) && help.contains("Commands:"), "{line}: {help}");
+            assert!(
+                help.contains(&format!("Usage: {command} ")) && help.contains("Commands:"),
+                "{line}: {help}"
+            );
             assert!(!help.contains("greeter"), "{line}: {help}");
             assert_eq!(error.exit_code(), 2);
         }
@@ -439,9 +568,29 @@ mod tests {
 
     #[test]
     fn usage_error_exits_with_2_and_help_with_0() {
-        assert_eq!(parse_line("peer service create --update-delay 5 nginx").unwrap_err().exit_code(), 2);
-        assert_eq!(parse_line("peer service frobnicate").unwrap_err().exit_code(), 2);
-        assert_eq!(parse_line("peer service create --update-delay -1s nginx").unwrap_err().exit_code(), 2);
-        assert_eq!(parse_line("peer service create --help").unwrap_err().exit_code(), 0);
+        assert_eq!(
+            parse_line("peer service create --update-delay 5 nginx")
+                .unwrap_err()
+                .exit_code(),
+            2
+        );
+        assert_eq!(
+            parse_line("peer service frobnicate")
+                .unwrap_err()
+                .exit_code(),
+            2
+        );
+        assert_eq!(
+            parse_line("peer service create --update-delay -1s nginx")
+                .unwrap_err()
+                .exit_code(),
+            2
+        );
+        assert_eq!(
+            parse_line("peer service create --help")
+                .unwrap_err()
+                .exit_code(),
+            0
+        );
     }
 }

@@ -16,7 +16,12 @@ pub struct ListArgs {
     pub filter: Vec<(String, String)>,
     /// Output format: table, json, a Go template (e.g. '{{.ID}}') or a table template (e.g. 'table
     /// {{.ID}}\t{{.Name}}')
-    #[arg(long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        default_value = "table",
+        hide_default_value = true
+    )]
     pub format: String,
     /// Only display IDs
     #[arg(short, long)]
@@ -42,7 +47,9 @@ impl ListArgs {
     /// filter would make `-q` print too many ids.
     pub fn reject_filters(&self, noun: &str) -> Result<(), CliError> {
         match self.filter.first() {
-            Some((key, _)) => Err(CliError::usage(format!("--filter {key}: {noun} cannot be filtered"))),
+            Some((key, _)) => Err(CliError::usage(format!(
+                "--filter {key}: {noun} cannot be filtered"
+            ))),
             None => Ok(()),
         }
     }
@@ -55,7 +62,9 @@ pub fn encode_filters<S: AsRef<str>>(pairs: &[(S, S)]) -> Option<String> {
     }
     let mut map: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
     for (key, value) in pairs {
-        map.entry(key.as_ref()).or_default().insert(value.as_ref(), true);
+        map.entry(key.as_ref())
+            .or_default()
+            .insert(value.as_ref(), true);
     }
     Some(json!(map).to_string())
 }
@@ -73,21 +82,34 @@ pub struct Row {
 impl Row {
     /// Creates a row. `names` contains the field name for each cell.
     pub fn new(id: String, names: &[&str], cells: Vec<String>) -> Self {
-        let fields = names.iter().zip(&cells).map(|(name, cell)| ((*name).to_owned(), json!(cell))).collect();
+        let fields = names
+            .iter()
+            .zip(&cells)
+            .map(|(name, cell)| ((*name).to_owned(), json!(cell)))
+            .collect();
         Self { id, cells, fields }
     }
 }
 
 /// Prints `rows` in the format that `args` selects.
-pub fn print_rows(args: &ListArgs, header: &[&str], rows: Vec<Row>, console: &mut Console) -> Result<(), CliError> {
+pub fn print_rows(
+    args: &ListArgs,
+    header: &[&str],
+    rows: Vec<Row>,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let mut text = String::new();
     match args.format.as_str() {
-        "table" | "" if args.quiet => rows.iter().for_each(|row| text.push_str(&format!("{}\n", row.id))),
+        "table" | "" if args.quiet => rows
+            .iter()
+            .for_each(|row| text.push_str(&format!("{}\n", row.id))),
         "table" | "" => {
             let cells: Vec<Vec<String>> = rows.into_iter().map(|row| row.cells).collect();
             text = table::format_table(header, &cells);
         }
-        "json" => rows.into_iter().for_each(|row| text.push_str(&format!("{}\n", Value::Object(row.fields)))),
+        "json" => rows
+            .into_iter()
+            .for_each(|row| text.push_str(&format!("{}\n", Value::Object(row.fields)))),
         format => text = render_template(format, rows)?,
     }
     console.print(&text)
@@ -97,25 +119,41 @@ fn render_template(format: &str, rows: Vec<Row>) -> Result<String, CliError> {
     let table_template = format.strip_prefix("table ");
     let template = FormatTemplate::parse(table_template.unwrap_or(format).trim_matches(' '))?;
     // Not every row has every field. Missing fields are rendered as empty strings.
-    let names: BTreeSet<String> = rows.iter().flat_map(|row| row.fields.keys().cloned()).collect();
+    let names: BTreeSet<String> = rows
+        .iter()
+        .flat_map(|row| row.fields.keys().cloned())
+        .collect();
     let render = |mut row: Row| {
         for name in &names {
             row.fields.entry(name.as_str()).or_insert_with(|| json!(""));
         }
         template.render(&Value::Object(row.fields))
     };
-    let lines = rows.into_iter().map(render).collect::<Result<Vec<String>, _>>()?;
+    let lines = rows
+        .into_iter()
+        .map(render)
+        .collect::<Result<Vec<String>, _>>()?;
     if table_template.is_none() {
         return Ok(lines.iter().map(|line| format!("{line}\n")).collect());
     }
-    let cells: Vec<Vec<String>> = lines.iter().map(|line| line.split('\t').map(str::to_owned).collect()).collect();
+    let cells: Vec<Vec<String>> = lines
+        .iter()
+        .map(|line| line.split('\t').map(str::to_owned).collect())
+        .collect();
     let titles = template.header();
-    Ok(table::format_table(&titles.split('\t').collect::<Vec<_>>(), &cells))
+    Ok(table::format_table(
+        &titles.split('\t').collect::<Vec<_>>(),
+        &cells,
+    ))
 }
 
 /// Truncates an id to twelve characters like the docker CLI, unless `no_trunc` is set.
 pub fn short_id(id: &str, no_trunc: bool) -> String {
-    if no_trunc { id.to_owned() } else { id.chars().take(12).collect() }
+    if no_trunc {
+        id.to_owned()
+    } else {
+        id.chars().take(12).collect()
+    }
 }
 
 #[cfg(test)]
@@ -125,17 +163,39 @@ mod tests {
     #[test]
     fn template_renders_lines_or_table() {
         let rows = || {
-            let mut second = Row::new("2".to_owned(), &["ID", "Name"], vec!["2".to_owned(), "db".to_owned()]);
+            let mut second = Row::new(
+                "2".to_owned(),
+                &["ID", "Name"],
+                vec!["2".to_owned(), "db".to_owned()],
+            );
             second.fields.insert("Pending".to_owned(), json!("yes"));
-            vec![Row::new("1".to_owned(), &["ID", "Name"], vec!["1".to_owned(), "web".to_owned()]), second]
+            vec![
+                Row::new(
+                    "1".to_owned(),
+                    &["ID", "Name"],
+                    vec!["1".to_owned(), "web".to_owned()],
+                ),
+                second,
+            ]
         };
-        assert_eq!(render_template("{{.Name}}:{{.Pending}}", rows()).unwrap(), "web:\ndb:yes\n");
+        assert_eq!(
+            render_template("{{.Name}}:{{.Pending}}", rows()).unwrap(),
+            "web:\ndb:yes\n"
+        );
         assert_eq!(
             render_template("table {{.Name}}\\t{{.ID | printf \"%02s\"}}", rows()).unwrap(),
             "NAME      ID\nweb       01\ndb        02\n"
         );
-        assert_eq!(render_template("table {{.Name}}\\t{{.ID}}", Vec::new()).unwrap(), "NAME      ID\n");
-        assert!(render_template("{{.Nmae}}", rows()).unwrap_err().message().contains("ID, Name, Pending"));
+        assert_eq!(
+            render_template("table {{.Name}}\\t{{.ID}}", Vec::new()).unwrap(),
+            "NAME      ID\n"
+        );
+        assert!(
+            render_template("{{.Nmae}}", rows())
+                .unwrap_err()
+                .message()
+                .contains("ID, Name, Pending")
+        );
     }
 
     #[test]

@@ -35,13 +35,19 @@ pub struct LsArgs {
     list: ListArgs,
 }
 
-const HEADER: [&str; 10] =
-    ["PORT", "OPTIONS", "PATH", "SERVICE", "REPLICA", "NODE", "STATE", "OPEN", "TOTAL", "FAILED"];
-const FIELDS: [&str; 10] =
-    ["Port", "Options", "Path", "Service", "Replica", "Node", "State", "Open", "Total", "Failed"];
+const HEADER: [&str; 10] = [
+    "PORT", "OPTIONS", "PATH", "SERVICE", "REPLICA", "NODE", "STATE", "OPEN", "TOTAL", "FAILED",
+];
+const FIELDS: [&str; 10] = [
+    "Port", "Options", "Path", "Service", "Replica", "Node", "State", "Open", "Total", "Failed",
+];
 
 /// Runs a `peer mesh` subcommand.
-pub async fn run(command: MeshCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn run(
+    command: MeshCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match command {
         MeshCommand::Ls(args) => ls(&args, client, console).await,
     }
@@ -55,21 +61,35 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
             "service" => "Service",
             "node" => "Node",
             "state" => "State",
-            _ => return Err(CliError::usage(format!("--filter {key}: expected port, service, node or state"))),
+            _ => {
+                return Err(CliError::usage(format!(
+                    "--filter {key}: expected port, service, node or state"
+                )));
+            }
         };
         filters.entry(field).or_default().push(value);
     }
     let mesh: Mesh = client.get("/peer/mesh").await?;
-    let mut rows: Vec<Row> = mesh.ports.iter().flat_map(|port| port_rows(port, args.list.no_trunc)).collect();
+    let mut rows: Vec<Row> = mesh
+        .ports
+        .iter()
+        .flat_map(|port| port_rows(port, args.list.no_trunc))
+        .collect();
     rows.retain(|row| {
         FIELDS.iter().zip(&row.cells).all(|(field, cell)| {
-            let matches = |value: &&str| cell == value || *field == "Port" && includes_port(cell, value);
-            filters.get(field).is_none_or(|values| values.iter().any(matches))
+            let matches =
+                |value: &&str| cell == value || *field == "Port" && includes_port(cell, value);
+            filters
+                .get(field)
+                .is_none_or(|values| values.iter().any(matches))
         })
     });
     list::print_rows(&args.list, &HEADER, rows, console)?;
     for port in mesh.ports.iter().filter(|port| !port.blocked.is_empty()) {
-        console.warn(&format!("port {} cannot be opened on this node: {}", port.port, port.blocked));
+        console.warn(&format!(
+            "port {} cannot be opened on this node: {}",
+            port.port, port.blocked
+        ));
     }
     Ok(())
 }
@@ -83,37 +103,70 @@ fn includes_port(cell: &str, number: &str) -> bool {
 
 /// Returns one row per replica. A port without replicas gets one row with the port's own counters.
 fn port_rows(port: &MeshPort, no_trunc: bool) -> Vec<Row> {
-    let row = |id: &str, replica: String, node: &str, state: &str, [open, total, failed]: [u64; 3]| {
-        let cells = vec![
-            format!(
-                "{}{}/{}",
-                port.port,
-                port.last_port.map(|last| format!("-{last}")).unwrap_or_default(),
-                port.protocol
-            ),
-            port.options.clone(),
-            port.path.to_string(),
-            port.service.clone(),
-            replica,
-            node.to_owned(),
-            if port.blocked.is_empty() { state } else { "blocked" }.to_owned(),
-            open.to_string(),
-            // The kernel data plane does not count total connections.
-            if port.path == ForwardingPath::Kernel { "-".to_owned() } else { total.to_string() },
-            failed.to_string(),
-        ];
-        let mut row = Row::new(id.to_owned(), &FIELDS, cells);
-        row.fields.insert("TaskID".to_owned(), id.into());
-        row.fields.insert("Blocked".to_owned(), port.blocked.as_str().into());
-        row
-    };
+    let row =
+        |id: &str, replica: String, node: &str, state: &str, [open, total, failed]: [u64; 3]| {
+            let cells = vec![
+                format!(
+                    "{}{}/{}",
+                    port.port,
+                    port.last_port
+                        .map(|last| format!("-{last}"))
+                        .unwrap_or_default(),
+                    port.protocol
+                ),
+                port.options.clone(),
+                port.path.to_string(),
+                port.service.clone(),
+                replica,
+                node.to_owned(),
+                if port.blocked.is_empty() {
+                    state
+                } else {
+                    "blocked"
+                }
+                .to_owned(),
+                open.to_string(),
+                // The kernel data plane does not count total connections.
+                if port.path == ForwardingPath::Kernel {
+                    "-".to_owned()
+                } else {
+                    total.to_string()
+                },
+                failed.to_string(),
+            ];
+            let mut row = Row::new(id.to_owned(), &FIELDS, cells);
+            row.fields.insert("TaskID".to_owned(), id.into());
+            row.fields
+                .insert("Blocked".to_owned(), port.blocked.as_str().into());
+            row
+        };
     if port.replicas.is_empty() {
-        return vec![row("", String::new(), "", "empty", [port.open, port.connections, port.failures])];
+        return vec![row(
+            "",
+            String::new(),
+            "",
+            "empty",
+            [port.open, port.connections, port.failures],
+        )];
     }
     let replica_row = |replica: &MeshReplica| {
-        let name = if replica.name.is_empty() { short_id(&replica.task_id, no_trunc) } else { replica.name.clone() };
-        let node = if replica.hostname.is_empty() { &replica.node_id } else { &replica.hostname };
-        row(&replica.task_id, name, node, replica.state.as_str(), [replica.open, replica.total, replica.failures])
+        let name = if replica.name.is_empty() {
+            short_id(&replica.task_id, no_trunc)
+        } else {
+            replica.name.clone()
+        };
+        let node = if replica.hostname.is_empty() {
+            &replica.node_id
+        } else {
+            &replica.hostname
+        };
+        row(
+            &replica.task_id,
+            name,
+            node,
+            replica.state.as_str(),
+            [replica.open, replica.total, replica.failures],
+        )
     };
     port.replicas.iter().map(replica_row).collect()
 }
@@ -164,12 +217,17 @@ mod tests {
              80/tcp    protocol=http   userspace   web       web.2     node2     draining   1         10        1\n\
              90/tcp                    kernel      db                            blocked    0         -         2\n"
         );
-        assert_eq!(err, "warning: port 90 cannot be opened on this node: address in use\n");
+        assert_eq!(
+            err,
+            "warning: port 90 cannot be opened on this node: address in use\n"
+        );
     }
 
     #[test]
     fn range_has_one_row_that_matches_each_of_its_ports() {
-        let range = crate::testing::from_json(json!({ "Port": 10_000, "LastPort": 20_000, "Protocol": "udp" }));
+        let range = crate::testing::from_json(
+            json!({ "Port": 10_000, "LastPort": 20_000, "Protocol": "udp" }),
+        );
         let cell = &port_rows(&range, false)[0].cells[0];
         assert_eq!(cell, "10000-20000/udp");
         assert_eq!(
@@ -181,10 +239,26 @@ mod tests {
 
     #[tokio::test]
     async fn ls_supports_filters_templates_and_json() {
-        let (_, out, _) = run_ls(&["--filter", "state=draining", "--format", "{{.Replica}} {{.Open}}"]).await;
+        let (_, out, _) = run_ls(&[
+            "--filter",
+            "state=draining",
+            "--format",
+            "{{.Replica}} {{.Open}}",
+        ])
+        .await;
         assert_eq!(out, "web.2 1\n");
         let (_, out, _) = run_ls(&["--filter", "service=db", "--format", "json"]).await;
-        assert_eq!(serde_json::from_str::<Value>(&out).unwrap()["Blocked"], "address in use");
-        assert!(run_ls(&["--filter", "colour=red"]).await.0.unwrap_err().message().contains("expected port, service"));
+        assert_eq!(
+            serde_json::from_str::<Value>(&out).unwrap()["Blocked"],
+            "address in use"
+        );
+        assert!(
+            run_ls(&["--filter", "colour=red"])
+                .await
+                .0
+                .unwrap_err()
+                .message()
+                .contains("expected port, service")
+        );
     }
 }

@@ -78,7 +78,11 @@ pub struct Rm {
 }
 
 /// Runs a `peer image` command.
-pub async fn run(command: &ImageCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn run(
+    command: &ImageCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let mut errors = Vec::new();
     match command {
         ImageCommand::Ls(args) => return ls(args, client, console).await,
@@ -102,18 +106,42 @@ const FIELDS: [&str; 6] = ["Name", "ID", "Platform", "Size", "Pushed", "Services
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.list.reject_filters("images")?;
     let images: Vec<ClusterImage> = client.get("/peer/images").await?;
-    let row = |ClusterImage { name, id, size, platform, pushed_at, services }| {
-        let id = if args.list.no_trunc { id } else { id.trim_start_matches("sha256:").chars().take(12).collect() };
+    let row = |ClusterImage {
+                   name,
+                   id,
+                   size,
+                   platform,
+                   pushed_at,
+                   services,
+               }| {
+        let id = if args.list.no_trunc {
+            id
+        } else {
+            id.trim_start_matches("sha256:").chars().take(12).collect()
+        };
         let pushed = format_ago(&pushed_at, console.now());
         // `--quiet` prints the name, because `peer image rm` takes names.
-        Row::new(name.clone(), &FIELDS, vec![name, id, platform, format_size(size), pushed, services.join(", ")])
+        Row::new(
+            name.clone(),
+            &FIELDS,
+            vec![
+                name,
+                id,
+                platform,
+                format_size(size),
+                pushed,
+                services.join(", "),
+            ],
+        )
     };
     let rows = images.into_iter().map(row).collect();
     list::print_rows(&args.list, &HEADER, rows, console)
 }
 
 async fn remove(image: &str, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let response: UpdateResponse = client.delete(&format!("/peer/images/{}", percent_encode(image))).await?;
+    let response: UpdateResponse = client
+        .delete(&format!("/peer/images/{}", percent_encode(image)))
+        .await?;
     console.print_warnings(&response.warnings);
     console.line(image)
 }
@@ -127,48 +155,78 @@ struct LocalImage {
 }
 
 fn docker_error(error: &std::io::Error) -> CliError {
-    CliError::new(format!("cannot run docker, which reads the local image: {error}"))
-        .hint("run this command on the machine where the image was built, with docker in PATH")
+    CliError::new(format!(
+        "cannot run docker, which reads the local image: {error}"
+    ))
+    .hint("run this command on the machine where the image was built, with docker in PATH")
 }
 
 async fn inspect_local(image: &str) -> Result<LocalImage, CliError> {
     let mut inspect = Command::new("docker");
-    let output = inspect.args(["image", "inspect", image]).stdin(Stdio::null()).output().await;
+    let output = inspect
+        .args(["image", "inspect", image])
+        .stdin(Stdio::null())
+        .output()
+        .await;
     let output = output.map_err(|error| docker_error(&error))?;
-    let found = serde_json::from_slice::<Vec<LocalImage>>(&output.stdout).ok().and_then(|mut images| images.pop());
+    let found = serde_json::from_slice::<Vec<LocalImage>>(&output.stdout)
+        .ok()
+        .and_then(|mut images| images.pop());
     found.ok_or_else(|| {
         let reason = String::from_utf8_lossy(&output.stderr);
-        CliError::new(format!("cannot read the local image {image}: {}", reason.trim()))
-            .hint("list the local images with: docker image ls")
+        CliError::new(format!(
+            "cannot read the local image {image}: {}",
+            reason.trim()
+        ))
+        .hint("list the local images with: docker image ls")
     })
 }
 
 async fn push(image: &str, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let reference = ImageRef::parse(image);
-    reference.validate().map_err(|error| CliError::usage(format!("invalid image name {image:?}: {error}")))?;
+    reference
+        .validate()
+        .map_err(|error| CliError::usage(format!("invalid image name {image:?}: {error}")))?;
     if reference.digest.is_some() || reference.name == "sha256" {
-        return Err(CliError::usage(format!("cannot push {image}: expected a name and a tag, without a digest"))
-            .hint("name the image with: docker tag IMAGE NAME:TAG"));
+        return Err(CliError::usage(format!(
+            "cannot push {image}: expected a name and a tag, without a digest"
+        ))
+        .hint("name the image with: docker tag IMAGE NAME:TAG"));
     }
     // With a tag, docker cannot mistake the name for the prefix of an id.
     let (name, started) = (reference.with_default_tag().to_string(), Instant::now());
     let local = inspect_local(&name).await?;
-    let path = with_query("/peer/images/push", &[("name", name.as_str()), ("id", local.id.as_str())]);
+    let path = with_query(
+        "/peer/images/push",
+        &[("name", name.as_str()), ("id", local.id.as_str())],
+    );
     let result = match client.post_stream(&path, None, IDLE_TIMEOUT).await {
         // The agent's engine does not have the image.
         Err(error) if error.is_not_found() => upload(&name, &local, client, console).await,
         response => follow_progress(response?, &name, local.size, console).await,
     };
-    let PushResult { reference, nodes, failed_copies, warnings } = result?;
+    let PushResult {
+        reference,
+        nodes,
+        failed_copies,
+        warnings,
+    } = result?;
     for reason in failed_copies {
-        console.warn(&format!("{name} was not copied to {reason}; that node fetches it when a task needs it"));
+        console.warn(&format!(
+            "{name} was not copied to {reason}; that node fetches it when a task needs it"
+        ));
     }
     let (size, seconds) = (format_size(local.size), started.elapsed().as_secs_f64());
-    console.note(&format!("{name}: pushed {size} to {} in {seconds:.1} s", nodes.join(", ")));
+    console.note(&format!(
+        "{name}: pushed {size} to {} in {seconds:.1} s",
+        nodes.join(", ")
+    ));
     if console.print_warnings(&warnings) {
         return Err(CliError::pending(&name));
     }
-    console.note(&format!("running services keep their image until: peer service update --image {name} SERVICE"));
+    console.note(&format!(
+        "running services keep their image until: peer service update --image {name} SERVICE"
+    ));
     console.line(&reference)
 }
 
@@ -179,18 +237,39 @@ async fn upload(
     console: &mut Console,
 ) -> Result<PushResult, CliError> {
     // An older agent has neither route. This fails before docker starts to save the image.
-    if client.get_text("/peer/images").await.is_err_and(|error| error.is_not_found()) {
-        return Err(CliError::new("the agent is too old to accept images").hint("upgrade peer on all nodes"));
+    if client
+        .get_text("/peer/images")
+        .await
+        .is_err_and(|error| error.is_not_found())
+    {
+        return Err(CliError::new("the agent is too old to accept images")
+            .hint("upgrade peer on all nodes"));
     }
     let mut save = Command::new("docker");
     // If it fails, docker prints the reason, and the agent rejects the incomplete archive.
-    save.args(["image", "save", &local.id]).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+    save.args(["image", "save", &local.id])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true);
     let mut child = save.spawn().map_err(|error| docker_error(&error))?;
-    let output = child.stdout.take().ok_or_else(|| std::io::Error::other("it has no output"));
-    let output = output.and_then(|output| output.into_owned_fd()).map_err(|error| docker_error(&error))?;
+    let output = child
+        .stdout
+        .take()
+        .ok_or_else(|| std::io::Error::other("it has no output"));
+    let output = output
+        .and_then(|output| output.into_owned_fd())
+        .map_err(|error| docker_error(&error))?;
     let archive = Upload::new(tokio::fs::File::from_std(output.into()));
     let path = with_query("/peer/images/upload", &[("name", name)]);
-    follow_progress(client.post_stream(&path, Some(archive), IDLE_TIMEOUT).await?, name, local.size, console).await
+    follow_progress(
+        client
+            .post_stream(&path, Some(archive), IDLE_TIMEOUT)
+            .await?,
+        name,
+        local.size,
+        console,
+    )
+    .await
 }
 
 /// Prints the progress of a push, and returns its result.
@@ -211,12 +290,19 @@ async fn follow_progress(
                 Ok(_) => CliError::new("the agent's response ended without a result"),
                 Err(error) => error,
             };
-            break Err(lost.hint("see the pushed images with: peer image ls; it is safe to repeat the command"));
+            break Err(lost.hint(
+                "see the pushed images with: peer image ls; it is safe to repeat the command",
+            ));
         };
         let line: Vec<u8> = buffer.drain(..=end).collect();
         match parse_response(&String::from_utf8_lossy(&line))? {
-            PushProgress { result: Some(result), .. } => break Ok(result),
-            PushProgress { error: Some(error), .. } => {
+            PushProgress {
+                result: Some(result),
+                ..
+            } => break Ok(result),
+            PushProgress {
+                error: Some(error), ..
+            } => {
                 let error = CliError::new(format!("cannot push {name}: {}", error.plain_message()));
                 break Err(error.hint("it is safe to repeat the command"));
             }
@@ -224,7 +310,10 @@ async fn follow_progress(
             PushProgress { nodes, bytes, .. } => {
                 // The archive is larger than the image, because it has a header for each file.
                 let (sent, size) = (format_size(bytes.min(size)), format_size(size));
-                status.update(&format!("{name}: copying to {}: {sent} of {size}", nodes.join(", ")), console);
+                status.update(
+                    &format!("{name}: copying to {}: {sent} of {size}", nodes.join(", ")),
+                    console,
+                );
             }
         }
     };

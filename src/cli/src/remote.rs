@@ -53,9 +53,13 @@ impl RemoteAgent {
                 .hint("expected HOST or HOST:PORT, such as tcp://10.0.0.1:2376")
         })?;
         let name = ServerName::try_from(host.clone()).map_err(|_| {
-            CliError::usage(format!("{source} tcp://{address}: {host:?} is not a valid hostname or IP address"))
+            CliError::usage(format!(
+                "{source} tcp://{address}: {host:?} is not a valid hostname or IP address"
+            ))
         })?;
-        let cert_dir = std::env::var_os(CERT_PATH_ENV).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        let cert_dir = std::env::var_os(CERT_PATH_ENV)
+            .filter(|dir| !dir.is_empty())
+            .map(PathBuf::from);
         let path = |explicit: &Option<PathBuf>, flag: &str, file: &str| {
             explicit.clone().or_else(|| cert_dir.as_ref().map(|dir| dir.join(file))).ok_or_else(|| {
                 CliError::usage(format!(
@@ -70,45 +74,65 @@ impl RemoteAgent {
         let ca = path(&files.ca, "--tlscacert", "ca.pem")?;
         let cert = path(&files.cert, "--tlscert", "cert.pem")?;
         let key = path(&files.key, "--tlskey", "key.pem")?;
-        Ok(Self { host, port, name, tls: Arc::new(load_tls_config(&ca, &cert, &key)?) })
+        Ok(Self {
+            host,
+            port,
+            name,
+            tls: Arc::new(load_tls_config(&ca, &cert, &key)?),
+        })
     }
 
     /// Connects to the agent and completes the TLS handshake.
     pub async fn connect(&self) -> Result<TlsStream<TcpStream>, CliError> {
-        let stream = TcpStream::connect((self.host.as_str(), self.port)).await.map_err(|error| {
-            CliError::new(format!("cannot connect to the agent on {self:?}: {error}"))
-                .hint("check that the agent is running and was started with --api")
-        })?;
-        TlsConnector::from(self.tls.clone()).connect(self.name.clone(), stream).await.map_err(|error| {
-            CliError::new(format!("cannot verify that {self:?} is an agent of this cluster: {error}"))
+        let stream = TcpStream::connect((self.host.as_str(), self.port))
+            .await
+            .map_err(|error| {
+                CliError::new(format!("cannot connect to the agent on {self:?}: {error}"))
+                    .hint("check that the agent is running and was started with --api")
+            })?;
+        TlsConnector::from(self.tls.clone())
+            .connect(self.name.clone(), stream)
+            .await
+            .map_err(|error| {
+                CliError::new(format!(
+                    "cannot verify that {self:?} is an agent of this cluster: {error}"
+                ))
                 .hint("check the address and --tlscacert")
-        })
+            })
     }
 }
 
 fn load_tls_config(ca: &Path, cert: &Path, key: &Path) -> Result<ClientConfig, CliError> {
     let file_error = |flag: &str, path: &Path, reason: &dyn std::fmt::Display| {
-        CliError::new(format!("{flag} {}: {reason}", path.display())).hint("use the files written by peer cert issue")
+        CliError::new(format!("{flag} {}: {reason}", path.display()))
+            .hint("use the files written by peer cert issue")
     };
     let certs = |flag: &str, path: &Path| {
-        let result = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        let result =
+            CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         match result {
-            Ok(certs) if certs.is_empty() => Err(file_error(flag, path, &"the file contains no certificate")),
+            Ok(certs) if certs.is_empty() => {
+                Err(file_error(flag, path, &"the file contains no certificate"))
+            }
             result => result.map_err(|error| file_error(flag, path, &error)),
         }
     };
     let mut roots = RootCertStore::empty();
     for root in certs("--tlscacert", ca)? {
-        roots.add(root).map_err(|error| file_error("--tlscacert", ca, &error))?;
+        roots
+            .add(root)
+            .map_err(|error| file_error("--tlscacert", ca, &error))?;
     }
     let chain = certs("--tlscert", cert)?;
-    let private_key = PrivateKeyDer::from_pem_file(key).map_err(|error| file_error("--tlskey", key, &error))?;
-    let mut tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| CliError::new(error.to_string()))?
-        .with_root_certificates(roots)
-        .with_client_auth_cert(chain, private_key)
-        .map_err(|error| file_error("--tlskey", key, &error))?;
+    let private_key =
+        PrivateKeyDer::from_pem_file(key).map_err(|error| file_error("--tlskey", key, &error))?;
+    let mut tls =
+        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(|error| CliError::new(error.to_string()))?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain, private_key)
+            .map_err(|error| file_error("--tlskey", key, &error))?;
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(tls)
 }
@@ -118,11 +142,18 @@ fn host_and_port(address: &str) -> Option<(String, u16)> {
     let (host, port) = match address.strip_prefix('[') {
         Some(rest) => {
             let (host, port) = rest.split_once(']')?;
-            (host, port.strip_prefix(':').or(port.is_empty().then_some(""))?)
+            (
+                host,
+                port.strip_prefix(':').or(port.is_empty().then_some(""))?,
+            )
         }
         None => address.split_once(':').unwrap_or((address, "")),
     };
-    let port = if port.is_empty() { DEFAULT_PORT } else { port.parse().ok().filter(|port| *port > 0)? };
+    let port = if port.is_empty() {
+        DEFAULT_PORT
+    } else {
+        port.parse().ok().filter(|port| *port > 0)?
+    };
     (!host.is_empty() && !host.contains('/')).then(|| (host.to_owned(), port))
 }
 
@@ -134,23 +165,38 @@ mod tests {
     fn addresses_are_parsed_like_docker() {
         let parse = |text: &str| host_and_port(text).map(|(host, port)| format!("{host} {port}"));
         assert_eq!(parse("10.0.0.1").as_deref(), Some("10.0.0.1 2376"));
-        assert_eq!(parse("node1.example:7375").as_deref(), Some("node1.example 7375"));
+        assert_eq!(
+            parse("node1.example:7375").as_deref(),
+            Some("node1.example 7375")
+        );
         assert_eq!(parse("[fe80::1]").as_deref(), Some("fe80::1 2376"));
         assert_eq!(parse("[::1]:99").as_deref(), Some("::1 99"));
-        for bad in ["", ":1", "a:0", "a:x", "a:99999", "a/b", "[::1]x", "[::1", "::1"] {
+        for bad in [
+            "", ":1", "a:0", "a:x", "a:99999", "a/b", "[::1]x", "[::1", "::1",
+        ] {
             assert_eq!(parse(bad), None, "{bad}");
         }
     }
 
     #[test]
     fn missing_certificate_error_suggests_cert_issue() {
-        let files = TlsFiles { ca: Some("/nowhere/ca.pem".into()), ..TlsFiles::default() };
+        let files = TlsFiles {
+            ca: Some("/nowhere/ca.pem".into()),
+            ..TlsFiles::default()
+        };
         let error = RemoteAgent::new("--host", "10.0.0.1", &files).unwrap_err();
         assert!(error.message().contains("--tlscert is missing"), "{error}");
         assert!(error.hint_text().unwrap().contains("peer cert issue"));
         assert_eq!(error.code(), 2);
-        let all = TlsFiles { cert: Some("/nowhere/cert.pem".into()), key: Some("/nowhere/key.pem".into()), ..files };
+        let all = TlsFiles {
+            cert: Some("/nowhere/cert.pem".into()),
+            key: Some("/nowhere/key.pem".into()),
+            ..files
+        };
         let error = RemoteAgent::new("--host", "10.0.0.1", &all).unwrap_err();
-        assert!(error.message().starts_with("--tlscacert /nowhere/ca.pem: "), "{error}");
+        assert!(
+            error.message().starts_with("--tlscacert /nowhere/ca.pem: "),
+            "{error}"
+        );
     }
 }

@@ -16,7 +16,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use peer_api_types::{CreateResponse, EmptyResponse, Object, ObjectSpec, RenewResponse, ServiceRef, percent_encode};
+use peer_api_types::{
+    CreateResponse, EmptyResponse, Object, ObjectSpec, RenewResponse, ServiceRef, percent_encode,
+};
 use std::io::Read;
 
 /// The type of object that a command operates on.
@@ -59,14 +61,18 @@ pub enum SecretCommand {
     )]
     Ls(LsArgs),
     /// Display detailed information on one or more secrets, without their content
-    #[command(after_help = "Examples:\n  peer secret inspect token\n  peer secret inspect --pretty token")]
+    #[command(
+        after_help = "Examples:\n  peer secret inspect token\n  peer secret inspect --pretty token"
+    )]
     Inspect(InspectArgs),
     /// Update the content of a secret and roll it out to the services that use it
     ///
     /// The content is stored as a new version (token.v2). All services that use any version are
     /// switched to it in one atomic write. Older versions are kept for rollbacks; remove them with
     /// `peer secret rm`.
-    #[command(after_help = "Examples:\n  peer secret update token ./token\n  peer secret update -d token -")]
+    #[command(
+        after_help = "Examples:\n  peer secret update token ./token\n  peer secret update -d token -"
+    )]
     Update(UpdateArgs),
     /// Remove one or more unused secrets
     #[command(
@@ -91,17 +97,24 @@ pub enum ConfigCommand {
     )]
     Ls(LsArgs),
     /// Display detailed information on one or more configs
-    #[command(after_help = "Examples:\n  peer config inspect motd\n  peer config inspect --pretty motd")]
+    #[command(
+        after_help = "Examples:\n  peer config inspect motd\n  peer config inspect --pretty motd"
+    )]
     Inspect(InspectArgs),
     /// Update the content of a config and roll it out to the services that use it
     ///
     /// The content is stored as a new version (motd.v2). All services that use any version are
     /// switched to it in one atomic write. Older versions are kept for rollbacks; remove them with
     /// `peer config rm`.
-    #[command(after_help = "Examples:\n  peer config update motd ./motd\n  peer config update -d motd -")]
+    #[command(
+        after_help = "Examples:\n  peer config update motd ./motd\n  peer config update -d motd -"
+    )]
     Update(UpdateArgs),
     /// Remove one or more unused configs
-    #[command(visible_alias = "remove", after_help = "Examples:\n  peer config rm motd\n  peer config rm motd motd.v2")]
+    #[command(
+        visible_alias = "remove",
+        after_help = "Examples:\n  peer config rm motd\n  peer config rm motd motd.v2"
+    )]
     Rm(RmArgs),
 }
 
@@ -168,7 +181,11 @@ pub struct RmArgs {
 }
 
 /// Runs a `peer secret` subcommand.
-pub async fn secret(command: &SecretCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn secret(
+    command: &SecretCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match command {
         SecretCommand::Create(args) => create(ObjectKind::Secret, args, client, console).await,
         SecretCommand::Ls(args) => ls(ObjectKind::Secret, args, client, console).await,
@@ -179,7 +196,11 @@ pub async fn secret(command: &SecretCommand, client: &Client, console: &mut Cons
 }
 
 /// Runs a `peer config` subcommand.
-pub async fn config(command: &ConfigCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn config(
+    command: &ConfigCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match command {
         ConfigCommand::Create(args) => create(ObjectKind::Config, args, client, console).await,
         ConfigCommand::Ls(args) => ls(ObjectKind::Config, args, client, console).await,
@@ -193,8 +214,12 @@ pub async fn config(command: &ConfigCommand, client: &Client, console: &mut Cons
 fn read_base64(file: &str) -> Result<String, CliError> {
     let mut bytes = Vec::new();
     let result = match file {
-        "-" => std::io::stdin().lock().take(MAX_CONTENT_BYTES + 1).read_to_end(&mut bytes),
-        path => std::fs::File::open(path).and_then(|file| file.take(MAX_CONTENT_BYTES + 1).read_to_end(&mut bytes)),
+        "-" => std::io::stdin()
+            .lock()
+            .take(MAX_CONTENT_BYTES + 1)
+            .read_to_end(&mut bytes),
+        path => std::fs::File::open(path)
+            .and_then(|file| file.take(MAX_CONTENT_BYTES + 1).read_to_end(&mut bytes)),
     };
     let name = if file == "-" { "standard input" } else { file };
     result.map_err(|error| {
@@ -202,12 +227,19 @@ fn read_base64(file: &str) -> Result<String, CliError> {
             .hint("specify the file that contains the content, or - for standard input")
     })?;
     if bytes.len() as u64 > MAX_CONTENT_BYTES {
-        return Err(CliError::new(format!("{name} exceeds the size limit of {MAX_CONTENT_BYTES} bytes")));
+        return Err(CliError::new(format!(
+            "{name} exceeds the size limit of {MAX_CONTENT_BYTES} bytes"
+        )));
     }
     Ok(STANDARD.encode(bytes))
 }
 
-async fn create(kind: ObjectKind, args: &CreateArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn create(
+    kind: ObjectKind,
+    args: &CreateArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let mut spec = ObjectSpec {
         name: Some(args.name.clone()),
         labels: Some(args.label.iter().cloned().collect()),
@@ -217,21 +249,38 @@ async fn create(kind: ObjectKind, args: &CreateArgs, client: &Client, console: &
     if args.template_driver.is_some() {
         spec.set_template_driver(args.template_driver.clone());
     }
-    let response: CreateResponse = client.post(&format!("/{}s/create", kind.noun()), &spec).await?;
+    let response: CreateResponse = client
+        .post(&format!("/{}s/create", kind.noun()), &spec)
+        .await?;
     console.print_warnings(&response.warnings);
     console.line(&response.id)
 }
 
-async fn ls(kind: ObjectKind, args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn ls(
+    kind: ObjectKind,
+    args: &LsArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.list.filter);
-    let parameters: Vec<_> = filters.as_deref().map(|filters| ("filters", filters)).into_iter().collect();
-    let mut objects: Vec<Object> = client.get(&with_query(&format!("/{}s", kind.noun()), &parameters)).await?;
+    let parameters: Vec<_> = filters
+        .as_deref()
+        .map(|filters| ("filters", filters))
+        .into_iter()
+        .collect();
+    let mut objects: Vec<Object> = client
+        .get(&with_query(&format!("/{}s", kind.noun()), &parameters))
+        .await?;
     objects.sort_by(|a, b| natural_cmp(a.name(), b.name()));
     let (header, names): (&[&str], &[&str]) = match kind {
-        ObjectKind::Secret => {
-            (&["ID", "NAME", "DRIVER", "CREATED", "UPDATED"], &["ID", "Name", "Driver", "CreatedAt", "UpdatedAt"])
-        }
-        ObjectKind::Config => (&["ID", "NAME", "CREATED", "UPDATED"], &["ID", "Name", "CreatedAt", "UpdatedAt"]),
+        ObjectKind::Secret => (
+            &["ID", "NAME", "DRIVER", "CREATED", "UPDATED"],
+            &["ID", "Name", "Driver", "CreatedAt", "UpdatedAt"],
+        ),
+        ObjectKind::Config => (
+            &["ID", "NAME", "CREATED", "UPDATED"],
+            &["ID", "Name", "CreatedAt", "UpdatedAt"],
+        ),
     };
     let now = console.now();
     let row = |object: &Object| {
@@ -239,17 +288,36 @@ async fn ls(kind: ObjectKind, args: &LsArgs, client: &Client, console: &mut Cons
         if kind == ObjectKind::Secret {
             cells.push(driver_name(object).to_owned());
         }
-        cells.extend([format_ago(&object.created_at, now), format_ago(&object.updated_at, now)]);
+        cells.extend([
+            format_ago(&object.created_at, now),
+            format_ago(&object.updated_at, now),
+        ]);
         let mut row = Row::new(object.id.clone(), names, cells);
-        let labels: Vec<String> =
-            object.spec.labels.iter().flatten().map(|(key, value)| format!("{key}={value}")).collect();
-        row.fields.insert("Labels".to_owned(), labels.join(",").into());
+        let labels: Vec<String> = object
+            .spec
+            .labels
+            .iter()
+            .flatten()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        row.fields
+            .insert("Labels".to_owned(), labels.join(",").into());
         row
     };
-    list::print_rows(&args.list, header, objects.iter().map(row).collect(), console)
+    list::print_rows(
+        &args.list,
+        header,
+        objects.iter().map(row).collect(),
+        console,
+    )
 }
 
-async fn inspect(kind: ObjectKind, args: &InspectArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn inspect(
+    kind: ObjectKind,
+    args: &InspectArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let (mut objects, mut errors) = (Vec::new(), Vec::new());
     for name in &args.names {
         match client.get_text(&kind.path(name)).await {
@@ -264,7 +332,11 @@ async fn inspect(kind: ObjectKind, args: &InspectArgs, client: &Client, console:
     };
     print_objects(
         &objects,
-        if args.pretty { InspectFormat::Pretty(pretty) } else { InspectFormat::from_flag(args.format.as_deref()) },
+        if args.pretty {
+            InspectFormat::Pretty(pretty)
+        } else {
+            InspectFormat::from_flag(args.format.as_deref())
+        },
         console,
     )?;
     combine_errors(errors)
@@ -275,7 +347,12 @@ fn not_found(kind: ObjectKind, name: &str) -> CliError {
 }
 
 fn driver_name(secret: &Object) -> &str {
-    secret.spec.driver.as_ref().and_then(|driver| driver.name.as_deref()).unwrap_or_default()
+    secret
+        .spec
+        .driver
+        .as_ref()
+        .and_then(|driver| driver.name.as_deref())
+        .unwrap_or_default()
 }
 
 fn pretty_labels(object: &Object) -> String {
@@ -284,7 +361,11 @@ fn pretty_labels(object: &Object) -> String {
         value => format!(" - {key}={value}\n"),
     };
     let lines: String = object.spec.labels.iter().flatten().map(line).collect();
-    if lines.is_empty() { lines } else { format!("Labels:\n{lines}") }
+    if lines.is_empty() {
+        lines
+    } else {
+        format!("Labels:\n{lines}")
+    }
 }
 
 fn pretty_secret(secret: &Object, _: Timestamp) -> String {
@@ -300,7 +381,9 @@ fn pretty_secret(secret: &Object, _: Timestamp) -> String {
 }
 
 fn pretty_config(config: &Object, _: Timestamp) -> String {
-    let data = STANDARD.decode(config.spec.data.as_deref().unwrap_or_default()).unwrap_or_default();
+    let data = STANDARD
+        .decode(config.spec.data.as_deref().unwrap_or_default())
+        .unwrap_or_default();
     format!(
         "ID:\t\t\t{}\nName:\t\t\t{}\n{}Created at:            \t{}\nUpdated at:            \t{}\nData:\n{}\n",
         config.id,
@@ -312,17 +395,29 @@ fn pretty_config(config: &Object, _: Timestamp) -> String {
     )
 }
 
-async fn update(kind: ObjectKind, args: &UpdateArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn update(
+    kind: ObjectKind,
+    args: &UpdateArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let spec = ObjectSpec {
         labels: (!args.label.is_empty()).then(|| args.label.iter().cloned().collect()),
         data: Some(read_base64(&args.file)?),
         ..ObjectSpec::default()
     };
-    let path = format!("/peer/{}s/{}/renew", kind.noun(), percent_encode(&args.name));
-    let response: RenewResponse = client
-        .post(&path, &spec)
-        .await
-        .map_err(|error| if error.is_not_found() { not_found(kind, &args.name) } else { error.into() })?;
+    let path = format!(
+        "/peer/{}s/{}/renew",
+        kind.noun(),
+        percent_encode(&args.name)
+    );
+    let response: RenewResponse = client.post(&path, &spec).await.map_err(|error| {
+        if error.is_not_found() {
+            not_found(kind, &args.name)
+        } else {
+            error.into()
+        }
+    })?;
     let pending = console.print_warnings(&response.warnings);
     console.line(&response.name)?;
     if response.unchanged {
@@ -350,7 +445,12 @@ async fn update(kind: ObjectKind, args: &UpdateArgs, client: &Client, console: &
     combine_errors(errors)
 }
 
-async fn rm(kind: ObjectKind, args: &RmArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn rm(
+    kind: ObjectKind,
+    args: &RmArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for name in &args.names {
         match client.delete::<EmptyResponse>(&kind.path(name)).await {

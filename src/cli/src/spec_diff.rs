@@ -22,9 +22,17 @@ pub struct Difference {
 ///
 /// `networks` maps network ids to names, because one spec may refer to a network by id and the
 /// other by name.
-pub fn differences(old: &ServiceSpec, new: &ServiceSpec, networks: &BTreeMap<String, String>) -> Vec<Difference> {
+pub fn differences(
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+    networks: &BTreeMap<String, String>,
+) -> Vec<Difference> {
     let (mut before, mut after) = (BTreeMap::new(), BTreeMap::new());
-    flatten(&normalize(old.clone(), networks), String::new(), &mut before);
+    flatten(
+        &normalize(old.clone(), networks),
+        String::new(),
+        &mut before,
+    );
     flatten(&normalize(new.clone(), networks), String::new(), &mut after);
     let paths: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     let differs = |path: &&String| before.get(*path) != after.get(*path);
@@ -49,7 +57,9 @@ pub fn equal_ignoring_empty(a: &ServiceSpec, b: &ServiceSpec) -> bool {
             Value::Null => None,
             Value::Array(list) if list.is_empty() => None,
             Value::Object(map) => {
-                let entries = map.into_iter().filter_map(|(key, value)| Some((key, prune(value)?)));
+                let entries = map
+                    .into_iter()
+                    .filter_map(|(key, value)| Some((key, prune(value)?)));
                 omit_empty(entries.collect()).map(Value::Object)
             }
             other => Some(other),
@@ -68,7 +78,12 @@ fn normalize(spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
         labels.remove(DEPLOY_STAMP_LABEL);
     }
     if let Some(task) = &mut spec.task_template {
-        for target in task.networks.iter_mut().flatten().filter_map(|network| network.target.as_mut()) {
+        for target in task
+            .networks
+            .iter_mut()
+            .flatten()
+            .filter_map(|network| network.target.as_mut())
+        {
             if let Some(name) = networks.get(target) {
                 target.clone_from(name);
             }
@@ -79,33 +94,46 @@ fn normalize(spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
         }
     }
     let container = spec.container_mut();
-    if let Some(credentials) = container.privileges.as_mut().and_then(|all| all.credential_spec.as_mut()) {
+    if let Some(credentials) = container
+        .privileges
+        .as_mut()
+        .and_then(|all| all.credential_spec.as_mut())
+    {
         // This id repeats an entry of `Configs`.
         credentials.remove("Config");
     }
     // The docker CLI orders these lists only partly, and differently in each run or version.
-    container
-        .secrets
-        .iter_mut()
-        .for_each(|list| list.sort_by_cached_key(|item| (item.name.clone(), json!(item.file).to_string())));
-    container
-        .configs
-        .iter_mut()
-        .for_each(|list| list.sort_by_cached_key(|item| (item.name.clone(), json!(item.file).to_string())));
+    container.secrets.iter_mut().for_each(|list| {
+        list.sort_by_cached_key(|item| (item.name.clone(), json!(item.file).to_string()))
+    });
+    container.configs.iter_mut().for_each(|list| {
+        list.sort_by_cached_key(|item| (item.name.clone(), json!(item.file).to_string()))
+    });
     if let Some(endpoint) = &mut spec.endpoint_spec {
-        endpoint
-            .ports
-            .iter_mut()
-            .for_each(|list| list.sort_by_cached_key(|port| (port.published(), json!(port).to_string())));
+        endpoint.ports.iter_mut().for_each(|list| {
+            list.sort_by_cached_key(|port| (port.published(), json!(port).to_string()))
+        });
         endpoint.mode.take_if(|mode| *mode == ResolutionMode::Vip);
     }
-    for config in [&mut spec.update_config, &mut spec.rollback_config].into_iter().flatten() {
-        config.failure_action.take_if(|action| *action == FailureAction::Pause);
+    for config in [&mut spec.update_config, &mut spec.rollback_config]
+        .into_iter()
+        .flatten()
+    {
+        config
+            .failure_action
+            .take_if(|action| *action == FailureAction::Pause);
     }
     // The mode is not stripped: `Global: {}` and `Replicas: 0` look empty but are significant.
-    let mode = ServiceSpec { mode: spec.mode.take(), ..Default::default() };
+    let mode = ServiceSpec {
+        mode: spec.mode.take(),
+        ..Default::default()
+    };
     let parts = [strip_empty(json!(spec)), json!(mode)];
-    parts.iter().filter_map(Value::as_object).flat_map(Clone::clone).collect()
+    parts
+        .iter()
+        .filter_map(Value::as_object)
+        .flat_map(Clone::clone)
+        .collect()
 }
 
 /// Moves the deprecated list of networks at the top level into the task template, unless that has
@@ -118,7 +146,8 @@ pub fn migrate_networks(spec: &mut ServiceSpec) {
 
 /// Fields for which zero or false differs from unset. For example, an unset restart delay means
 /// five seconds.
-const ZERO_IS_SIGNIFICANT: [&str; 5] = ["Delay", "StopGracePeriod", "Monitor", "Parallelism", "Init"];
+const ZERO_IS_SIGNIFICANT: [&str; 5] =
+    ["Delay", "StopGracePeriod", "Monitor", "Parallelism", "Init"];
 
 fn strip_empty(value: Value) -> Value {
     let is_nonempty = |value: &Value| match value {
@@ -137,7 +166,8 @@ fn strip_empty(value: Value) -> Value {
                 _ => (key, strip_empty(value)),
             };
             let is_significant = |(key, value): &(String, Value)| {
-                is_nonempty(value) || (!value.is_null() && ZERO_IS_SIGNIFICANT.contains(&key.as_str()))
+                is_nonempty(value)
+                    || (!value.is_null() && ZERO_IS_SIGNIFICANT.contains(&key.as_str()))
             };
             let entries = map.into_iter().map(strip_entry).filter(is_significant);
             Value::Object(entries.collect())
@@ -151,7 +181,11 @@ fn flatten(value: &Value, path: String, leaves: &mut BTreeMap<String, String>) {
     match value {
         Value::Object(map) if !map.is_empty() => {
             for (key, value) in map {
-                let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+                let path = if path.is_empty() {
+                    key.clone()
+                } else {
+                    format!("{path}.{key}")
+                };
                 flatten(value, path, leaves);
             }
         }

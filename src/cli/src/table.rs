@@ -9,8 +9,14 @@ const MIN_WIDTH: usize = 10;
 /// Formats a table. Every row must have as many cells as the header.
 pub fn format_table(header: &[&str], rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
-        let widest = cells.chain(header.get(column).map(|title| title.chars().count())).max().unwrap_or(0);
+        let cells = rows
+            .iter()
+            .filter_map(|row| row.get(column))
+            .map(|cell| cell.chars().count());
+        let widest = cells
+            .chain(header.get(column).map(|title| title.chars().count()))
+            .max()
+            .unwrap_or(0);
         (widest + GAP).max(MIN_WIDTH)
     };
     let widths: Vec<usize> = (0..header.len()).map(width).collect();
@@ -20,7 +26,11 @@ pub fn format_table(header: &[&str], rows: &[Vec<String>]) -> String {
         for (column, cell) in row.iter().enumerate() {
             out.push_str(cell);
             if column + 1 < row.len() {
-                let padding = widths.get(column).copied().unwrap_or(0).saturating_sub(cell.chars().count());
+                let padding = widths
+                    .get(column)
+                    .copied()
+                    .unwrap_or(0)
+                    .saturating_sub(cell.chars().count());
                 out.push_str(&" ".repeat(padding));
             }
         }
@@ -35,14 +45,23 @@ pub fn natural_cmp(a: &str, b: &str) -> Ordering {
     loop {
         let (head_a, head_b) = (leading_digits(a), leading_digits(b));
         if !head_a.is_empty() && !head_b.is_empty() {
-            let (trimmed_a, trimmed_b) = (head_a.trim_start_matches('0'), head_b.trim_start_matches('0'));
-            let order = trimmed_a.len().cmp(&trimmed_b.len()).then_with(|| trimmed_a.cmp(trimmed_b));
+            let (trimmed_a, trimmed_b) = (
+                head_a.trim_start_matches('0'),
+                head_b.trim_start_matches('0'),
+            );
+            let order = trimmed_a
+                .len()
+                .cmp(&trimmed_b.len())
+                .then_with(|| trimmed_a.cmp(trimmed_b));
             // Of two equal numbers, the one with fewer leading zeros sorts first.
             let order = order.then_with(|| head_a.len().cmp(&head_b.len()));
             if order.is_ne() {
                 return order;
             }
-            (a, b) = (a.strip_prefix(head_a).unwrap_or_default(), b.strip_prefix(head_b).unwrap_or_default());
+            (a, b) = (
+                a.strip_prefix(head_a).unwrap_or_default(),
+                b.strip_prefix(head_b).unwrap_or_default(),
+            );
             continue;
         }
         let (mut chars_a, mut chars_b) = (a.chars(), b.chars());
@@ -55,7 +74,9 @@ pub fn natural_cmp(a: &str, b: &str) -> Ordering {
 }
 
 fn leading_digits(text: &str) -> &str {
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let end = text
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(text.len());
     text.get(..end).unwrap_or_default()
 }
 
@@ -70,7 +91,10 @@ mod tests {
             vec!["abcdefghij".to_owned(), String::new(), "x".to_owned()],
         ];
         let text = format_table(&["ID", "ERROR", "PORTS"], &rows);
-        assert_eq!(text, "ID           ERROR     PORTS\na            b         \nabcdefghij             x\n");
+        assert_eq!(
+            text,
+            "ID           ERROR     PORTS\na            b         \nabcdefghij             x\n"
+        );
     }
 
     #[test]

@@ -33,14 +33,19 @@ pub fn shorten(error: &str, max_chars: usize) -> String {
 
 /// Splits an error that names `peer volume` commands into its cause and that advice.
 pub fn split_volume_advice(error: &str) -> Option<(&str, &str)> {
-    error.rsplit_once(": ").filter(|(_, advice)| advice.contains("`peer volume "))
+    error
+        .rsplit_once(": ")
+        .filter(|(_, advice)| advice.contains("`peer volume "))
 }
 
 /// Extracts the root cause from an engine error. Image names are removed, because they can be long
 /// and the table has an image column.
 fn root_cause(error: &str) -> String {
     let mut cause = error;
-    while let Some(rest) = GENERIC_PREFIXES.iter().find_map(|prefix| cause.strip_prefix(prefix)) {
+    while let Some(rest) = GENERIC_PREFIXES
+        .iter()
+        .find_map(|prefix| cause.strip_prefix(prefix))
+    {
         cause = rest;
     }
     // Skip the endpoint's name and id. The cause follows them.
@@ -48,12 +53,18 @@ fn root_cause(error: &str) -> String {
         Some((_, rest)) => rest.split_once("): ").map_or(cause, |(_, reason)| reason),
         None => cause,
     };
-    let cause = cause.strip_prefix("Error starting userland proxy: ").unwrap_or(cause);
+    let cause = cause
+        .strip_prefix("Error starting userland proxy: ")
+        .unwrap_or(cause);
     let cause = cause.strip_suffix(": unknown").unwrap_or(cause);
     let is_manifest = cause.contains("manifest unknown") || cause.contains("manifest for ");
     match () {
-        () if cause.contains("pull access denied for ") => "image not found or access denied".to_owned(),
-        () if is_manifest && cause.contains(" not found") => "image not found: no such tag or digest".to_owned(),
+        () if cause.contains("pull access denied for ") => {
+            "image not found or access denied".to_owned()
+        }
+        () if is_manifest && cause.contains(" not found") => {
+            "image not found: no such tag or digest".to_owned()
+        }
         () if cause.starts_with("No such image: ") => "image not found".to_owned(),
         () => cause.to_owned(),
     }
@@ -75,7 +86,10 @@ mod tests {
                 "manifest for registry.example.com/shop/web:9 not found: manifest unknown: manifest unknown",
                 "image not found: no such tag or digest",
             ),
-            ("No such image: registry.example.com/shop/web:1.2.3-rc1", "image not found"),
+            (
+                "No such image: registry.example.com/shop/web:1.2.3-rc1",
+                "image not found",
+            ),
             (
                 "failed to create task for container: failed to create shim task: OCI runtime create failed: runc create failed: unable to start container process: exec: \"webb\": executable file not found: unknown",
                 "exec: \"webb\": executable file not found",

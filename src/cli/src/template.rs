@@ -18,14 +18,25 @@ impl FormatTemplate {
     /// Parses a template. Invalid syntax is a usage error.
     pub fn parse(source: &str) -> Result<Self, CliError> {
         let text = source.replace("\\t", "\t").replace("\\n", "\n");
-        let template = Template::parse(&text, &[]).map_err(|reason| template_error(source, &reason))?;
-        Ok(Self { source: source.to_owned(), template })
+        let template =
+            Template::parse(&text, &[]).map_err(|reason| template_error(source, &reason))?;
+        Ok(Self {
+            source: source.to_owned(),
+            template,
+        })
     }
 
     /// Renders the template for `value`. An unknown top-level field is a usage error.
     pub fn render(&self, value: &Value) -> Result<String, CliError> {
-        let data = RenderContext { root: value, missing_text: "<no value>", strict: true, call: &|_, _| None };
-        self.template.render(&data).map_err(|reason| template_error(&self.source, &reason))
+        let data = RenderContext {
+            root: value,
+            missing_text: "<no value>",
+            strict: true,
+            call: &|_, _| None,
+        };
+        self.template
+            .render(&data)
+            .map_err(|reason| template_error(&self.source, &reason))
     }
 
     /// Returns the header line for a table whose rows use this template.
@@ -50,7 +61,8 @@ fn column_title(field: &str) -> String {
         let begins_word = c.is_uppercase()
             && previous.is_some_and(|previous: char| {
                 previous.is_lowercase()
-                    || (previous.is_uppercase() && chars.peek().is_some_and(|next| next.is_lowercase()))
+                    || (previous.is_uppercase()
+                        && chars.peek().is_some_and(|next| next.is_lowercase()))
             });
         if begins_word {
             out.push(' ');
@@ -62,7 +74,8 @@ fn column_title(field: &str) -> String {
 }
 
 fn template_error(template: &str, reason: &dyn std::error::Error) -> CliError {
-    CliError::usage(format!("--format {template:?}: {reason}")).hint("use --format json to see all fields")
+    CliError::usage(format!("--format {template:?}: {reason}"))
+        .hint("use --format json to see all fields")
 }
 
 #[cfg(test)]
@@ -72,26 +85,67 @@ mod tests {
 
     #[test]
     fn template_renders_fields_paths_and_json() {
-        let value = json!({ "Name": "web", "Spec": { "Mode": { "Replicated": { "Replicas": 3 } } } });
-        assert_eq!(render("{{.Name}}\\t{{ .Spec.Mode.Replicated.Replicas }}", &value).unwrap(), "web\t3");
-        assert_eq!(render("{{json .Spec.Mode}}", &value).unwrap(), r#"{"Replicated":{"Replicas":3}}"#);
+        let value =
+            json!({ "Name": "web", "Spec": { "Mode": { "Replicated": { "Replicas": 3 } } } });
+        assert_eq!(
+            render("{{.Name}}\\t{{ .Spec.Mode.Replicated.Replicas }}", &value).unwrap(),
+            "web\t3"
+        );
+        assert_eq!(
+            render("{{json .Spec.Mode}}", &value).unwrap(),
+            r#"{"Replicated":{"Replicas":3}}"#
+        );
         assert_eq!(render("{{.Spec.Nothing}}", &value).unwrap(), "<no value>");
-        assert_eq!(render("{{json .}}", &json!({ "a": 1 })).unwrap(), r#"{"a":1}"#);
-        assert_eq!(render(r#"{{if .UpdateStatus}}x{{else}}{{upper .Name}}{{end}}\n"#, &value).unwrap(), "WEB\n");
+        assert_eq!(
+            render("{{json .}}", &json!({ "a": 1 })).unwrap(),
+            r#"{"a":1}"#
+        );
+        assert_eq!(
+            render(
+                r#"{{if .UpdateStatus}}x{{else}}{{upper .Name}}{{end}}\n"#,
+                &value
+            )
+            .unwrap(),
+            "WEB\n"
+        );
     }
 
     #[test]
     fn invalid_template_is_rejected() {
         let value = json!({ "Name": "web" });
-        assert!(render("{{.Nmae}}", &value).unwrap_err().message().contains("available fields: Name"));
+        assert!(
+            render("{{.Nmae}}", &value)
+                .unwrap_err()
+                .message()
+                .contains("available fields: Name")
+        );
         assert_eq!(render("{{range .}}", &value).unwrap_err().code(), 2);
         assert_eq!(render("{{.Name", &value).unwrap_err().code(), 2);
     }
 
     #[test]
     fn column_titles_match_docker() {
-        let titles =
-            ["ID", "Name", "DesiredState", "ManagerStatus", "TLSStatus", "CreatedAt", "TaskID"].map(column_title);
-        assert_eq!(titles, ["ID", "NAME", "DESIRED STATE", "MANAGER STATUS", "TLS STATUS", "CREATED", "TASK ID"]);
+        let titles = [
+            "ID",
+            "Name",
+            "DesiredState",
+            "ManagerStatus",
+            "TLSStatus",
+            "CreatedAt",
+            "TaskID",
+        ]
+        .map(column_title);
+        assert_eq!(
+            titles,
+            [
+                "ID",
+                "NAME",
+                "DESIRED STATE",
+                "MANAGER STATUS",
+                "TLS STATUS",
+                "CREATED",
+                "TASK ID"
+            ]
+        );
     }
 }

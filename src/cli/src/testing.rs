@@ -42,9 +42,11 @@ impl FakeAgent {
             async move {
                 while let Ok((stream, _)) = listener.accept().await {
                     let (handler, log) = (handler.clone(), log.clone());
-                    let service = service_fn(move |request| respond(request, handler.clone(), log.clone()));
+                    let service =
+                        service_fn(move |request| respond(request, handler.clone(), log.clone()));
                     tokio::spawn(
-                        hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service),
+                        hyper::server::conn::http1::Builder::new()
+                            .serve_connection(TokioIo::new(stream), service),
                     );
                 }
             }
@@ -82,24 +84,38 @@ async fn respond<F: FnMut(FakeRequest) -> (u16, Value)>(
     let received = FakeRequest {
         method: head.method.to_string(),
         path: percent_decode(&head.uri.to_string()),
-        auth: head.headers.get("x-registry-auth").map(|v| v.to_str().unwrap().to_owned()),
+        auth: head
+            .headers
+            .get("x-registry-auth")
+            .map(|v| v.to_str().unwrap().to_owned()),
         body: serde_json::from_slice(&bytes).unwrap_or(Value::Null),
     };
-    log.lock().unwrap().push(format!("{} {}", received.method, received.path));
+    log.lock()
+        .unwrap()
+        .push(format!("{} {}", received.method, received.path));
     let (status, value) = (handler.lock().unwrap())(received);
     let framed = value.get(FRAMES).and_then(Value::as_array);
     let lines = value.get(LINES).and_then(Value::as_array);
     let (content_type, body) = match (framed, lines) {
-        (_, Some(lines)) => {
-            ("application/json", lines.iter().flat_map(|line| format!("{line}\n").into_bytes()).collect())
-        }
+        (_, Some(lines)) => (
+            "application/json",
+            lines
+                .iter()
+                .flat_map(|line| format!("{line}\n").into_bytes())
+                .collect(),
+        ),
         (Some(bytes), None) => {
-            let bytes = bytes.iter().map(|byte| u8::try_from(byte.as_u64().unwrap()).unwrap()).collect();
+            let bytes = bytes
+                .iter()
+                .map(|byte| u8::try_from(byte.as_u64().unwrap()).unwrap())
+                .collect();
             ("application/vnd.docker.multiplexed-stream", bytes)
         }
         (None, None) => ("application/json", value.to_string().into_bytes()),
     };
-    let response = hyper::Response::builder().status(status).header("content-type", content_type);
+    let response = hyper::Response::builder()
+        .status(status)
+        .header("content-type", content_type);
     Ok(response.body(Full::new(Bytes::from(body))).unwrap())
 }
 
@@ -117,7 +133,8 @@ pub fn error_response(status: u16, body: ErrorBody) -> (u16, Value) {
 pub fn not_found(kind: ResourceKind, name: &str) -> (u16, Value) {
     error_response(
         404,
-        ErrorBody::new(ErrorCode::NotFound, format!("{kind} {name} not found")).with_resource(kind, name),
+        ErrorBody::new(ErrorCode::NotFound, format!("{kind} {name} not found"))
+            .with_resource(kind, name),
     )
 }
 
@@ -136,7 +153,9 @@ pub fn json_lines_response(values: &[Value]) -> Value {
 }
 
 fn percent_decode(text: &str) -> String {
-    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
+    percent_encoding::percent_decode_str(text)
+        .decode_utf8_lossy()
+        .into_owned()
 }
 
 /// An in-memory writer. All clones share the same bytes.
@@ -162,7 +181,11 @@ impl Buffer {
 /// Returns a console and the buffers that capture its stdout and stderr.
 pub fn console(terminal: bool) -> (Console, Buffer, Buffer) {
     let (out, err) = (Buffer::default(), Buffer::default());
-    (Console::with_buffers(out.clone(), err.clone(), terminal), out, err)
+    (
+        Console::with_buffers(out.clone(), err.clone(), terminal),
+        out,
+        err,
+    )
 }
 
 /// Stands in for the commands that the `peer` program adds.

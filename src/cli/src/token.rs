@@ -7,8 +7,8 @@ use super::list::{self, ListArgs, Row};
 use super::units;
 use clap::{Args, Subcommand};
 use peer_api_types::{
-    ClusterStatus, ErrorBody, IssueTokenRequest, IssueTokenResponse, JoinTokenInfo, RotateTokenResponse, TokenResponse,
-    UpdateResponse, percent_encode,
+    ClusterStatus, ErrorBody, IssueTokenRequest, IssueTokenResponse, JoinTokenInfo,
+    RotateTokenResponse, TokenResponse, UpdateResponse, percent_encode,
 };
 use peer_model::trust::DEFAULT_TOKEN_LIFETIME;
 use peer_model::units::{Nanos, UnitError};
@@ -69,7 +69,10 @@ enum TokenCommand {
 
 /// Parses a duration in Go's syntax, or a number of days such as `7d`.
 fn parse_lifetime(text: &str) -> Result<Nanos, UnitError> {
-    match text.strip_suffix('d').and_then(|days| days.parse::<u16>().ok()) {
+    match text
+        .strip_suffix('d')
+        .and_then(|days| days.parse::<u16>().ok())
+    {
         Some(days) => format!("{}h", u32::from(days) * 24).parse(),
         None => text.parse(),
     }
@@ -87,10 +90,23 @@ pub async fn run(args: &TokenArgs, client: &Client, console: &mut Console) -> Re
 
 async fn issue(args: &TokenArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let expires_in = args.expires.map(|nanos| nanos.0);
-    let request = IssueTokenRequest { role: args.role.clone(), expires_in, max_uses: args.uses };
-    let path = if args.rotate { "/peer/tokens/rotate" } else { "/peer/tokens" };
-    let IssueTokenResponse { token, id, role, warnings, .. } =
-        client.post(path, &request).await.map_err(error_for_flag)?;
+    let request = IssueTokenRequest {
+        role: args.role.clone(),
+        expires_in,
+        max_uses: args.uses,
+    };
+    let path = if args.rotate {
+        "/peer/tokens/rotate"
+    } else {
+        "/peer/tokens"
+    };
+    let IssueTokenResponse {
+        token,
+        id,
+        role,
+        warnings,
+        ..
+    } = client.post(path, &request).await.map_err(error_for_flag)?;
     console.print_warnings(&warnings);
     if args.quiet {
         return console.line(&token);
@@ -104,7 +120,9 @@ async fn issue(args: &TokenArgs, client: &Client, console: &mut Console) -> Resu
         console.line("The join tokens were rotated. All earlier tokens are no longer valid.\n")?;
     }
     let noun = if role == "worker" { "worker" } else { "node" };
-    let lifetime = units::format_age(expires_in.map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_nanos)).to_lowercase();
+    let lifetime =
+        units::format_age(expires_in.map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_nanos))
+            .to_lowercase();
     let limit = match args.uses {
         None => String::new(),
         Some(1) => ", and admits one node".to_owned(),
@@ -125,13 +143,20 @@ fn error_for_flag(error: ApiError) -> CliError {
     }
 }
 
-async fn metrics_token(args: &TokenArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn metrics_token(
+    args: &TokenArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let token = if args.rotate {
         let response: RotateTokenResponse = client.post_empty("/peer/metrics/token/rotate").await?;
         console.print_warnings(&response.warnings);
         response.token
     } else {
-        client.get::<TokenResponse>("/peer/metrics/token").await?.token
+        client
+            .get::<TokenResponse>("/peer/metrics/token")
+            .await?
+            .token
     };
     if args.quiet {
         return console.line(&token);
@@ -139,7 +164,9 @@ async fn metrics_token(args: &TokenArgs, client: &Client, console: &mut Console)
     if args.rotate {
         console.line("The metrics token was rotated. The old token is no longer valid.\n")?;
     }
-    console.line(&format!("To read /metrics on any node, send this header:\n\n    Authorization: Bearer {token}\n"))
+    console.line(&format!(
+        "To read /metrics on any node, send this header:\n\n    Authorization: Bearer {token}\n"
+    ))
 }
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -147,29 +174,55 @@ async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(
     let tokens: Vec<JoinTokenInfo> = client.get("/peer/tokens").await?;
     let now = console.now();
     let row = |token: JoinTokenInfo| {
-        let uses = token.uses.zip(token.max_uses).map_or("unlimited".to_owned(), |(uses, max)| format!("{uses}/{max}"));
+        let uses = token
+            .uses
+            .zip(token.max_uses)
+            .map_or("unlimited".to_owned(), |(uses, max)| {
+                format!("{uses}/{max}")
+            });
         let remaining = token.expires_at.parse::<jiff::Timestamp>().ok();
         let expires = match remaining.and_then(|at| at.duration_since(now).try_into().ok()) {
             Some(remaining) => format!("in {}", units::format_age(remaining).to_lowercase()),
             None => units::format_ago(&token.expires_at, now),
         };
         let created = units::format_ago(&token.created_at, now);
-        let cells = vec![token.id.clone(), token.role, token.status, uses, created, expires];
-        Row::new(token.id, &["ID", "Role", "Status", "Uses", "Created", "Expires"], cells)
+        let cells = vec![
+            token.id.clone(),
+            token.role,
+            token.status,
+            uses,
+            created,
+            expires,
+        ];
+        Row::new(
+            token.id,
+            &["ID", "Role", "Status", "Uses", "Created", "Expires"],
+            cells,
+        )
     };
     let rows = tokens.into_iter().map(row).collect();
-    list::print_rows(args, &["ID", "ROLE", "STATUS", "USES", "CREATED", "EXPIRES"], rows, console)
+    list::print_rows(
+        args,
+        &["ID", "ROLE", "STATUS", "USES", "CREATED", "EXPIRES"],
+        rows,
+        console,
+    )
 }
 
 async fn revoke(ids: &[String], client: &Client, console: &mut Console) -> Result<(), CliError> {
     // A token must not be sent in a URL, because the agent may log it.
     if ids.iter().any(|id| id.contains("PEERTKN")) {
-        return Err(CliError::usage("expected the ID of a token, not the token itself")
-            .hint("list the IDs with: peer token ls"));
+        return Err(
+            CliError::usage("expected the ID of a token, not the token itself")
+                .hint("list the IDs with: peer token ls"),
+        );
     }
     let mut errors = Vec::new();
     for id in ids {
-        match client.post_empty::<UpdateResponse>(&format!("/peer/tokens/{}/revoke", percent_encode(id))).await {
+        match client
+            .post_empty::<UpdateResponse>(&format!("/peer/tokens/{}/revoke", percent_encode(id)))
+            .await
+        {
             Ok(response) => {
                 console.print_warnings(&response.warnings);
                 console.line(id)?;
@@ -190,23 +243,49 @@ mod tests {
     async fn token_prints_join_command_unless_quiet() {
         let agent = FakeAgent::start(|request| match request.path.as_str() {
             "/peer/tokens" => (200, json!({ "Token": "PEERTKN-2-a-b" })),
-            "/peer/tokens/rotate" => (200, json!({ "Token": "PEERTKN-2-a-c", "ID": "t1", "Role": "full" })),
+            "/peer/tokens/rotate" => (
+                200,
+                json!({ "Token": "PEERTKN-2-a-c", "ID": "t1", "Role": "full" }),
+            ),
             _ => (200, json!({ "Node": { "Addr": "10.0.0.1:7373" } })),
         });
         let (mut console, out, _) = console(false);
-        run(&TokenArgs { quiet: true, ..TokenArgs::default() }, &agent.client(), &mut console).await.unwrap();
+        run(
+            &TokenArgs {
+                quiet: true,
+                ..TokenArgs::default()
+            },
+            &agent.client(),
+            &mut console,
+        )
+        .await
+        .unwrap();
         assert_eq!(out.text(), "PEERTKN-2-a-b\n");
-        let args = TokenArgs { rotate: true, uses: Some(2), ..TokenArgs::default() };
+        let args = TokenArgs {
+            rotate: true,
+            uses: Some(2),
+            ..TokenArgs::default()
+        };
         run(&args, &agent.client(), &mut console).await.unwrap();
-        assert!(out.text().contains("    peer start --join 10.0.0.1:7373 --token PEERTKN-2-a-c\n"));
-        assert!(out.text().ends_with("admits 2 nodes.\nTo revoke it, run: peer token revoke t1\n"), "{}", out.text());
+        assert!(
+            out.text()
+                .contains("    peer start --join 10.0.0.1:7373 --token PEERTKN-2-a-c\n")
+        );
+        assert!(
+            out.text()
+                .ends_with("admits 2 nodes.\nTo revoke it, run: peer token revoke t1\n"),
+            "{}",
+            out.text()
+        );
     }
 
     #[tokio::test]
     async fn revoke_does_not_send_a_whole_token() {
         let agent = FakeAgent::start(|_| (200, json!({})));
         let (mut console, _, _) = console(false);
-        revoke(&["PEERTKN-2-a-b".to_owned()], &agent.client(), &mut console).await.unwrap_err();
+        revoke(&["PEERTKN-2-a-b".to_owned()], &agent.client(), &mut console)
+            .await
+            .unwrap_err();
         assert!(agent.requests().is_empty());
     }
 }

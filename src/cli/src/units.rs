@@ -28,9 +28,14 @@ pub fn parse_since(text: &str) -> Result<Since, InvalidTime> {
     {
         return Ok(Since::Ago(nanos));
     }
-    let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..1e10).contains(seconds));
+    let seconds = text
+        .parse::<f64>()
+        .ok()
+        .filter(|seconds| (0.0..1e10).contains(seconds));
     let timestamp = match seconds {
-        Some(seconds) => Timestamp::from_duration(jiff::SignedDuration::from_secs_f64(seconds)).ok(),
+        Some(seconds) => {
+            Timestamp::from_duration(jiff::SignedDuration::from_secs_f64(seconds)).ok()
+        }
         None => text.parse().ok(),
     };
     timestamp.map(Since::At).ok_or(InvalidTime)
@@ -77,7 +82,10 @@ pub fn age(text: &str, now: Timestamp) -> Option<Duration> {
 
 /// Formats an RFC 3339 timestamp relative to `now`: "5 seconds ago".
 pub fn format_ago(text: &str, now: Timestamp) -> String {
-    age(text, now).map_or_else(|| "at an unknown time".to_owned(), |age| format!("{} ago", format_age(age)))
+    age(text, now).map_or_else(
+        || "at an unknown time".to_owned(),
+        |age| format!("{} ago", format_age(age)),
+    )
 }
 
 /// Formats an RFC 3339 timestamp in Go's default layout, in lower case like the docker CLI:
@@ -93,7 +101,10 @@ pub fn format_timestamp(text: &str) -> String {
 /// states.
 pub fn capitalize(text: &str) -> String {
     let mut chars = text.chars();
-    let first = chars.next().map(|c| c.to_uppercase().collect::<String>()).unwrap_or_default();
+    let first = chars
+        .next()
+        .map(|c| c.to_uppercase().collect::<String>())
+        .unwrap_or_default();
     first + &chars.as_str().to_lowercase()
 }
 
@@ -119,10 +130,19 @@ mod tests {
 
     #[test]
     fn timestamp_formatting_matches_docker() {
-        assert_eq!(format_timestamp("2026-11-22T20:26:09.341145961Z"), "2026-11-22 20:26:09.341145961 +0000 utc");
-        assert_eq!(format_timestamp("2026-11-22T20:26:09Z"), "2026-11-22 20:26:09 +0000 utc");
+        assert_eq!(
+            format_timestamp("2026-11-22T20:26:09.341145961Z"),
+            "2026-11-22 20:26:09.341145961 +0000 utc"
+        );
+        assert_eq!(
+            format_timestamp("2026-11-22T20:26:09Z"),
+            "2026-11-22 20:26:09 +0000 utc"
+        );
         let now: Timestamp = "2026-11-22T20:26:14.5Z".parse().unwrap();
-        assert_eq!(format_ago("2026-11-22T20:26:09.341145961Z", now), "5 seconds ago");
+        assert_eq!(
+            format_ago("2026-11-22T20:26:09.341145961Z", now),
+            "5 seconds ago"
+        );
         assert_eq!(
             format_ago("2027-11-22T20:26:09Z", now),
             "Less than a second ago",

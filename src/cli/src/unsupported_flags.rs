@@ -84,7 +84,14 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
     },
     UnsupportedFlags {
         commands: CREATE_AND_UPDATE,
-        flags: &["--ipc", "--pid", "--userns", "--uts", "--cgroupns", "--cgroup-parent"],
+        flags: &[
+            "--ipc",
+            "--pid",
+            "--userns",
+            "--uts",
+            "--cgroupns",
+            "--cgroup-parent",
+        ],
         reason: "a service cannot share the node's namespaces or cgroups",
         alternative: "run the container outside the cluster, with docker run on each node",
     },
@@ -123,7 +130,10 @@ const EQUIVALENT_COMMANDS: &[(&str, &str)] = &[
     ("join", "peer start --join HOST --token TOKEN"),
     ("init", "peer start"),
     ("info", "peer status"),
-    ("ps", "peer service ps NAME, or peer node ps for the tasks on this node"),
+    (
+        "ps",
+        "peer service ps NAME, or peer node ps for the tasks on this node",
+    ),
     ("exec", "peer service exec SERVICE COMMAND"),
     ("services", "peer service ls"),
     ("nodes", "peer node ls"),
@@ -131,7 +141,9 @@ const EQUIVALENT_COMMANDS: &[(&str, &str)] = &[
 ];
 
 fn suggest_command(error: &clap::Error) -> Option<CliError> {
-    let Some(ContextValue::String(input)) = error.get(ContextKind::InvalidSubcommand) else { return None };
+    let Some(ContextValue::String(input)) = error.get(ContextKind::InvalidSubcommand) else {
+        return None;
+    };
     let (_, equivalent) = EQUIVALENT_COMMANDS.iter().find(|(name, _)| name == input)?;
     Some(CliError::usage(format!("unknown command {input:?}")).hint(format!("use: {equivalent}")))
 }
@@ -145,11 +157,19 @@ pub fn explain(error: &clap::Error, root: &Command, args: &[OsString]) -> Option
     if error.kind() != ErrorKind::UnknownArgument {
         return None;
     }
-    let Some(ContextValue::String(input)) = error.get(ContextKind::InvalidArg) else { return None };
+    let Some(ContextValue::String(input)) = error.get(ContextKind::InvalidArg) else {
+        return None;
+    };
     let command = subcommand_path(root, args);
     let applies_to_command = |entry: &&UnsupportedFlags| entry.commands.contains(&command.as_str());
-    let entry = UNSUPPORTED.iter().filter(applies_to_command).find(|entry| entry.flags.contains(&input.as_str()))?;
-    Some(CliError::usage(format!("{input}: {}", entry.reason)).hint(entry.alternative.replace("FLAG", input)))
+    let entry = UNSUPPORTED
+        .iter()
+        .filter(applies_to_command)
+        .find(|entry| entry.flags.contains(&input.as_str()))?;
+    Some(
+        CliError::usage(format!("{input}: {}", entry.reason))
+            .hint(entry.alternative.replace("FLAG", input)),
+    )
 }
 
 /// Returns the subcommand path in `args`, for example "service create".
@@ -157,13 +177,24 @@ fn subcommand_path(root: &Command, args: &[OsString]) -> String {
     let (mut command, mut names) = (root, Vec::new());
     // Skip flag values, because a value can equal a command name. Only these flags can precede the
     // command and take a value.
-    const FLAGS_WITH_VALUES: [&str; 6] = ["-H", "--host", "--context", "--tlscacert", "--tlscert", "--tlskey"];
+    const FLAGS_WITH_VALUES: [&str; 6] = [
+        "-H",
+        "--host",
+        "--context",
+        "--tlscacert",
+        "--tlscert",
+        "--tlskey",
+    ];
     let mut is_value = false;
     for token in args.iter().skip(1).filter_map(|arg| arg.to_str()) {
-        if std::mem::replace(&mut is_value, FLAGS_WITH_VALUES.contains(&token)) || token.starts_with('-') {
+        if std::mem::replace(&mut is_value, FLAGS_WITH_VALUES.contains(&token))
+            || token.starts_with('-')
+        {
             continue;
         }
-        let Some(subcommand) = command.find_subcommand(token) else { break };
+        let Some(subcommand) = command.find_subcommand(token) else {
+            break;
+        };
         names.push(subcommand.get_name());
         command = subcommand;
     }
@@ -177,7 +208,8 @@ mod tests {
     use crate::testing::NoLocalCommands;
 
     fn parse(line: &str) -> Result<(), ParseError> {
-        crate::parse_or_explain::<NoLocalCommands>(line.split_whitespace().map(OsString::from)).map(|_| ())
+        crate::parse_or_explain::<NoLocalCommands>(line.split_whitespace().map(OsString::from))
+            .map(|_| ())
     }
 
     fn parse_line(line: &str) -> Result<(), CliError> {
@@ -189,26 +221,48 @@ mod tests {
 
     /// Returns a command line that is valid except for `flag`.
     fn command_line(command: &str, flag: &str) -> String {
-        let rest = if command.ends_with("create") { "name image" } else { "name" };
+        let rest = if command.ends_with("create") {
+            "name image"
+        } else {
+            "name"
+        };
         format!("peer -H unix:///s {command} {flag} x {rest}")
     }
 
     #[test]
     fn unsupported_flag_is_rejected_with_reason_and_alternative() {
         for entry in UNSUPPORTED {
-            for (command, flag) in entry.commands.iter().flat_map(|c| entry.flags.iter().map(move |f| (c, f))) {
-                for line in [command_line(command, flag), command_line(command, &format!("{flag}=1"))] {
+            for (command, flag) in entry
+                .commands
+                .iter()
+                .flat_map(|c| entry.flags.iter().map(move |f| (c, f)))
+            {
+                for line in [
+                    command_line(command, flag),
+                    command_line(command, &format!("{flag}=1")),
+                ] {
                     let error = parse_line(&line).unwrap_err();
-                    assert_eq!(error.message(), format!("{flag}: {}", entry.reason), "{line}");
+                    assert_eq!(
+                        error.message(),
+                        format!("{flag}: {}", entry.reason),
+                        "{line}"
+                    );
                     let alternative = entry.alternative.replace("FLAG", flag);
-                    assert_eq!((error.hint_text(), error.code()), (Some(alternative.as_str()), 2), "{line}");
+                    assert_eq!(
+                        (error.hint_text(), error.code()),
+                        (Some(alternative.as_str()), 2),
+                        "{line}"
+                    );
                 }
             }
         }
         // Arguments after the image belong to the container. Flags that are not in the table are
         // reported by clap.
         assert!(parse_line("peer service create x --link").is_ok());
-        assert!(matches!(parse("peer service ls --link"), Err(ParseError::Clap(_))));
+        assert!(matches!(
+            parse("peer service ls --link"),
+            Err(ParseError::Clap(_))
+        ));
     }
 
     #[test]
@@ -217,7 +271,10 @@ mod tests {
             let parent = if *equivalent == "rm" { "service " } else { "" };
             let error = parse_line(&format!("peer {parent}{input}")).unwrap_err();
             assert_eq!(error.message(), format!("unknown command {input:?}"));
-            assert_eq!(error.hint_text(), Some(format!("use: {equivalent}").as_str()));
+            assert_eq!(
+                error.hint_text(),
+                Some(format!("use: {equivalent}").as_str())
+            );
         }
     }
 
@@ -234,14 +291,24 @@ mod tests {
             checked += 1;
             let text = text.split("\n## ").next().unwrap();
             for row in text.lines().filter(|row| row.starts_with("- refused")) {
-                for flag in row.split('`').skip(1).step_by(2).filter(|token| token.starts_with("--")) {
+                for flag in row
+                    .split('`')
+                    .skip(1)
+                    .step_by(2)
+                    .filter(|token| token.starts_with("--"))
+                {
                     let input = command_line(command, flag);
                     let message = match parse(&input) {
                         Ok(()) => panic!("{input}: was accepted"),
-                        Err(ParseError::Unsupported(explanation)) => explanation.message().to_owned(),
+                        Err(ParseError::Unsupported(explanation)) => {
+                            explanation.message().to_owned()
+                        }
                         Err(ParseError::Clap(clap)) => clap.to_string(),
                     };
-                    assert!(message.contains(flag) && !message.contains("unexpected argument"), "{input}: {message}");
+                    assert!(
+                        message.contains(flag) && !message.contains("unexpected argument"),
+                        "{input}: {message}"
+                    );
                     assert!(!message.contains("similar argument"), "{input}: {message}");
                 }
             }

@@ -9,7 +9,9 @@ use super::units::capitalize;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use hyper::body::{Body, Bytes, Frame};
-use peer_api_types::{TransferStage, UpdateResponse, Volume, VolumeList, VolumeProgress, percent_encode};
+use peer_api_types::{
+    TransferStage, UpdateResponse, Volume, VolumeList, VolumeProgress, percent_encode,
+};
 use peer_model::units::format_size;
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
@@ -169,7 +171,11 @@ pub struct Import {
 }
 
 /// Runs a `peer volume` command.
-pub async fn run(command: VolumeCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn run(
+    command: VolumeCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match command {
         VolumeCommand::Ls(args) => ls(&args, client, console).await,
         VolumeCommand::Inspect(args) => inspect(&args, client, console).await,
@@ -197,8 +203,16 @@ const FIELDS: [&str; 5] = ["Name", "Node", "State", "Services", "OtherCopies"];
 
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.list.reject_filters("volumes")?;
-    let VolumeList { volumes, unreachable } = client.get("/peer/volumes").await?;
-    list::print_rows(&args.list, &HEADER, volumes.iter().map(row).collect(), console)?;
+    let VolumeList {
+        volumes,
+        unreachable,
+    } = client.get("/peer/volumes").await?;
+    list::print_rows(
+        &args.list,
+        &HEADER,
+        volumes.iter().map(row).collect(),
+        console,
+    )?;
     if !unreachable.is_empty() {
         console.warn(&format!(
             "copies on these nodes are not listed, because they did not respond: {}",
@@ -209,15 +223,30 @@ async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), Cli
 }
 
 fn row(volume: &Volume) -> Row {
-    let others = volume.copies.iter().filter(|copy| copy.node_id != volume.node_id);
-    let others: Vec<String> =
-        others.map(|copy| format!("{}{}", copy.hostname, if copy.incomplete { " (incomplete)" } else { "" })).collect();
+    let others = volume
+        .copies
+        .iter()
+        .filter(|copy| copy.node_id != volume.node_id);
+    let others: Vec<String> = others
+        .map(|copy| {
+            format!(
+                "{}{}",
+                copy.hostname,
+                if copy.incomplete { " (incomplete)" } else { "" }
+            )
+        })
+        .collect();
     let mut state = capitalize(volume.state.as_str());
     if !volume.activity.is_empty() {
         state.push_str(&format!(" (being {})", volume.activity));
     }
-    let cells =
-        vec![volume.name.clone(), volume.hostname.clone(), state, volume.services.join(", "), others.join(", ")];
+    let cells = vec![
+        volume.name.clone(),
+        volume.hostname.clone(),
+        state,
+        volume.services.join(", "),
+        others.join(", "),
+    ];
     Row::new(volume.name.clone(), &FIELDS, cells)
 }
 
@@ -230,14 +259,24 @@ async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Resu
             Err(error) => return Err(error.into()),
         }
     }
-    print_objects::<Volume>(&bodies, InspectFormat::from_flag(args.format.as_deref()), console)?;
+    print_objects::<Volume>(
+        &bodies,
+        InspectFormat::from_flag(args.format.as_deref()),
+        console,
+    )?;
     combine_errors(errors)
 }
 
 async fn release(args: &Release, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for volume in &args.volumes {
-        match client.post_empty::<UpdateResponse>(&action_path(volume, "release", &[("force", flag(args.force))])).await
+        match client
+            .post_empty::<UpdateResponse>(&action_path(
+                volume,
+                "release",
+                &[("force", flag(args.force))],
+            ))
+            .await
         {
             Ok(response) => {
                 console.print_warnings(&response.warnings);
@@ -250,48 +289,106 @@ async fn release(args: &Release, client: &Client, console: &mut Console) -> Resu
 }
 
 async fn move_volume(args: &Move, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let parameters = [("node", args.node.as_str()), ("replace", flag(args.replace)), ("no-copy", flag(args.no_copy))];
-    let response = client.post_stream(&action_path(&args.volume, "move", &parameters), None, IDLE_TIMEOUT).await?;
+    let parameters = [
+        ("node", args.node.as_str()),
+        ("replace", flag(args.replace)),
+        ("no-copy", flag(args.no_copy)),
+    ];
+    let response = client
+        .post_stream(
+            &action_path(&args.volume, "move", &parameters),
+            None,
+            IDLE_TIMEOUT,
+        )
+        .await?;
     follow_progress(response, console).await?;
     console.line(&args.volume)
 }
 
 /// Binds a volume to the copy that a node already has.
-pub async fn bind(volume: &str, node_id: &str, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let path = action_path(volume, "move", &[("node", node_id), ("no-copy", flag(true))]);
-    follow_progress(client.post_stream(&path, None, IDLE_TIMEOUT).await?, console).await
+pub async fn bind(
+    volume: &str,
+    node_id: &str,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let path = action_path(
+        volume,
+        "move",
+        &[("node", node_id), ("no-copy", flag(true))],
+    );
+    follow_progress(
+        client.post_stream(&path, None, IDLE_TIMEOUT).await?,
+        console,
+    )
+    .await
 }
 
 /// Returns the volumes that are bound to the node with this id.
 pub async fn bound_to(node_id: &str, client: &Client) -> Result<Vec<Volume>, CliError> {
-    let list: VolumeList = client.get(&with_query("/peer/volumes", &[("node", node_id)])).await?;
+    let list: VolumeList = client
+        .get(&with_query("/peer/volumes", &[("node", node_id)]))
+        .await?;
     Ok(list.volumes)
 }
 
 /// Moves every volume that is bound to a node. The agent selects the destinations.
-pub async fn move_all(node_id: &str, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn move_all(
+    node_id: &str,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for volume in bound_to(node_id, client).await? {
         // It may have moved together with an earlier volume. The parameter prevents a second move.
         let path = action_path(&volume.name, "move", &[("from", node_id)]);
-        let moving = async { follow_progress(client.post_stream(&path, None, IDLE_TIMEOUT).await?, console).await };
+        let moving = async {
+            follow_progress(
+                client.post_stream(&path, None, IDLE_TIMEOUT).await?,
+                console,
+            )
+            .await
+        };
         errors.extend(moving.await.err());
     }
     combine_errors(errors)
 }
 
 async fn import(args: &Import, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let input = if args.file == Path::new("-") { duplicate(std::io::stdin()) } else { File::open(&args.file).await };
-    let input = input.map_err(|error| CliError::new(format!("cannot read {}: {error}", args.file.display())))?;
-    if input.metadata().await.is_ok_and(|metadata| metadata.is_dir()) {
-        return Err(CliError::usage(format!("{} is a directory, not a tar archive", args.file.display())).hint(
-            format!("import its content with: tar -C DIRECTORY -cf - . | peer volume import {} -", args.volume),
-        ));
+    let input = if args.file == Path::new("-") {
+        duplicate(std::io::stdin())
+    } else {
+        File::open(&args.file).await
+    };
+    let input = input
+        .map_err(|error| CliError::new(format!("cannot read {}: {error}", args.file.display())))?;
+    if input
+        .metadata()
+        .await
+        .is_ok_and(|metadata| metadata.is_dir())
+    {
+        return Err(CliError::usage(format!(
+            "{} is a directory, not a tar archive",
+            args.file.display()
+        ))
+        .hint(format!(
+            "import its content with: tar -C DIRECTORY -cf - . | peer volume import {} -",
+            args.volume
+        )));
     }
-    let parameters = [("node", args.node.as_deref().unwrap_or_default()), ("replace", flag(args.replace))];
+    let parameters = [
+        ("node", args.node.as_deref().unwrap_or_default()),
+        ("replace", flag(args.replace)),
+    ];
     let path = action_path(&args.volume, "import", &parameters);
     let upload = Upload::new(input);
-    follow_progress(client.post_stream(&path, Some(upload), IDLE_TIMEOUT).await?, console).await?;
+    follow_progress(
+        client
+            .post_stream(&path, Some(upload), IDLE_TIMEOUT)
+            .await?,
+        console,
+    )
+    .await?;
     console.line(&args.volume)
 }
 
@@ -309,7 +406,10 @@ pub struct Upload {
 impl Upload {
     /// Creates a body with the content of `input`.
     pub fn new(input: File) -> Self {
-        Self { input, buffer: vec![0; UPLOAD_PART_BYTES] }
+        Self {
+            input,
+            buffer: vec![0; UPLOAD_PART_BYTES],
+        }
     }
 }
 
@@ -317,7 +417,10 @@ impl Body for Upload {
     type Data = Bytes;
     type Error = std::io::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
         let Self { input, buffer } = self.get_mut();
         let mut part = ReadBuf::new(buffer);
         ready!(Pin::new(input).poll_read(context, &mut part))?;
@@ -328,12 +431,22 @@ impl Body for Upload {
 
 /// Returns the next part of the response to a transfer, or `None` at its end.
 pub async fn next_part(response: &mut ResponseStream) -> Result<Option<Bytes>, CliError> {
-    let silent = |_| CliError::new(format!("the agent sent nothing for {} s", IDLE_TIMEOUT.as_secs()));
-    Ok(timeout(IDLE_TIMEOUT, response.next()).await.map_err(silent)??)
+    let silent = |_| {
+        CliError::new(format!(
+            "the agent sent nothing for {} s",
+            IDLE_TIMEOUT.as_secs()
+        ))
+    };
+    Ok(timeout(IDLE_TIMEOUT, response.next())
+        .await
+        .map_err(silent)??)
 }
 
 /// Prints the progress of a move or an import, and returns its result.
-async fn follow_progress(mut response: ResponseStream, console: &mut Console) -> Result<(), CliError> {
+async fn follow_progress(
+    mut response: ResponseStream,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let mut status = StatusLine::new();
     let mut buffer = Vec::new();
     let mut copy_started = Instant::now();
@@ -347,17 +460,29 @@ async fn follow_progress(mut response: ResponseStream, console: &mut Console) ->
             continue;
         };
         let line: Vec<u8> = buffer.drain(..=end).collect();
-        let VolumeProgress { stage, volume, hostname, bytes, sha256, error } =
-            parse_response(&String::from_utf8_lossy(&line))?;
+        let VolumeProgress {
+            stage,
+            volume,
+            hostname,
+            bytes,
+            sha256,
+            error,
+        } = parse_response(&String::from_utf8_lossy(&line))?;
         let size = format_size(bytes);
         match stage {
-            TransferStage::Stopping => console.note_once(&format!("{volume}: stopping the tasks that use it")),
+            TransferStage::Stopping => {
+                console.note_once(&format!("{volume}: stopping the tasks that use it"))
+            }
             TransferStage::Copying if bytes == 0 => copy_started = Instant::now(),
-            TransferStage::Copying => status.update(&format!("{volume}: copying to {hostname}: {size}"), console),
+            TransferStage::Copying => {
+                status.update(&format!("{volume}: copying to {hostname}: {size}"), console)
+            }
             TransferStage::Copied => {
                 status.clear(console);
                 let seconds = copy_started.elapsed().as_secs_f64();
-                console.note(&format!("{volume}: copied {size} to {hostname} in {seconds:.1} s, SHA-256 {sha256}"));
+                console.note(&format!(
+                    "{volume}: copied {size} to {hostname} in {seconds:.1} s, SHA-256 {sha256}"
+                ));
             }
             TransferStage::Done => {
                 console.note(&format!("{volume}: bound to {hostname}"));
@@ -365,13 +490,18 @@ async fn follow_progress(mut response: ResponseStream, console: &mut Console) ->
             }
             TransferStage::Failed => {
                 status.clear(console);
-                return Err(CliError::new(format!("{volume}: {}", error.unwrap_or_default().plain_message())));
+                return Err(CliError::new(format!(
+                    "{volume}: {}",
+                    error.unwrap_or_default().plain_message()
+                )));
             }
             TransferStage::Other(_) => {}
         }
     };
     status.clear(console);
-    Err(lost.hint("see where the volume is bound with: peer volume ls; it is safe to repeat the command"))
+    Err(lost.hint(
+        "see where the volume is bound with: peer volume ls; it is safe to repeat the command",
+    ))
 }
 
 /// A line of progress on stderr. It is redrawn on a terminal, and repeated rarely otherwise.
@@ -382,14 +512,25 @@ pub struct StatusLine {
 
 impl StatusLine {
     pub fn new() -> Self {
-        Self { is_terminal: std::io::stderr().is_terminal(), printed_at: None }
+        Self {
+            is_terminal: std::io::stderr().is_terminal(),
+            printed_at: None,
+        }
     }
 
     pub fn update(&mut self, text: &str, console: &mut Console) {
-        let interval = if self.is_terminal { Duration::from_millis(200) } else { LOG_INTERVAL };
+        let interval = if self.is_terminal {
+            Duration::from_millis(200)
+        } else {
+            LOG_INTERVAL
+        };
         if self.printed_at.is_none_or(|at| at.elapsed() >= interval) {
             self.printed_at = Some(Instant::now());
-            console.print_to_err(&if self.is_terminal { format!("\r\x1b[K{text}") } else { format!("{text}\n") });
+            console.print_to_err(&if self.is_terminal {
+                format!("\r\x1b[K{text}")
+            } else {
+                format!("{text}\n")
+            });
         }
     }
 
@@ -403,9 +544,8 @@ impl StatusLine {
 async fn export(args: &Export, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let Some(path) = &args.output else {
         if std::io::stdout().is_terminal() {
-            return Err(
-                CliError::usage("cannot write a tar archive to a terminal").hint("use --output FILE, or a pipe")
-            );
+            return Err(CliError::usage("cannot write a tar archive to a terminal")
+                .hint("use --output FILE, or a pipe"));
         }
         let mut stdout = duplicate(std::io::stdout())
             .map_err(|error| CliError::new(format!("cannot write to standard output: {error}")))?;
@@ -415,9 +555,14 @@ async fn export(args: &Export, client: &Client, console: &mut Console) -> Result
     let mut partial = path.clone().into_os_string();
     partial.push(".partial");
     let write_error = |error| CliError::new(format!("cannot write {}: {error}", path.display()));
-    if tokio::fs::metadata(path).await.is_ok_and(|metadata| !metadata.is_file()) {
-        return Err(CliError::usage(format!("--output {}: not a regular file", path.display()))
-            .hint("redirect standard output instead"));
+    if tokio::fs::metadata(path)
+        .await
+        .is_ok_and(|metadata| !metadata.is_file())
+    {
+        return Err(
+            CliError::usage(format!("--output {}: not a regular file", path.display()))
+                .hint("redirect standard output instead"),
+        );
     }
     // The file exists only if an earlier export was killed.
     let _ = tokio::fs::remove_file(&partial).await;
@@ -441,10 +586,17 @@ async fn export(args: &Export, client: &Client, console: &mut Console) -> Result
     result
 }
 
-async fn download(args: &Export, out: &mut File, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn download(
+    args: &Export,
+    out: &mut File,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let volume = &args.volume;
     let path = action_path(volume, "export", &[("live", flag(args.live))]);
-    let mut response = client.post_stream(&path, None, EXPORT_START_TIMEOUT).await?;
+    let mut response = client
+        .post_stream(&path, None, EXPORT_START_TIMEOUT)
+        .await?;
     let write_error = |error| CliError::new(format!("cannot write the archive: {error}"));
     let (mut status, mut bytes) = (StatusLine::new(), 0);
     let copying = async {
@@ -455,7 +607,10 @@ async fn download(args: &Export, out: &mut File, client: &Client, console: &mut 
             out.write_all(&part).await.map_err(write_error)?;
             bytes += part.len() as u64;
             if status.is_terminal {
-                status.update(&format!("{volume}: exporting: {}", format_size(bytes)), console);
+                status.update(
+                    &format!("{volume}: exporting: {}", format_size(bytes)),
+                    console,
+                );
             }
         }
         out.flush().await.map_err(write_error)

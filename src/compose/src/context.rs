@@ -22,11 +22,18 @@ impl Context<'_> {
 
     /// Resolves a path relative to the first Compose file. A leading `~` expands to `$HOME`.
     pub fn path(&self, text: &str) -> PathBuf {
-        let path = match text.strip_prefix('~').and_then(|rest| Some((self.variables.get("HOME")?, rest))) {
+        let path = match text
+            .strip_prefix('~')
+            .and_then(|rest| Some((self.variables.get("HOME")?, rest)))
+        {
             Some((home, rest)) => PathBuf::from(format!("{home}{rest}")),
             None => PathBuf::from(text),
         };
-        if path.is_absolute() { path } else { clean(&self.dir.join(path)) }
+        if path.is_absolute() {
+            path
+        } else {
+            clean(&self.dir.join(path))
+        }
     }
 }
 
@@ -66,10 +73,16 @@ impl LoadReport {
 
     /// Records the conversion of a value that `docker stack deploy` ignores. Docker accepts any
     /// such value, so an invalid one is skipped with a warning.
-    pub fn apply_or_skip<T>(&mut self, path: &str, converted: Result<T, impl Display>) -> Option<T> {
+    pub fn apply_or_skip<T>(
+        &mut self,
+        path: &str,
+        converted: Result<T, impl Display>,
+    ) -> Option<T> {
         match &converted {
             Ok(_) => self.applied.push(path.to_owned()),
-            Err(error) => self.warnings.push(format!("{error}; ignoring it, as docker stack deploy does")),
+            Err(error) => self
+                .warnings
+                .push(format!("{error}; ignoring it, as docker stack deploy does")),
         }
         converted.ok()
     }

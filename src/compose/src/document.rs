@@ -16,16 +16,29 @@ const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
 pub fn read_text(file: &Path) -> Result<String, ReadError> {
     let mut bytes = Vec::new();
     let result = if file == Path::new("-") {
-        std::io::stdin().lock().take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)
+        std::io::stdin()
+            .lock()
+            .take(MAX_FILE_BYTES + 1)
+            .read_to_end(&mut bytes)
     } else {
-        std::fs::File::open(file).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
+        std::fs::File::open(file)
+            .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
     };
     result.map_err(|error| ReadError::Io(file.to_owned(), error))?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(ReadError::TooLarge(file.to_owned(), MAX_FILE_BYTES));
     }
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>()).ok()
+        String::from_utf16(
+            &bytes
+                .as_chunks()
+                .0
+                .iter()
+                .copied()
+                .map(unit)
+                .collect::<Vec<_>>(),
+        )
+        .ok()
     };
     let text = match bytes.as_slice() {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -36,21 +49,32 @@ pub fn read_text(file: &Path) -> Result<String, ReadError> {
 }
 
 /// Reads a Compose file and expands its variables.
-pub fn read_compose_file(file: &Path, variables: &Environment, report: &mut LoadReport) -> Result<Value, ComposeError> {
+pub fn read_compose_file(
+    file: &Path,
+    variables: &Environment,
+    report: &mut LoadReport,
+) -> Result<Value, ComposeError> {
     let text = read_text(file).map_err(ComposeError::ReadComposeFile)?;
-    let yaml::Document { mut value, ignored_tags } =
-        yaml::parse(&text).map_err(|error| ComposeError::Yaml(file.to_owned(), error))?;
+    let yaml::Document {
+        mut value,
+        ignored_tags,
+    } = yaml::parse(&text).map_err(|error| ComposeError::Yaml(file.to_owned(), error))?;
     if !value.is_object() {
         return Err(ComposeError::NotAMapping(file.to_owned()));
     }
     for (line, tag) in ignored_tags {
-        report.warn(&format!("{}:{line}", file.display()), format!("the tag {tag} has no effect"));
+        report.warn(
+            &format!("{}:{line}", file.display()),
+            format!("the tag {tag} has no effect"),
+        );
     }
     let mut path = String::new();
-    interpolate_all(&mut value, variables, report, &mut path).map_err(|error| ComposeError::Interpolation {
-        file: file.to_owned(),
-        path,
-        error,
+    interpolate_all(&mut value, variables, report, &mut path).map_err(|error| {
+        ComposeError::Interpolation {
+            file: file.to_owned(),
+            path,
+            error,
+        }
     })?;
     Ok(value)
 }
@@ -74,7 +98,8 @@ fn interpolate_all(
                      ${NAME} with braces and $$ for a dollar sign, and use no $ in a default and no hyphen in an error message",
                 );
             }
-            let is_file_mode = path.ends_with("].mode") && (path.contains(".secrets[") || path.contains(".configs["));
+            let is_file_mode = path.ends_with("].mode")
+                && (path.contains(".secrets[") || path.contains(".configs["));
             *value = match expansion.text.parse::<u32>() {
                 Ok(mode) if is_file_mode => {
                     report.warn(
@@ -109,7 +134,8 @@ fn interpolate_all(
 }
 
 /// Keys that accept either a mapping or the equivalent list: `{A: 1, B: null}` or `[A=1, B]`.
-pub const LIST_OR_MAP_KEYS: [&str; 5] = ["environment", "labels", "sysctls", "networks", "depends_on"];
+pub const LIST_OR_MAP_KEYS: [&str; 5] =
+    ["environment", "labels", "sysctls", "networks", "depends_on"];
 
 /// Converts a list of `KEY=VALUE` strings to the equivalent mapping.
 pub fn list_to_mapping(value: &mut Value) {

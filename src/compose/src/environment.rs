@@ -12,11 +12,17 @@ use std::collections::BTreeMap;
 
 /// Returns the container's variables. `environment` overrides `env_file`. A name without a value
 /// unsets the image's variable.
-pub fn resolve(service: &Field<'_>, context: &Context<'_>) -> Result<BTreeMap<String, Option<String>>, ComposeError> {
+pub fn resolve(
+    service: &Field<'_>,
+    context: &Context<'_>,
+) -> Result<BTreeMap<String, Option<String>>, ComposeError> {
     let mut variables = BTreeMap::new();
     for entry in service.one_or_many("env_file")? {
         let (name, required) = match entry.get("path") {
-            Some(path) => (path.text()?, entry.optional("required", Field::boolean)?.unwrap_or(true)),
+            Some(path) => (
+                path.text()?,
+                entry.optional("required", Field::boolean)?.unwrap_or(true),
+            ),
             None => (entry.text()?, true),
         };
         let path = context.path(&name);
@@ -24,12 +30,19 @@ pub fn resolve(service: &Field<'_>, context: &Context<'_>) -> Result<BTreeMap<St
             continue;
         }
         let text = read_text(&path).map_err(|error| entry.error(error))?;
-        for (index, line) in text.strip_prefix('\u{feff}').unwrap_or(&text).split('\n').enumerate() {
+        for (index, line) in text
+            .strip_prefix('\u{feff}')
+            .unwrap_or(&text)
+            .split('\n')
+            .enumerate()
+        {
             let line = line.strip_suffix('\r').unwrap_or(line).trim_start();
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value)));
+            let (name, value) = line
+                .split_once('=')
+                .map_or((line, None), |(name, value)| (name, Some(value)));
             if name.is_empty() || name.contains([' ', '\t']) {
                 return Err(entry.error(EnvFileError::invalid_name(&path, index + 1, name)));
             }
@@ -38,7 +51,11 @@ pub fn resolve(service: &Field<'_>, context: &Context<'_>) -> Result<BTreeMap<St
             }
         }
     }
-    variables.extend(service.optional("environment", Field::pairs)?.unwrap_or_default());
+    variables.extend(
+        service
+            .optional("environment", Field::pairs)?
+            .unwrap_or_default(),
+    );
     for (name, value) in &mut variables {
         // Docker replaces an empty value too, not only a missing one.
         let inherited = match value.as_deref() {

@@ -24,16 +24,21 @@ impl LoadError {
     /// Returns advice on how to fix the first problem, if there is any.
     pub fn hint(&self) -> Option<String> {
         match self.0.first()? {
-            ComposeError::UnknownKey(_) | ComposeError::MisspelledKey(..) | ComposeError::UnsupportedKey(_) => {
+            ComposeError::UnknownKey(_)
+            | ComposeError::MisspelledKey(..)
+            | ComposeError::UnsupportedKey(_) => {
                 let pronoun = if self.0.len() == 1 { "it" } else { "them" };
-                Some(format!("correct {pronoun}, remove {pronoun}, or prefix {pronoun} with x-"))
+                Some(format!(
+                    "correct {pronoun}, remove {pronoun}, or prefix {pronoun} with x-"
+                ))
             }
-            ComposeError::ReadComposeFile(_) => {
-                Some("specify a Compose file: --compose-file FILE (-c), or - for standard input".to_owned())
-            }
-            ComposeError::NoServices => {
-                Some("if all services belong to profiles, enable one with --profile NAME".to_owned())
-            }
+            ComposeError::ReadComposeFile(_) => Some(
+                "specify a Compose file: --compose-file FILE (-c), or - for standard input"
+                    .to_owned(),
+            ),
+            ComposeError::NoServices => Some(
+                "if all services belong to profiles, enable one with --profile NAME".to_owned(),
+            ),
             ComposeError::Key(_, error) => error.hint(),
             _ => None,
         }
@@ -211,7 +216,9 @@ pub enum KeyError {
     #[error("host cannot be combined with networks")]
     HostModeWithNetworks,
     /// A service on the host network publishes a port that needs forwarding.
-    #[error("host cannot be combined with ports, unless they have mode: host and publish their target port")]
+    #[error(
+        "host cannot be combined with ports, unless they have mode: host and publish their target port"
+    )]
     HostModeWithPorts,
     /// This variable, which holds the content of a secret or config, is not set.
     #[error("{0} is not set")]
@@ -270,14 +277,21 @@ impl KeyError {
     fn hint(&self) -> Option<String> {
         Some(match self {
             Self::MissingImage => {
-                "a cluster runs images from a registry: build and push one, then set the image key".to_owned()
+                "a cluster runs images from a registry: build and push one, then set the image key"
+                    .to_owned()
             }
             Self::BuildWithoutImage(service) => format!(
                 "build and push the image (docker build --push -t REGISTRY/{service} ...), then set image: REGISTRY/{service}"
             ),
-            Self::UndefinedNetwork(name) => format!("define it at the top level: networks: {{{name}: {{}}}}"),
-            Self::UndefinedVolume(name) => format!("define it at the top level: volumes: {{{name}: {{}}}}"),
-            Self::UndefinedFile(kind, _) => format!("define it in the top-level {} section", kind.plural()),
+            Self::UndefinedNetwork(name) => {
+                format!("define it at the top level: networks: {{{name}: {{}}}}")
+            }
+            Self::UndefinedVolume(name) => {
+                format!("define it at the top level: volumes: {{{name}: {{}}}}")
+            }
+            Self::UndefinedFile(kind, _) => {
+                format!("define it in the top-level {} section", kind.plural())
+            }
             _ => return None,
         })
     }

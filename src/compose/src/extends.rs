@@ -21,9 +21,14 @@ pub fn resolve(
     variables: &Environment,
     report: &mut LoadReport,
 ) -> Result<(), ComposeError> {
-    let Some(services) = file.get("services").and_then(Value::as_object) else { return Ok(()) };
-    let names: Vec<String> =
-        services.iter().filter(|(_, s)| s.get("extends").is_some()).map(|(name, _)| name.clone()).collect();
+    let Some(services) = file.get("services").and_then(Value::as_object) else {
+        return Ok(());
+    };
+    let names: Vec<String> = services
+        .iter()
+        .filter(|(_, s)| s.get("extends").is_some())
+        .map(|(name, _)| name.clone())
+        .collect();
     for name in names {
         let merged = resolve_service(file, &name, path, variables, report, 0)?;
         file["services"][&name] = merged;
@@ -39,11 +44,22 @@ fn resolve_service(
     report: &mut LoadReport,
     depth: usize,
 ) -> Result<Value, ComposeError> {
-    let fail = |error| ComposeError::Extends { file: path.to_owned(), service: name.to_owned(), error };
-    let Some(mut service) = file.get("services").and_then(|services| services.get(name)).cloned() else {
+    let fail = |error| ComposeError::Extends {
+        file: path.to_owned(),
+        service: name.to_owned(),
+        error,
+    };
+    let Some(mut service) = file
+        .get("services")
+        .and_then(|services| services.get(name))
+        .cloned()
+    else {
         return Err(fail(ExtendsError::UndefinedService(name.to_owned())));
     };
-    let Some(extends) = service.as_object_mut().and_then(|service| service.remove("extends")) else {
+    let Some(extends) = service
+        .as_object_mut()
+        .and_then(|service| service.remove("extends"))
+    else {
         return Ok(service);
     };
     if depth >= MAX_DEPTH {
@@ -58,7 +74,8 @@ fn resolve_service(
         Some(base_path) => {
             let base_path = path.parent().unwrap_or(Path::new(".")).join(base_path);
             let value = read_compose_file(&base_path, variables, report)?;
-            let mut base = resolve_service(&value, base_name, &base_path, variables, report, depth + 1)?;
+            let mut base =
+                resolve_service(&value, base_name, &base_path, variables, report, depth + 1)?;
             if base_path.parent() != path.parent() {
                 make_paths_absolute(&mut base, base_path.parent().unwrap_or(Path::new(".")));
             }
@@ -83,14 +100,21 @@ fn make_paths_absolute(service: &mut Value, dir: &Path) {
         }
     };
     match service.get_mut("env_file") {
-        Some(Value::Array(files)) => files.iter_mut().for_each(|file| match file.get_mut("path") {
-            Some(path) => absolute(path),
-            None => absolute(file),
-        }),
+        Some(Value::Array(files)) => files
+            .iter_mut()
+            .for_each(|file| match file.get_mut("path") {
+                Some(path) => absolute(path),
+                None => absolute(file),
+            }),
         Some(file) => absolute(file),
         None => {}
     }
-    for volume in service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten() {
+    for volume in service
+        .get_mut("volumes")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+    {
         if volume.get("type").is_some_and(|kind| kind == "bind") {
             volume.get_mut("source").into_iter().for_each(absolute);
         } else if let Some((source, rest)) = volume.as_str().and_then(|text| text.split_once(':'))
@@ -112,7 +136,9 @@ const STRING_MAP_KEYS: [&str; 3] = ["environment", "labels", "sysctls"];
 /// Commands and all other values are replaced.
 fn merge(into: &mut Value, mut from: Value, key: &str) {
     if into.is_object() != from.is_object() && LIST_OR_MAP_KEYS.contains(&key) {
-        [&mut *into, &mut from].into_iter().for_each(list_to_mapping);
+        [&mut *into, &mut from]
+            .into_iter()
+            .for_each(list_to_mapping);
     }
     match (into, from) {
         (Value::Object(into), Value::Object(from)) => {
@@ -128,11 +154,21 @@ fn merge(into: &mut Value, mut from: Value, key: &str) {
         }
         // A volume replaces an earlier one with the same target path.
         (Value::Array(into), Value::Array(from)) if key == "volumes" => {
-            into.retain(|old| !from.iter().any(|new| mount_target(new) == mount_target(old)));
+            into.retain(|old| {
+                !from
+                    .iter()
+                    .any(|new| mount_target(new) == mount_target(old))
+            });
             into.extend(from);
         }
-        (Value::Array(into), Value::Array(from)) if !["command", "entrypoint", "test"].contains(&key) => {
-            into.extend(from.into_iter().filter(|new| !into.contains(new)).collect::<Vec<_>>());
+        (Value::Array(into), Value::Array(from))
+            if !["command", "entrypoint", "test"].contains(&key) =>
+        {
+            into.extend(
+                from.into_iter()
+                    .filter(|new| !into.contains(new))
+                    .collect::<Vec<_>>(),
+            );
         }
         (into, from) => *into = from,
     }

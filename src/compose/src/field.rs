@@ -24,7 +24,10 @@ pub struct Field<'a> {
 impl<'a> Field<'a> {
     /// Creates a field for the value at `path`.
     pub fn new(path: impl Into<String>, value: &'a Value) -> Self {
-        Self { path: path.into(), value }
+        Self {
+            path: path.into(),
+            value,
+        }
     }
 
     /// Returns an error that starts with this field's path.
@@ -35,7 +38,10 @@ impl<'a> Field<'a> {
     /// Returns the value under `key`, or `None` if it is missing or null.
     pub fn get(&self, key: &str) -> Option<Field<'a>> {
         let value = self.value.get(key).filter(|value| !value.is_null())?;
-        Some(Self { path: format!("{}.{key}", self.path), value })
+        Some(Self {
+            path: format!("{}.{key}", self.path),
+            value,
+        })
     }
 
     /// Converts the value under `key` with `read`. Returns `None` if it is missing or null.
@@ -62,20 +68,33 @@ impl<'a> Field<'a> {
 
     /// Returns the value as a mapping.
     pub fn map(&self) -> Result<&'a Map<String, Value>, ComposeError> {
-        self.value.as_object().ok_or_else(|| self.error(KeyError::ExpectedMapping))
+        self.value
+            .as_object()
+            .ok_or_else(|| self.error(KeyError::ExpectedMapping))
     }
 
     /// Returns the entries of a mapping, sorted by key.
     pub fn entries(&self) -> Result<Vec<(&'a str, Field<'a>)>, ComposeError> {
-        let entry =
-            |(key, value): (&'a String, &'a Value)| (key.as_str(), Self::new(format!("{}.{key}", self.path), value));
+        let entry = |(key, value): (&'a String, &'a Value)| {
+            (
+                key.as_str(),
+                Self::new(format!("{}.{key}", self.path), value),
+            )
+        };
         Ok(self.map()?.iter().map(entry).collect())
     }
 
     /// Returns the items of a list.
     pub fn items(&self) -> Result<Vec<Field<'a>>, ComposeError> {
-        let list = self.value.as_array().ok_or_else(|| self.error(KeyError::ExpectedList))?;
-        Ok(list.iter().enumerate().map(|(n, value)| Self::new(format!("{}[{n}]", self.path), value)).collect())
+        let list = self
+            .value
+            .as_array()
+            .ok_or_else(|| self.error(KeyError::ExpectedList))?;
+        Ok(list
+            .iter()
+            .enumerate()
+            .map(|(n, value)| Self::new(format!("{}[{n}]", self.path), value))
+            .collect())
     }
 
     /// Returns a string, number or boolean as a string.
@@ -91,7 +110,9 @@ impl<'a> Field<'a> {
     /// Returns the string under `key`, or `None` if it is missing, null or empty. An empty string
     /// often comes from an unset variable, and Docker treats it as missing.
     pub fn non_empty(&self, key: &str) -> Result<Option<String>, ComposeError> {
-        Ok(self.optional(key, Self::text)?.filter(|text| !text.is_empty()))
+        Ok(self
+            .optional(key, Self::text)?
+            .filter(|text| !text.is_empty()))
     }
 
     /// Returns the arguments of a command. A string is split into words, and a list is used
@@ -99,7 +120,11 @@ impl<'a> Field<'a> {
     pub fn words(&self) -> Result<Vec<String>, ComposeError> {
         match self.value {
             Value::Array(_) => self.texts(),
-            _ => self.text()?.parse().map(|ShellWords(words)| words).map_err(|reason| self.error(reason)),
+            _ => self
+                .text()?
+                .parse()
+                .map(|ShellWords(words)| words)
+                .map_err(|reason| self.error(reason)),
         }
     }
 
@@ -109,7 +134,9 @@ impl<'a> Field<'a> {
         T::Err: Into<KeyError>,
     {
         let text = self.text()?;
-        text.trim().parse().map_err(|reason: T::Err| self.error(KeyError::Unparsable(text, Box::new(reason.into()))))
+        text.trim().parse().map_err(|reason: T::Err| {
+            self.error(KeyError::Unparsable(text, Box::new(reason.into())))
+        })
     }
 
     /// Returns the value as a non-negative integer. As in Docker, a YAML number loses its fraction.
@@ -118,14 +145,18 @@ impl<'a> Field<'a> {
             Some(float) if self.value.is_f64() => float.trunc().to_string(),
             _ => self.text()?,
         };
-        text.trim().parse().map_err(|_| self.error(KeyError::NotAnInteger(text)))
+        text.trim()
+            .parse()
+            .map_err(|_| self.error(KeyError::NotAnInteger(text)))
     }
 
     /// Returns a file mode. A string is parsed as octal, as in Docker Compose. A YAML number is
     /// used unchanged.
     pub fn mode(&self) -> Result<u32, ComposeError> {
         let mode = match self.value {
-            Value::String(text) => u32::from_str_radix(text.trim().trim_start_matches("0o"), 8).ok(),
+            Value::String(text) => {
+                u32::from_str_radix(text.trim().trim_start_matches("0o"), 8).ok()
+            }
             _ => u32::try_from(self.number()?).ok(),
         };
         let text = self.text()?;
@@ -153,10 +184,19 @@ impl<'a> Field<'a> {
         T::Err: Into<KeyError>,
     {
         let text = self.text()?;
-        let (number, unit) = text.split_at(text.trim_end_matches(|c: char| c.is_alphabetic() || c == ' ').len());
+        let (number, unit) = text.split_at(
+            text.trim_end_matches(|c: char| c.is_alphabetic() || c == ' ')
+                .len(),
+        );
         let (dividend, divisor) = number.split_once('/').unwrap_or((number, "1"));
-        let as_decimal =
-            || format!("{}{unit}", dividend.parse::<f64>().ok()? / divisor.parse::<f64>().ok()?).parse().ok();
+        let as_decimal = || {
+            format!(
+                "{}{unit}",
+                dividend.parse::<f64>().ok()? / divisor.parse::<f64>().ok()?
+            )
+            .parse()
+            .ok()
+        };
         self.parsed().or_else(|error| as_decimal().ok_or(error))
     }
 
@@ -169,7 +209,11 @@ impl<'a> Field<'a> {
     /// Returns the value as a finite, non-negative number.
     pub fn ratio(&self) -> Result<f64, ComposeError> {
         let text = self.text()?;
-        let parsed = text.trim().parse().ok().filter(|number: &f64| number.is_finite() && *number >= 0.0);
+        let parsed = text
+            .trim()
+            .parse()
+            .ok()
+            .filter(|number: &f64| number.is_finite() && *number >= 0.0);
         parsed.ok_or_else(|| self.error(KeyError::NotANumber(text)))
     }
 
@@ -212,19 +256,30 @@ impl<'a> Field<'a> {
 
     /// Like [`Self::pairs`], but a missing value becomes the empty string.
     pub fn labels(&self) -> Result<BTreeMap<String, String>, ComposeError> {
-        Ok(self.pairs()?.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
+        Ok(self
+            .pairs()?
+            .into_iter()
+            .map(|(key, value)| (key, value.unwrap_or_default()))
+            .collect())
     }
 
     /// Records keys in `ignored` as warnings and unknown keys as errors in `report`. Keys that
     /// start with `x-` are allowed. Fails only if the value is not a mapping.
-    pub fn check_keys(&self, known: &[&str], ignored: &[&str], report: &mut LoadReport) -> Result<(), ComposeError> {
+    pub fn check_keys(
+        &self,
+        known: &[&str],
+        ignored: &[&str],
+        report: &mut LoadReport,
+    ) -> Result<(), ComposeError> {
         for (key, value) in self.map()? {
             if known.contains(&key.as_str()) || key.starts_with("x-") {
                 continue;
             }
             let key_path = format!("{}.{key}", self.path);
             if ignored.contains(&key.as_str()) {
-                report.ignored.extend((!value.is_null()).then_some(key_path));
+                report
+                    .ignored
+                    .extend((!value.is_null()).then_some(key_path));
             } else {
                 report.unknown.push((key_path, suggest_key(key, known)));
             }
@@ -234,14 +289,22 @@ impl<'a> Field<'a> {
 
     /// Reads a mapping whose keys Docker does not validate. Keys match in any case, and unknown
     /// keys cause only a warning. Returns the mapping with its keys in lower case.
-    pub fn lenient_map(&self, known: &[&str], report: &mut LoadReport) -> Result<Value, ComposeError> {
+    pub fn lenient_map(
+        &self,
+        known: &[&str],
+        report: &mut LoadReport,
+    ) -> Result<Value, ComposeError> {
         let mut map = Map::new();
         for (key, value) in self.map()? {
             let lowercase = key.to_lowercase();
             if !known.contains(&lowercase.as_str()) && !key.starts_with("x-") {
-                let suggestion =
-                    suggest_key(key, known).map(|key| format!("; did you mean {key}?")).unwrap_or_default();
-                report.warn(&format!("{}.{key}", self.path), format!("ignoring an unsupported key{suggestion}"));
+                let suggestion = suggest_key(key, known)
+                    .map(|key| format!("; did you mean {key}?"))
+                    .unwrap_or_default();
+                report.warn(
+                    &format!("{}.{key}", self.path),
+                    format!("ignoring an unsupported key{suggestion}"),
+                );
             }
             map.insert(lowercase, value.clone());
         }
@@ -252,15 +315,18 @@ impl<'a> Field<'a> {
 /// Returns the known key that is closest to a misspelled one, if any is close enough.
 pub fn suggest_key(key: &str, known: &[&str]) -> Option<String> {
     let max_distance = if key.chars().count() < 4 { 1 } else { 2 };
-    let candidates =
-        known.iter().map(|known| (edit_distance(key, known), *known)).filter(|(distance, _)| *distance <= max_distance);
+    let candidates = known
+        .iter()
+        .map(|known| (edit_distance(key, known), *known))
+        .filter(|(distance, _)| *distance <= max_distance);
     candidates.min().map(|(_, known)| known.to_owned())
 }
 
 /// Returns the number of insertions, deletions, substitutions and adjacent swaps that turn `input`
 /// into `target`.
 fn edit_distance(input: &str, target: &str) -> usize {
-    let (input, target): (Vec<char>, Vec<char>) = (input.chars().collect(), target.chars().collect());
+    let (input, target): (Vec<char>, Vec<char>) =
+        (input.chars().collect(), target.chars().collect());
     // Only the last two rows of the distance matrix are kept. Entry `m` of a row is the distance
     // from the input read so far to the first `m` characters of `target`.
     let mut previous_row: Vec<usize> = Vec::new();
@@ -270,8 +336,13 @@ fn edit_distance(input: &str, target: &str) -> usize {
         for (m, other) in target.iter().enumerate() {
             let cell = |row: &[usize], m: usize| row.get(m).copied().unwrap_or(usize::MAX - 1);
             let substitution = cell(&row, m) + usize::from(letter != other);
-            let mut best = substitution.min(cell(&row, m + 1) + 1).min(cell(&next, m) + 1);
-            let swapped = m > 0 && n > 0 && target.get(m - 1) == Some(letter) && input.get(n - 1) == Some(other);
+            let mut best = substitution
+                .min(cell(&row, m + 1) + 1)
+                .min(cell(&next, m) + 1);
+            let swapped = m > 0
+                && n > 0
+                && target.get(m - 1) == Some(letter)
+                && input.get(n - 1) == Some(other);
             if swapped {
                 best = best.min(cell(&previous_row, m - 1) + 1);
             }
@@ -289,8 +360,15 @@ mod tests {
     #[test]
     fn suggestion_is_given_only_for_similar_keys() {
         assert_eq!(
-            [("imag", "image"), ("iamge", "image"), ("image", "image"), ("", "ab"), ("imagge", "image"), ("xyz", "ab")]
-                .map(|(input, target)| edit_distance(input, target)),
+            [
+                ("imag", "image"),
+                ("iamge", "image"),
+                ("image", "image"),
+                ("", "ab"),
+                ("imagge", "image"),
+                ("xyz", "ab")
+            ]
+            .map(|(input, target)| edit_distance(input, target)),
             [1, 1, 0, 2, 1, 3]
         );
         let known = ["image", "ports", "dns", "tty", "environment"];

@@ -20,7 +20,11 @@ impl Environment {
     /// precedence.
     pub fn new(process: Variables, mut from_files: Variables) -> Self {
         from_files.extend(process.clone());
-        Self { process, all: from_files, used_from_files: RefCell::default() }
+        Self {
+            process,
+            all: from_files,
+            used_from_files: RefCell::default(),
+        }
     }
 
     /// Returns the value of a variable.
@@ -79,7 +83,11 @@ pub struct EnvFileError {
 
 impl EnvFileError {
     pub(crate) fn invalid_name(file: &Path, line: usize, name: &str) -> Box<Self> {
-        Box::new(Self { file: file.to_owned(), line, reason: LineError::InvalidName(name.to_owned()) })
+        Box::new(Self {
+            file: file.to_owned(),
+            line,
+            reason: LineError::InvalidName(name.to_owned()),
+        })
     }
 }
 
@@ -114,10 +122,16 @@ pub fn interpolate(
     let compose = expand(text, &variables.all, &mut unset_in_compose, 0);
     if let Some(text) = expand_like_docker_stack(text, variables, &mut unset_in_stack) {
         unset.extend(unset_in_stack);
-        return Ok(Expansion { differs_from_compose: compose.as_ref() != Ok(&text), text });
+        return Ok(Expansion {
+            differs_from_compose: compose.as_ref() != Ok(&text),
+            text,
+        });
     }
     unset.extend(unset_in_compose);
-    Ok(Expansion { text: compose?, differs_from_compose: false })
+    Ok(Expansion {
+        text: compose?,
+        differs_from_compose: false,
+    })
 }
 
 /// Returns the result of `docker stack deploy`, or `None` if it rejects the text.
@@ -125,7 +139,11 @@ pub fn interpolate(
 /// Docker's syntax has surprises that running services depend on. Variables do not nest. An
 /// operator needs no braces, so `$A-b` is `${A-b}`. An error counts only if no valid variable
 /// follows it.
-fn expand_like_docker_stack(text: &str, variables: &Environment, unset: &mut Vec<String>) -> Option<String> {
+fn expand_like_docker_stack(
+    text: &str,
+    variables: &Environment,
+    unset: &mut Vec<String>,
+) -> Option<String> {
     let (mut out, mut rest, mut is_valid) = (String::new(), text, true);
     while let Some((before, after)) = rest.split_once('$') {
         out.push_str(before);
@@ -135,7 +153,8 @@ fn expand_like_docker_stack(text: &str, variables: &Environment, unset: &mut Vec
             continue;
         }
         let found = match after.strip_prefix('{') {
-            Some(braced) => split_expression(braced).and_then(|(found, tail)| Some((found, tail.strip_prefix('}')?))),
+            Some(braced) => split_expression(braced)
+                .and_then(|(found, tail)| Some((found, tail.strip_prefix('}')?))),
             None => split_expression(after),
         };
         let value = found.and_then(|(expression, _)| evaluate(expression, variables, unset));
@@ -148,18 +167,34 @@ fn expand_like_docker_stack(text: &str, variables: &Environment, unset: &mut Vec
 
 /// Splits `text` after a name and its optional operand, which extends to the next `}` or the end.
 fn split_expression(text: &str) -> Option<(&str, &str)> {
-    let (name, rest) = text.split_at(text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len()));
-    let has_operator = rest.strip_prefix(':').unwrap_or(rest).starts_with(['-', '?']);
-    let end = if has_operator { text.find('}').unwrap_or(text.len()) } else { name.len() };
+    let (name, rest) = text.split_at(
+        text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+            .unwrap_or(text.len()),
+    );
+    let has_operator = rest
+        .strip_prefix(':')
+        .unwrap_or(rest)
+        .starts_with(['-', '?']);
+    let end = if has_operator {
+        text.find('}').unwrap_or(text.len())
+    } else {
+        name.len()
+    };
     is_name(name).then(|| text.split_at(end))
 }
 
 /// Returns the value of an expression, or `None` if a required variable is missing.
-fn evaluate<'a>(expression: &'a str, variables: &'a Environment, unset: &mut Vec<String>) -> Option<&'a str> {
+fn evaluate<'a>(
+    expression: &'a str,
+    variables: &'a Environment,
+    unset: &mut Vec<String>,
+) -> Option<&'a str> {
     // Docker searches for the operators in this order, also inside the operand of another one.
     for operator in [":-", "-", ":?", "?"] {
         if let Some((name, operand)) = expression.split_once(operator) {
-            let value = variables.get(name).filter(|value| !(operator.starts_with(':') && value.is_empty()));
+            let value = variables
+                .get(name)
+                .filter(|value| !(operator.starts_with(':') && value.is_empty()));
             return value.or(operator.ends_with('-').then_some(operand));
         }
     }
@@ -189,11 +224,14 @@ fn expand(
             out.push('$');
             rest = tail;
         } else if let Some(braced) = after.strip_prefix('{') {
-            let end = find_closing_brace(braced).ok_or_else(|| InterpolationError::UnclosedBrace(text.to_owned()))?;
+            let end = find_closing_brace(braced)
+                .ok_or_else(|| InterpolationError::UnclosedBrace(text.to_owned()))?;
             out.push_str(&expand_braced(&braced[..end], variables, unset, depth)?);
             rest = &braced[end + 1..];
         } else {
-            let end = after.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(after.len());
+            let end = after
+                .find(|c: char| !(c.is_ascii_alphanumeric() || c == '_'))
+                .unwrap_or(after.len());
             let name = &after[..end];
             if !is_name(name) {
                 return Err(InterpolationError::StrayDollar(text.to_owned()));
@@ -228,13 +266,22 @@ fn expand_braced(
     unset: &mut Vec<String>,
     depth: usize,
 ) -> Result<String, InterpolationError> {
-    let end = expression.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(expression.len());
+    let end = expression
+        .find(|c: char| !(c.is_ascii_alphanumeric() || c == '_'))
+        .unwrap_or(expression.len());
     let (name, rest) = expression.split_at(end);
     if !is_name(name) {
-        return Err(InterpolationError::InvalidName(expression.to_owned(), name.to_owned()));
+        return Err(InterpolationError::InvalidName(
+            expression.to_owned(),
+            name.to_owned(),
+        ));
     }
-    let (colon, rest) = rest.strip_prefix(':').map_or((false, rest), |rest| (true, rest));
-    let current = variables.get(name).filter(|value| !(colon && value.is_empty()));
+    let (colon, rest) = rest
+        .strip_prefix(':')
+        .map_or((false, rest), |rest| (true, rest));
+    let current = variables
+        .get(name)
+        .filter(|value| !(colon && value.is_empty()));
     let (operator, operand) = match rest.chars().next() {
         None if !colon => return Ok(lookup(name, variables, unset)),
         Some(operator @ ('-' | '?' | '+')) => (operator, &rest[1..]),
@@ -245,8 +292,15 @@ fn expand_braced(
         ('-', None) | ('+', Some(_)) => expand(operand, variables, unset, depth + 1),
         ('+', None) => Ok(String::new()),
         (_, _) => {
-            let reason = if operand.is_empty() { "it is required" } else { operand };
-            Err(InterpolationError::Required(name.to_owned(), reason.to_owned()))
+            let reason = if operand.is_empty() {
+                "it is required"
+            } else {
+                operand
+            };
+            Err(InterpolationError::Required(
+                name.to_owned(),
+                reason.to_owned(),
+            ))
         }
     }
 }
@@ -283,7 +337,13 @@ pub fn parse_env_file(
             continue;
         }
         let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
-        let line_error = |reason| Box::new(EnvFileError { file: file.to_owned(), line: number + 1, reason });
+        let line_error = |reason| {
+            Box::new(EnvFileError {
+                file: file.to_owned(),
+                line: number + 1,
+                reason,
+            })
+        };
         let Some((name, raw)) = line.split_once('=') else {
             if let Some(value) = environment.get(line) {
                 entries.push((line.to_owned(), value.clone()));
@@ -341,7 +401,9 @@ mod tests {
     use super::*;
 
     fn variables() -> Variables {
-        [("A", "1"), ("E", ""), ("NAME", "web")].map(|(k, v)| (k.to_owned(), v.to_owned())).into()
+        [("A", "1"), ("E", ""), ("NAME", "web")]
+            .map(|(k, v)| (k.to_owned(), v.to_owned()))
+            .into()
     }
 
     fn interpolated(text: &str) -> Result<String, InterpolationError> {
@@ -360,7 +422,11 @@ mod tests {
             ("$2y$A", "2y1", true),
         ] {
             let expansion = interpolate(text, &environment, &mut Vec::new()).unwrap();
-            assert_eq!((expansion.text.as_str(), expansion.differs_from_compose), (expected, differs), "{text}");
+            assert_eq!(
+                (expansion.text.as_str(), expansion.differs_from_compose),
+                (expected, differs),
+                "{text}"
+            );
         }
         assert!(interpolate("$A$2y", &environment, &mut Vec::new()).is_err());
     }
@@ -383,7 +449,13 @@ mod tests {
         }
         let mut unset = Vec::new();
         assert_eq!(
-            interpolate("$U${V}", &Environment::new(variables(), Variables::new()), &mut unset).unwrap().text,
+            interpolate(
+                "$U${V}",
+                &Environment::new(variables(), Variables::new()),
+                &mut unset
+            )
+            .unwrap()
+            .text,
             ""
         );
         assert_eq!(unset, ["U", "V"]);
@@ -391,26 +463,52 @@ mod tests {
 
     #[test]
     fn missing_variable_and_invalid_syntax_are_errors() {
-        assert_eq!(interpolated("${U:?set it}").unwrap_err().to_string(), "the variable U is missing: set it");
-        assert!(interpolated("${E:?}").unwrap_err().to_string().contains("E is missing"));
+        assert_eq!(
+            interpolated("${U:?set it}").unwrap_err().to_string(),
+            "the variable U is missing: set it"
+        );
+        assert!(
+            interpolated("${E:?}")
+                .unwrap_err()
+                .to_string()
+                .contains("E is missing")
+        );
         for broken in ["${A", "${A:x}", "$", "a$ b", "${1}", "${A!}"] {
             assert!(interpolated(broken).is_err(), "{broken}");
         }
         let deep = format!("{}x{}", "${U:-".repeat(20), "}".repeat(20));
-        assert!(interpolated(&deep).unwrap_err().to_string().contains("nested"));
+        assert!(
+            interpolated(&deep)
+                .unwrap_err()
+                .to_string()
+                .contains("nested")
+        );
     }
 
     #[test]
     fn env_file_supports_quotes_comments_and_export() {
         let text = "# a comment\n\nexport B=2\nC = \"x ${B}\\n\" \nD='$B'\nE=a b # why\nA\nUNKNOWN\nF=\nG=abc$def\n";
         let entries = parse_env_file(text, Path::new(".env"), &variables()).unwrap();
-        let entries: Vec<_> = entries.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
+        let entries: Vec<_> = entries
+            .iter()
+            .map(|(k, v)| (k.as_str(), v.as_str()))
+            .collect();
         assert_eq!(
             entries,
-            [("B", "2"), ("C", "x 2\n"), ("D", "$B"), ("E", "a b"), ("A", "1"), ("F", ""), ("G", "abc$def")]
+            [
+                ("B", "2"),
+                ("C", "x 2\n"),
+                ("D", "$B"),
+                ("E", "a b"),
+                ("A", "1"),
+                ("F", ""),
+                ("G", "abc$def")
+            ]
         );
         assert_eq!(
-            parse_env_file("x\n=1", Path::new(".env"), &Variables::new()).unwrap_err().to_string(),
+            parse_env_file("x\n=1", Path::new(".env"), &Variables::new())
+                .unwrap_err()
+                .to_string(),
             ".env: line 2: \"\" is not a valid variable name"
         );
         assert!(

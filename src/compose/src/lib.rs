@@ -15,7 +15,11 @@
 //!   tree to API types.
 //! - `error` defines the error types.
 //! - [`syntax`] parses the values that command-line flags also use.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate reads files")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate reads files"
+)]
 
 mod context;
 mod deploy;

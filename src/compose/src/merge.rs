@@ -12,7 +12,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 /// Merges the file `later` into `merged`.
-pub fn merge_file(merged: &mut Value, later: Value, context: &Context<'_>, report: &mut LoadReport) {
+pub fn merge_file(
+    merged: &mut Value,
+    later: Value,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) {
     let Value::Object(later) = later else { return };
     for (section, entries) in later {
         match (&mut merged[&section], entries) {
@@ -21,7 +26,9 @@ pub fn merge_file(merged: &mut Value, later: Value, context: &Context<'_>, repor
                 for (name, entry) in entries {
                     let path = format!("{section}.{name}");
                     match earlier.get_mut(&name) {
-                        Some(service) if section == "services" => merge_service(service, entry, &path, context, report),
+                        Some(service) if section == "services" => {
+                            merge_service(service, entry, &path, context, report)
+                        }
                         Some(resource) => replace(resource, entry, &path, report),
                         None => drop(earlier.insert(name, entry)),
                     }
@@ -33,20 +40,39 @@ pub fn merge_file(merged: &mut Value, later: Value, context: &Context<'_>, repor
 }
 
 fn warn(report: &mut LoadReport, path: &str, message: &str) {
-    report.warn(path, format!("{message}, because the files are merged as by docker stack deploy"));
+    report.warn(
+        path,
+        format!("{message}, because the files are merged as by docker stack deploy"),
+    );
 }
 
 /// Replaces the definition of a network, volume, secret or config as a whole.
 fn replace(earlier: &mut Value, later: Value, path: &str, report: &mut LoadReport) {
     let keys = earlier.as_object().into_iter().flat_map(Map::keys);
-    let lost: Vec<&str> = keys.filter(|key| later.get(key).is_none()).map(String::as_str).collect();
+    let lost: Vec<&str> = keys
+        .filter(|key| later.get(key).is_none())
+        .map(String::as_str)
+        .collect();
     if !lost.is_empty() {
-        warn(report, path, &format!("the later definition replaces the earlier one and drops {}", lost.join(", ")));
+        warn(
+            report,
+            path,
+            &format!(
+                "the later definition replaces the earlier one and drops {}",
+                lost.join(", ")
+            ),
+        );
     }
     *earlier = later;
 }
 
-fn merge_service(earlier: &mut Value, mut later: Value, path: &str, context: &Context<'_>, report: &mut LoadReport) {
+fn merge_service(
+    earlier: &mut Value,
+    mut later: Value,
+    path: &str,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) {
     for service in [&mut *earlier, &mut later] {
         // Each file's `env_file` overrides the `environment` of earlier files. An error is left to
         // the conversion, because a profile may still exclude the service.
@@ -58,10 +84,16 @@ fn merge_service(earlier: &mut Value, mut later: Value, path: &str, context: &Co
     }
     // These lists are rebuilt even if the later file does not have them.
     for key in ["ports", "volumes", "secrets", "configs"] {
-        if let (Some(Value::Array(entries)), Value::Object(later)) = (earlier.get_mut(key), &mut later) {
+        if let (Some(Value::Array(entries)), Value::Object(later)) =
+            (earlier.get_mut(key), &mut later)
+        {
             match later.remove(key).unwrap_or_default() {
-                Value::Array(added) => merge_entries(entries, added, key, &format!("{path}.{key}"), report),
-                Value::Null => merge_entries(entries, Vec::new(), key, &format!("{path}.{key}"), report),
+                Value::Array(added) => {
+                    merge_entries(entries, added, key, &format!("{path}.{key}"), report)
+                }
+                Value::Null => {
+                    merge_entries(entries, Vec::new(), key, &format!("{path}.{key}"), report)
+                }
                 invalid => drop(later.insert(key.to_owned(), invalid)),
             }
         }
@@ -70,7 +102,13 @@ fn merge_service(earlier: &mut Value, mut later: Value, path: &str, context: &Co
 }
 
 /// Keeps the last entry for each published port, mount target, or secret or config.
-fn merge_entries(entries: &mut Vec<Value>, added: Vec<Value>, key: &str, path: &str, report: &mut LoadReport) {
+fn merge_entries(
+    entries: &mut Vec<Value>,
+    added: Vec<Value>,
+    key: &str,
+    path: &str,
+    report: &mut LoadReport,
+) {
     let (mut by_identity, mut invalid) = (BTreeMap::new(), Vec::new());
     for (file, list) in [std::mem::take(entries), added].into_iter().enumerate() {
         for entry in list {
@@ -78,7 +116,12 @@ fn merge_entries(entries: &mut Vec<Value>, added: Vec<Value>, key: &str, path: &
             let identified = match key {
                 "ports" => ports::split_for_merge(&field),
                 "volumes" => volumes::target(&field).map(|target| vec![(target, entry.clone())]),
-                _ => field.get("source").unwrap_or(field).text().ok().map(|source| vec![(source, entry.clone())]),
+                _ => field
+                    .get("source")
+                    .unwrap_or(field)
+                    .text()
+                    .ok()
+                    .map(|source| vec![(source, entry.clone())]),
             };
             let Some(identified) = identified else {
                 invalid.push(entry);
@@ -90,18 +133,33 @@ fn merge_entries(entries: &mut Vec<Value>, added: Vec<Value>, key: &str, path: &
                     Entry::Occupied(mut slot) => {
                         let other_protocol = slot.get().1.get("protocol") != entry.get("protocol");
                         if slot.insert((file, entry)).0 == file || other_protocol {
-                            warn(report, path, &format!("only the last entry for {} is kept", slot.key()));
+                            warn(
+                                report,
+                                path,
+                                &format!("only the last entry for {} is kept", slot.key()),
+                            );
                         }
                     }
                 }
             }
         }
     }
-    entries.extend(by_identity.into_values().map(|(_, entry)| entry).chain(invalid));
+    entries.extend(
+        by_identity
+            .into_values()
+            .map(|(_, entry)| entry)
+            .chain(invalid),
+    );
 }
 
 /// Merges the values of `key`, a key of a service or of one of its sections.
-fn merge_value(earlier: &mut Value, mut later: Value, key: &str, path: &str, report: &mut LoadReport) {
+fn merge_value(
+    earlier: &mut Value,
+    mut later: Value,
+    key: &str,
+    path: &str,
+    report: &mut LoadReport,
+) {
     if later.is_null() {
         return;
     }
@@ -111,9 +169,19 @@ fn merge_value(earlier: &mut Value, mut later: Value, key: &str, path: &str, rep
     match (key, earlier, later) {
         (_, Value::Null, Value::Array(later)) if later.is_empty() => {}
         (_, earlier @ Value::Null, later) => *earlier = later,
-        ("environment" | "labels" | "sysctls" | "ulimits" | "networks", Value::Object(map), Value::Object(later)) => {
+        (
+            "environment" | "labels" | "sysctls" | "ulimits" | "networks",
+            Value::Object(map),
+            Value::Object(later),
+        ) => {
             for (name, value) in later {
-                merge_map_entry(map.entry(&name).or_insert(Value::Null), value, key, &format!("{path}.{name}"), report);
+                merge_map_entry(
+                    map.entry(&name).or_insert(Value::Null),
+                    value,
+                    key,
+                    &format!("{path}.{name}"),
+                    report,
+                );
             }
         }
         ("logging", earlier @ Value::Object(_), later @ Value::Object(_)) => {
@@ -125,9 +193,15 @@ fn merge_value(earlier: &mut Value, mut later: Value, key: &str, path: &str, rep
                 merge_value(earlier, value, &name, &format!("{path}.{name}"), report);
             }
         }
-        (_, Value::Array(list), Value::Array(later)) if !["command", "entrypoint", "gpus"].contains(&key) => {
+        (_, Value::Array(list), Value::Array(later))
+            if !["command", "entrypoint", "gpus"].contains(&key) =>
+        {
             if key == "test" && !list.is_empty() && !later.is_empty() {
-                warn(report, path, "the later test is appended to the earlier one");
+                warn(
+                    report,
+                    path,
+                    "the later test is appended to the earlier one",
+                );
             }
             list.extend(later);
         }
@@ -139,7 +213,11 @@ fn merge_value(earlier: &mut Value, mut later: Value, key: &str, path: &str, rep
 /// Reports that a zero value did not override `earlier`.
 fn keep(earlier: &Value, key: &str, path: &str, report: &mut LoadReport) {
     if !is_zero(earlier, key) {
-        warn(report, path, "an empty, zero or false value does not override the earlier value");
+        warn(
+            report,
+            path,
+            "an empty, zero or false value does not override the earlier value",
+        );
     }
 }
 
@@ -147,7 +225,9 @@ fn keep(earlier: &Value, key: &str, path: &str, report: &mut LoadReport) {
 fn normalize(value: &mut Value, key: &str) {
     match (key, &*value) {
         ("test", Value::String(command)) => *value = json!(["CMD-SHELL", command]),
-        ("dns" | "dns_search" | "tmpfs" | "env_file", Value::String(item)) => *value = json!([item]),
+        ("dns" | "dns_search" | "tmpfs" | "env_file", Value::String(item)) => {
+            *value = json!([item])
+        }
         ("extra_hosts", Value::Object(_)) => {
             if let Ok(entries) = crate::service::host_entries(&Field::new(key, value)) {
                 *value = json!(entries);
@@ -158,13 +238,24 @@ fn normalize(value: &mut Value, key: &str) {
     }
 }
 
-fn merge_map_entry(earlier: &mut Value, mut later: Value, map: &str, path: &str, report: &mut LoadReport) {
+fn merge_map_entry(
+    earlier: &mut Value,
+    mut later: Value,
+    map: &str,
+    path: &str,
+    report: &mut LoadReport,
+) {
     match map {
-        "environment" if is_zero(&later, "") && !is_zero(earlier, "") => keep(earlier, "", path, report),
+        "environment" if is_zero(&later, "") && !is_zero(earlier, "") => {
+            keep(earlier, "", path, report)
+        }
         "networks" if later.is_null() => {}
         "networks" if earlier.is_object() && later.is_object() => {
             let options = earlier.get("driver_opts").cloned().unwrap_or_default();
-            if later.get("driver_opts").is_some_and(|later| *later != options) {
+            if later
+                .get("driver_opts")
+                .is_some_and(|later| *later != options)
+            {
                 warn(report, path, "the later driver_opts are ignored");
             }
             later["driver_opts"] = options;
@@ -183,7 +274,11 @@ fn merge_logging(earlier: &mut Value, mut later: Value, path: &str, report: &mut
     match (earlier.get_mut("options"), later["options"].take()) {
         (Some(Value::Object(options)), Value::Object(added)) => options.extend(added),
         (_, added) if is_zero(&added, "") => {}
-        _ => warn(report, path, "the later options are ignored unless the earlier file has options too"),
+        _ => warn(
+            report,
+            path,
+            "the later options are ignored unless the earlier file has options too",
+        ),
     }
     if !has_driver(&later) {
         later["driver"].take();
@@ -199,12 +294,16 @@ fn is_zero(value: &Value, key: &str) -> bool {
         (_, Value::Array(list)) => list.is_empty(),
         (_, Value::Object(map)) => map.is_empty(),
         ("command" | "entrypoint", _) => field.words().is_ok_and(|words| words.is_empty()),
-        ("read_only" | "tty" | "stdin_open" | "init" | "disable", _) => field.boolean().is_ok_and(|flag| !flag),
-        ("pids" | "max_failure_ratio" | "max_replicas_per_node", _) => field.ratio().is_ok_and(|number| number == 0.0),
+        ("read_only" | "tty" | "stdin_open" | "init" | "disable", _) => {
+            field.boolean().is_ok_and(|flag| !flag)
+        }
+        ("pids" | "max_failure_ratio" | "max_replicas_per_node", _) => {
+            field.ratio().is_ok_and(|number| number == 0.0)
+        }
         ("memory", _) => field.bytes().is_ok_and(|bytes| bytes == 0),
         (
-            "delay" | "monitor" | "window" | "interval" | "timeout" | "start_period" | "start_interval"
-            | "stop_grace_period",
+            "delay" | "monitor" | "window" | "interval" | "timeout" | "start_period"
+            | "start_interval" | "stop_grace_period",
             _,
         ) => field.nanos().is_ok_and(|nanos| nanos == 0),
         _ => value == "",

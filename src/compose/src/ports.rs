@@ -20,8 +20,15 @@ pub fn convert(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Port>
             entry.check_keys(&known, &["name", "app_protocol"], report)?;
         }
         let (ports, address) = parse(&entry)?;
-        if let Some((address, port)) = address.filter(|address| !address.is_unspecified()).zip(ports.first()) {
-            let nodes = if port.mode == PublishMode::Host { "each node that runs a task" } else { "every node" };
+        if let Some((address, port)) = address
+            .filter(|address| !address.is_unspecified())
+            .zip(ports.first())
+        {
+            let nodes = if port.mode == PublishMode::Host {
+                "each node that runs a task"
+            } else {
+                "every node"
+            };
             report.warn(
                 &entry.path,
                 format!(
@@ -49,8 +56,17 @@ fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError>
         let mut parts = text.rsplitn(3, ':');
         let target = parts.next().unwrap_or_default().trim_end_matches('/');
         let published = parts.next().filter(|port| port.parse() != Ok(0_u16));
-        let ports = published.map_or_else(|| target.to_owned(), |published| format!("{published}:{target}"));
-        (ports, parts.next().filter(|address| !address.is_empty()).map(str::to_owned))
+        let ports = published.map_or_else(
+            || target.to_owned(),
+            |published| format!("{published}:{target}"),
+        );
+        (
+            ports,
+            parts
+                .next()
+                .filter(|address| !address.is_empty())
+                .map(str::to_owned),
+        )
     };
     let parse_address = |text: String| {
         text.trim_start_matches('[')
@@ -59,7 +75,9 @@ fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError>
             .map_err(|_| entry.error(KeyError::InvalidAddress(text)))
     };
     let address = address.map(parse_address).transpose()?;
-    let Ports(mut ports) = text.parse().map_err(|reason: crate::syntax::PortError| entry.error(reason))?;
+    let Ports(mut ports) = text
+        .parse()
+        .map_err(|reason: crate::syntax::PortError| entry.error(reason))?;
     // Docker orders the targets of a range as text.
     ports.sort_by_cached_key(|port| port.target.to_string());
     Ok((ports, address))
@@ -72,7 +90,8 @@ pub fn split_for_merge(entry: &Field<'_>) -> Option<Vec<(String, Value)>> {
     let split = |port: &Port| {
         let mut value = entry.value.clone();
         if let Value::Object(long) = &mut value {
-            long.entry("protocol").or_insert_with(|| json!(port.protocol));
+            long.entry("protocol")
+                .or_insert_with(|| json!(port.protocol));
         } else if !entry.value.as_str().is_some_and(|text| text.contains('=')) {
             value = json!({
                 "target": port.target, "published": port.published, "protocol": port.protocol, "host_ip": address,

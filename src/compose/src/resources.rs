@@ -92,10 +92,19 @@ pub fn resolve_name(
         // Legacy syntax: `external: {name: x}`.
         Some(external) if external.value.is_object() => {
             let name = external.non_empty("name")?;
-            Ok((name.or(explicit_name).unwrap_or_else(|| short_name.to_owned()), true))
+            Ok((
+                name.or(explicit_name)
+                    .unwrap_or_else(|| short_name.to_owned()),
+                true,
+            ))
         }
-        Some(external) if external.boolean()? => Ok((explicit_name.unwrap_or_else(|| short_name.to_owned()), true)),
-        _ => Ok((explicit_name.unwrap_or_else(|| context.scoped(short_name)), false)),
+        Some(external) if external.boolean()? => {
+            Ok((explicit_name.unwrap_or_else(|| short_name.to_owned()), true))
+        }
+        _ => Ok((
+            explicit_name.unwrap_or_else(|| context.scoped(short_name)),
+            false,
+        )),
     }
 }
 
@@ -120,30 +129,62 @@ pub fn networks(
     let entries = section.entries()?;
     let mut entries: Vec<(&str, Field<'_>)> = entries
         .into_iter()
-        .map(|(key, field)| (key, if field.value.is_null() { Field::new(field.path, &empty) } else { field }))
+        .map(|(key, field)| {
+            (
+                key,
+                if field.value.is_null() {
+                    Field::new(field.path, &empty)
+                } else {
+                    field
+                },
+            )
+        })
         .collect();
     if !entries.iter().any(|(key, _)| *key == "default") {
         entries.push(("default", Field::new("networks.default", &empty)));
     }
     for (short_name, field) in entries {
-        let known = ["name", "external", "driver", "driver_opts", "ipam", "internal", "attachable", "labels"];
+        let known = [
+            "name",
+            "external",
+            "driver",
+            "driver_opts",
+            "ipam",
+            "internal",
+            "attachable",
+            "labels",
+        ];
         field.check_keys(&known, &["enable_ipv6"], report)?;
         let (name, external) = resolve_name(short_name, &field, context)?;
         if external {
-            networks.push(Network { short_name: short_name.to_owned(), name, create: None });
+            networks.push(Network {
+                short_name: short_name.to_owned(),
+                name,
+                create: None,
+            });
             continue;
         }
         let create = NetworkCreateRequest {
             name: Some(name.clone()),
-            driver: Some(field.non_empty("driver")?.unwrap_or_else(|| "overlay".to_owned())),
+            driver: Some(
+                field
+                    .non_empty("driver")?
+                    .unwrap_or_else(|| "overlay".to_owned()),
+            ),
             options: field.optional("driver_opts", Field::labels)?,
             internal: field.optional("internal", Field::boolean)?,
             attachable: field.optional("attachable", Field::boolean)?,
-            ipam: field.optional("ipam", |field| ipam(field, report))?.and_then(omit_empty),
+            ipam: field
+                .optional("ipam", |field| ipam(field, report))?
+                .and_then(omit_empty),
             labels: Some(labels_with_namespace(&field, context)?),
             ..NetworkCreateRequest::default()
         };
-        networks.push(Network { short_name: short_name.to_owned(), name, create: Some(create) });
+        networks.push(Network {
+            short_name: short_name.to_owned(),
+            name,
+            create: Some(create),
+        });
     }
     Ok(networks)
 }
@@ -153,17 +194,29 @@ fn ipam(field: &Field<'_>, report: &mut LoadReport) -> Result<Ipam, ComposeError
     let driver = field.non_empty("driver")?;
     let mut configs = Vec::new();
     for config in field.optional_items("config")? {
-        config.check_keys(&["subnet", "gateway", "ip_range", "aux_addresses"], &[], report)?;
+        config.check_keys(
+            &["subnet", "gateway", "ip_range", "aux_addresses"],
+            &[],
+            report,
+        )?;
         let mut subnet = IpamConfig {
             subnet: config.optional("subnet", Field::text)?,
             gateway: config.optional("gateway", Field::text)?,
             ip_range: config.optional("ip_range", Field::text)?,
             ..IpamConfig::default()
         };
-        subnet.set_auxiliary_addresses(config.optional("aux_addresses", Field::labels)?.unwrap_or_default());
+        subnet.set_auxiliary_addresses(
+            config
+                .optional("aux_addresses", Field::labels)?
+                .unwrap_or_default(),
+        );
         configs.push(subnet);
     }
-    Ok(Ipam { driver, config: omit_empty(configs), ..Ipam::default() })
+    Ok(Ipam {
+        driver,
+        config: omit_empty(configs),
+        ..Ipam::default()
+    })
 }
 
 /// Converts the `secrets` or `configs` section and reads the content of each entry.
@@ -175,29 +228,53 @@ pub fn file_objects(
 ) -> Result<Vec<FileObject>, ComposeError> {
     let mut files = Vec::new();
     for (short_name, field) in section.entries()? {
-        let mut known = vec!["name", "external", "file", "environment", "content", "labels", "template_driver"];
+        let mut known = vec![
+            "name",
+            "external",
+            "file",
+            "environment",
+            "content",
+            "labels",
+            "template_driver",
+        ];
         if kind == FileKind::Secret {
             known.extend(["driver", "driver_opts"]);
         }
         field.check_keys(&known, &[], report)?;
         let options = field.optional("driver_opts", Field::labels)?;
-        let driver = field.non_empty("driver")?.map(|name| Driver { name: Some(name), options, ..Driver::default() });
+        let driver = field.non_empty("driver")?.map(|name| Driver {
+            name: Some(name),
+            options,
+            ..Driver::default()
+        });
         let (name, external) = resolve_name(short_name, &field, context)?;
         let content = match external {
             true => None,
             false => Some(Content {
                 labels: labels_with_namespace(&field, context)?,
-                data: if driver.is_some() { Vec::new() } else { read_content(&field, kind, context)? },
+                data: if driver.is_some() {
+                    Vec::new()
+                } else {
+                    read_content(&field, kind, context)?
+                },
                 driver,
                 template_driver: field.non_empty("template_driver")?,
             }),
         };
-        files.push(FileObject { short_name: short_name.to_owned(), name, content });
+        files.push(FileObject {
+            short_name: short_name.to_owned(),
+            name,
+            content,
+        });
     }
     Ok(files)
 }
 
-fn read_content(field: &Field<'_>, kind: FileKind, context: &Context<'_>) -> Result<Vec<u8>, ComposeError> {
+fn read_content(
+    field: &Field<'_>,
+    kind: FileKind,
+    context: &Context<'_>,
+) -> Result<Vec<u8>, ComposeError> {
     if let Some(file) = field.get("file") {
         let path = context.path(&file.text()?);
         return std::fs::read(&path).map_err(|error| file.error(ReadError::Io(path, error)));

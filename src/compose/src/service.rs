@@ -3,13 +3,16 @@
 use crate::context::{Context, LoadReport};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::resources::{FileKind, FileObject, Network, is_predefined_network, labels_with_namespace};
+use crate::resources::{
+    FileKind, FileObject, Network, is_predefined_network, labels_with_namespace,
+};
 use crate::syntax::{Port, apply_security_option, parse_capability};
 use crate::volumes::{Volume, mounts};
 use crate::{IMAGE_LABEL, deploy, devices, environment, ports};
 use peer_api_types::{
-    ConfigReference, ContainerSpec, DnsConfig, Driver, FileTarget, HealthConfig, NetworkAttachmentConfig, Privileges,
-    PublishMode, SecretReference, ServiceSpec, Ulimit, omit_empty,
+    ConfigReference, ContainerSpec, DnsConfig, Driver, FileTarget, HealthConfig,
+    NetworkAttachmentConfig, Privileges, PublishMode, SecretReference, ServiceSpec, Ulimit,
+    omit_empty,
 };
 use peer_model::image::{DOCKER_HUB, ImageRef};
 use peer_model::spec::{HOST_NETWORK, PortOptions};
@@ -32,19 +35,32 @@ pub struct Service {
 impl Service {
     /// Returns the spec with the references to secrets and configs completed. `version` returns the
     /// id and the full name of the current version of a secret or config.
-    pub fn spec_with_ids<'a>(&self, version: impl Fn(FileKind, &str) -> Option<(&'a str, &'a str)>) -> ServiceSpec {
+    pub fn spec_with_ids<'a>(
+        &self,
+        version: impl Fn(FileKind, &str) -> Option<(&'a str, &'a str)>,
+    ) -> ServiceSpec {
         let mut spec = self.spec.clone();
         let container = spec.container_mut();
-        let secrets =
-            container.secrets.iter_mut().flatten().map(|entry| (FileKind::Secret, &mut entry.id, &mut entry.name));
-        let configs =
-            container.configs.iter_mut().flatten().map(|entry| (FileKind::Config, &mut entry.id, &mut entry.name));
+        let secrets = container
+            .secrets
+            .iter_mut()
+            .flatten()
+            .map(|entry| (FileKind::Secret, &mut entry.id, &mut entry.name));
+        let configs = container
+            .configs
+            .iter_mut()
+            .flatten()
+            .map(|entry| (FileKind::Config, &mut entry.id, &mut entry.name));
         for (kind, id, name) in secrets.chain(configs) {
-            if let Some((found_id, full_name)) = name.as_ref().and_then(|name| version(kind, name)) {
+            if let Some((found_id, full_name)) = name.as_ref().and_then(|name| version(kind, name))
+            {
                 (*id, *name) = (Some(found_id.to_owned()), Some(full_name.to_owned()));
             }
         }
-        let credentials = container.privileges.as_mut().and_then(|all| all.credential_spec.as_mut());
+        let credentials = container
+            .privileges
+            .as_mut()
+            .and_then(|all| all.credential_spec.as_mut());
         if let Some(config) = credentials.and_then(|credentials| credentials.get_mut("Config"))
             && let Some((id, _)) = version(FileKind::Config, config)
         {
@@ -153,13 +169,20 @@ const IGNORED_KEYS: &[&str] = &[
     "annotations",
 ];
 
-fn image(short_name: &str, field: &Field<'_>, report: &mut LoadReport) -> Result<String, ComposeError> {
+fn image(
+    short_name: &str,
+    field: &Field<'_>,
+    report: &mut LoadReport,
+) -> Result<String, ComposeError> {
     match (field.get("image"), field.get("build")) {
         (Some(image), build) => {
             if let Some(build) = build {
                 report.warn(
                     &build.path,
-                    format!("not supported: nothing is built, and the nodes pull {} from the registry", image.path),
+                    format!(
+                        "not supported: nothing is built, and the nodes pull {} from the registry",
+                        image.path
+                    ),
                 );
             }
             image.text()
@@ -179,7 +202,10 @@ fn normalize_image(text: &str) -> String {
     }
     if [DOCKER_HUB, "index.docker.io"].contains(&image.registry()) {
         let path = image.repository();
-        image.name = path.strip_prefix("library/").filter(|name| !name.contains('/')).unwrap_or(path);
+        image.name = path
+            .strip_prefix("library/")
+            .filter(|name| !name.contains('/'))
+            .unwrap_or(path);
     }
     image.to_string()
 }
@@ -203,18 +229,33 @@ pub fn convert_service(
     let mut labels = labels_with_namespace(&field.get("deploy").unwrap_or(no_deploy), context)?;
     labels.insert(IMAGE_LABEL.to_owned(), image_name.to_owned());
     labels.extend(devices::labels(field, report)?);
-    let mut spec = ServiceSpec { name: Some(name.clone()), labels: Some(labels), ..ServiceSpec::default() };
+    let mut spec = ServiceSpec {
+        name: Some(name.clone()),
+        labels: Some(labels),
+        ..ServiceSpec::default()
+    };
     let task = spec.task_mut();
-    task.container_spec = Some(container(image_name, field, declared, used, context, report)?);
+    task.container_spec = Some(container(
+        image_name, field, declared, used, context, report,
+    )?);
     task.log_driver = field.optional("logging", |logging| log_driver(logging, report))?;
     let ports = ports::convert(field, report)?;
     task.networks = Some(networks(short_name, field, &ports, declared, used, report)?);
     deploy::convert_deploy(field, &mut spec, report)?;
-    spec.endpoint_spec.get_or_insert_default().ports = omit_empty(ports.iter().map(Port::to_config).collect());
+    spec.endpoint_spec.get_or_insert_default().ports =
+        omit_empty(ports.iter().map(Port::to_config).collect());
     // A port without options must not overwrite options that `deploy.labels` sets for it.
-    ports.iter().filter(|port| port.options != PortOptions::default()).for_each(|port| port.store_options(&mut spec));
+    ports
+        .iter()
+        .filter(|port| port.options != PortOptions::default())
+        .for_each(|port| port.store_options(&mut spec));
     let depends_on = depends_on(field, report)?;
-    image.map(|_| Service { short_name: short_name.to_owned(), name, spec, depends_on })
+    image.map(|_| Service {
+        short_name: short_name.to_owned(),
+        name,
+        spec,
+        depends_on,
+    })
 }
 
 fn container(
@@ -225,14 +266,42 @@ fn container(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<ContainerSpec, ComposeError> {
-    let secret = |name, file| SecretReference { name: Some(name), file: Some(file), ..Default::default() };
-    let config = |name, file| ConfigReference { name: Some(name), file: Some(file), ..Default::default() };
+    let secret = |name, file| SecretReference {
+        name: Some(name),
+        file: Some(file),
+        ..Default::default()
+    };
+    let config = |name, file| ConfigReference {
+        name: Some(name),
+        file: Some(file),
+        ..Default::default()
+    };
     let (capability_add, capability_drop) = capabilities(field)?;
-    let mut secrets = file_references(field, FileKind::Secret, declared.secrets, &mut used.secrets, report, secret)?;
-    let mut configs = file_references(field, FileKind::Config, declared.configs, &mut used.configs, report, config)?;
+    let mut secrets = file_references(
+        field,
+        FileKind::Secret,
+        declared.secrets,
+        &mut used.secrets,
+        report,
+        secret,
+    )?;
+    let mut configs = file_references(
+        field,
+        FileKind::Config,
+        declared.configs,
+        &mut used.configs,
+        report,
+        config,
+    )?;
     let mut privileges = privileges(field, context, report)?;
     if let Some(credentials) = field.get("credential_spec") {
-        configs.extend(credential_spec(&credentials, &mut privileges, declared, used, report)?);
+        configs.extend(credential_spec(
+            &credentials,
+            &mut privileges,
+            declared,
+            used,
+            report,
+        )?);
     }
     secrets.sort_by(|a, b| a.name.cmp(&b.name));
     configs.sort_by(|a, b| a.name.cmp(&b.name));
@@ -260,7 +329,9 @@ fn container(
         capability_drop: omit_empty(capability_drop),
         privileges: Some(privileges),
         ulimits: field.optional("ulimits", ulimits)?,
-        oom_score_adj: field.optional("oom_score_adj", |score| oom_score_adj(score, report))?.flatten(),
+        oom_score_adj: field
+            .optional("oom_score_adj", |score| oom_score_adj(score, report))?
+            .flatten(),
         healthcheck: field.optional("healthcheck", |check| healthcheck(check, report))?,
         mounts: omit_empty(mounts(field, declared.volumes, context, report)?),
         secrets: omit_empty(secrets),
@@ -270,13 +341,20 @@ fn container(
 }
 
 /// Converts `security_opt`. The path of a seccomp profile is relative to the Compose file.
-fn privileges(service: &Field<'_>, context: &Context<'_>, report: &mut LoadReport) -> Result<Privileges, ComposeError> {
+fn privileges(
+    service: &Field<'_>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Privileges, ComposeError> {
     let mut privileges = Privileges::default();
     for item in service.optional_items("security_opt")? {
         let mut changed = privileges.clone();
         let result = apply_security_option(&mut changed, &item.text()?, |name| context.path(name));
         let path = format!("{}.security_opt", service.path);
-        if report.apply_or_skip(&path, result.map_err(|error| item.error(error))).is_some() {
+        if report
+            .apply_or_skip(&path, result.map_err(|error| item.error(error)))
+            .is_some()
+        {
             privileges = changed;
         }
     }
@@ -293,14 +371,28 @@ fn credential_spec(
 ) -> Result<Option<ConfigReference>, ComposeError> {
     field.check_keys(&["config", "file", "registry"], &[], report)?;
     let mut reference = None;
-    let (key, source) = match (field.non_empty("config")?, field.non_empty("file")?, field.non_empty("registry")?) {
+    let (key, source) = match (
+        field.non_empty("config")?,
+        field.non_empty("file")?,
+        field.non_empty("registry")?,
+    ) {
         (None, None, None) => return Ok(None),
         (None, Some(file), None) => ("File", file),
         (None, None, Some(key)) => ("Registry", key),
         (Some(source), None, None) => {
-            let name = use_file(field, FileKind::Config, &source, declared.configs, &mut used.configs)?;
+            let name = use_file(
+                field,
+                FileKind::Config,
+                &source,
+                declared.configs,
+                &mut used.configs,
+            )?;
             let runtime = Some(BTreeMap::new());
-            reference = Some(ConfigReference { name: Some(name.clone()), runtime, ..Default::default() });
+            reference = Some(ConfigReference {
+                name: Some(name.clone()),
+                runtime,
+                ..Default::default()
+            });
             ("Config", name)
         }
         _ => return Err(field.error(KeyError::SeveralCredentialSpecs)),
@@ -313,7 +405,10 @@ fn oom_score_adj(field: &Field<'_>, report: &mut LoadReport) -> Result<Option<i6
     Ok(match field.parsed()? {
         0 => None,
         score @ -1000..=1000 => report.apply_or_skip(&field.path, Ok::<_, ComposeError>(score)),
-        score => report.apply_or_skip(&field.path, Err(field.error(KeyError::OomScoreOutOfRange(score)))),
+        score => report.apply_or_skip(
+            &field.path,
+            Err(field.error(KeyError::OomScoreOutOfRange(score))),
+        ),
     })
 }
 
@@ -322,8 +417,11 @@ pub fn host_entries(field: &Field<'_>) -> Result<Vec<String>, ComposeError> {
     if !field.value.is_object() {
         return field.texts();
     }
-    let mut entries: Vec<String> =
-        field.pairs()?.into_iter().filter_map(|(name, ip)| Some(format!("{name}:{}", ip?))).collect();
+    let mut entries: Vec<String> = field
+        .pairs()?
+        .into_iter()
+        .filter_map(|(name, ip)| Some(format!("{name}:{}", ip?)))
+        .collect();
     entries.sort();
     Ok(entries)
 }
@@ -334,7 +432,10 @@ fn hosts(field: &Field<'_>, report: &mut LoadReport) -> Result<Vec<String>, Comp
     for entry in host_entries(field)? {
         match entry.replacen('=', ":", 1).split_once(':') {
             Some((name, ip)) => {
-                let ip = ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(ip);
+                let ip = ip
+                    .strip_prefix('[')
+                    .and_then(|ip| ip.strip_suffix(']'))
+                    .unwrap_or(ip);
                 lines.push(format!("{ip} {name}"));
             }
             None => report.warn(&field.path, format!("ignoring {entry:?}: expected NAME:IP")),
@@ -358,10 +459,17 @@ fn dns_config(field: &Field<'_>) -> Result<Option<DnsConfig>, ComposeError> {
 fn capabilities(service: &Field<'_>) -> Result<(Vec<String>, Vec<String>), ComposeError> {
     let read = |key| -> Result<BTreeSet<String>, ComposeError> {
         let names = service.optional(key, Field::texts)?.unwrap_or_default();
-        let normalize = |name: &String| parse_capability(name).unwrap_or_else(|_| "CAP_".to_owned());
+        let normalize =
+            |name: &String| parse_capability(name).unwrap_or_else(|_| "CAP_".to_owned());
         let mut names: BTreeSet<String> = names.iter().map(normalize).collect();
         let has_all = names.contains("ALL");
-        names.retain(|name| if has_all { name == "ALL" } else { name != "RESET" });
+        names.retain(|name| {
+            if has_all {
+                name == "ALL"
+            } else {
+                name != "RESET"
+            }
+        });
         Ok(names)
     };
     let (added, dropped) = (read("cap_add")?, read("cap_drop")?);
@@ -370,23 +478,45 @@ fn capabilities(service: &Field<'_>) -> Result<(Vec<String>, Vec<String>), Compo
 }
 
 fn ulimits(field: &Field<'_>) -> Result<Vec<Ulimit>, ComposeError> {
-    let number = |field: &Field<'_>| if field.value == "unlimited" { Ok(-1) } else { field.parsed::<i64>() };
+    let number = |field: &Field<'_>| {
+        if field.value == "unlimited" {
+            Ok(-1)
+        } else {
+            field.parsed::<i64>()
+        }
+    };
     let mut ulimits = Vec::new();
     for (name, limit) in field.entries()? {
         let (soft, hard) = match (limit.get("soft"), limit.get("hard")) {
             (Some(soft), Some(hard)) => (number(&soft)?, number(&hard)?),
             _ => (number(&limit)?, number(&limit)?),
         };
-        ulimits.push(Ulimit { name: Some(name.to_owned()), soft: Some(soft), hard: Some(hard), ..Ulimit::default() });
+        ulimits.push(Ulimit {
+            name: Some(name.to_owned()),
+            soft: Some(soft),
+            hard: Some(hard),
+            ..Ulimit::default()
+        });
     }
     Ok(ulimits)
 }
 
 fn healthcheck(check: &Field<'_>, report: &mut LoadReport) -> Result<HealthConfig, ComposeError> {
-    let known = ["test", "interval", "timeout", "retries", "start_period", "start_interval", "disable"];
+    let known = [
+        "test",
+        "interval",
+        "timeout",
+        "retries",
+        "start_period",
+        "start_interval",
+        "disable",
+    ];
     check.check_keys(&known, &[], report)?;
     if check.optional("disable", Field::boolean)? == Some(true) {
-        return Ok(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() });
+        return Ok(HealthConfig {
+            test: Some(vec!["NONE".to_owned()]),
+            ..HealthConfig::default()
+        });
     }
     let test = check.optional("test", |test| match test.value {
         Value::Array(_) => test.texts(),
@@ -431,7 +561,9 @@ fn file_references<T>(
     let mut references = Vec::new();
     for entry in field.optional_items(kind.plural())? {
         let value = match entry.value {
-            Value::Object(_) => entry.lenient_map(&["source", "target", "uid", "gid", "mode"], report)?,
+            Value::Object(_) => {
+                entry.lenient_map(&["source", "target", "uid", "gid", "mode"], report)?
+            }
             source => source.clone(),
         };
         let entry = Field::new(entry.path, &value);
@@ -452,16 +584,31 @@ fn file_references<T>(
 fn log_driver(logging: &Field<'_>, report: &mut LoadReport) -> Result<Driver, ComposeError> {
     logging.check_keys(&["driver", "options"], &[], report)?;
     let options = logging.optional("options", Field::labels)?;
-    Ok(Driver { name: logging.non_empty("driver")?, options, ..Driver::default() })
+    Ok(Driver {
+        name: logging.non_empty("driver")?,
+        options,
+        ..Driver::default()
+    })
 }
 
 /// Returns true if `network_mode` puts the service on the host network.
-fn uses_host_network(service: &Field<'_>, ports: &[Port], report: &mut LoadReport) -> Result<bool, ComposeError> {
-    let Some(mode) = service.get("network_mode") else { return Ok(false) };
-    let needs_forwarding = |port: &Port| port.mode != PublishMode::Host || port.published != port.target;
+fn uses_host_network(
+    service: &Field<'_>,
+    ports: &[Port],
+    report: &mut LoadReport,
+) -> Result<bool, ComposeError> {
+    let Some(mode) = service.get("network_mode") else {
+        return Ok(false);
+    };
+    let needs_forwarding =
+        |port: &Port| port.mode != PublishMode::Host || port.published != port.target;
     let result = match mode.text()?.as_str() {
-        HOST_NETWORK if service.get("networks").is_some() => Err(mode.error(KeyError::HostModeWithNetworks)),
-        HOST_NETWORK if ports.iter().any(needs_forwarding) => Err(mode.error(KeyError::HostModeWithPorts)),
+        HOST_NETWORK if service.get("networks").is_some() => {
+            Err(mode.error(KeyError::HostModeWithNetworks))
+        }
+        HOST_NETWORK if ports.iter().any(needs_forwarding) => {
+            Err(mode.error(KeyError::HostModeWithPorts))
+        }
         HOST_NETWORK => {
             report.warn(
                 &mode.path,
@@ -494,13 +641,20 @@ fn networks(
     report: &mut LoadReport,
 ) -> Result<Vec<NetworkAttachmentConfig>, ComposeError> {
     if uses_host_network(field, ports, report)? {
-        return Ok(vec![NetworkAttachmentConfig { target: Some(HOST_NETWORK.to_owned()), ..Default::default() }]);
+        return Ok(vec![NetworkAttachmentConfig {
+            target: Some(HOST_NETWORK.to_owned()),
+            ..Default::default()
+        }]);
     }
     let mut attachments: BTreeMap<String, NetworkAttachmentConfig> = BTreeMap::new();
     match field.get("networks") {
         None => {}
         Some(list) if list.value.is_array() => {
-            attachments.extend(list.texts()?.into_iter().map(|name| (name, Default::default())));
+            attachments.extend(
+                list.texts()?
+                    .into_iter()
+                    .map(|name| (name, Default::default())),
+            );
         }
         Some(map) => {
             for (name, network) in map.entries()? {
@@ -519,12 +673,19 @@ fn networks(
     }
     let mut networks = Vec::new();
     for (name, mut attachment) in attachments {
-        let Some(resource) = declared.networks.iter().find(|network| network.short_name == name) else {
+        let Some(resource) = declared
+            .networks
+            .iter()
+            .find(|network| network.short_name == name)
+        else {
             return Err(field.error(KeyError::UndefinedNetwork(name)));
         };
         used.networks.insert(name);
         if !is_predefined_network(&resource.name) {
-            attachment.aliases.get_or_insert_default().push(short_name.to_owned());
+            attachment
+                .aliases
+                .get_or_insert_default()
+                .push(short_name.to_owned());
         }
         attachment.target = Some(resource.name.clone());
         networks.push(attachment);
@@ -533,9 +694,16 @@ fn networks(
     Ok(networks)
 }
 
-const CONDITIONS: [&str; 3] = ["service_started", "service_healthy", "service_completed_successfully"];
+const CONDITIONS: [&str; 3] = [
+    "service_started",
+    "service_healthy",
+    "service_completed_successfully",
+];
 
-fn depends_on(field: &Field<'_>, report: &mut LoadReport) -> Result<BTreeSet<String>, ComposeError> {
+fn depends_on(
+    field: &Field<'_>,
+    report: &mut LoadReport,
+) -> Result<BTreeSet<String>, ComposeError> {
     match field.get("depends_on") {
         None => Ok(BTreeSet::new()),
         Some(map) if map.value.is_object() => {

@@ -9,7 +9,9 @@ struct TestFiles(tempfile::TempDir);
 impl TestFiles {
     fn new(files: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        files.iter().for_each(|(name, content)| std::fs::write(dir.path().join(name), content).unwrap());
+        files
+            .iter()
+            .for_each(|(name, content)| std::fs::write(dir.path().join(name), content).unwrap());
         Self(dir)
     }
 
@@ -21,12 +23,25 @@ impl TestFiles {
         let files: Vec<PathBuf> = names.iter().map(|name| self.0.path().join(name)).collect();
         let profiles: Vec<String> = profiles.iter().map(|p| (*p).to_owned()).collect();
         let environment = Variables::from([("HOME".to_owned(), "/home/ann".to_owned())]);
-        load(&LoadOptions { files: &files, stack: "st", profiles: &profiles, environment, env_files: &[] })
+        load(&LoadOptions {
+            files: &files,
+            stack: "st",
+            profiles: &profiles,
+            environment,
+            env_files: &[],
+        })
     }
 }
 
 fn spec(stack: &Stack, short_name: &str) -> Value {
-    json!(stack.services.iter().find(|service| service.short_name == short_name).unwrap().spec)
+    json!(
+        stack
+            .services
+            .iter()
+            .find(|service| service.short_name == short_name)
+            .unwrap()
+            .spec
+    )
 }
 
 const FULL_COMPOSE_FILE: &str = r#"
@@ -80,7 +95,11 @@ fn full_file_converts_like_docker_stack() {
         ("nowhere-needed", "x"),
     ]);
     let stack = files.load(&["compose.yml"]).unwrap();
-    let names: Vec<&str> = stack.services.iter().map(|service| service.name.as_str()).collect();
+    let names: Vec<&str> = stack
+        .services
+        .iter()
+        .map(|service| service.name.as_str())
+        .collect();
     assert_eq!(names, ["st_db", "st_web"], "dependencies come first");
     assert_eq!(
         stack.warnings,
@@ -94,24 +113,60 @@ fn full_file_converts_like_docker_stack() {
     let container = &web["TaskTemplate"]["ContainerSpec"];
     assert_eq!(container["Image"], "nginx:2");
     assert_eq!(container["Args"], json!(["nginx", "-g", "daemon off;"]));
-    assert_eq!(container["Env"], json!(["A=1", "B=x y", "C", "D=4", "HOME=/home/ann"]));
+    assert_eq!(
+        container["Env"],
+        json!(["A=1", "B=x y", "C", "D=4", "HOME=/home/ann"])
+    );
     assert_eq!(container["Hosts"], json!(["10.0.0.9 db"]));
-    assert_eq!(container["Labels"], json!({ "com.docker.stack.namespace": "st", "tier": "front" }));
+    assert_eq!(
+        container["Labels"],
+        json!({ "com.docker.stack.namespace": "st", "tier": "front" })
+    );
     assert_eq!(container["StopGracePeriod"], 90_000_000_000u64);
     assert_eq!(container["CapabilityAdd"], json!(["CAP_NET_ADMIN"]));
-    assert_eq!(container["Ulimits"][0], json!({ "Name": "nofile", "Soft": 10, "Hard": 20 }));
-    assert_eq!(container["Healthcheck"]["Test"], json!(["CMD-SHELL", "curl -f localhost"]));
-    assert_eq!(container["Secrets"][1]["File"], json!({ "Name": "/etc/token", "UID": "5", "GID": "0", "Mode": 0o400 }));
+    assert_eq!(
+        container["Ulimits"][0],
+        json!({ "Name": "nofile", "Soft": 10, "Hard": 20 })
+    );
+    assert_eq!(
+        container["Healthcheck"]["Test"],
+        json!(["CMD-SHELL", "curl -f localhost"])
+    );
+    assert_eq!(
+        container["Secrets"][1]["File"],
+        json!({ "Name": "/etc/token", "UID": "5", "GID": "0", "Mode": 0o400 })
+    );
     assert_eq!(container["Configs"][0]["ConfigName"], "st_motd");
     let site = files.0.path().join("./site").display().to_string();
     assert_eq!(container["Mounts"][0]["Source"], "st_data");
-    assert_eq!(container["Mounts"][0]["VolumeOptions"]["DriverConfig"]["Name"], "local");
-    assert_eq!(Path::new(container["Mounts"][1]["Source"].as_str().unwrap()), std::path::absolute(site).unwrap());
-    assert_eq!(container["Mounts"][2]["TmpfsOptions"]["SizeBytes"], 64 << 20);
-    assert_eq!(web["TaskTemplate"]["LogDriver"], json!({ "Name": "json-file", "Options": { "max-size": "10m" } }));
-    assert_eq!(web["TaskTemplate"]["Networks"], json!([{ "Target": "st_front", "Aliases": ["www", "web"] }]));
-    assert_eq!(web["TaskTemplate"]["RestartPolicy"], json!({ "Condition": "on-failure", "MaxAttempts": 3 }));
-    assert_eq!(web["TaskTemplate"]["Resources"]["Limits"], json!({ "NanoCPUs": 500_000_000, "MemoryBytes": 64 << 20 }));
+    assert_eq!(
+        container["Mounts"][0]["VolumeOptions"]["DriverConfig"]["Name"],
+        "local"
+    );
+    assert_eq!(
+        Path::new(container["Mounts"][1]["Source"].as_str().unwrap()),
+        std::path::absolute(site).unwrap()
+    );
+    assert_eq!(
+        container["Mounts"][2]["TmpfsOptions"]["SizeBytes"],
+        64 << 20
+    );
+    assert_eq!(
+        web["TaskTemplate"]["LogDriver"],
+        json!({ "Name": "json-file", "Options": { "max-size": "10m" } })
+    );
+    assert_eq!(
+        web["TaskTemplate"]["Networks"],
+        json!([{ "Target": "st_front", "Aliases": ["www", "web"] }])
+    );
+    assert_eq!(
+        web["TaskTemplate"]["RestartPolicy"],
+        json!({ "Condition": "on-failure", "MaxAttempts": 3 })
+    );
+    assert_eq!(
+        web["TaskTemplate"]["Resources"]["Limits"],
+        json!({ "NanoCPUs": 500_000_000, "MemoryBytes": 64 << 20 })
+    );
     assert_eq!(web["TaskTemplate"]["Placement"]["MaxReplicas"], 2);
     assert_eq!(web["Mode"], json!({ "Replicated": { "Replicas": 3 } }));
     assert_eq!(web["EndpointSpec"]["Ports"].as_array().unwrap().len(), 3);
@@ -122,8 +177,16 @@ fn full_file_converts_like_docker_stack() {
         json!({ "a": "b", "com.docker.stack.namespace": "st", "com.docker.stack.image": "nginx:2" })
     );
     assert_eq!(spec(&stack, "db")["Mode"], json!({ "Global": {} }));
-    let networks: Vec<(&str, bool)> = stack.networks.iter().map(|n| (n.name.as_str(), n.create.is_some())).collect();
-    assert_eq!(networks, [("st_front", true), ("st_default", true)], "db uses the default network");
+    let networks: Vec<(&str, bool)> = stack
+        .networks
+        .iter()
+        .map(|n| (n.name.as_str(), n.create.is_some()))
+        .collect();
+    assert_eq!(
+        networks,
+        [("st_front", true), ("st_default", true)],
+        "db uses the default network"
+    );
     assert_eq!(stack.secrets.len(), 2, "unused secrets are created too");
     assert_eq!(stack.configs[0].content.as_ref().unwrap().data, b"hi $you");
 }
@@ -143,35 +206,72 @@ fn all_unknown_keys_are_reported_in_one_error() {
          services.a.healthcheck.tset: unknown key; did you mean test?\n\
          services.a.deploy.replcas: unknown key; did you mean replicas?"
     );
-    assert_eq!(error.hint().as_deref(), Some("correct them, remove them, or prefix them with x-"));
+    assert_eq!(
+        error.hint().as_deref(),
+        Some("correct them, remove them, or prefix them with x-")
+    );
 }
 
 /// Regression test: both `imag:` and `build:` were reported as a missing image.
 #[test]
 fn misspelled_key_is_reported_instead_of_missing_value() {
-    let load = |file: &str| TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
+    let load = |file: &str| {
+        TestFiles::new(&[("c.yml", file)])
+            .load(&["c.yml"])
+            .unwrap_err()
+    };
     let error = load("services: {web: {imag: nginx}}");
-    assert_eq!(error.to_string(), "services.web.imag: unknown key; did you mean image?");
-    assert_eq!(error.hint().as_deref(), Some("correct it, remove it, or prefix it with x-"));
+    assert_eq!(
+        error.to_string(),
+        "services.web.imag: unknown key; did you mean image?"
+    );
+    assert_eq!(
+        error.hint().as_deref(),
+        Some("correct it, remove it, or prefix it with x-")
+    );
     let error = load("services: {web: {image: nginx, imag: }}");
-    assert!(error.to_string().starts_with("services.web.imag: unknown key"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .starts_with("services.web.imag: unknown key"),
+        "{error}"
+    );
     let error = load("service: {web: {image: nginx}}");
-    assert_eq!(error.to_string(), "service: unknown key; did you mean services?");
+    assert_eq!(
+        error.to_string(),
+        "service: unknown key; did you mean services?"
+    );
     let error = load("services: {web: {build: .}}");
-    assert_eq!(error.to_string(), "services.web.build: not supported: a cluster runs images from a registry");
-    assert!(error.hint().unwrap().ends_with("then set image: REGISTRY/web"), "{error:?}");
+    assert_eq!(
+        error.to_string(),
+        "services.web.build: not supported: a cluster runs images from a registry"
+    );
+    assert!(
+        error
+            .hint()
+            .unwrap()
+            .ends_with("then set image: REGISTRY/web"),
+        "{error:?}"
+    );
 }
 
 #[test]
 fn yaml_error_shows_file_line_and_column() {
-    for (file, line) in
-        [("services:\n  web:\n    image: x\n   ports: [1]\n", "4"), ("a: 1\na: 2\n", "2"), ("services: [", "1")]
-    {
+    for (file, line) in [
+        ("services:\n  web:\n    image: x\n   ports: [1]\n", "4"),
+        ("a: 1\na: 2\n", "2"),
+        ("services: [", "1"),
+    ] {
         let files = TestFiles::new(&[("c.yml", file)]);
         let error = files.load(&["c.yml"]).unwrap_err().to_string();
         let expected = format!("{}:{line}:", files.0.path().join("c.yml").display());
-        let rest = error.strip_prefix(&expected).unwrap_or_else(|| panic!("{error}"));
-        assert!(rest.starts_with(|c: char| c.is_ascii_digit()) && rest.len() > 10, "{error}");
+        let rest = error
+            .strip_prefix(&expected)
+            .unwrap_or_else(|| panic!("{error}"));
+        assert!(
+            rest.starts_with(|c: char| c.is_ascii_digit()) && rest.len() > 10,
+            "{error}"
+        );
         for noise in ["<input>", "error:", "\n", "column", "Options"] {
             assert!(!error.contains(noise), "{noise:?} in {error}");
         }
@@ -197,9 +297,19 @@ fn override_files_and_extends_are_merged() {
     let stack = files.load(&["a.yml", "b.yml"]);
     let web = spec(&stack.unwrap(), "web");
     let container = &web["TaskTemplate"]["ContainerSpec"];
-    assert_eq!((&container["Image"], &container["Args"]), (&json!("x:2"), &json!(["b"])));
-    assert_eq!((&container["Hostname"], &container["User"]), (&json!("h"), &json!("u")));
-    assert_eq!(container["Env"], json!(["A=1", "B=2"]), "a list merges with a mapping");
+    assert_eq!(
+        (&container["Image"], &container["Args"]),
+        (&json!("x:2"), &json!(["b"]))
+    );
+    assert_eq!(
+        (&container["Hostname"], &container["User"]),
+        (&json!("h"), &json!("u"))
+    );
+    assert_eq!(
+        container["Env"],
+        json!(["A=1", "B=2"]),
+        "a list merges with a mapping"
+    );
     assert_eq!(web["EndpointSpec"]["Ports"].as_array().unwrap().len(), 2);
     assert_eq!(web["Mode"]["Replicated"]["Replicas"], 2);
 }
@@ -217,13 +327,21 @@ fn null_override_is_ignored_and_file_mode_is_octal() {
     let container = &web["TaskTemplate"]["ContainerSpec"];
     assert_eq!(container["Env"], json!(["A=1", "B=2"]));
     assert_eq!(container["Mounts"][0]["Source"], "data");
-    let modes: Vec<&Value> = container["Secrets"].as_array().unwrap().iter().map(|s| &s["File"]["Mode"]).collect();
+    let modes: Vec<&Value> = container["Secrets"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|s| &s["File"]["Mode"])
+        .collect();
     assert_eq!(modes, [&json!(0o400), &json!(0o440)]);
 }
 
 #[test]
 fn extended_service_paths_are_relative_to_its_file() {
-    let files = TestFiles::new(&[("a.yml", "services: {web: {extends: {file: common/base.yml, service: web}}}")]);
+    let files = TestFiles::new(&[(
+        "a.yml",
+        "services: {web: {extends: {file: common/base.yml, service: web}}}",
+    )]);
     let common = files.0.path().join("common");
     std::fs::create_dir(&common).unwrap();
     let base = "services: {web: {image: x, env_file: web.env, volumes: ['./conf:/etc/conf:ro']}}";
@@ -232,7 +350,10 @@ fn extended_service_paths_are_relative_to_its_file() {
     let web = spec(&files.load(&["a.yml"]).unwrap(), "web");
     let container = &web["TaskTemplate"]["ContainerSpec"];
     assert_eq!(container["Env"], json!(["A=1"]));
-    assert_eq!(container["Mounts"][0]["Source"], common.join("conf").display().to_string());
+    assert_eq!(
+        container["Mounts"][0]["Source"],
+        common.join("conf").display().to_string()
+    );
 }
 
 #[test]
@@ -243,42 +364,96 @@ fn port_options_become_service_labels() {
     )]);
     let web = spec(&files.load(&["c.yml"]).unwrap(), "web");
     let labels = web["Labels"].as_object().unwrap();
-    let options: Vec<&str> =
-        labels.iter().filter(|(k, _)| k.contains("port")).filter_map(|(_, v)| v.as_str()).collect();
-    assert_eq!((options, &labels["a"]), (vec!["protocol=http", "sticky=source"], &json!("b")));
+    let options: Vec<&str> = labels
+        .iter()
+        .filter(|(k, _)| k.contains("port"))
+        .filter_map(|(_, v)| v.as_str())
+        .collect();
+    assert_eq!(
+        (options, &labels["a"]),
+        (vec!["protocol=http", "sticky=source"], &json!("b"))
+    );
 }
 
 #[test]
 fn profiles_select_services() {
-    let files = TestFiles::new(&[("c.yml", "services: {a: {image: x}, b: {image: y, profiles: [debug]}}")]);
+    let files = TestFiles::new(&[(
+        "c.yml",
+        "services: {a: {image: x}, b: {image: y, profiles: [debug]}}",
+    )]);
     assert_eq!(files.load(&["c.yml"]).unwrap().services.len(), 1);
-    assert_eq!(files.load_with(&["c.yml"], &["debug"]).unwrap().services.len(), 2);
+    assert_eq!(
+        files
+            .load_with(&["c.yml"], &["debug"])
+            .unwrap()
+            .services
+            .len(),
+        2
+    );
     let files = TestFiles::new(&[("c.yml", "services: {b: {image: y, profiles: [debug]}}")]);
-    assert!(files.load(&["c.yml"]).unwrap_err().to_string().contains("no service"));
+    assert!(
+        files
+            .load(&["c.yml"])
+            .unwrap_err()
+            .to_string()
+            .contains("no service")
+    );
 }
 
 #[test]
 fn invalid_value_error_includes_key_path() {
     for (file, expected) in [
         ("services: {a: {}}", "services.a: image is missing"),
-        ("services: {a: {image: x, deploy: {replicas: many}}}", "services.a.deploy.replicas: \"many\""),
-        ("services: {a: {image: x, volumes: ['data:/d']}}", "services.a.volumes[0]: undefined volume data"),
-        ("services: {a: {image: x, networks: [n]}}", "services.a: undefined network n"),
-        ("services: {a: {image: x, secrets: [s]}}", "services.a.secrets[0]: s is not defined"),
-        ("services: {a: {image: x, ports: ['here:1:1']}}", "services.a.ports[0]: \"here\" is not an IP address"),
+        (
+            "services: {a: {image: x, deploy: {replicas: many}}}",
+            "services.a.deploy.replicas: \"many\"",
+        ),
+        (
+            "services: {a: {image: x, volumes: ['data:/d']}}",
+            "services.a.volumes[0]: undefined volume data",
+        ),
+        (
+            "services: {a: {image: x, networks: [n]}}",
+            "services.a: undefined network n",
+        ),
+        (
+            "services: {a: {image: x, secrets: [s]}}",
+            "services.a.secrets[0]: s is not defined",
+        ),
+        (
+            "services: {a: {image: x, ports: ['here:1:1']}}",
+            "services.a.ports[0]: \"here\" is not an IP address",
+        ),
         (
             "services: {a: {image: x, depends_on: {b: {condition: service_helthy}}}, b: {image: x}}",
             "services.a.depends_on.b.condition: expected one of service_started, service_healthy",
         ),
-        ("services: {a: {image: '${V:?set V}'}}", "services.a.image: the variable V is missing: set V"),
-        ("services: {a: {image: x, extends: {service: a}}}", "more than 8 deep"),
-        ("services: {a: {image: x, env_file: nothing.env}}", "services.a.env_file"),
-        ("services: {a: {image: x, ports: ['99999:1']}}", "services.a.ports[0]"),
-        ("secrets: {s: {}}\nservices: {a: {image: x}}", "secrets.s: expected file"),
+        (
+            "services: {a: {image: '${V:?set V}'}}",
+            "services.a.image: the variable V is missing: set V",
+        ),
+        (
+            "services: {a: {image: x, extends: {service: a}}}",
+            "more than 8 deep",
+        ),
+        (
+            "services: {a: {image: x, env_file: nothing.env}}",
+            "services.a.env_file",
+        ),
+        (
+            "services: {a: {image: x, ports: ['99999:1']}}",
+            "services.a.ports[0]",
+        ),
+        (
+            "secrets: {s: {}}\nservices: {a: {image: x}}",
+            "secrets.s: expected file",
+        ),
         ("- a\n- b\n", "not a Compose file"),
         ("services: [", "c.yml"),
     ] {
-        let error = TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
+        let error = TestFiles::new(&[("c.yml", file)])
+            .load(&["c.yml"])
+            .unwrap_err();
         assert!(error.to_string().contains(expected), "{file}: {error}");
     }
 }
@@ -307,20 +482,45 @@ configs: {app: {content: "{{.Service.Name}}", template_driver: golang}}
     )]);
     let stack = files.load(&["compose.yml"]).unwrap();
     let (cam, model) = (spec(&stack, "cam"), spec(&stack, "model"));
-    assert_eq!(cam["Labels"]["peer.devices"], "/dev/video0:/dev/video0:rwm,/dev/a:/dev/b:r");
+    assert_eq!(
+        cam["Labels"]["peer.devices"],
+        "/dev/video0:/dev/video0:rwm,/dev/a:/dev/b:r"
+    );
     assert_eq!(cam["Labels"]["peer.privileged"], "true");
-    assert_eq!((&cam["Labels"]["peer.shm-size"], &cam["Labels"]["peer.gpus"]), (&json!("67108864"), &json!("all")));
-    assert_eq!(cam["TaskTemplate"]["Networks"], json!([{ "Target": "host" }]));
+    assert_eq!(
+        (&cam["Labels"]["peer.shm-size"], &cam["Labels"]["peer.gpus"]),
+        (&json!("67108864"), &json!("all"))
+    );
+    assert_eq!(
+        cam["TaskTemplate"]["Networks"],
+        json!([{ "Target": "host" }])
+    );
     assert_eq!(model["Labels"]["peer.gpus"], "2");
-    assert_eq!(model["TaskTemplate"]["Networks"], json!([{ "Target": "host" }]));
-    assert_eq!(stack.configs[0].content.as_ref().unwrap().template_driver.as_deref(), Some("golang"));
+    assert_eq!(
+        model["TaskTemplate"]["Networks"],
+        json!([{ "Target": "host" }])
+    );
+    assert_eq!(
+        stack.configs[0]
+            .content
+            .as_ref()
+            .unwrap()
+            .template_driver
+            .as_deref(),
+        Some("golang")
+    );
     for (service, expected) in [
         ("gpus: some", "gpus: GPUs \"some\": expected all"),
         ("gpus: [{count: 1}, {count: 2}]", "more than one request"),
-        ("deploy: {resources: {reservations: {devices: [{capabilities: [tpu]}]}}}", "only [gpu]"),
+        (
+            "deploy: {resources: {reservations: {devices: [{capabilities: [tpu]}]}}}",
+            "only [gpu]",
+        ),
     ] {
         let file = format!("services: {{ a: {{ image: x, {service} }} }}");
-        let error = TestFiles::new(&[("c.yml", &file)]).load(&["c.yml"]).unwrap_err();
+        let error = TestFiles::new(&[("c.yml", &file)])
+            .load(&["c.yml"])
+            .unwrap_err();
         assert!(error.to_string().contains(expected), "{service}: {error}");
     }
 }
@@ -336,7 +536,10 @@ fn security_opt_becomes_privileges() {
         "NoNewPrivileges": true, "Seccomp": {"Mode": "custom", "Profile": "e30="}, "AppArmor": {"Mode": "disabled"},
         "SELinuxContext": {"Level": "s0:c1"},
     });
-    assert_eq!(spec(&load(options).unwrap(), "web")["TaskTemplate"]["ContainerSpec"]["Privileges"], expected);
+    assert_eq!(
+        spec(&load(options).unwrap(), "web")["TaskTemplate"]["ContainerSpec"]["Privileges"],
+        expected
+    );
     for (option, reason) in [
         ("apparmor=mine", "cannot select the AppArmor profile"),
         ("seccomp=missing.json", "cannot read the seccomp profile"),
@@ -345,60 +548,114 @@ fn security_opt_becomes_privileges() {
         ("systempaths=unconfined", "not a supported security option"),
     ] {
         let stack = load(&format!("[{option}]")).unwrap();
-        let [warning] = stack.warnings.as_slice() else { panic!("{:?}", stack.warnings) };
-        assert!(warning.contains("services.web.security_opt") && warning.contains(reason), "{warning}");
-        assert_eq!(spec(&stack, "web")["TaskTemplate"]["ContainerSpec"]["Privileges"], json!({}));
+        let [warning] = stack.warnings.as_slice() else {
+            panic!("{:?}", stack.warnings)
+        };
+        assert!(
+            warning.contains("services.web.security_opt") && warning.contains(reason),
+            "{warning}"
+        );
+        assert_eq!(
+            spec(&stack, "web")["TaskTemplate"]["ContainerSpec"]["Privileges"],
+            json!({})
+        );
     }
 }
 
 #[test]
 fn mistakes_that_docker_accepts_are_warnings() {
     for (service, expected) in [
-        ("devices: [fuse]", "devices[0]: device \"fuse\": expected absolute paths"),
-        ("network_mode: host, networks: [default]", "host cannot be combined with networks"),
-        ("network_mode: host, ports: ['80:80']", "host cannot be combined with ports"),
+        (
+            "devices: [fuse]",
+            "devices[0]: device \"fuse\": expected absolute paths",
+        ),
+        (
+            "network_mode: host, networks: [default]",
+            "host cannot be combined with networks",
+        ),
+        (
+            "network_mode: host, ports: ['80:80']",
+            "host cannot be combined with ports",
+        ),
         ("network_mode: none", "other services can connect to them"),
-        ("depends_on: [b]", "depends_on: ignoring b: the stack has no such service"),
-        ("depends_on: [a]", "depends_on: ignoring a: the dependencies form a cycle"),
+        (
+            "depends_on: [b]",
+            "depends_on: ignoring b: the stack has no such service",
+        ),
+        (
+            "depends_on: [a]",
+            "depends_on: ignoring a: the dependencies form a cycle",
+        ),
         ("extra_hosts: [stray]", "extra_hosts: ignoring \"stray\""),
-        ("volumes: ['/a:/a:/b']", "volumes[0]: ignoring the unsupported option \"/b\""),
+        (
+            "volumes: ['/a:/a:/b']",
+            "volumes[0]: ignoring the unsupported option \"/b\"",
+        ),
         (
             "volumes: [{type: tmpfs, target: /a, tmpfs: {sise: 1}}]",
             "sise: ignoring an unsupported key; did you mean size?",
         ),
-        ("tmpfs: /a, volumes: [/a/]", "already the target of another mount"),
+        (
+            "tmpfs: /a, volumes: [/a/]",
+            "already the target of another mount",
+        ),
         ("restart: no", "set deploy.restart_policy.condition to none"),
-        ("user: $HOME-x", "user: variables are expanded as by docker stack deploy"),
+        (
+            "user: $HOME-x",
+            "user: variables are expanded as by docker stack deploy",
+        ),
         ("ports: !reset []", "c.yml:1: the tag !reset has no effect"),
         (
             "ports: ['127.0.0.1:80:80']",
             "ports[0]: the port is open on all addresses of every node, not only on 127.0.0.1",
         ),
-        ("ports: ['[::1]::80']", "not only on ::1: anyone who can reach"),
-        ("ports: [{target: 80, host_ip: 10.0.0.1, mode: host}]", "each node that runs a task, not only on 10.0.0.1"),
+        (
+            "ports: ['[::1]::80']",
+            "not only on ::1: anyone who can reach",
+        ),
+        (
+            "ports: [{target: 80, host_ip: 10.0.0.1, mode: host}]",
+            "each node that runs a task, not only on 10.0.0.1",
+        ),
     ] {
         let file = format!("services: {{ a: {{ image: x, {service} }} }}");
-        let warnings = TestFiles::new(&[("c.yml", &file)]).load(&["c.yml"]).unwrap().warnings;
-        assert!(matches!(warnings.as_slice(), [warning] if warning.contains(expected)), "{service}: {warnings:?}");
+        let warnings = TestFiles::new(&[("c.yml", &file)])
+            .load(&["c.yml"])
+            .unwrap()
+            .warnings;
+        assert!(
+            matches!(warnings.as_slice(), [warning] if warning.contains(expected)),
+            "{service}: {warnings:?}"
+        );
     }
 }
 
 #[test]
 fn dependency_cycle_is_broken_and_other_dependencies_are_kept() {
-    let file =
-        "services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [c]}, c: {image: x, depends_on: [b]}}";
+    let file = "services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [c]}, c: {image: x, depends_on: [b]}}";
     let stack = TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap();
-    let order: Vec<_> = stack.services.iter().map(|service| (&*service.short_name, service.depends_on.len())).collect();
+    let order: Vec<_> = stack
+        .services
+        .iter()
+        .map(|service| (&*service.short_name, service.depends_on.len()))
+        .collect();
     assert_eq!(order, [("b", 0), ("a", 1), ("c", 1)]);
 }
 
 #[test]
 fn unused_or_invalid_dot_env_changes_nothing() {
     let file = ("c.yml", "services: {a: {image: x, environment: {A: ''}}}");
-    let stack = TestFiles::new(&[file, (".env", "A=$2y$10$x")]).load(&["c.yml"]).unwrap();
-    assert_eq!(spec(&stack, "a")["TaskTemplate"]["ContainerSpec"]["Env"], json!(["A="]));
+    let stack = TestFiles::new(&[file, (".env", "A=$2y$10$x")])
+        .load(&["c.yml"])
+        .unwrap();
+    assert_eq!(
+        spec(&stack, "a")["TaskTemplate"]["ContainerSpec"]["Env"],
+        json!(["A="])
+    );
     assert!(stack.warnings.is_empty(), "{:?}", stack.warnings);
-    let stack = TestFiles::new(&[file, (".env", "A='open")]).load(&["c.yml"]).unwrap();
+    let stack = TestFiles::new(&[file, (".env", "A='open")])
+        .load(&["c.yml"])
+        .unwrap();
     assert!(stack.warnings[0].contains(".env: line 1: a quote is not closed; ignoring the file"));
 }
 
@@ -408,9 +665,16 @@ fn merge_warns_about_each_lost_setting() {
                    environment: [A=1], healthcheck: {test: a}}}\nvolumes: {data: {external: true}}";
     let later = "services: {a: {read_only: false, privileged: false, environment: [A=], healthcheck: {test: b}}}\n\
                  volumes: {data: }";
-    let stack = TestFiles::new(&[("a.yml", earlier), ("b.yml", later)]).load(&["a.yml", "b.yml"]).unwrap();
-    let paths: Vec<&str> = stack.warnings.iter().filter_map(|warning| warning.split(':').next()).collect();
-    let in_service = ["ports", "environment.A", "healthcheck.test", "read_only"].map(|key| format!("services.a.{key}"));
+    let stack = TestFiles::new(&[("a.yml", earlier), ("b.yml", later)])
+        .load(&["a.yml", "b.yml"])
+        .unwrap();
+    let paths: Vec<&str> = stack
+        .warnings
+        .iter()
+        .filter_map(|warning| warning.split(':').next())
+        .collect();
+    let in_service = ["ports", "environment.A", "healthcheck.test", "read_only"]
+        .map(|key| format!("services.a.{key}"));
     assert_eq!(paths[..4], in_service);
     assert_eq!(paths[4..], ["volumes.data", "services.a.ports[0]"]);
     assert_eq!(spec(&stack, "a")["Labels"].get("peer.privileged"), None);
@@ -420,7 +684,15 @@ fn merge_warns_about_each_lost_setting() {
 fn utf16_file_is_read() {
     let files = TestFiles::new(&[]);
     let text = "\u{feff}services: {a: {image: x, user: é}}";
-    std::fs::write(files.0.path().join("c.yml"), text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
-        .unwrap();
-    assert_eq!(spec(&files.load(&["c.yml"]).unwrap(), "a")["TaskTemplate"]["ContainerSpec"]["User"], "é");
+    std::fs::write(
+        files.0.path().join("c.yml"),
+        text.encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect::<Vec<_>>(),
+    )
+    .unwrap();
+    assert_eq!(
+        spec(&files.load(&["c.yml"]).unwrap(), "a")["TaskTemplate"]["ContainerSpec"]["User"],
+        "é"
+    );
 }

@@ -32,7 +32,11 @@ pub struct YamlError {
 
 impl YamlError {
     fn new(position: Marker, reason: impl Into<String>) -> Self {
-        Self { position, reason: reason.into(), syntax: None }
+        Self {
+            position,
+            reason: reason.into(),
+            syntax: None,
+        }
     }
 }
 
@@ -64,7 +68,9 @@ fn repair(text: &str, error: &YamlError) -> Option<String> {
         // "a"#comment
         ErrorKind::CommentNotSeparated if rest.starts_with('#') => (offset, 0, " "),
         // [cat, -]
-        ErrorKind::PlainScalarStartsWithDashFlowIndicator if rest.starts_with('-') => (offset, 1, "'-'"),
+        ErrorKind::PlainScalarStartsWithDashFlowIndicator if rest.starts_with('-') => {
+            (offset, 1, "'-'")
+        }
         // "it\'s"
         ErrorKind::UnknownQuotedScalarEscape => {
             let mut chars = rest.char_indices().skip(1);
@@ -83,10 +89,16 @@ fn repair(text: &str, error: &YamlError) -> Option<String> {
             (offset + name.len(), 0, " ")
         }
         // A line of a flow collection that starts with a tab.
-        ErrorKind::TabInBlockIndentation if is_in_flow_collection(text) => (before.rfind('\t')?, 1, " "),
+        ErrorKind::TabInBlockIndentation if is_in_flow_collection(text) => {
+            (before.rfind('\t')?, 1, " ")
+        }
         _ => return None,
     };
-    Some(format!("{}{replacement}{}", &text[..start], &text[start + length..]))
+    Some(format!(
+        "{}{replacement}{}",
+        &text[..start],
+        &text[start + length..]
+    ))
 }
 
 /// Returns true if the first syntax error in `text` is inside `[...]` or `{...}`.
@@ -123,7 +135,10 @@ fn parse_strictly(text: &str) -> Result<Document, YamlError> {
             }
         }
     };
-    Ok(Document { value, ignored_tags: reader.ignored_tags })
+    Ok(Document {
+        value,
+        ignored_tags: reader.ignored_tags,
+    })
 }
 
 /// A value and the measures that limit its use in aliases.
@@ -148,7 +163,9 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn next_event(&mut self) -> Result<Event<'a>, YamlError> {
-        let Some(result) = self.parser.next_event() else { return Ok(Event::StreamEnd) };
+        let Some(result) = self.parser.next_event() else {
+            return Ok(Event::StreamEnd);
+        };
         let (event, span) = result.map_err(|error| YamlError {
             syntax: Some(Box::new(error.kind().clone())),
             ..YamlError::new(*error.marker(), error.info())
@@ -165,9 +182,9 @@ impl<'a> Reader<'a> {
     fn reserve(&mut self, bytes: usize, depth: usize) -> Result<(), YamlError> {
         self.bytes += bytes;
         if self.bytes > MAX_EXPANDED_BYTES {
-            return Err(
-                self.error(format!("the document exceeds {MAX_EXPANDED_BYTES} bytes with its aliases expanded"))
-            );
+            return Err(self.error(format!(
+                "the document exceeds {MAX_EXPANDED_BYTES} bytes with its aliases expanded"
+            )));
         }
         if depth > MAX_DEPTH {
             return Err(self.error(format!("values are nested more than {MAX_DEPTH} deep")));
@@ -178,8 +195,15 @@ impl<'a> Reader<'a> {
     /// Reads the value that starts with `event`.
     fn node(&mut self, event: Event<'a>, depth: usize) -> Result<Node, YamlError> {
         let (start, anchor) = (self.bytes, event.anchor_id());
-        self.reserve(VALUE_BYTES + event.scalar().map_or(0, |(text, _)| text.len()), depth)?;
-        if let Some(tag) = event.tag().map(Tag::original).filter(|tag| tag != "!" && !tag.starts_with("!!")) {
+        self.reserve(
+            VALUE_BYTES + event.scalar().map_or(0, |(text, _)| text.len()),
+            depth,
+        )?;
+        if let Some(tag) = event
+            .tag()
+            .map(Tag::original)
+            .filter(|tag| tag != "!" && !tag.starts_with("!!"))
+        {
             self.ignored_tags.push((self.position.line(), tag));
         }
         let (value, height) = match event {
@@ -187,13 +211,21 @@ impl<'a> Reader<'a> {
             Event::SequenceStart(..) => self.sequence(depth)?,
             Event::MappingStart(..) => self.mapping(depth)?,
             Event::Alias(id) => {
-                let node = self.anchors.get(&id).cloned().ok_or_else(|| self.error("an anchor contains itself"))?;
+                let node = self
+                    .anchors
+                    .get(&id)
+                    .cloned()
+                    .ok_or_else(|| self.error("an anchor contains itself"))?;
                 self.reserve(node.bytes, depth + node.height)?;
                 (node.value, node.height)
             }
             _ => return Err(self.error("expected a value")),
         };
-        let node = Node { value, bytes: self.bytes - start, height };
+        let node = Node {
+            value,
+            bytes: self.bytes - start,
+            height,
+        };
         if let Some(id) = anchor {
             self.reserve(node.bytes, depth)?;
             self.anchors.insert(id, node.clone());
@@ -241,7 +273,9 @@ impl<'a> Reader<'a> {
                 // The first mapping in a list takes precedence.
                 for source in sources.into_iter().rev() {
                     let Value::Object(source) = source else {
-                        return Err(key_error("expected a mapping or a list of mappings after <<".to_owned()));
+                        return Err(key_error(
+                            "expected a mapping or a list of mappings after <<".to_owned(),
+                        ));
                     };
                     inherited.extend(source);
                 }
@@ -256,7 +290,9 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Value {
     match tag.map(Tag::original).filter(|tag| tag != "!").as_deref() {
         None if style == ScalarStyle::Plain => resolve(text),
         Some("!!int" | "!!bool" | "!!null" | "!!timestamp") => resolve(text),
-        Some("!!float") => resolve(text).as_f64().map_or_else(|| text.into(), Value::from),
+        Some("!!float") => resolve(text)
+            .as_f64()
+            .map_or_else(|| text.into(), Value::from),
         Some("!!binary") => match STANDARD.decode(text.replace(['\r', '\n'], "")) {
             Ok(bytes) => String::from_utf8_lossy(&bytes).into(),
             Err(_) => text.into(),
@@ -274,7 +310,10 @@ fn resolve(text: &str) -> Value {
         "false" | "False" | "FALSE" => Some(false.into()),
         _ if text.starts_with('.') => float(text),
         _ if text.starts_with(|c: char| c.is_ascii_digit() || c == '+' || c == '-') => {
-            timestamp(text).map(Value::from).or_else(|| integer(&digits)).or_else(|| float(&digits))
+            timestamp(text)
+                .map(Value::from)
+                .or_else(|| integer(&digits))
+                .or_else(|| float(&digits))
         }
         _ => None,
     };
@@ -283,14 +322,22 @@ fn resolve(text: &str) -> Value {
 
 /// Parses an integer in Go's syntax, where a leading zero means octal.
 fn integer(text: &str) -> Option<Value> {
-    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text).to_ascii_lowercase();
+    let unsigned = text
+        .strip_prefix(['+', '-'])
+        .unwrap_or(text)
+        .to_ascii_lowercase();
     let (radix, digits) = match unsigned.split_at_checked(2) {
         Some(("0x", digits)) => (16, digits),
         Some(("0o", digits)) => (8, digits),
         Some(("0b", digits)) => (2, digits),
-        _ => (if unsigned.starts_with('0') { 8 } else { 10 }, unsigned.as_str()),
+        _ => (
+            if unsigned.starts_with('0') { 8 } else { 10 },
+            unsigned.as_str(),
+        ),
     };
-    let magnitude = u64::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))?;
+    let magnitude = u64::from_str_radix(digits, radix)
+        .ok()
+        .filter(|_| !digits.starts_with('+'))?;
     match text.chars().next() {
         Some('-') => 0_i64.checked_sub_unsigned(magnitude).map(Value::from),
         Some('+') => i64::try_from(magnitude).ok().map(Value::from),
@@ -304,10 +351,17 @@ fn float(text: &str) -> Option<Value> {
 
 /// Formats a number as Go does: `1.0` is `1`, and `1000000.0` is `1e+06`.
 pub fn format_number(number: &Number) -> String {
-    let Some(float) = number.as_f64().filter(|_| number.is_f64()) else { return number.to_string() };
+    let Some(float) = number.as_f64().filter(|_| number.is_f64()) else {
+        return number.to_string();
+    };
     let scientific = format!("{float:e}");
-    match scientific.split_once('e').and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?))) {
-        Some((digits, exponent)) if !(-4..6).contains(&exponent) => format!("{digits}e{exponent:+03}"),
+    match scientific
+        .split_once('e')
+        .and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?)))
+    {
+        Some((digits, exponent)) if !(-4..6).contains(&exponent) => {
+            format!("{digits}e{exponent:+03}")
+        }
         _ => float.to_string(),
     }
 }
@@ -319,11 +373,23 @@ fn timestamp(text: &str) -> Option<String> {
     let (time, zone) = time.split_at(time.find(['Z', '+', '-']).unwrap_or(time.len()));
     let (time, fraction) = time.split_once(['.', ',']).unwrap_or((time, "0"));
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let small = |text: &str| text.parse::<i8>().ok().filter(|_| text.len() <= 2 && is_number(text));
-    let [year, month, day] = *date.split('-').collect::<Vec<_>>() else { return None };
-    let [hour, minute, second] = *time.split(':').collect::<Vec<_>>() else { return None };
+    let small = |text: &str| {
+        text.parse::<i8>()
+            .ok()
+            .filter(|_| text.len() <= 2 && is_number(text))
+    };
+    let [year, month, day] = *date.split('-').collect::<Vec<_>>() else {
+        return None;
+    };
+    let [hour, minute, second] = *time.split(':').collect::<Vec<_>>() else {
+        return None;
+    };
     // A time after a `T` requires a zone, and a time after a space must not have one.
-    if year.len() != 4 || !is_number(year) || !is_number(fraction) || text.contains(['T', 't']) == zone.is_empty() {
+    if year.len() != 4
+        || !is_number(year)
+        || !is_number(fraction)
+        || text.contains(['T', 't']) == zone.is_empty()
+    {
         return None;
     }
     let date = jiff::civil::Date::new(year.parse().ok()?, small(month)?, small(day)?).ok()?;
@@ -332,7 +398,10 @@ fn timestamp(text: &str) -> Option<String> {
     let zone = match zone {
         "" | "Z" | "+00:00" | "-00:00" => "+0000 UTC".to_owned(),
         _ => {
-            let (hours, minutes) = zone.strip_prefix(['+', '-']).filter(|rest| rest.len() == 5)?.split_once(':')?;
+            let (hours, minutes) = zone
+                .strip_prefix(['+', '-'])
+                .filter(|rest| rest.len() == 5)?
+                .split_once(':')?;
             let offset = format!("{}{:02}{:02}", &zone[..1], small(hours)?, small(minutes)?);
             format!("{offset} {offset}")
         }
@@ -352,15 +421,38 @@ mod tests {
     #[test]
     fn scalars_resolve_as_in_go_yaml() {
         assert_eq!(
-            value("[yes, 0440, 0x1F, 1_000, -0b11, 089, 1e3, '1', !!str 1, ~, 1:30, +inf, 2024-02-30]"),
-            json!(["yes", 0o440, 31, 1000, -3, 89.0, 1000.0, "1", "1", null, "1:30", "+inf", "2024-02-30"])
+            value(
+                "[yes, 0440, 0x1F, 1_000, -0b11, 089, 1e3, '1', !!str 1, ~, 1:30, +inf, 2024-02-30]"
+            ),
+            json!([
+                "yes",
+                0o440,
+                31,
+                1000,
+                -3,
+                89.0,
+                1000.0,
+                "1",
+                "1",
+                null,
+                "1:30",
+                "+inf",
+                "2024-02-30"
+            ])
         );
         assert_eq!(
             value("[2024-1-2, 2024-01-02T03:04:05.60+02:00, 2024-01-02T03:04:05]"),
-            json!(["2024-01-02 00:00:00 +0000 UTC", "2024-01-02 03:04:05.6 +0200 +0200", "2024-01-02T03:04:05"])
+            json!([
+                "2024-01-02 00:00:00 +0000 UTC",
+                "2024-01-02 03:04:05.6 +0200 +0200",
+                "2024-01-02T03:04:05"
+            ])
         );
         let format = |float| format_number(&Number::from_f64(float).unwrap());
-        assert_eq!([1.0, 1.10, 1e6, 0.00001, 123_456.5].map(format), ["1", "1.1", "1e+06", "1e-05", "123456.5"]);
+        assert_eq!(
+            [1.0, 1.10, 1e6, 0.00001, 123_456.5].map(format),
+            ["1", "1.1", "1e+06", "1e-05", "123456.5"]
+        );
     }
 
     #[test]
@@ -372,7 +464,10 @@ mod tests {
     #[test]
     fn only_syntax_errors_that_go_yaml_tolerates_are_repaired() {
         let text = "é: &k \"it\\'s \\\\'\"#c\n*k: [cat,\n\t-]#c\n";
-        assert_eq!(value(text), json!({ "é": "it's \\'", "it's \\'": ["cat", "-"] }));
+        assert_eq!(
+            value(text),
+            json!({ "é": "it's \\'", "it's \\'": ["cat", "-"] })
+        );
         for invalid in ["a: \"\\q\"\nb: \\'", "*missing: 1", "a:\n  b: 1\n\tc: 2"] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }
@@ -382,10 +477,18 @@ mod tests {
     fn aliases_are_limited_by_size_and_depth() {
         let chain = |value: &dyn Fn(String) -> String| {
             let lines = (1..20).map(|n| format!("a{n}: &a{n} {}\n", value(format!("*a{}", n - 1))));
-            parse(&format!("a0: &a0 x\n{}", lines.collect::<String>())).err().unwrap().to_string()
+            parse(&format!("a0: &a0 x\n{}", lines.collect::<String>()))
+                .err()
+                .unwrap()
+                .to_string()
         };
-        assert!(chain(&|alias| format!("[{}]", vec![alias; 9].join(","))).contains("aliases expanded"));
-        assert!(chain(&|alias| format!("{}{alias}{}", "[".repeat(10), "]".repeat(10))).contains("nested"));
+        assert!(
+            chain(&|alias| format!("[{}]", vec![alias; 9].join(","))).contains("aliases expanded")
+        );
+        assert!(
+            chain(&|alias| format!("{}{alias}{}", "[".repeat(10), "]".repeat(10)))
+                .contains("nested")
+        );
         assert!(parse("&a [*a]").is_err());
         assert!(parse(&format!("[&a x, {}]", "*a, ".repeat(10_000))).is_ok());
     }

@@ -28,7 +28,10 @@ pub enum Autolock {
 impl Autolock {
     /// Returns the entry of [`crate::io::FirstBoot::initial_values`] that turns autolock on.
     pub fn initial_value(key: &UnlockKey) -> (Key, Value) {
-        (Key::UnlockKey, Value::UnlockKey(Some(Sealed(key.as_bytes().to_vec()))))
+        (
+            Key::UnlockKey,
+            Value::UnlockKey(Some(Sealed(key.as_bytes().to_vec()))),
+        )
     }
 
     /// Returns true if autolock is on.
@@ -38,7 +41,11 @@ impl Autolock {
 
     /// Returns the unlock key, if autolock is on and this node can read the key.
     pub fn key(&self) -> Option<&UnlockKey> {
-        if let Self::On(key) = self { key.as_ref() } else { None }
+        if let Self::On(key) = self {
+            key.as_ref()
+        } else {
+            None
+        }
     }
 }
 
@@ -48,7 +55,11 @@ impl Query<'_> {
         match self.cluster.store.get(&Key::UnlockKey) {
             Some(Value::UnlockKey(Some(sealed))) => {
                 let bytes = self.keyring().open(SEAL_CONTEXT, sealed).ok();
-                Autolock::On(bytes.and_then(|bytes| bytes.try_into().ok()).map(UnlockKey::from_bytes))
+                Autolock::On(
+                    bytes
+                        .and_then(|bytes| bytes.try_into().ok())
+                        .map(UnlockKey::from_bytes),
+                )
             }
             Some(Value::UnlockKey(None)) => Autolock::Off,
             _ => Autolock::Unset,
@@ -58,5 +69,7 @@ impl Query<'_> {
 
 /// Returns the value that sets the unlock key, or that turns autolock off.
 pub fn value(key: Option<&UnlockKey>, cluster: &mut ClusterState) -> Result<Value, RequestError> {
-    key.map(|key| cluster.seal(SEAL_CONTEXT, key.as_bytes())).transpose().map(Value::UnlockKey)
+    key.map(|key| cluster.seal(SEAL_CONTEXT, key.as_bytes()))
+        .transpose()
+        .map(Value::UnlockKey)
 }

@@ -50,7 +50,9 @@ pub enum BootError {
     #[error(transparent)]
     Outdated(#[from] peer_model::wire::version::OutdatedAgent),
     /// The node has started before, but its lease state is missing.
-    #[error("the data directory is incomplete: it has been used before but contains no lease state")]
+    #[error(
+        "the data directory is incomplete: it has been used before but contains no lease state"
+    )]
     MissingLeaseState,
 }
 
@@ -62,12 +64,15 @@ impl Core {
     /// Fails if the persisted state is incomplete or cannot be decoded, or needs a later release.
     pub fn boot(boot: Boot, now: Now) -> Result<Self, BootError> {
         let me = boot.node;
-        let generation = read_value::<u64>(&boot, disk::GENERATION, "generation number")?.unwrap_or(0) + 1;
-        let members = read_value::<Vec<MemberEntry>>(&boot, disk::MEMBERS, "member table")?.unwrap_or_default();
+        let generation =
+            read_value::<u64>(&boot, disk::GENERATION, "generation number")?.unwrap_or(0) + 1;
+        let members = read_value::<Vec<MemberEntry>>(&boot, disk::MEMBERS, "member table")?
+            .unwrap_or_default();
         let durable = read_lease_state(&boot)?;
         let store = Store::load(me, boot.boot_id, boot.alloc_record, &boot.durable)?;
         boot.protocol.check_minimum(store.min_protocol())?;
-        let permits = read_value::<BTreeMap<TaskId, u64>>(&boot, disk::PERMITS, "run permits")?.unwrap_or_default();
+        let permits = read_value::<BTreeMap<TaskId, u64>>(&boot, disk::PERMITS, "run permits")?
+            .unwrap_or_default();
         let seed = boot.boot_id;
         let timing = boot.timing;
         let membership_config = peer_membership::Config {
@@ -80,8 +85,18 @@ impl Core {
             lease_duration: timing.lease_hold_duration,
             renew_interval: timing.lease_renew_interval,
         };
-        let owner = peer_model::engine::ContainerOwner { cluster: boot.cluster, node: me };
-        let membership = Membership::new(me, boot.addr, generation, membership_config, seed ^ 1, now.mono);
+        let owner = peer_model::engine::ContainerOwner {
+            cluster: boot.cluster,
+            node: me,
+        };
+        let membership = Membership::new(
+            me,
+            boot.addr,
+            generation,
+            membership_config,
+            seed ^ 1,
+            now.mono,
+        );
         let worker = Worker::new(owner, boot.hostname.clone(), 1, now.mono);
         let mut core = Self {
             description: LocalDescription::new(&boot, &store, now),
@@ -94,7 +109,14 @@ impl Core {
                 keys: ClusterKeys::new(me, &boot.secrets),
                 conflicts: Conflicts::default(),
                 members: Members::new(me, boot.addr, membership),
-                lease: Lease::new(me, lease_timing, durable.clone(), boot.first_boot.is_some(), seed ^ 2, now.mono),
+                lease: Lease::new(
+                    me,
+                    lease_timing,
+                    durable.clone(),
+                    boot.first_boot.is_some(),
+                    seed ^ 2,
+                    now.mono,
+                ),
             },
             outbox: Outbox::default(),
             rng: ChaCha8Rng::seed_from_u64(seed),
@@ -123,19 +145,27 @@ impl Core {
             core.end_membership(now);
         }
         let mut first_boot = boot.first_boot;
-        if let Some(founder) = first_boot.as_mut().filter(|first_boot| first_boot.members.is_none()) {
+        if let Some(founder) = first_boot
+            .as_mut()
+            .filter(|first_boot| first_boot.members.is_none())
+        {
             let encryption = peer_crypto::encryption_public_key(&boot.secrets.encryption_key);
             let admission = Admission {
                 node: me,
                 role: Role::Full,
-                keys: NodeKeys { signing: boot.signing_key, encryption },
+                keys: NodeKeys {
+                    signing: boot.signing_key,
+                    encryption,
+                },
                 hostname: boot.hostname,
                 admitted_by: me,
                 token: None,
                 source: None,
                 admitted: now.wall,
             };
-            founder.initial_values.push((Key::Admission(me), Value::Admission(admission)));
+            founder
+                .initial_values
+                .push((Key::Admission(me), Value::Admission(admission)));
         }
         core.start(generation, durable, members, first_boot, permits, now);
         Ok(core)
@@ -162,23 +192,38 @@ impl Core {
             } else {
                 let mut values = BTreeMap::from([
                     (Key::Cluster, Value::Cluster(ClusterSettings::new(now.wall))),
-                    (Key::NetworkSettings, Value::NetworkSettings(first_boot.network_settings)),
+                    (
+                        Key::NetworkSettings,
+                        Value::NetworkSettings(first_boot.network_settings),
+                    ),
                 ]);
                 self.cluster.keys.found(&mut self.cluster.store, now);
                 for (key, value) in first_boot.initial_values {
                     match self.cluster.keys.seal_value(value) {
                         Ok(value) => _ = values.insert(key, value),
-                        Err(error) => self.outbox.warn(format!("skipped the initial record {key:?}: {error}")),
+                        Err(error) => self
+                            .outbox
+                            .warn(format!("skipped the initial record {key:?}: {error}")),
                     }
                 }
-                let values = values.into_iter().map(|(key, value)| (key, Some(value))).collect();
+                let values = values
+                    .into_iter()
+                    .map(|(key, value)| (key, Some(value)))
+                    .collect();
                 self.cluster.store.write(values, Term::ZERO, now);
             }
             // The leader writes a worker's spec when it admits the worker.
             if !self.cluster.is_worker(me) {
-                let node_spec =
-                    NodeSpec { availability: first_boot.availability, labels: first_boot.labels, ..NodeSpec::new(me) };
-                self.cluster.store.write(vec![(Key::NodeSpec(me), Some(Value::NodeSpec(node_spec)))], Term::ZERO, now);
+                let node_spec = NodeSpec {
+                    availability: first_boot.availability,
+                    labels: first_boot.labels,
+                    ..NodeSpec::new(me)
+                };
+                self.cluster.store.write(
+                    vec![(Key::NodeSpec(me), Some(Value::NodeSpec(node_spec)))],
+                    Term::ZERO,
+                    now,
+                );
             }
         }
         // The initial state is written atomically. A partial write could lose the cluster key,
@@ -188,23 +233,35 @@ impl Core {
                 writes.extend(store_writes);
             }
         }
-        self.cluster.members.persist_generation(generation, writes, &mut self.outbox);
+        self.cluster
+            .members
+            .persist_generation(generation, writes, &mut self.outbox);
         self.refresh_keys();
         // The local tasks' networks depend on the description.
         self.description.write(&mut self.cluster.store, now);
         self.update_role(me, now);
         // To the other components, every record is new. This includes the tombstone of a task that
         // may still have a container here.
-        let keys: Vec<Key> = self.cluster.store.records().map(|record| record.key.clone()).collect();
-        keys.into_iter().for_each(|key| self.on_record_changed(key, now));
-        self.local.assign_changed(&self.cluster.store, &self.cluster.specs, now);
+        let keys: Vec<Key> = self
+            .cluster
+            .store
+            .records()
+            .map(|record| record.key.clone())
+            .collect();
+        keys.into_iter()
+            .for_each(|key| self.on_record_changed(key, now));
+        self.local
+            .assign_changed(&self.cluster.store, &self.cluster.specs, now);
         for (task, until) in permits {
             self.local.worker.restore_permit(task, MonoTime(until), now);
         }
         self.cluster.members.restore(seeds, now.mono);
         self.cluster.inherit_voter_set(&mut self.outbox, now.mono);
         // The data plane starts with an empty route table and reports when it has applied it.
-        self.outbox.push_now(Effect::Publish { version: 0, table: Arc::default() });
+        self.outbox.push_now(Effect::Publish {
+            version: 0,
+            table: Arc::default(),
+        });
         self.run_to_fixpoint(now);
     }
 }
@@ -217,7 +274,13 @@ fn read_lease_state(boot: &Boot) -> Result<DurableState, BootError> {
     // The founder is the only voter at first. A joining node starts with an empty set and learns
     // the current set from replicated records.
     let mut voter_set = VoterSet::initial(boot.node);
-    if boot.first_boot.as_ref().ok_or(BootError::MissingLeaseState)?.members.is_some() {
+    if boot
+        .first_boot
+        .as_ref()
+        .ok_or(BootError::MissingLeaseState)?
+        .members
+        .is_some()
+    {
         voter_set.voters.clear();
     }
     Ok(DurableState::new(voter_set))

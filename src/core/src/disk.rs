@@ -45,7 +45,14 @@ mod tests {
     fn every_entry_matches_golden_bytes() {
         let lease = DurableState {
             promised: term(301),
-            voter_set: VoterSet { id: VoterSetId { epoch: 2, term: term(302), version: 3 }, voters: [NODE].into() },
+            voter_set: VoterSet {
+                id: VoterSetId {
+                    epoch: 2,
+                    term: term(302),
+                    version: 3,
+                },
+                voters: [NODE].into(),
+            },
             round_used: 303,
             promise_floor: term(304),
             restored: true,
@@ -58,27 +65,48 @@ mod tests {
             state: MemberState::Suspect,
         };
         let keys = [GENERATION, LEASE, MEMBERS, MEMBERSHIP_ENDED, PERMITS];
-        let key_count = include_str!("disk.rs").lines().filter(|line| line.starts_with("pub const ")).count();
-        assert_eq!(keys.len(), key_count, "every disk key needs a sample in this test");
+        let key_count = include_str!("disk.rs")
+            .lines()
+            .filter(|line| line.starts_with("pub const "))
+            .count();
+        assert_eq!(
+            keys.len(),
+            key_count,
+            "every disk key needs a sample in this test"
+        );
         // The name of each line is the disk key.
-        let [generation, lease_key, members, membership_ended, permits] = keys.map(|key| str::from_utf8(key).unwrap());
+        let [generation, lease_key, members, membership_ended, permits] =
+            keys.map(|key| str::from_utf8(key).unwrap());
         peer_golden::check("disk.txt", |golden| {
             golden.value(generation, &5_000_000_000u64);
             golden.value(lease_key, &lease);
             golden.value(members, &vec![member]);
             golden.value(membership_ended, &true);
-            golden.value(permits, &BTreeMap::from([(TaskId::from_u128(0x0304), 6_000_000_000u64)]));
+            golden.value(
+                permits,
+                &BTreeMap::from([(TaskId::from_u128(0x0304), 6_000_000_000u64)]),
+            );
         });
     }
 
     #[test]
     fn store_loads_golden_entries() {
-        let (log, number) = (LogId { author: NODE, generation: 70_000 }, 600u32);
+        let (log, number) = (
+            LogId {
+                author: NODE,
+                generation: 70_000,
+            },
+            600u32,
+        );
         let record = Record {
             key: Key::NodeName(NODE),
             value: Some(Value::NodeName("alias".into())),
             extension: None,
-            stamp: Stamp { term: term(301), hlc: Hlc(7_000_000_000), author: NODE },
+            stamp: Stamp {
+                term: term(301),
+                hlc: Hlc(7_000_000_000),
+                author: NODE,
+            },
             seq: log.seq(number),
             lineage: Lineage::default(),
         };
@@ -89,7 +117,10 @@ mod tests {
             golden.bytes("log-key", &log_key);
             golden.value("log", &number);
         });
-        let entries = BTreeMap::from([(record_key, codec::encode(&record)), (log_key, codec::encode(&number))]);
+        let entries = BTreeMap::from([
+            (record_key, codec::encode(&record)),
+            (log_key, codec::encode(&number)),
+        ]);
         let store = Store::load(NodeId::from_u128(9), 1, Arc::new, &entries).unwrap();
         assert_eq!(store.record(&record.key), Some(&record));
         assert_eq!(store.version_vector().get(&log), Some(&number));

@@ -32,7 +32,11 @@ impl<'a> Inspector<'a> {
 
     /// Returns the ports of a service's effective revision.
     pub fn ports(self, service: &Service) -> Vec<PublishedPort> {
-        self.core.cluster.specs.effective_ports(service, self.store()).into_owned()
+        self.core
+            .cluster
+            .specs
+            .effective_ports(service, self.store())
+            .into_owned()
     }
 
     /// Returns this node's part in the election of a leader.
@@ -76,7 +80,10 @@ impl<'a> Inspector<'a> {
     }
 
     /// Returns the container of a local task's current attempt, as the worker last observed it.
-    pub fn current_container(self, task: peer_model::ids::TaskId) -> Option<&'a peer_model::engine::ObservedContainer> {
+    pub fn current_container(
+        self,
+        task: peer_model::ids::TaskId,
+    ) -> Option<&'a peer_model::engine::ObservedContainer> {
         self.core.local.worker.current_container(task)
     }
 
@@ -94,14 +101,26 @@ impl<'a> Inspector<'a> {
     /// Returns the name, current size and limit of each bounded collection.
     pub fn bounded_sizes(self) -> [(&'static str, usize, usize); 4] {
         [
-            ("effects waiting for a disk write", self.core.outbox.gated_count(), limits::MAX_GATED_EFFECTS),
+            (
+                "effects waiting for a disk write",
+                self.core.outbox.gated_count(),
+                limits::MAX_GATED_EFFECTS,
+            ),
             (
                 "pending route confirmations",
                 self.core.deregistrations.pending_confirmations(),
                 MAX_PENDING_CONFIRMATIONS,
             ),
-            ("members", self.core.cluster.members.detector.members().count(), limits::MAX_MEMBERS),
-            ("voters", self.core.cluster.lease.voter_set().voters.len(), peer_lease::MAX_VOTERS),
+            (
+                "members",
+                self.core.cluster.members.detector.members().count(),
+                limits::MAX_MEMBERS,
+            ),
+            (
+                "voters",
+                self.core.cluster.lease.voter_set().voters.len(),
+                peer_lease::MAX_VOTERS,
+            ),
         ]
     }
 }
@@ -116,11 +135,19 @@ pub fn key_on_disk(disk_key: &[u8]) -> Option<Key> {
 /// acknowledges a push.
 pub fn acknowledged_in(bytes: &[u8]) -> Option<VersionVector> {
     static TAG: OnceLock<u8> = OnceLock::new();
-    if bytes.get(2) != Some(TAG.get_or_init(|| tag_of(&Message::PushAck { versions: VersionVector::new() }))) {
+    if bytes.get(2)
+        != Some(TAG.get_or_init(|| {
+            tag_of(&Message::PushAck {
+                versions: VersionVector::new(),
+            })
+        }))
+    {
         return None;
     }
     match codec::decode(bytes, limits::MAX_MESSAGE_BYTES) {
-        Ok(Message::PushAck { versions: version_vector }) => Some(version_vector),
+        Ok(Message::PushAck {
+            versions: version_vector,
+        }) => Some(version_vector),
         _ => None,
     }
 }
@@ -144,7 +171,9 @@ pub fn promise_in(to: NodeId, bytes: &[u8]) -> Option<Term> {
         return None;
     }
     match codec::decode(bytes, limits::MAX_MESSAGE_BYTES) {
-        Ok(Message::Lease(LeaseMessage::Promise { ballot } | LeaseMessage::Accepted { ballot, .. })) => Some(ballot),
+        Ok(Message::Lease(
+            LeaseMessage::Promise { ballot } | LeaseMessage::Accepted { ballot, .. },
+        )) => Some(ballot),
         Ok(Message::Lease(LeaseMessage::Renewed { round, .. })) => Some(Term { round, node: to }),
         _ => None,
     }
@@ -158,12 +187,20 @@ pub trait PersistedState {
 
     /// Returns the persisted record for a key.
     fn record(&self, key: &Key) -> Option<Record> {
-        codec::decode(self.raw_value(&peer_store::disk_record_key(key))?, limits::MAX_MESSAGE_BYTES).ok()
+        codec::decode(
+            self.raw_value(&peer_store::disk_record_key(key))?,
+            limits::MAX_MESSAGE_BYTES,
+        )
+        .ok()
     }
 
     /// Returns the number of the last persisted write of a log.
     fn log(&self, log: LogId) -> Option<u32> {
-        codec::decode(self.raw_value(&peer_store::disk_log_key(log))?, limits::MAX_MESSAGE_BYTES).ok()
+        codec::decode(
+            self.raw_value(&peer_store::disk_log_key(log))?,
+            limits::MAX_MESSAGE_BYTES,
+        )
+        .ok()
     }
 
     /// Returns the persisted lease state, including the node's promises.

@@ -108,7 +108,11 @@ pub struct Timing {
 
 impl Default for Timing {
     fn default() -> Self {
-        let peer_membership::Config { probe_period, probe_rtt, suspect_to_down } = peer_membership::Config::default();
+        let peer_membership::Config {
+            probe_period,
+            probe_rtt,
+            suspect_to_down,
+        } = peer_membership::Config::default();
         Self {
             probe_period,
             probe_rtt,
@@ -611,7 +615,13 @@ pub enum ContainerAccess {
 
 impl ContainerAccess {
     /// All kinds of access.
-    pub const ALL: [Self; 5] = [Self::Inspect, Self::Logs, Self::CopyOut, Self::CopyIn, Self::Exec];
+    pub const ALL: [Self; 5] = [
+        Self::Inspect,
+        Self::Logs,
+        Self::CopyOut,
+        Self::CopyIn,
+        Self::Exec,
+    ];
 
     /// Returns the action in the audit log.
     pub fn action(self) -> &'static str {
@@ -666,6 +676,8 @@ pub struct WriteReceipt {
 impl WriteReceipt {
     /// Returns the warning that the write is not committed yet, if any.
     pub fn pending(&self) -> Option<&Warning> {
-        self.warnings.iter().find(|warning| warning.code == WarningCode::Pending)
+        self.warnings
+            .iter()
+            .find(|warning| warning.code == WarningCode::Pending)
     }
 }

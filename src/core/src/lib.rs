@@ -112,7 +112,13 @@ pub struct Core {
 impl Core {
     /// Returns a read-only view of the cluster for the API.
     pub fn query(&self) -> Query<'_> {
-        let Self { cluster, routes, outbox, changes, .. } = self;
+        let Self {
+            cluster,
+            routes,
+            outbox,
+            changes,
+            ..
+        } = self;
         Query {
             cluster,
             routes,
@@ -144,12 +150,14 @@ impl Core {
 
     /// Starts recording events for [`Core::take_events`]. Call this directly after [`Core::boot`].
     pub fn enable_event_recording(&mut self, now: Now) {
-        self.changes.enable_events(&self.cluster, self.last_now.mono, now);
+        self.changes
+            .enable_events(&self.cluster, self.last_now.mono, now);
     }
 
     /// Returns the events since the last call, oldest first. Returns nothing if recording is off.
     pub fn take_events(&mut self, now: Now) -> Vec<ClusterEvent> {
-        self.changes.take_events(&self.cluster, self.last_now.mono, now)
+        self.changes
+            .take_events(&self.cluster, self.last_now.mono, now)
     }
 
     /// Returns when the driver must next send [`Event::Wake`].
@@ -194,7 +202,11 @@ impl Core {
         let change_count = self.changes.count();
         match event {
             Event::Message { from, bytes } => self.receive(from, &bytes, now),
-            Event::LinkLost { node } => self.cluster.members.detector.hint_unreachable(node, now.mono),
+            Event::LinkLost { node } => self
+                .cluster
+                .members
+                .detector
+                .hint_unreachable(node, now.mono),
             Event::AgentStopped { node } => self.leader.record_agent_missing(node, now.mono),
             Event::RemovalRecord { from, bytes } => self.receive_removal(from, &bytes, now),
             Event::Wake => {}
@@ -206,25 +218,38 @@ impl Core {
             Event::Engine(event) => self.local.worker.handle_engine(event, now),
             Event::Mesh(MeshEvent::Applied { version }) => self.routes.mark_mesh_applied(version),
             Event::Mesh(MeshEvent::Drained { task }) => self.drain_networks(task, now),
-            Event::Mesh(MeshEvent::Traffic(counts)) => self.traffic.record(&counts, &self.cluster, now.mono),
+            Event::Mesh(MeshEvent::Traffic(counts)) => {
+                self.traffic.record(&counts, &self.cluster, now.mono)
+            }
             Event::Mesh(MeshEvent::PortsBlocked(ports)) => {
                 let ClusterState { store, specs, .. } = &mut self.cluster;
-                self.description.set_blocked_ports(ports, store, specs, &mut self.outbox, now);
+                self.description
+                    .set_blocked_ports(ports, store, specs, &mut self.outbox, now);
             }
             Event::Mesh(MeshEvent::DirectPortsBlocked(ports)) => {
-                self.routes.set_blocked_direct_ports(ports, &self.cluster, &mut self.outbox);
+                self.routes
+                    .set_blocked_direct_ports(ports, &self.cluster, &mut self.outbox);
             }
             Event::Network(event) => self.on_network(event, now),
             Event::Attachments(attachments) => {
-                self.description.set_attachments(attachments, &mut self.cluster.store, now)
+                self.description
+                    .set_attachments(attachments, &mut self.cluster.store, now)
             }
-            Event::DiskSpace(space) => self.disk_monitor.record(space, &mut self.cluster, &mut self.outbox, now),
+            Event::DiskSpace(space) => {
+                self.disk_monitor
+                    .record(space, &mut self.cluster, &mut self.outbox, now)
+            }
             Event::AddressChanged(addr) => {
                 self.cluster.members.set_address(addr, now.mono);
-                self.description.set_address(addr, &mut self.cluster.store, now);
-                self.routes.node_changed(self.cluster.me(), &self.cluster.store);
+                self.description
+                    .set_address(addr, &mut self.cluster.store, now);
+                self.routes
+                    .node_changed(self.cluster.me(), &self.cluster.store);
             }
-            Event::SigningKeyChanged(key) => self.description.set_signing_key(key, &mut self.cluster.store, now),
+            Event::SigningKeyChanged(key) => {
+                self.description
+                    .set_signing_key(key, &mut self.cluster.store, now)
+            }
             Event::Request { id, request, actor } => self.handle_request(id, request, actor, now),
         }
         self.handle_timers(now);
@@ -267,7 +292,9 @@ impl Core {
                 break;
             }
         }
-        self.cluster.members.ban_removed(&self.cluster.store, &mut self.outbox);
+        self.cluster
+            .members
+            .ban_removed(&self.cluster.store, &mut self.outbox);
         self.roster.publish(&self.cluster, &mut self.outbox);
     }
 
@@ -275,14 +302,20 @@ impl Core {
     fn drain_queues(&mut self, now: Now) -> bool {
         let mut progressed = false;
         for message in self.outbox.release() {
-            self.cluster.lease.handle(self.cluster.members.me(), message, now.mono);
+            self.cluster
+                .lease
+                .handle(self.cluster.members.me(), message, now.mono);
             progressed = true;
         }
         while let Some(output) = self.cluster.members.detector.poll_output() {
             self.on_membership(output);
             progressed = true;
         }
-        if self.cluster.members.update_lease(&mut self.cluster.lease, now.mono) {
+        if self
+            .cluster
+            .members
+            .update_lease(&mut self.cluster.lease, now.mono)
+        {
             self.routes.mark_members_dirty();
         }
         while let Some(output) = self.cluster.lease.poll_output() {
@@ -293,7 +326,8 @@ impl Core {
             self.on_worker(output, now);
             progressed = true;
         }
-        self.local.write_statuses(&mut self.cluster.store, &mut self.outbox, now);
+        self.local
+            .write_statuses(&mut self.cluster.store, &mut self.outbox, now);
         progressed | self.drain_store(now)
     }
 
@@ -303,38 +337,71 @@ impl Core {
             self.on_store(output, now);
             progressed = true;
         }
-        self.local.assign_changed(&self.cluster.store, &self.cluster.specs, now);
+        self.local
+            .assign_changed(&self.cluster.store, &self.cluster.specs, now);
         progressed
     }
 
     /// Runs steps 6 to 9 of [`Core::run_to_fixpoint`]. Returns true if any of them made progress.
     fn make_decisions(&mut self, now: Now) -> bool {
         let mut progressed = false;
-        if let Some((leader, request)) = self.permits.poll_request(&self.cluster, &mut self.local.worker, now) {
+        if let Some((leader, request)) =
+            self.permits
+                .poll_request(&self.cluster, &mut self.local.worker, now)
+        {
             self.deliver(leader, request, now);
             progressed = true;
         }
-        for (leader, request) in self.pending_writes.poll_requests(&mut self.cluster, now.mono) {
+        for (leader, request) in self
+            .pending_writes
+            .poll_requests(&mut self.cluster, now.mono)
+        {
             self.deliver(leader, request, now);
         }
         for (leader, message) in self.traffic.poll_messages(&self.cluster, now.mono) {
             self.deliver(leader, message, now);
         }
-        let step = self.leader.step(&mut self.cluster, &mut self.rng, &mut self.outbox, now);
+        let step = self
+            .leader
+            .step(&mut self.cluster, &mut self.rng, &mut self.outbox, now);
         progressed |= step.progressed;
-        step.responses.into_iter().for_each(|(node, response)| self.deliver(node, response, now));
-        progressed |=
-            self.provisional.step(&mut self.cluster, self.changes.count(), &mut self.rng, &mut self.outbox, now);
-        let is_current =
-            || self.is_synchronized || self.leader.is_ready() || self.cluster.members.others().next().is_none();
-        if self.local.sync_deadline().is_some_and(|at| at <= now.mono || is_current()) {
-            self.local.end_sync_wait(&self.cluster.store, &self.cluster.specs, now);
+        step.responses
+            .into_iter()
+            .for_each(|(node, response)| self.deliver(node, response, now));
+        progressed |= self.provisional.step(
+            &mut self.cluster,
+            self.changes.count(),
+            &mut self.rng,
+            &mut self.outbox,
+            now,
+        );
+        let is_current = || {
+            self.is_synchronized
+                || self.leader.is_ready()
+                || self.cluster.members.others().next().is_none()
+        };
+        if self
+            .local
+            .sync_deadline()
+            .is_some_and(|at| at <= now.mono || is_current())
+        {
+            self.local
+                .end_sync_wait(&self.cluster.store, &self.cluster.specs, now);
         }
-        let Self { cluster, outbox, routes, deregistrations, local, pending_writes, .. } = self;
+        let Self {
+            cluster,
+            outbox,
+            routes,
+            deregistrations,
+            local,
+            pending_writes,
+            ..
+        } = self;
         local.keys.send_requests(cluster, outbox, now.mono);
         progressed |= routes.publish(cluster, &local.worker, outbox);
         progressed |= deregistrations.finish_confirmed(routes, cluster, &mut local.worker, now);
-        progressed |= deregistrations.confirm_applied(routes, &cluster.store, &cluster.members, outbox);
+        progressed |=
+            deregistrations.confirm_applied(routes, &cluster.store, &cluster.members, outbox);
         pending_writes.reply_to_finished(cluster, routes, outbox, now.mono);
         progressed
     }
@@ -347,7 +414,15 @@ impl Core {
                 self.deliver(leader, request, now);
             }
         }
-        let Self { cluster, outbox, rng, anti_entropy, local, housekeeping, .. } = self;
+        let Self {
+            cluster,
+            outbox,
+            rng,
+            anti_entropy,
+            local,
+            housekeeping,
+            ..
+        } = self;
         let due = |at: Option<MonoTime>| at.is_some_and(|at| at <= now.mono);
         let has_writes = !self.pending_writes.is_empty();
         if due(cluster.members.detector.deadline()) {
@@ -365,33 +440,61 @@ impl Core {
             let mut awaited: Vec<NodeId> = self.pending_writes.awaited_voters(cluster).collect();
             awaited.extend(self.leader.lagging_voters(cluster));
             let ClusterState { store, members, .. } = cluster;
-            anti_entropy.start_round(&awaited, has_writes || self.resync.is_ahead(), store, members, rng, now.mono);
+            anti_entropy.start_round(
+                &awaited,
+                has_writes || self.resync.is_ahead(),
+                store,
+                members,
+                rng,
+                now.mono,
+            );
         }
         if housekeeping.deadline() <= now.mono {
             housekeeping.run(cluster, rng, outbox, now);
             if self.leader.is_ready() {
                 housekeeping.orphans.mark_in_sync(cluster, now.mono);
             }
-            housekeeping.orphans.stop_expired(&mut local.worker, outbox, now);
+            housekeeping
+                .orphans
+                .stop_expired(&mut local.worker, outbox, now);
             cluster.update_heartbeat_peers(now.mono);
         }
         self.pusher.relay(&cluster.members, outbox, now.mono);
-        self.deregistrations.send_requests(&cluster.store, &cluster.members, &local.worker, outbox, now);
-        self.shutdown.check(has_writes, &cluster.members, local, outbox, now.mono);
+        self.deregistrations.send_requests(
+            &cluster.store,
+            &cluster.members,
+            &local.worker,
+            outbox,
+            now,
+        );
+        self.shutdown
+            .check(has_writes, &cluster.members, local, outbox, now.mono);
     }
 
     fn handle_request(&mut self, id: RequestId, request: Request, actor: Option<Actor>, now: Now) {
         if matches!(request, Request::UseToken { .. } | Request::Admit(_)) && !self.is_leading() {
-            return self.outbox.push_now(Effect::Reply { id, reply: Err(io::AdmissionError::NotLeader.into()) });
+            return self.outbox.push_now(Effect::Reply {
+                id,
+                reply: Err(io::AdmissionError::NotLeader.into()),
+            });
         }
-        let description = actor.and_then(|actor| requests::Description::new(&request, actor, &self.cluster));
+        let description =
+            actor.and_then(|actor| requests::Description::new(&request, actor, &self.cluster));
         let mut write = match requests::validate(request, &mut self.cluster, &self.outbox, now) {
             Ok(write) => write,
-            Err(error) => return self.outbox.push_now(Effect::Reply { id, reply: Err(error) }),
+            Err(error) => {
+                return self.outbox.push_now(Effect::Reply {
+                    id,
+                    reply: Err(error),
+                });
+            }
         };
         match write.action.take() {
             Some(Action::Recover(voters)) => self.cluster.lease.force_recover(voters, now.mono),
-            Some(Action::Stop) => self.shutdown.stop(&mut self.cluster.members, &mut self.cluster.lease, now.mono),
+            Some(Action::Stop) => {
+                self.shutdown
+                    .stop(&mut self.cluster.members, &mut self.cluster.lease, now.mono)
+            }
             None => {}
         }
         if let Some(description) = description {
@@ -399,11 +502,25 @@ impl Core {
         }
         let audit_entry = write.audit_entry.as_ref().map(|entry| entry.id);
         let applied = write.apply(id, &mut self.cluster.store, now);
-        audit_entry.into_iter().for_each(|entry| self.audit.track(entry, &self.cluster.store));
+        audit_entry
+            .into_iter()
+            .for_each(|entry| self.audit.track(entry, &self.cluster.store));
         // The disk write that the reply must wait for is among the store's outputs.
         self.drain_store(now);
-        let ClusterState { store, members, lease, .. } = &mut self.cluster;
-        self.pending_writes.track(applied, store, members, lease.voter_set(), &self.outbox, now.mono);
+        let ClusterState {
+            store,
+            members,
+            lease,
+            ..
+        } = &mut self.cluster;
+        self.pending_writes.track(
+            applied,
+            store,
+            members,
+            lease.voter_set(),
+            &self.outbox,
+            now.mono,
+        );
     }
 
     fn receive(&mut self, from: NodeId, bytes: &[u8], now: Now) {
@@ -422,15 +539,19 @@ impl Core {
             Err(_) if peer_model::wire::message::is_from_later_version(bytes) => {
                 self.cluster.members.detector.record_message(from, now.mono);
             }
-            Err(error) => self.outbox.warn(format!("dropped a message from node {from}: {error}")),
+            Err(error) => self
+                .outbox
+                .warn(format!("dropped a message from node {from}: {error}")),
         }
     }
 
     fn dispatch_from_worker(&mut self, from: NodeId, message: Message, now: Now) {
-        let verdict = worker_filter::admit(from, message, &self.cluster, &self.deregistrations, now);
-        let reason =
-            "a worker may write only its own description and the statuses of its own tasks, with a correct clock";
-        self.cluster.store.report_refused(from, verdict.refused_records, reason, now.mono);
+        let verdict =
+            worker_filter::admit(from, message, &self.cluster, &self.deregistrations, now);
+        let reason = "a worker may write only its own description and the statuses of its own tasks, with a correct clock";
+        self.cluster
+            .store
+            .report_refused(from, verdict.refused_records, reason, now.mono);
         if let Some(message) = verdict.message {
             self.dispatch(from, message, now);
         }
@@ -443,11 +564,14 @@ impl Core {
             return;
         }
         if !self.cluster.accept_removal_record(from, bytes) {
-            return self.outbox.warn(format!("ignored an invalid removal record from node {from}"));
+            return self.outbox.warn(format!(
+                "ignored an invalid removal record from node {from}"
+            ));
         }
         if !self.cluster.members.is_removed(self.cluster.me()) {
             // The store accepts the records of a log only in order, so it cannot hold this one.
-            self.outbox.persist(vec![disk::put(disk::MEMBERSHIP_ENDED, &true)]);
+            self.outbox
+                .persist(vec![disk::put(disk::MEMBERSHIP_ENDED, &true)]);
             self.end_membership(now);
         }
     }
@@ -462,17 +586,39 @@ impl Core {
     }
 
     fn dispatch(&mut self, from: NodeId, message: Message, now: Now) {
-        let (is_worker, is_from_full_node) = (self.cluster.is_worker(self.cluster.me()), !self.cluster.is_worker(from));
-        let Self { cluster, outbox, .. } = self;
+        let (is_worker, is_from_full_node) = (
+            self.cluster.is_worker(self.cluster.me()),
+            !self.cluster.is_worker(from),
+        );
+        let Self {
+            cluster, outbox, ..
+        } = self;
         let (store, detector) = (&mut cluster.store, &mut cluster.members.detector);
         match message {
             Message::Gossip(packet) => detector.handle_gossip(from, &packet, now.mono),
-            Message::Members { members, reply_requested } => {
-                detector.handle_members(from, members, reply_requested, now.mono)
+            Message::Members {
+                members,
+                reply_requested,
+            } => detector.handle_members(from, members, reply_requested, now.mono),
+            Message::MemberHashes { buckets } => {
+                detector.handle_members_hash(from, &buckets, now.mono)
             }
-            Message::MemberHashes { buckets } => detector.handle_members_hash(from, &buckets, now.mono),
-            Message::MemberBuckets { bucket_count, buckets, members, reply_requested: reply } => {
-                detector.handle_members_part(from, MembersPart { bucket_count, buckets, members, reply }, now.mono);
+            Message::MemberBuckets {
+                bucket_count,
+                buckets,
+                members,
+                reply_requested: reply,
+            } => {
+                detector.handle_members_part(
+                    from,
+                    MembersPart {
+                        bucket_count,
+                        buckets,
+                        members,
+                        reply,
+                    },
+                    now.mono,
+                );
             }
             Message::Leaving => detector.handle_leaving(from, now.mono),
             Message::CompareHash { hash } => store.handle_compare_hash(from, hash, now.mono),
@@ -483,18 +629,53 @@ impl Core {
                     self.housekeeping.orphans.mark_in_sync(cluster, now.mono);
                 }
             }
-            Message::HashMismatch { buckets } => store.handle_hash_mismatch(from, &buckets, now.mono),
+            Message::HashMismatch { buckets } => {
+                store.handle_hash_mismatch(from, &buckets, now.mono)
+            }
             // A new leader that has missed this node's demotion would take its logs for all records.
             Message::DeltaRequest { nonce: 1.., .. } if is_worker => {}
-            Message::DeltaRequest { nonce, scope, versions, is_reverse } => {
-                store.handle_delta_request(from, nonce, scope.clone(), &versions, is_reverse, now.mono);
+            Message::DeltaRequest {
+                nonce,
+                scope,
+                versions,
+                is_reverse,
+            } => {
+                store.handle_delta_request(
+                    from,
+                    nonce,
+                    scope.clone(),
+                    &versions,
+                    is_reverse,
+                    now.mono,
+                );
                 if is_worker && is_from_full_node {
-                    self.resync.compare(&scope, &versions, cluster, &mut self.rng, now.mono);
+                    self.resync
+                        .compare(&scope, &versions, cluster, &mut self.rng, now.mono);
                 }
             }
-            Message::Delta { nonce, scope, base, mut records, mut up_to, has_more } => {
-                replication::drop_forged_records(from, &mut records, Some(&mut up_to), cluster, outbox);
-                let page = Delta { nonce, scope, base, records, up_to, has_more };
+            Message::Delta {
+                nonce,
+                scope,
+                base,
+                mut records,
+                mut up_to,
+                has_more,
+            } => {
+                replication::drop_forged_records(
+                    from,
+                    &mut records,
+                    Some(&mut up_to),
+                    cluster,
+                    outbox,
+                );
+                let page = Delta {
+                    nonce,
+                    scope,
+                    base,
+                    records,
+                    up_to,
+                    has_more,
+                };
                 if cluster.store.is_snapshot(from, nonce) {
                     return self.resync.handle_page(from, page, cluster, outbox, now);
                 }
@@ -506,20 +687,25 @@ impl Core {
                     self.is_synchronized = true;
                     self.leader.delta_merged(from, nonce);
                     if let Some((scope, versions)) = remote {
-                        self.resync.compare(&scope, &versions, cluster, &mut self.rng, now.mono);
+                        self.resync
+                            .compare(&scope, &versions, cluster, &mut self.rng, now.mono);
                     }
                 }
             }
-            Message::NextPageRequest { nonce, scope, received } => {
-                store.handle_next_page_request(from, nonce, scope, &received)
-            }
+            Message::NextPageRequest {
+                nonce,
+                scope,
+                received,
+            } => store.handle_next_page_request(from, nonce, scope, &received),
             Message::Push { mut records } => {
                 replication::drop_forged_records(from, &mut records, None, cluster, outbox);
                 let fresh = cluster.store.handle_push(from, records, now);
                 self.pusher.queue_relay(fresh, &cluster.members, now.mono);
             }
             Message::PushAck { versions } => store.handle_push_ack(from, &versions),
-            Message::TombstonesCollected { positions } => store.handle_tombstones_collected(&positions),
+            Message::TombstonesCollected { positions } => {
+                store.handle_tombstones_collected(&positions)
+            }
             Message::RoutesAppliedRequest { author, seq } => {
                 self.deregistrations.handle_request(
                     from,
@@ -529,38 +715,59 @@ impl Core {
                     now.mono,
                 );
             }
-            Message::RoutesApplied { author, seq } => {
-                self.deregistrations.handle_confirmation(from, LogId::from_seq(author, seq))
-            }
+            Message::RoutesApplied { author, seq } => self
+                .deregistrations
+                .handle_confirmation(from, LogId::from_seq(author, seq)),
             Message::Lease(message) => cluster.lease.handle(from, message, now.mono),
-            Message::RequestPermits { .. } | Message::CommitRequest { .. } | Message::ClockResponse { .. } => {
+            Message::RequestPermits { .. }
+            | Message::CommitRequest { .. }
+            | Message::ClockResponse { .. } => {
                 if let Some(reply) = self.leader.handle_message(from, message, cluster, now) {
                     self.deliver(from, reply, now);
                 }
             }
-            Message::GrantPermits { number, leadership_id, tasks } => {
-                let grant = PermitGrant { number, leadership_id, tasks };
-                self.permits.handle_grant(from, grant, &mut self.local.worker, outbox, now);
+            Message::GrantPermits {
+                number,
+                leadership_id,
+                tasks,
+            } => {
+                let grant = PermitGrant {
+                    number,
+                    leadership_id,
+                    tasks,
+                };
+                self.permits
+                    .handle_grant(from, grant, &mut self.local.worker, outbox, now);
             }
             Message::Committed(ref version) => {
                 self.audit.handle_committed(version);
-                self.pending_writes.handle_committed(version, (from == cluster.me()).then(|| outbox.last_persist()));
+                self.pending_writes.handle_committed(
+                    version,
+                    (from == cluster.me()).then(|| outbox.last_persist()),
+                );
                 self.leader.handle_message(from, message, cluster, now);
             }
             Message::DataKeyRequest { tasks } => {
                 let keys = cluster.data_keys_for(from, &tasks);
                 if !keys.is_empty() {
-                    cluster.members.send(from, &Message::DataKeys { keys }, outbox);
+                    cluster
+                        .members
+                        .send(from, &Message::DataKeys { keys }, outbox);
                 }
             }
             Message::DataKeys { keys } => {
                 if cluster.is_full_member(from) {
-                    self.local.add_data_keys(keys, &cluster.store, &cluster.specs);
+                    self.local
+                        .add_data_keys(keys, &cluster.store, &cluster.specs);
                 }
             }
             Message::CanaryTraffic(traffic) => self.leader.handle_traffic(from, traffic),
             Message::KeyGrantRequest => cluster.handle_key_grant_request(from, now),
-            Message::ClockRequest => cluster.members.send(from, &Message::ClockResponse { wall: now.wall }, outbox),
+            Message::ClockRequest => {
+                cluster
+                    .members
+                    .send(from, &Message::ClockResponse { wall: now.wall }, outbox)
+            }
         }
     }
 
@@ -568,11 +775,26 @@ impl Core {
         use peer_membership::Output;
         let (members, outbox) = (&mut self.cluster.members, &mut self.outbox);
         match output {
-            Output::Send { to, addr, message, datagram } => {
-                members.send_gossip(Effect::Send { to, addr, datagram, bytes: codec::encode(&message) }, outbox);
+            Output::Send {
+                to,
+                addr,
+                message,
+                datagram,
+            } => {
+                members.send_gossip(
+                    Effect::Send {
+                        to,
+                        addr,
+                        datagram,
+                        bytes: codec::encode(&message),
+                    },
+                    outbox,
+                );
             }
             Output::Changed { node, from, to } => self.on_liveness(node, from, to),
-            Output::NewGeneration(generation) => members.persist_generation(generation, Vec::new(), outbox),
+            Output::NewGeneration(generation) => {
+                members.persist_generation(generation, Vec::new(), outbox)
+            }
             Output::AddrChanged { node, .. } | Output::ReachabilityChanged(node) => {
                 self.routes.node_changed(node, &self.cluster.store);
             }
@@ -595,20 +817,35 @@ impl Core {
             self.outbox.notice(Notice::NodeDown(node));
         }
         // A voter that was unreachable may have missed a write whose client is still waiting.
-        if to == Liveness::Alive && self.pending_writes.awaited_voters(&self.cluster).any(|voter| voter == node) {
+        if to == Liveness::Alive
+            && self
+                .pending_writes
+                .awaited_voters(&self.cluster)
+                .any(|voter| voter == node)
+        {
             self.cluster.store.start_anti_entropy(node);
         }
     }
 
     fn on_lease(&mut self, output: peer_lease::Output, now: Now) {
         use peer_lease::Output;
-        let ClusterState { store, members, lease, .. } = &mut self.cluster;
+        let ClusterState {
+            store,
+            members,
+            lease,
+            ..
+        } = &mut self.cluster;
         match output {
-            Output::Persist(durable) => self.outbox.persist_lease(vec![disk::put(disk::LEASE, &durable)]),
-            Output::Send { to, message } => members.send_lease(to, message, &mut self.outbox, now.mono),
+            Output::Persist(durable) => self
+                .outbox
+                .persist_lease(vec![disk::put(disk::LEASE, &durable)]),
+            Output::Send { to, message } => {
+                members.send_lease(to, message, &mut self.outbox, now.mono)
+            }
             Output::Acquired(term) => {
                 self.changes.lease_changed();
-                self.leader.start(term, store, members, &mut self.rng, &mut self.outbox, now);
+                self.leader
+                    .start(term, store, members, &mut self.rng, &mut self.outbox, now);
             }
             Output::Lost(term) => {
                 self.changes.lease_changed();
@@ -621,11 +858,17 @@ impl Core {
     fn on_voter_set_committed(&mut self, voter_set: VoterSet, now: Now) {
         let ClusterState { store, lease, .. } = &mut self.cluster;
         self.changes.lease_changed();
-        self.outbox.notice(Notice::VoterSetChanged { voters: voter_set.voters.iter().copied().collect() });
+        self.outbox.notice(Notice::VoterSetChanged {
+            voters: voter_set.voters.iter().copied().collect(),
+        });
         store.set_voters(voter_set.voters.clone());
         self.leader.reset_baseline(store, lease);
         if let Some(term) = lease.held_term(now.mono) {
-            store.write(vec![(Key::VoterSet, Some(Value::VoterSet(voter_set)))], term, now);
+            store.write(
+                vec![(Key::VoterSet, Some(Value::VoterSet(voter_set)))],
+                term,
+                now,
+            );
             // The next change of the voter set waits for these voters. Anti-entropy must start
             // after the write, which changes the version vector that is compared.
             for voter in self.leader.lagging_voters(&self.cluster) {
@@ -641,11 +884,23 @@ impl Core {
             Output::Status(status) => self.local.queue_status(status),
             Output::AddressChanged(task) => self.routes.address_changed(task, &self.cluster.store),
             Output::Deregister(task) => self.deregister(task, now),
-            Output::AwaitDrained { task, deregistered_everywhere } => {
-                self.outbox.push_now(Effect::AwaitDrained { task, deregistered_everywhere });
+            Output::AwaitDrained {
+                task,
+                deregistered_everywhere,
+            } => {
+                self.outbox.push_now(Effect::AwaitDrained {
+                    task,
+                    deregistered_everywhere,
+                });
             }
             Output::EngineState { state, info } => {
-                self.description.set_engine_state(state, info, &mut self.cluster.store, &mut self.outbox, now);
+                self.description.set_engine_state(
+                    state,
+                    info,
+                    &mut self.cluster.store,
+                    &mut self.outbox,
+                    now,
+                );
             }
         }
     }
@@ -654,11 +909,16 @@ impl Core {
         let ClusterState { store, members, .. } = &self.cluster;
         // Without a record, other nodes have nothing to confirm, so draining starts immediately.
         let Some(record) = store.record(&Key::Task(task)) else {
-            return self.local.worker.handle_deregistered(task, limits::DRAIN_GRACE, now);
+            return self
+                .local
+                .worker
+                .handle_deregistered(task, limits::DRAIN_GRACE, now);
         };
         // Publish the table without the task now, so that its version covers the change.
-        self.routes.publish(&self.cluster, &self.local.worker, &mut self.outbox);
-        self.deregistrations.start(task, record, self.routes.version(), members, now);
+        self.routes
+            .publish(&self.cluster, &self.local.worker, &mut self.outbox);
+        self.deregistrations
+            .start(task, record, self.routes.version(), members, now);
     }
 
     /// Continues a drain after the connections to a task's published ports have ended.
@@ -667,7 +927,8 @@ impl Core {
         if addresses.is_empty() {
             self.local.worker.handle_drained(task, now);
         } else {
-            self.outbox.push_now(Effect::AwaitNetworkDrained { task, addresses });
+            self.outbox
+                .push_now(Effect::AwaitNetworkDrained { task, addresses });
         }
     }
 
@@ -675,9 +936,17 @@ impl Core {
         match event {
             NetworkEvent::Applied { version } => self.routes.mark_network_applied(version),
             NetworkEvent::Drained { task } => self.local.worker.handle_drained(task, now),
-            NetworkEvent::Unreachable(nodes) => self.routes.set_unreachable(nodes, &self.cluster, &mut self.outbox),
-            NetworkEvent::Routes(routes) => self.description.set_routes(routes, &mut self.cluster.store, now),
-            NetworkEvent::Failure(failure) => self.routes.set_network_failure(failure, &mut self.outbox),
+            NetworkEvent::Unreachable(nodes) => {
+                self.routes
+                    .set_unreachable(nodes, &self.cluster, &mut self.outbox)
+            }
+            NetworkEvent::Routes(routes) => {
+                self.description
+                    .set_routes(routes, &mut self.cluster.store, now)
+            }
+            NetworkEvent::Failure(failure) => {
+                self.routes.set_network_failure(failure, &mut self.outbox)
+            }
         }
     }
 
@@ -685,25 +954,38 @@ impl Core {
         use peer_store::Output;
         match output {
             Output::Persist(writes) => drop(self.outbox.persist(writes)),
-            Output::Send { to, message } => self.cluster.members.send(to, &message, &mut self.outbox),
+            Output::Send { to, message } => {
+                self.cluster.members.send(to, &message, &mut self.outbox)
+            }
             Output::Push(records) => self.pusher.push(records, &self.cluster, &mut self.outbox),
             Output::Changed(key) => self.on_record_changed(key, now),
-            Output::DiskRollback { local_number, peer_number } => {
+            Output::DiskRollback {
+                local_number,
+                peer_number,
+            } => {
                 self.outbox.warn(format!(
                     "this node's disk was restored to an earlier state: it has {local_number} of the {peer_number} writes of an earlier run; the node will not vote until it has recovered its promises from the other voters"
                 ));
                 self.cluster.lease.on_disk_restored(now.mono);
             }
             // The leader repeats its own changes if they are still needed.
-            Output::WritesLost { record, writes } if record.is_automatic() && writes == [record.write_id()] => {}
+            Output::WritesLost { record, writes }
+                if record.is_automatic() && writes == [record.write_id()] => {}
             Output::WritesLost { record, writes } => {
-                let ClusterState { store, conflicts, .. } = &mut self.cluster;
-                for write in writes.into_iter().filter(|write| !self.pending_writes.informs_client_of(*write)) {
+                let ClusterState {
+                    store, conflicts, ..
+                } = &mut self.cluster;
+                for write in writes
+                    .into_iter()
+                    .filter(|write| !self.pending_writes.informs_client_of(*write))
+                {
                     conflicts.report(&record, write, store, &mut self.outbox, now.mono);
                 }
             }
             Output::Rejected { author, reason } => {
-                self.outbox.warn(format!("rejected a record written by node {author}: {reason}"));
+                self.outbox.warn(format!(
+                    "rejected a record written by node {author}: {reason}"
+                ));
             }
         }
     }
@@ -719,29 +1001,50 @@ impl Core {
         if self.cluster.keys.depends_on(&key) {
             self.refresh_keys();
         }
-        let ClusterState { store, specs, members, lease, conflicts, .. } = &mut self.cluster;
+        let ClusterState {
+            store,
+            specs,
+            members,
+            lease,
+            conflicts,
+            ..
+        } = &mut self.cluster;
         self.changes.record_changed(&key);
         self.leader.record_changed(&key);
         self.local.record_changed(&key, store);
         self.routes.record_changed(&key, store);
         self.roster.record_changed(&key);
-        if let Some(record) = store.record(&key).filter(|record| record.stamp.term != Term::ZERO) {
+        if let Some(record) = store
+            .record(&key)
+            .filter(|record| record.stamp.term != Term::ZERO)
+        {
             lease.observe_term(record.stamp.term, now.mono);
         }
-        if let Some(record) = store.record(&key).filter(|record| !record.lineage.is_empty()) {
+        if let Some(record) = store
+            .record(&key)
+            .filter(|record| !record.lineage.is_empty())
+        {
             conflicts.record_changed(record, &mut self.outbox);
         }
         match key {
-            Key::Revision(service, revision) => specs.revision_changed(service, revision, store, &mut self.outbox),
+            Key::Revision(service, revision) => {
+                specs.revision_changed(service, revision, store, &mut self.outbox)
+            }
             // Overwrite any stale or forged version.
-            Key::NodeDescription(node) if node == members.me() => self.description.write(store, now),
+            Key::NodeDescription(node) if node == members.me() => {
+                self.description.write(store, now)
+            }
             // After a disk rollback, a record of an earlier generation may arrive.
-            Key::Attachments(node) if node == members.me() => self.description.write_attachments(store, now),
+            Key::Attachments(node) if node == members.me() => {
+                self.description.write_attachments(store, now)
+            }
             Key::NodeSpec(node) if store.node_spec(node).removed => self.remove_node(node, now),
             // The removal records of the listed nodes may have been collected.
             Key::RemovedNodes(_) => {
                 if let Some(Value::RemovedNodes(nodes)) = store.get(&key).cloned() {
-                    nodes.into_iter().for_each(|node| self.remove_node(node, now));
+                    nodes
+                        .into_iter()
+                        .for_each(|node| self.remove_node(node, now));
                 }
             }
             Key::Admission(node) => self.update_role(node, now),

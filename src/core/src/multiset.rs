@@ -22,7 +22,11 @@ impl<T: Ord> Multiset<T> {
             Entry::Vacant(_) => return false,
             Entry::Occupied(entry) if !is_added && *entry.get() == 1 => _ = entry.remove(),
             Entry::Occupied(mut entry) => {
-                *entry.get_mut() = if is_added { entry.get() + 1 } else { entry.get() - 1 };
+                *entry.get_mut() = if is_added {
+                    entry.get() + 1
+                } else {
+                    entry.get() - 1
+                };
                 return false;
             }
         }

@@ -67,7 +67,11 @@ impl Outbox {
             self.merge_outstanding();
         } else {
             self.outstanding.push_back((id, writes.clone()));
-            self.ready.push_back(Effect::Persist { id, writes, is_retry: false });
+            self.ready.push_back(Effect::Persist {
+                id,
+                writes,
+                is_retry: false,
+            });
         }
         id
     }
@@ -88,7 +92,9 @@ impl Outbox {
     /// if the disk has failed or stalled, so that another voter takes over (rule R9).
     pub fn push_renewal(&mut self, output: GatedOutput, now: MonoTime) {
         let unfinished = self.watched_write.filter(|(id, _)| !self.is_durable(*id));
-        let (_, since) = *self.watched_write.insert(unfinished.unwrap_or((self.last_persist(), now)));
+        let (_, since) = *self
+            .watched_write
+            .insert(unfinished.unwrap_or((self.last_persist(), now)));
         // After a restart, the first write must be durable. It contains the new generation.
         let is_lease_durable = self.is_durable(self.lease_persist.unwrap_or(PersistId(1)));
         if self.disk_error.is_some() || now.since(since) >= STALL_TIMEOUT || !is_lease_durable {
@@ -120,8 +126,14 @@ impl Outbox {
     /// pulls and the creation of a task's first container wait for the disk.
     fn bypasses_failing_disk(effect: &Effect) -> bool {
         match effect {
-            Effect::Engine { operation: EngineOp::Create(plan), .. } => plan.attempt > 0,
-            Effect::Engine { operation: EngineOp::Pull { .. }, .. } => false,
+            Effect::Engine {
+                operation: EngineOp::Create(plan),
+                ..
+            } => plan.attempt > 0,
+            Effect::Engine {
+                operation: EngineOp::Pull { .. },
+                ..
+            } => false,
             Effect::Engine { .. } | Effect::Stopped => true,
             _ => false,
         }
@@ -129,10 +141,12 @@ impl Outbox {
 
     /// Queues an output that waits for all writes issued so far.
     pub fn enqueue(&mut self, output: GatedOutput) {
-        let is_open = (self.outstanding.is_empty() && self.gated.is_empty()) || is_injected(Bug::AckBeforeFsync);
+        let is_open = (self.outstanding.is_empty() && self.gated.is_empty())
+            || is_injected(Bug::AckBeforeFsync);
         match output {
             GatedOutput::Effect(effect)
-                if is_open || (self.disk_error.is_some() && Self::bypasses_failing_disk(&effect)) =>
+                if is_open
+                    || (self.disk_error.is_some() && Self::bypasses_failing_disk(&effect)) =>
             {
                 self.ready.push_back(effect)
             }
@@ -140,8 +154,12 @@ impl Outbox {
         }
         if self.gated.len() > MAX_GATED_EFFECTS {
             // Bans and roster entries are never repeated.
-            let is_droppable =
-                |(_, output): &(_, _)| !matches!(output, GatedOutput::Effect(Effect::Ban(_) | Effect::Roster(_)));
+            let is_droppable = |(_, output): &(_, _)| {
+                !matches!(
+                    output,
+                    GatedOutput::Effect(Effect::Ban(_) | Effect::Roster(_))
+                )
+            };
             let oldest = self.gated.iter().position(is_droppable);
             self.gated.remove(oldest.unwrap_or_default());
         }
@@ -150,7 +168,9 @@ impl Outbox {
     /// Returns true if the write is durable. A failed write counts as durable once its retry is
     /// durable.
     pub fn is_durable(&self, id: PersistId) -> bool {
-        self.outstanding.front().is_none_or(|(oldest, _)| id < *oldest)
+        self.outstanding
+            .front()
+            .is_none_or(|(oldest, _)| id < *oldest)
     }
 
     /// Returns the id of the most recent write.
@@ -171,7 +191,11 @@ impl Outbox {
     /// Records that a write is durable. The driver reports in order, so all earlier writes are too.
     pub fn persisted(&mut self, id: PersistId) {
         if !self.is_replaced_by_retry(id) {
-            while self.outstanding.pop_front_if(|(oldest, _)| *oldest <= id).is_some() {}
+            while self
+                .outstanding
+                .pop_front_if(|(oldest, _)| *oldest <= id)
+                .is_some()
+            {}
             self.disk_error = None;
         }
     }
@@ -184,7 +208,9 @@ impl Outbox {
         (self.disk_error, self.retry_at) = (Some(reason), Some(now + RETRY_AFTER));
         for (waits_for, output) in std::mem::take(&mut self.gated) {
             match output {
-                GatedOutput::Effect(effect) if Self::bypasses_failing_disk(&effect) => self.ready.push_back(effect),
+                GatedOutput::Effect(effect) if Self::bypasses_failing_disk(&effect) => {
+                    self.ready.push_back(effect)
+                }
                 output => self.gated.push_back((waits_for, output)),
             }
         }
@@ -197,9 +223,16 @@ impl Outbox {
     /// Merges the outstanding writes into one. It keeps only the last write of each key, so it does
     /// not keep growing while the disk is full.
     fn merge_outstanding(&mut self) {
-        let Some(&(oldest, _)) = self.outstanding.front() else { return };
-        let merged: BTreeMap<_, _> = self.outstanding.drain(..).flat_map(|(_, writes)| writes).collect();
-        self.outstanding.push_back((oldest, merged.into_iter().collect()));
+        let Some(&(oldest, _)) = self.outstanding.front() else {
+            return;
+        };
+        let merged: BTreeMap<_, _> = self
+            .outstanding
+            .drain(..)
+            .flat_map(|(_, writes)| writes)
+            .collect();
+        self.outstanding
+            .push_back((oldest, merged.into_iter().collect()));
     }
 
     /// Returns the time of the scheduled retry.
@@ -213,8 +246,16 @@ impl Outbox {
             self.merge_outstanding();
             self.last_id += 1;
             self.retry_id = self.last_id;
-            let writes = self.outstanding.front().map(|(_, writes)| writes.clone()).unwrap_or_default();
-            self.ready.push_back(Effect::Persist { id: self.last_persist(), writes, is_retry: true });
+            let writes = self
+                .outstanding
+                .front()
+                .map(|(_, writes)| writes.clone())
+                .unwrap_or_default();
+            self.ready.push_back(Effect::Persist {
+                id: self.last_persist(),
+                writes,
+                is_retry: true,
+            });
         }
     }
 
@@ -223,8 +264,9 @@ impl Outbox {
     pub fn release(&mut self) -> Vec<LeaseMessage> {
         let mut to_self = Vec::new();
         let lowest = self.outstanding.front().map(|(id, _)| *id);
-        while let Some((_, output)) =
-            self.gated.pop_front_if(|(waits_for, _)| lowest.is_none_or(|lowest| *waits_for < lowest))
+        while let Some((_, output)) = self
+            .gated
+            .pop_front_if(|(waits_for, _)| lowest.is_none_or(|lowest| *waits_for < lowest))
         {
             match output {
                 GatedOutput::Effect(effect) => self.ready.push_back(effect),
@@ -256,8 +298,17 @@ mod tests {
         outbox.release();
         std::iter::from_fn(|| outbox.poll())
             .map(|effect| match effect {
-                Effect::Persist { id, writes, is_retry } => {
-                    format!("persist {} ({}){}", id.0, writes.len(), if is_retry { " again" } else { "" })
+                Effect::Persist {
+                    id,
+                    writes,
+                    is_retry,
+                } => {
+                    format!(
+                        "persist {} ({}){}",
+                        id.0,
+                        writes.len(),
+                        if is_retry { " again" } else { "" }
+                    )
                 }
                 Effect::Notice(Notice::Warning(text)) => text,
                 other => format!("{other:?}"),
@@ -278,7 +329,10 @@ mod tests {
         outbox.push_now(effect(3));
         let second = outbox.persist(write());
         outbox.push(effect(4));
-        assert_eq!(drain(&mut outbox), ["1", "persist 1 (1)", "3", "persist 2 (1)"]);
+        assert_eq!(
+            drain(&mut outbox),
+            ["1", "persist 1 (1)", "3", "persist 2 (1)"]
+        );
         outbox.persisted(first);
         assert_eq!(drain(&mut outbox), ["2"]);
         assert!(outbox.is_durable(first) && !outbox.is_durable(second));
@@ -290,7 +344,10 @@ mod tests {
     fn renewal_overtakes_other_writes_until_disk_stalls() {
         let mut outbox = Outbox::default();
         let renew = |outbox: &mut Outbox, n: u32| {
-            outbox.push_renewal(GatedOutput::Effect(effect(n)), MonoTime(u64::from(n) * 1_250_000));
+            outbox.push_renewal(
+                GatedOutput::Effect(effect(n)),
+                MonoTime(u64::from(n) * 1_250_000),
+            );
             drain(outbox)
         };
         outbox.persist_lease(write());
@@ -308,13 +365,22 @@ mod tests {
     /// Regression: on a full disk, containers were not restarted and the agent did not exit.
     #[test]
     fn container_start_and_shutdown_bypass_failing_disk() {
-        let start = || Effect::Engine { op: OpId(1), operation: EngineOp::Start { name: "web.1".into() } };
+        let start = || Effect::Engine {
+            op: OpId(1),
+            operation: EngineOp::Start {
+                name: "web.1".into(),
+            },
+        };
         let is_start = |effect: &Effect| matches!(effect, Effect::Engine { .. });
         let mut outbox = Outbox::default();
         let first = outbox.persist(write());
         outbox.push(start());
         outbox.push(effect(1));
-        assert_eq!(drain(&mut outbox), ["persist 1 (1)"], "with a healthy disk, the start waits for the write");
+        assert_eq!(
+            drain(&mut outbox),
+            ["persist 1 (1)"],
+            "with a healthy disk, the start waits for the write"
+        );
         outbox.persist_failed(first, "disk full".into(), MonoTime(0));
         assert!(outbox.poll().is_some_and(|effect| is_start(&effect)));
         outbox.push(start());
@@ -348,12 +414,22 @@ mod tests {
         outbox.persist(write());
         outbox.push(effect(3));
         assert_eq!(outbox.disk_error(), Some("disk full"));
-        assert!(!outbox.is_durable(first) && !outbox.is_durable(second), "both are merged into the retry");
+        assert!(
+            !outbox.is_durable(first) && !outbox.is_durable(second),
+            "both are merged into the retry"
+        );
         assert_eq!(drain(&mut outbox), Vec::<String>::new());
         outbox.handle_deadline(MonoTime(2_000_000));
-        assert_eq!(drain(&mut outbox), ["persist 4 (2) again"], "only the last write of each key is retried");
+        assert_eq!(
+            drain(&mut outbox),
+            ["persist 4 (2) again"],
+            "only the last write of each key is retried"
+        );
         outbox.persist_failed(second, "late report".into(), MonoTime(2_000_000));
-        assert_eq!((outbox.deadline(), outbox.disk_error()), (None, Some("disk full")));
+        assert_eq!(
+            (outbox.deadline(), outbox.disk_error()),
+            (None, Some("disk full"))
+        );
         outbox.persisted(PersistId(4));
         assert_eq!(drain(&mut outbox), ["1", "2", "3"]);
         assert!(outbox.is_durable(second));

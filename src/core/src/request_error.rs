@@ -172,7 +172,9 @@ pub enum RequestError {
     #[error("can't remove member from the raft: this would result in a loss of quorum")]
     DemotionLosesQuorum,
     /// Only the sole voter itself can end its lease and pass on all of its writes.
-    #[error("node {hostname} is the only voter, so only it can hand over the cluster: run this command on {hostname}")]
+    #[error(
+        "node {hostname} is the only voter, so only it can hand over the cluster: run this command on {hostname}"
+    )]
     DemotesSoleVoter {
         /// The voter's hostname.
         hostname: String,
@@ -199,7 +201,9 @@ pub enum RequestError {
     )]
     NoIngress,
     /// Docker does not accept this name for a volume.
-    #[error("invalid volume name: expected at most {MAX_VOLUME_NAME_BYTES} letters, digits and _ . -")]
+    #[error(
+        "invalid volume name: expected at most {MAX_VOLUME_NAME_BYTES} letters, digits and _ . -"
+    )]
     InvalidVolumeName,
     /// Another operation holds the volume.
     #[error("volume {name} is being {} through node {hostname}: wait for that to finish", .purpose.participle())]
@@ -286,12 +290,18 @@ pub enum RequestError {
 impl RequestError {
     /// Returns the error for a missing object. `name` is its name or id.
     pub fn not_found(kind: impl Into<ResourceKind>, name: impl ToString) -> Self {
-        Self::NotFound(ResourceRef { kind: kind.into(), name: name.to_string() })
+        Self::NotFound(ResourceRef {
+            kind: kind.into(),
+            name: name.to_string(),
+        })
     }
 
     /// Returns the error for a duplicate name.
     pub fn already_exists(kind: impl Into<ResourceKind>, name: &str) -> Self {
-        Self::AlreadyExists(ResourceRef { kind: kind.into(), name: name.to_owned() })
+        Self::AlreadyExists(ResourceRef {
+            kind: kind.into(),
+            name: name.to_owned(),
+        })
     }
 
     /// Returns the error for the field of a service spec at the JSON path `field`.
@@ -379,7 +389,11 @@ impl RequestError {
 /// Returns the text before the name in an "already exists" error. Docker adds this text only for
 /// networks.
 fn name_prefix(kind: &ResourceKind) -> &'static str {
-    if *kind == ResourceKind::Network { "with name " } else { "" }
+    if *kind == ResourceKind::Network {
+        "with name "
+    } else {
+        ""
+    }
 }
 
 fn references_field(kind: ObjectKind) -> &'static str {

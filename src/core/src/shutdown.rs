@@ -49,10 +49,13 @@ impl Shutdown {
         outbox: &mut Outbox,
         now: MonoTime,
     ) {
-        let Some(deadline) = self.deadline else { return };
+        let Some(deadline) = self.deadline else {
+            return;
+        };
         // A node that accepted its own removal must replicate that write before it exits, because
         // no other node has it.
-        let removal_complete = members.is_removed(members.me()) && local.worker.is_idle() && !pending_writes;
+        let removal_complete =
+            members.is_removed(members.me()) && local.worker.is_idle() && !pending_writes;
         if deadline <= now || (removal_complete && outbox.is_durable(outbox.last_persist())) {
             self.deadline = None;
             outbox.push(Effect::Stopped);

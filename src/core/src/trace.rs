@@ -116,8 +116,16 @@ impl TraceRecorder {
     /// [`inspect::PersistedState::lease`].
     pub fn boot(&mut self, core: &Core, promised: Term, now: Now) -> TraceEntry {
         let description = core.description.get();
-        let boot = TraceEvent::Boot { node: description.id, hostname: description.hostname.clone(), promised };
-        let mut entry = TraceEntry { at: now.mono.0, wall: now.wall, events: vec![boot] };
+        let boot = TraceEvent::Boot {
+            node: description.id,
+            hostname: description.hostname.clone(),
+            promised,
+        };
+        let mut entry = TraceEntry {
+            at: now.mono.0,
+            wall: now.wall,
+            events: vec![boot],
+        };
         self.diff_records(core, &mut entry.events);
         entry
     }
@@ -131,30 +139,54 @@ impl TraceRecorder {
         }
         self.diff_lease(core, now.mono, &mut events);
         self.diff_routes(core, &mut events);
-        (!events.is_empty()).then_some(TraceEntry { at: now.mono.0, wall: now.wall, events })
+        (!events.is_empty()).then_some(TraceEntry {
+            at: now.mono.0,
+            wall: now.wall,
+            events,
+        })
     }
 
     /// Returns the entry for an effect, if invariant checkers need one.
     pub fn on_effect(&mut self, effect: &Effect, now: Now) -> Option<TraceEntry> {
         let event = match effect {
             Effect::Publish { version, table } => {
-                let tasks =
-                    table.ports.values().flat_map(|backends| backends.iter()).map(|backend| backend.task).collect();
+                let tasks = table
+                    .ports
+                    .values()
+                    .flat_map(|backends| backends.iter())
+                    .map(|backend| backend.task)
+                    .collect();
                 self.tables.insert(*version, tasks);
                 return None;
             }
-            Effect::Send { to, bytes, .. } => TraceEvent::Promised { ballot: inspect::promise_in(*to, bytes)? },
-            Effect::Engine { operation: EngineOp::Stop { name, .. } | EngineOp::Remove { name }, .. } => {
-                TraceEvent::StopRequested { task: task_of(name)? }
-            }
-            Effect::Reply { reply: Ok(receipt), .. } => {
+            Effect::Send { to, bytes, .. } => TraceEvent::Promised {
+                ballot: inspect::promise_in(*to, bytes)?,
+            },
+            Effect::Engine {
+                operation: EngineOp::Stop { name, .. } | EngineOp::Remove { name },
+                ..
+            } => TraceEvent::StopRequested {
+                task: task_of(name)?,
+            },
+            Effect::Reply {
+                reply: Ok(receipt), ..
+            } => {
                 let pending = receipt.pending().is_some();
-                TraceEvent::WriteAccepted { index: receipt.index, pending }
+                TraceEvent::WriteAccepted {
+                    index: receipt.index,
+                    pending,
+                }
             }
-            Effect::Notice(Notice::WriteConflict { index, .. }) => TraceEvent::WriteConflict { index: *index },
+            Effect::Notice(Notice::WriteConflict { index, .. }) => {
+                TraceEvent::WriteConflict { index: *index }
+            }
             _ => return None,
         };
-        Some(TraceEntry { at: now.mono.0, wall: now.wall, events: vec![event] })
+        Some(TraceEntry {
+            at: now.mono.0,
+            wall: now.wall,
+            events: vec![event],
+        })
     }
 
     fn diff_records(&mut self, core: &Core, events: &mut Vec<TraceEvent>) {
@@ -182,7 +214,10 @@ impl TraceRecorder {
             return;
         }
         match (self.held_lease, held_lease) {
-            (_, Some((term, until))) => events.push(TraceEvent::LeaseHeld { term, until: until.0 }),
+            (_, Some((term, until))) => events.push(TraceEvent::LeaseHeld {
+                term,
+                until: until.0,
+            }),
             (Some((term, _)), None) => events.push(TraceEvent::LeaseLost { term }),
             (None, None) => {}
         }
@@ -200,7 +235,9 @@ impl TraceRecorder {
             && *tasks != self.routed
         {
             self.routed.clone_from(tasks);
-            events.push(TraceEvent::RoutesApplied { tasks: tasks.clone() });
+            events.push(TraceEvent::RoutesApplied {
+                tasks: tasks.clone(),
+            });
         }
     }
 }
@@ -210,13 +247,21 @@ fn redacted_record(record: &Record) -> TraceEvent {
         Some(Value::UnlockKey(_) | Value::MinProtocol(())) => None,
         Some(Value::Cluster(_) | Value::Object(_) | Value::Unknown(_)) | None => None,
         Some(Value::ClusterKey(_) | Value::KeyGrant(_) | Value::MetricsToken(_)) => None,
-        Some(Value::Revision(revision)) => {
-            Some(Value::Revision(Revision { env: None, registry_auth: None, ..revision.clone() }))
-        }
+        Some(Value::Revision(revision)) => Some(Value::Revision(Revision {
+            env: None,
+            registry_auth: None,
+            ..revision.clone()
+        })),
         Some(value) => Some(value.clone()),
     };
     let (key, tombstone) = (record.key.clone(), record.value.is_none());
-    TraceEvent::Record { key, stamp: record.stamp, write: record.write_id(), tombstone, value: value.map(Box::new) }
+    TraceEvent::Record {
+        key,
+        stamp: record.stamp,
+        write: record.write_id(),
+        tombstone,
+        value: value.map(Box::new),
+    }
 }
 
 /// Extracts the task id from a container name. The id's position varies, because a service name may
@@ -241,7 +286,10 @@ mod tests {
     #[test]
     fn trace_omits_secrets() {
         let service = peer_model::ids::ServiceId::from_u128(1);
-        let id = RevisionId { hlc: Hlc(1), author: NodeId::from_u128(2) };
+        let id = RevisionId {
+            hlc: Hlc(1),
+            author: NodeId::from_u128(2),
+        };
         let revision = Revision {
             service,
             service_public_id: service.public(WallTime(0)),
@@ -253,10 +301,15 @@ mod tests {
             created: WallTime(0),
         };
         let settings = peer_model::record::ClusterSettings::new(WallTime(0));
-        let stamp = Stamp { term: Term::ZERO, hlc: Hlc(1), author: NodeId::from_u128(2) };
-        for (key, value) in
-            [(Key::Revision(service, id), Value::Revision(revision)), (Key::Cluster, Value::Cluster(settings))]
-        {
+        let stamp = Stamp {
+            term: Term::ZERO,
+            hlc: Hlc(1),
+            author: NodeId::from_u128(2),
+        };
+        for (key, value) in [
+            (Key::Revision(service, id), Value::Revision(revision)),
+            (Key::Cluster, Value::Cluster(settings)),
+        ] {
             let event = redacted_record(&Record {
                 key,
                 value: Some(value),
@@ -266,7 +319,10 @@ mod tests {
                 lineage: Default::default(),
             });
             let text = serde_json::to_string(&event).unwrap();
-            assert!(!text.contains("77,77") && !text.contains("a-secret"), "{text}");
+            assert!(
+                !text.contains("77,77") && !text.contains("a-secret"),
+                "{text}"
+            );
             // The event survives a JSON round trip.
             assert_eq!(serde_json::from_str::<TraceEvent>(&text).unwrap(), event);
         }

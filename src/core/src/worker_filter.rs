@@ -64,7 +64,14 @@ pub fn admit(
             refused_records = keep_permitted(from, records, &mut VersionVector::new(), store, now);
             !records.is_empty()
         }
-        Message::Delta { nonce, base, records, up_to, has_more, .. } => {
+        Message::Delta {
+            nonce,
+            base,
+            records,
+            up_to,
+            has_more,
+            ..
+        } => {
             base.retain(|log, _| log.author == from);
             up_to.retain(|log, _| log.author == from);
             refused_records = keep_permitted(from, records, up_to, store, now);
@@ -87,7 +94,9 @@ pub fn admit(
         | Message::HashMismatch { .. }
         | Message::NextPageRequest { .. }
         | Message::RoutesApplied { .. } => true,
-        Message::RoutesAppliedRequest { .. } => deregistrations.requests_of(from) < MAX_ROUTE_REQUESTS,
+        Message::RoutesAppliedRequest { .. } => {
+            deregistrations.requests_of(from) < MAX_ROUTE_REQUESTS
+        }
 
         // Workers carry traffic too. False counts can change a verdict, but nothing else.
         Message::CanaryTraffic(_) => true,
@@ -96,29 +105,60 @@ pub fn admit(
         Message::DataKeyRequest { .. } => true,
         // Listing another node's task, and then omitting it, would release that task's permit.
         Message::RequestPermits { requests, .. } => {
-            requests.retain(|request| store.task(request.task).is_none_or(|task| task.node == Some(from)));
+            requests.retain(|request| {
+                store
+                    .task(request.task)
+                    .is_none_or(|task| task.node == Some(from))
+            });
             true
         }
 
         // A node that has demoted itself releases its lease, and waits for the outcome of that write.
         Message::Lease(LeaseMessage::Release { ballot }) => {
-            ballot.node == from && cluster.lease.granted(now.mono).is_some_and(|(granted, _)| granted == *ballot)
+            ballot.node == from
+                && cluster
+                    .lease
+                    .granted(now.mono)
+                    .is_some_and(|(granted, _)| granted == *ballot)
         }
-        Message::CommitRequest { key: key @ (Key::Admission(_) | Key::NodeSpec(_) | Key::NodeName(_)), after } => {
-            let is_own = [Key::Admission(from), Key::NodeSpec(from), Key::NodeName(from)].contains(key);
-            let is_confirmed = store.record(key).is_some_and(|record| record.is_confirmed() && record.stamp > *after);
+        Message::CommitRequest {
+            key: key @ (Key::Admission(_) | Key::NodeSpec(_) | Key::NodeName(_)),
+            after,
+        } => {
+            let is_own = [
+                Key::Admission(from),
+                Key::NodeSpec(from),
+                Key::NodeName(from),
+            ]
+            .contains(key);
+            let is_confirmed = store
+                .record(key)
+                .is_some_and(|record| record.is_confirmed() && record.stamp > *after);
             // All requests for one key then take one entry in the leader's table.
-            *after = Stamp { term: Term::ZERO, hlc: Hlc(0), author: from };
+            *after = Stamp {
+                term: Term::ZERO,
+                hlc: Hlc(0),
+                author: from,
+            };
             is_own && is_confirmed
         }
         _ => false,
     };
-    Verdict { message: is_allowed.then_some(message), refused_records }
+    Verdict {
+        message: is_allowed.then_some(message),
+        refused_records,
+    }
 }
 
 /// Keeps the records of the worker's own logs, up to the first one in each log that is not
 /// permitted, and lowers `up_to` accordingly. Returns the number of refused records.
-fn keep_permitted(from: NodeId, records: &mut Vec<Record>, up_to: &mut VersionVector, store: &Store, now: Now) -> u64 {
+fn keep_permitted(
+    from: NodeId,
+    records: &mut Vec<Record>,
+    up_to: &mut VersionVector,
+    store: &Store,
+    now: Now,
+) -> u64 {
     let count = records.len();
     // The store would keep a second record at one position, but never replicate it.
     let mut seen = BTreeSet::new();
@@ -128,10 +168,17 @@ fn keep_permitted(from: NodeId, records: &mut Vec<Record>, up_to: &mut VersionVe
     let is_new = |record: &Record| !store.has_writes(from, record.seq);
     let mut first_blocked = VersionVector::new();
     for record in records.iter().filter(|record| is_new(record)) {
-        let permission = if record.stamp.hlc <= latest { permission(record, store) } else { Permission::Denied };
+        let permission = if record.stamp.hlc <= latest {
+            permission(record, store)
+        } else {
+            Permission::Denied
+        };
         if permission != Permission::Granted {
             let (log, number) = record.position();
-            first_blocked.entry(log).and_modify(|first| *first = number.min(*first)).or_insert(number);
+            first_blocked
+                .entry(log)
+                .and_modify(|first| *first = number.min(*first))
+                .or_insert(number);
             refused += u64::from(permission == Permission::Denied);
         }
     }
@@ -146,7 +193,12 @@ fn keep_permitted(from: NodeId, records: &mut Vec<Record>, up_to: &mut VersionVe
     // consecutive numbers are therefore certain to be complete.
     let positions: BTreeSet<_> = records.iter().map(Record::position).collect();
     for (log, last) in up_to {
-        let mut reached = store.version_vector().get(log).copied().unwrap_or(0).min(*last);
+        let mut reached = store
+            .version_vector()
+            .get(log)
+            .copied()
+            .unwrap_or(0)
+            .min(*last);
         while reached < *last && positions.contains(&(*log, reached + 1)) {
             reached += 1;
         }
@@ -169,12 +221,18 @@ pub enum Permission {
 /// Returns whether the record's author may write it as a worker.
 pub fn permission(record: &Record, store: &Store) -> Permission {
     let author = record.stamp.author;
-    let extension_len = record.extension.as_ref().map_or(0, |extension| extension.bytes.len());
+    let extension_len = record
+        .extension
+        .as_ref()
+        .map_or(0, |extension| extension.bytes.len());
     let size = record.value.as_ref().map_or(0, Value::encoded_len) + extension_len;
     if record.stamp.term != Term::ZERO
         || !record.lineage.is_empty()
         || size > MAX_VALUE_BYTES
-        || record.value.as_ref().is_some_and(|value| !record.key.matches_value(value))
+        || record
+            .value
+            .as_ref()
+            .is_some_and(|value| !record.key.matches_value(value))
     {
         return Permission::Denied;
     }
@@ -195,12 +253,26 @@ pub fn permission(record: &Record, store: &Store) -> Permission {
         }
         _ => false,
     };
-    if is_granted { Permission::Granted } else { Permission::Denied }
+    if is_granted {
+        Permission::Granted
+    } else {
+        Permission::Denied
+    }
 }
 
 /// Returns true if the names that clients print in tables are short and have no control characters.
 fn has_printable_names(description: &NodeDescription) -> bool {
-    let NodeDescription { hostname, os, arch, agent_version, engine_version, .. } = description;
-    let is_printable = |name: &&String| name.len() <= MAX_NAME_BYTES && !name.contains(char::is_control);
-    [hostname, os, arch, agent_version, engine_version].iter().all(is_printable)
+    let NodeDescription {
+        hostname,
+        os,
+        arch,
+        agent_version,
+        engine_version,
+        ..
+    } = description;
+    let is_printable =
+        |name: &&String| name.len() <= MAX_NAME_BYTES && !name.contains(char::is_control);
+    [hostname, os, arch, agent_version, engine_version]
+        .iter()
+        .all(is_printable)
 }

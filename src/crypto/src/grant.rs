@@ -36,7 +36,11 @@ impl fmt::Debug for NodeSecrets {
 
 /// Returns the public key of a private X25519 key.
 pub fn encryption_public_key(encryption_key: &[u8; 32]) -> PublicKey {
-    PublicKey(X25519HkdfSha256::sk_to_pk(&private_key(encryption_key)).to_bytes().into())
+    PublicKey(
+        X25519HkdfSha256::sk_to_pk(&private_key(encryption_key))
+            .to_bytes()
+            .into(),
+    )
 }
 
 fn private_key(bytes: &[u8; 32]) -> PrivateKey {
@@ -51,15 +55,27 @@ impl ClusterSecret {
             ChaCha20Poly1305,
             HkdfSha256,
             X25519HkdfSha256,
-        >(&OpModeS::Base, &recipient, INFO, &self.0, &[], rng)
+        >(
+            &OpModeS::Base, &recipient, INFO, &self.0, &[], rng
+        )
         .ok()?;
-        Some(KeyGrant([&encapsulated.to_bytes()[..], &ciphertext].concat()))
+        Some(KeyGrant(
+            [&encapsulated.to_bytes()[..], &ciphertext].concat(),
+        ))
     }
 
     /// Decrypts a grant of the key `id` with the recipient's private key.
-    pub fn from_grant(id: KeyId, grant: &KeyGrant, encryption_key: &[u8; 32]) -> Result<Self, SealError> {
-        let (encapsulated, ciphertext) = grant.0.split_at_checked(ENCAPSULATED_KEY_BYTES).ok_or(SealError::Damaged)?;
-        let encapsulated = Deserializable::from_bytes(encapsulated).map_err(|_| SealError::Damaged)?;
+    pub fn from_grant(
+        id: KeyId,
+        grant: &KeyGrant,
+        encryption_key: &[u8; 32],
+    ) -> Result<Self, SealError> {
+        let (encapsulated, ciphertext) = grant
+            .0
+            .split_at_checked(ENCAPSULATED_KEY_BYTES)
+            .ok_or(SealError::Damaged)?;
+        let encapsulated =
+            Deserializable::from_bytes(encapsulated).map_err(|_| SealError::Damaged)?;
         let plaintext = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
             &OpModeR::Base,
             &private_key(encryption_key),
@@ -68,7 +84,10 @@ impl ClusterSecret {
             ciphertext,
             &[],
         );
-        let key = plaintext.ok().and_then(|bytes| bytes.try_into().ok()).map(Self);
+        let key = plaintext
+            .ok()
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(Self);
         key.filter(|key| key.id() == id).ok_or(SealError::Damaged)
     }
 }
@@ -82,8 +101,15 @@ mod tests {
     #[test]
     fn grant_opens_only_for_its_recipient_and_key() {
         let (key, mut rng) = (ClusterSecret::new([9; 32]), ChaCha20Rng::from_seed([0; 32]));
-        let grant = key.grant(&encryption_public_key(&[1; 32]), &mut rng).unwrap();
-        assert_eq!(ClusterSecret::from_grant(key.id(), &grant, &[1; 32]).unwrap().id(), key.id());
+        let grant = key
+            .grant(&encryption_public_key(&[1; 32]), &mut rng)
+            .unwrap();
+        assert_eq!(
+            ClusterSecret::from_grant(key.id(), &grant, &[1; 32])
+                .unwrap()
+                .id(),
+            key.id()
+        );
         assert!(ClusterSecret::from_grant(key.id(), &grant, &[2; 32]).is_err());
         assert!(ClusterSecret::from_grant(KeyId(1), &grant, &[1; 32]).is_err());
         assert!(ClusterSecret::from_grant(key.id(), &KeyGrant(vec![1]), &[1; 32]).is_err());
@@ -92,6 +118,9 @@ mod tests {
     #[test]
     fn grant_to_low_order_point_is_refused() {
         let mut rng = ChaCha20Rng::from_seed([0; 32]);
-        assert_eq!(ClusterSecret::new([9; 32]).grant(&PublicKey([0; 32]), &mut rng), None);
+        assert_eq!(
+            ClusterSecret::new([9; 32]).grant(&PublicKey([0; 32]), &mut rng),
+            None
+        );
     }
 }

@@ -27,7 +27,9 @@ pub enum SealError {
     #[error("the encrypted value is damaged")]
     Damaged,
     /// The value has this format version, which a later release has introduced.
-    #[error("the value is encrypted in format {0}, which this build does not support: upgrade peer on this node")]
+    #[error(
+        "the value is encrypted in format {0}, which this build does not support: upgrade peer on this node"
+    )]
     UnknownVersion(u8),
 }
 
@@ -51,17 +53,25 @@ impl ClusterSecret {
         let (mut bytes, info) = ([0; 32], [b"peer 1 ", label, salt, context]);
         let key = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &self.0);
         // HKDF fails only for outputs longer than 255 hashes.
-        key.expand(&info, hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut bytes)).expect("one hash from HKDF");
+        key.expand(&info, hkdf::HKDF_SHA256)
+            .and_then(|okm| okm.fill(&mut bytes))
+            .expect("one hash from HKDF");
         bytes
     }
 
     fn data_key(&self, context: &[u8], id: DataKeyId) -> DataKey {
-        DataKey { id, bytes: self.expand(b"data", &id.salt, context) }
+        DataKey {
+            id,
+            bytes: self.expand(b"data", &id.salt, context),
+        }
     }
 
     fn seal(&self, context: &[u8], plaintext: &[u8], random: [u8; 16]) -> Sealed {
         let salt_key = hmac::Key::new(hmac::HMAC_SHA256, &self.expand(b"salt", &random, context));
-        let id = DataKeyId { key: self.id(), salt: prefix(hmac::sign(&salt_key, plaintext).as_ref()) };
+        let id = DataKeyId {
+            key: self.id(),
+            salt: prefix(hmac::sign(&salt_key, plaintext).as_ref()),
+        };
         let mut body = plaintext.to_vec();
         // AES-GCM fails only for 64 GB or more.
         cipher(&self.data_key(context, id))
@@ -87,7 +97,10 @@ pub struct Keyring {
 impl Keyring {
     /// Returns a keyring whose only key is current.
     pub fn with_key(key: ClusterSecret) -> Self {
-        let mut keyring = Self { current: Some(key.id()), ..Self::default() };
+        let mut keyring = Self {
+            current: Some(key.id()),
+            ..Self::default()
+        };
         keyring.insert(key);
         keyring
     }
@@ -116,19 +129,35 @@ impl Keyring {
     ///
     /// With constant `random` bytes, equal values in one context give equal results. Nothing else
     /// is revealed.
-    pub fn seal(&self, context: &[u8], plaintext: &[u8], random: [u8; 16]) -> Result<Sealed, SealError> {
+    pub fn seal(
+        &self,
+        context: &[u8],
+        plaintext: &[u8],
+        random: [u8; 16],
+    ) -> Result<Sealed, SealError> {
         Ok(self.current()?.seal(context, plaintext, random))
     }
 
     /// Decrypts and authenticates a value that was sealed under any of the keys.
-    pub fn open(&self, context: &[u8], sealed: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<u8>, SealError> {
-        open_with(&self.data_key(context, sealed.as_ref())?, context, sealed.as_ref())
+    pub fn open(
+        &self,
+        context: &[u8],
+        sealed: &(impl AsRef<[u8]> + ?Sized),
+    ) -> Result<Vec<u8>, SealError> {
+        open_with(
+            &self.data_key(context, sealed.as_ref())?,
+            context,
+            sealed.as_ref(),
+        )
     }
 
     /// Returns the key that opens only this value.
     pub fn data_key(&self, context: &[u8], sealed: &[u8]) -> Result<DataKey, SealError> {
         let id = data_key_id(sealed)?;
-        Ok(self.get(id.key).ok_or(SealError::NoKey)?.data_key(context, id))
+        Ok(self
+            .get(id.key)
+            .ok_or(SealError::NoKey)?
+            .data_key(context, id))
     }
 
     /// Derives a secret from the current key. It changes with every rotation.
@@ -145,12 +174,17 @@ impl Keyring {
     /// Adds the keys in a result of [`Keyring::export`]. The keyring must have the successor.
     pub fn import(&mut self, exported: &Sealed) -> Result<(), SealError> {
         let keys = self.open(OLDER_KEYS_CONTEXT, exported)?;
-        keys.as_chunks().0.iter().for_each(|key| self.insert(ClusterSecret(*key)));
+        keys.as_chunks()
+            .0
+            .iter()
+            .for_each(|key| self.insert(ClusterSecret(*key)));
         Ok(())
     }
 
     fn current(&self) -> Result<&ClusterSecret, SealError> {
-        self.current.and_then(|id| self.get(id)).ok_or(SealError::NoKey)
+        self.current
+            .and_then(|id| self.get(id))
+            .ok_or(SealError::NoKey)
     }
 }
 
@@ -162,7 +196,10 @@ pub fn data_key_id(sealed: &[u8]) -> Result<DataKeyId, SealError> {
 /// Decrypts and authenticates a sealed value with its data key.
 pub fn open_with(key: &DataKey, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, SealError> {
     let mut body = split(sealed)?.1.to_vec();
-    let len = cipher(key).open_in_place(nonce(), Aad::from(context), &mut body).map_err(|_| SealError::Damaged)?.len();
+    let len = cipher(key)
+        .open_in_place(nonce(), Aad::from(context), &mut body)
+        .map_err(|_| SealError::Damaged)?
+        .len();
     body.truncate(len);
     Ok(body)
 }
@@ -174,7 +211,13 @@ fn split(sealed: &[u8]) -> Result<(DataKeyId, &[u8]), SealError> {
     }
     let (key, rest) = rest.split_first_chunk().ok_or(SealError::Damaged)?;
     let (salt, body) = rest.split_first_chunk().ok_or(SealError::Damaged)?;
-    Ok((DataKeyId { key: KeyId(u64::from_be_bytes(*key)), salt: *salt }, body))
+    Ok((
+        DataKeyId {
+            key: KeyId(u64::from_be_bytes(*key)),
+            salt: *salt,
+        },
+        body,
+    ))
 }
 
 fn cipher(key: &DataKey) -> LessSafeKey {
@@ -206,18 +249,25 @@ mod tests {
         assert_eq!(keyring(1).open(b"a", &sealed).unwrap(), b"hunter2");
         assert_eq!(keyring(1).open(b"b", &sealed), Err(SealError::Damaged));
         assert_eq!(keyring(2).open(b"a", &sealed), Err(SealError::NoKey));
-        assert_eq!(Keyring::default().seal(b"a", b"", [0; 16]), Err(SealError::NoKey));
+        assert_eq!(
+            Keyring::default().seal(b"a", b"", [0; 16]),
+            Err(SealError::NoKey)
+        );
     }
 
     #[test]
     fn data_key_opens_one_value_even_if_random_bytes_repeat() {
         let keyring = keyring(1);
-        let [first, second] = [b"one", b"two"].map(|text| keyring.seal(b"a", text, [0; 16]).unwrap());
+        let [first, second] =
+            [b"one", b"two"].map(|text| keyring.seal(b"a", text, [0; 16]).unwrap());
         let key = keyring.data_key(b"a", &first.0).unwrap();
         assert_eq!(open_with(&key, b"a", &first.0).unwrap(), b"one");
         assert_eq!(open_with(&key, b"a", &second.0), Err(SealError::Damaged));
         let for_other_context = keyring.data_key(b"b", &first.0).unwrap();
-        assert_eq!(open_with(&for_other_context, b"a", &first.0), Err(SealError::Damaged));
+        assert_eq!(
+            open_with(&for_other_context, b"a", &first.0),
+            Err(SealError::Damaged)
+        );
         assert_ne!(keyring.seal(b"a", b"one", [1; 16]).unwrap(), first);
     }
 
@@ -226,7 +276,11 @@ mod tests {
         let keyring = keyring(1);
         let sealed = keyring.seal(b"a", b"x", [0; 16]).unwrap().0;
         for index in 0..sealed.len() {
-            assert_eq!(keyring.open(b"a", &sealed[..index]), Err(SealError::Damaged), "cut to {index}");
+            assert_eq!(
+                keyring.open(b"a", &sealed[..index]),
+                Err(SealError::Damaged),
+                "cut to {index}"
+            );
             let mut modified = sealed.clone();
             modified[index] ^= 2;
             assert!(keyring.open(b"a", &modified).is_err(), "byte {index}");
@@ -237,9 +291,17 @@ mod tests {
     #[test]
     fn successor_opens_old_values_and_old_key_opens_no_new_value() {
         let (old, mut new) = (keyring(1), keyring(2));
-        new.import(&old.export(&ClusterSecret::new([2; 32]))).unwrap();
-        assert_eq!(new.open(b"a", &old.seal(b"a", b"old", [0; 16]).unwrap()).unwrap(), b"old");
-        assert_eq!(old.open(b"a", &new.seal(b"a", b"new", [0; 16]).unwrap()), Err(SealError::NoKey));
+        new.import(&old.export(&ClusterSecret::new([2; 32])))
+            .unwrap();
+        assert_eq!(
+            new.open(b"a", &old.seal(b"a", b"old", [0; 16]).unwrap())
+                .unwrap(),
+            b"old"
+        );
+        assert_eq!(
+            old.open(b"a", &new.seal(b"a", b"new", [0; 16]).unwrap()),
+            Err(SealError::NoKey)
+        );
         assert_ne!(old.derive(b"token"), new.derive(b"token"));
         assert_ne!(new.derive(b"token"), new.derive(b"other"));
     }

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The DER encoding of a PKCS #8 Ed25519 key, up to the seed (RFC 8410, section 7).
-const PKCS8_PREFIX: [u8; 16] =
-    [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
+const PKCS8_PREFIX: [u8; 16] = [
+    0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
+];
 
 /// A private Ed25519 key, represented by its seed.
 #[derive(Clone, Serialize, Deserialize)]
@@ -34,7 +35,12 @@ impl SigningKey {
 
     /// Signs `message` for `purpose`, which must not contain a zero byte.
     pub fn sign(&self, purpose: &str, message: &[u8]) -> Signature {
-        Signature(self.pair().sign(&signed_bytes(purpose, message)).as_ref().to_vec())
+        Signature(
+            self.pair()
+                .sign(&signed_bytes(purpose, message))
+                .as_ref()
+                .to_vec(),
+        )
     }
 
     /// Returns the key in the PKCS #8 format (DER), for TLS.
@@ -56,7 +62,9 @@ impl fmt::Debug for SigningKey {
 impl Signature {
     /// Returns true if the owner of `key` has signed `message` for `purpose`.
     pub fn is_valid(&self, key: &PublicKey, purpose: &str, message: &[u8]) -> bool {
-        UnparsedPublicKey::new(&ED25519, key.0).verify(&signed_bytes(purpose, message), &self.0).is_ok()
+        UnparsedPublicKey::new(&ED25519, key.0)
+            .verify(&signed_bytes(purpose, message), &self.0)
+            .is_ok()
     }
 }
 
@@ -70,7 +78,10 @@ mod tests {
 
     #[test]
     fn signature_is_bound_to_key_purpose_and_message() {
-        let (key, other) = (SigningKey::from_seed([1; 32]), SigningKey::from_seed([2; 32]));
+        let (key, other) = (
+            SigningKey::from_seed([1; 32]),
+            SigningKey::from_seed([2; 32]),
+        );
         let signature = key.sign("a", b"message");
         assert!(signature.is_valid(&key.public_key(), "a", b"message"));
         assert!(!signature.is_valid(&other.public_key(), "a", b"message"));

@@ -66,7 +66,10 @@ impl TokenSecret {
     }
 
     fn derive(&self, purpose: &[u8], cluster: ClusterId) -> [u8; 32] {
-        hmac_sha256(&self.0, &[purpose, &cluster.as_u128().to_be_bytes()].concat())
+        hmac_sha256(
+            &self.0,
+            &[purpose, &cluster.as_u128().to_be_bytes()].concat(),
+        )
     }
 }
 
@@ -100,17 +103,23 @@ impl ServerKey {
 
 impl JoinProof {
     fn new(key: &SigningKey, purpose: &str, binding: &[u8]) -> Self {
-        Self { key: key.public_key(), signature: key.sign(purpose, binding) }
+        Self {
+            key: key.public_key(),
+            signature: key.sign(purpose, binding),
+        }
     }
 
     /// Returns the public key of the token that the client has, or `None` if the proof is invalid.
     pub fn verify_client(&self, binding: &[u8]) -> Option<PublicKey> {
-        self.signature.is_valid(&self.key, CLIENT_PURPOSE, binding).then_some(self.key)
+        self.signature
+            .is_valid(&self.key, CLIENT_PURPOSE, binding)
+            .then_some(self.key)
     }
 
     /// Returns true if the server has the key with this digest.
     pub fn verify_server(&self, digest: ServerDigest, binding: &[u8]) -> bool {
-        server_digest(&self.key) == digest && self.signature.is_valid(&self.key, SERVER_PURPOSE, binding)
+        server_digest(&self.key) == digest
+            && self.signature.is_valid(&self.key, SERVER_PURPOSE, binding)
     }
 }
 
@@ -157,17 +166,34 @@ mod tests {
     #[test]
     fn client_proof_is_bound_to_token_and_connection() {
         let proof = SECRET.client_key(CLUSTER).prove(b"binding");
-        assert_eq!(proof.verify_client(b"binding"), Some(SECRET.public_key(CLUSTER)));
+        assert_eq!(
+            proof.verify_client(b"binding"),
+            Some(SECRET.public_key(CLUSTER))
+        );
         assert_eq!(proof.verify_client(b"relayed"), None);
-        assert_ne!(SECRET.public_key(CLUSTER), SECRET.public_key(ClusterId::from_u128(2)));
+        assert_ne!(
+            SECRET.public_key(CLUSTER),
+            SECRET.public_key(ClusterId::from_u128(2))
+        );
     }
 
     #[test]
     fn server_proof_needs_more_than_the_token() {
         let (server, client) = (SECRET.server_key(CLUSTER), SECRET.client_key(CLUSTER));
-        assert!(server.prove(b"binding").verify_server(server.digest(), b"binding"));
-        assert!(!server.prove(b"binding").verify_server(server.digest(), b"relayed"));
-        for forged in [client.prove(b"binding"), TokenSecret(client.0).server_key(CLUSTER).prove(b"binding")] {
+        assert!(
+            server
+                .prove(b"binding")
+                .verify_server(server.digest(), b"binding")
+        );
+        assert!(
+            !server
+                .prove(b"binding")
+                .verify_server(server.digest(), b"relayed")
+        );
+        for forged in [
+            client.prove(b"binding"),
+            TokenSecret(client.0).server_key(CLUSTER).prove(b"binding"),
+        ] {
             assert!(!forged.verify_server(server.digest(), b"binding"));
         }
     }

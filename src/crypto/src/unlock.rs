@@ -40,8 +40,14 @@ impl UnlockKey {
 
     /// Parses the result of [`Self::to_text`]. Surrounding whitespace is ignored.
     pub fn parse(text: &str) -> Result<Self, UnlockError> {
-        let bytes = text.trim().strip_prefix(PREFIX).and_then(|encoded| STANDARD_NO_PAD.decode(encoded).ok());
-        bytes.and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(UnlockError::Malformed)
+        let bytes = text
+            .trim()
+            .strip_prefix(PREFIX)
+            .and_then(|encoded| STANDARD_NO_PAD.decode(encoded).ok());
+        bytes
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(Self)
+            .ok_or(UnlockError::Malformed)
     }
 
     /// Returns the key as operators see it.
@@ -53,7 +59,11 @@ impl UnlockKey {
     pub fn encrypt(&self, plaintext: &[u8], nonce: [u8; NONCE_LEN]) -> Vec<u8> {
         let mut bytes = plaintext.to_vec();
         self.cipher()
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(PURPOSE), &mut bytes)
+            .seal_in_place_append_tag(
+                Nonce::assume_unique_for_key(nonce),
+                Aad::from(PURPOSE),
+                &mut bytes,
+            )
             .expect("only inputs of 256 GiB are too long");
         [nonce.as_slice(), &bytes].concat()
     }
@@ -62,12 +72,20 @@ impl UnlockKey {
     pub fn decrypt(&self, bytes: &[u8]) -> Result<Vec<u8>, UnlockError> {
         let (nonce, ciphertext) = bytes.split_first_chunk().ok_or(UnlockError::WrongKey)?;
         let mut buffer = ciphertext.to_vec();
-        let opened = self.cipher().open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(PURPOSE), &mut buffer);
-        opened.map(|plaintext| plaintext.to_vec()).map_err(|_| UnlockError::WrongKey)
+        let opened = self.cipher().open_in_place(
+            Nonce::assume_unique_for_key(*nonce),
+            Aad::from(PURPOSE),
+            &mut buffer,
+        );
+        opened
+            .map(|plaintext| plaintext.to_vec())
+            .map_err(|_| UnlockError::WrongKey)
     }
 
     fn cipher(&self) -> LessSafeKey {
-        LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &self.0).expect("the key has the right length"))
+        LessSafeKey::new(
+            UnboundKey::new(&CHACHA20_POLY1305, &self.0).expect("the key has the right length"),
+        )
     }
 }
 
@@ -85,9 +103,16 @@ mod tests {
     fn text_round_trips_and_other_texts_are_rejected() {
         let key = UnlockKey::from_bytes([251; 32]);
         let text = key.to_text();
-        assert_eq!((text.len(), UnlockKey::parse(&format!(" {text}\n"))), (52, Ok(key)));
+        assert_eq!(
+            (text.len(), UnlockKey::parse(&format!(" {text}\n"))),
+            (52, Ok(key))
+        );
         for invalid in ["", PREFIX, &text[..50], &text[1..], &format!("{text}AAAA")] {
-            assert_eq!(UnlockKey::parse(invalid), Err(UnlockError::Malformed), "{invalid}");
+            assert_eq!(
+                UnlockKey::parse(invalid),
+                Err(UnlockError::Malformed),
+                "{invalid}"
+            );
         }
     }
 
@@ -96,7 +121,10 @@ mod tests {
         let key = UnlockKey::from_bytes([1; 32]);
         let bytes = key.encrypt(b"private", [2; 12]);
         assert_eq!(key.decrypt(&bytes).unwrap(), b"private");
-        assert_eq!(UnlockKey::from_bytes([3; 32]).decrypt(&bytes), Err(UnlockError::WrongKey));
+        assert_eq!(
+            UnlockKey::from_bytes([3; 32]).decrypt(&bytes),
+            Err(UnlockError::WrongKey)
+        );
         assert!((0..bytes.len()).all(|len| key.decrypt(&bytes[..len]).is_err()));
     }
 }

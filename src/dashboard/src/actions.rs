@@ -94,18 +94,49 @@ pub async fn perform(
         }
         Action::Rollback { service } => {
             let view = find(&dashboard, service).await?;
-            Request::RollbackService { id: service, version: Some(view.index), to: None }
+            Request::RollbackService {
+                id: service,
+                version: Some(view.index),
+                to: None,
+            }
         }
         // Submitting the same spec again restarts the rollout.
         Action::Resume { service } => {
-            let ServiceView { service, index, spec_json, rollout, .. } = find(&dashboard, service).await?;
+            let ServiceView {
+                service,
+                index,
+                spec_json,
+                rollout,
+                ..
+            } = find(&dashboard, service).await?;
             if !rollout.is_some_and(|rollout| rollout.state.is_paused()) {
-                return Err(ApiError::invalid(format!("the update of service {} is not paused", service.name)));
+                return Err(ApiError::invalid(format!(
+                    "the update of service {} is not paused",
+                    service.name
+                )));
             }
-            Request::UpdateService { id: service.id, version: Some(index), spec_json, auth: None }
+            Request::UpdateService {
+                id: service.id,
+                version: Some(index),
+                spec_json,
+                auth: None,
+            }
         }
-        Action::Promote { service, change, step, full } => Request::PromoteCanary { id: service, change, step, full },
-        Action::Abort { service, change } => Request::AbortCanary { id: service, change },
+        Action::Promote {
+            service,
+            change,
+            step,
+            full,
+        } => Request::PromoteCanary {
+            id: service,
+            change,
+            step,
+            full,
+        },
+        Action::Abort { service, change } => Request::AbortCanary {
+            id: service,
+            change,
+        },
         Action::Availability { node, availability } => {
             let availability: Availability = availability.parse()?;
             Request::UpdateNode {
@@ -119,17 +150,29 @@ pub async fn perform(
         }
     };
     let receipt = dashboard.agent.request(request).await?;
-    let warnings: Vec<_> = receipt.warnings.iter().map(|warning| &warning.message).collect();
+    let warnings: Vec<_> = receipt
+        .warnings
+        .iter()
+        .map(|warning| &warning.message)
+        .collect();
     ok(&json!({"id": receipt.id, "warnings": warnings}))
 }
 
 async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, ApiError> {
-    let view = dashboard.agent.query(move |core| core.query().service(id)).await?;
+    let view = dashboard
+        .agent
+        .query(move |core| core.query().service(id))
+        .await?;
     view.ok_or_else(|| ApiError::not_found(format!("service {id} not found")))
 }
 
 fn update_request(view: &ServiceView, spec_json: String) -> Request {
-    Request::UpdateService { id: view.service.id, version: Some(view.index), spec_json, auth: None }
+    Request::UpdateService {
+        id: view.service.id,
+        version: Some(view.index),
+        spec_json,
+        auth: None,
+    }
 }
 
 /// Handles `GET /history/SERVICE`: returns the revisions, oldest first. Requires the token, because
@@ -140,7 +183,10 @@ pub async fn history(
     Path(service): Path<ServiceId>,
 ) -> ApiResult {
     dashboard.authorizer.require_token(&headers)?;
-    let revisions = dashboard.agent.query(move |core| core.query().revisions(service)).await?;
+    let revisions = dashboard
+        .agent
+        .query(move |core| core.query().revisions(service))
+        .await?;
     if revisions.is_empty() {
         return Err(ApiError::not_found(format!("service {service} not found")));
     }

@@ -19,12 +19,24 @@ pub fn by_network(snapshot: &Snapshot) -> BTreeMap<ObjectId, AddressUse> {
     let mut uses = BTreeMap::new();
     for view in &snapshot.networks {
         let used = view.blocks.values().copied().map(size).sum();
-        uses.insert(view.object.id, AddressUse { used, capacity: view.subnet.as_ref().map_or(0, capacity) });
+        uses.insert(
+            view.object.id,
+            AddressUse {
+                used,
+                capacity: view.subnet.as_ref().map_or(0, capacity),
+            },
+        );
     }
-    let tasks = snapshot.tasks.iter().filter(|view| !view.task.is_finished(view.status.as_ref()));
-    let owners = tasks.map(|view| &view.task.addresses).chain(snapshot.services.iter().map(|view| &view.virtual_ips));
+    let tasks = snapshot
+        .tasks
+        .iter()
+        .filter(|view| !view.task.is_finished(view.status.as_ref()));
+    let owners = tasks
+        .map(|view| &view.task.addresses)
+        .chain(snapshot.services.iter().map(|view| &view.virtual_ips));
     for network in owners.flat_map(BTreeMap::keys) {
-        uses.entry(*network).and_modify(|addresses| addresses.used += 1);
+        uses.entry(*network)
+            .and_modify(|addresses| addresses.used += 1);
     }
     uses
 }
@@ -34,7 +46,16 @@ fn size(prefix: Ipv4Net) -> u64 {
 }
 
 fn capacity(subnet: &Subnet) -> u64 {
-    let fixed = [subnet.prefix.network(), subnet.prefix.broadcast(), subnet.gateway, subnet.router];
-    let excluded: BTreeSet<_> = fixed.iter().chain(&subnet.reserved).filter(|ip| subnet.range.contains(*ip)).collect();
+    let fixed = [
+        subnet.prefix.network(),
+        subnet.prefix.broadcast(),
+        subnet.gateway,
+        subnet.router,
+    ];
+    let excluded: BTreeSet<_> = fixed
+        .iter()
+        .chain(&subnet.reserved)
+        .filter(|ip| subnet.range.contains(*ip))
+        .collect();
     size(subnet.range) - excluded.len() as u64
 }

@@ -64,7 +64,10 @@ pub fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (REFERRER_POLICY, "no-referrer"),
         ];
-        router.route(path.trim_end_matches("index.html"), get(move || async move { (headers, text) }))
+        router.route(
+            path.trim_end_matches("index.html"),
+            get(move || async move { (headers, text) }),
+        )
     })
 }
 

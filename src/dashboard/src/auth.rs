@@ -16,7 +16,10 @@ pub struct Authorizer {
 impl Authorizer {
     /// Creates an authorizer for a dashboard that listens on `addr`.
     pub fn new(addr: SocketAddr, token: String) -> Self {
-        Self { loopback: addr.ip().is_loopback(), token }
+        Self {
+            loopback: addr.ip().is_loopback(),
+            token,
+        }
     }
 
     /// Authorizes a read. The token is optional only if both the listener and the `Host` header are
@@ -31,17 +34,23 @@ impl Authorizer {
     }
 
     /// Authorizes a scrape: any permitted read, or a request with the metrics token.
-    pub fn authorize_metrics(&self, headers: &HeaderMap, has_metrics_token: bool) -> Result<(), ApiError> {
+    pub fn authorize_metrics(
+        &self,
+        headers: &HeaderMap,
+        has_metrics_token: bool,
+    ) -> Result<(), ApiError> {
         if has_metrics_token {
             return Ok(());
         }
         let text = "the metrics token is missing or wrong: send the token that `peer token --metrics` prints";
-        self.authorize_read(headers).map_err(|_| ApiError::new(StatusCode::UNAUTHORIZED, text))
+        self.authorize_read(headers)
+            .map_err(|_| ApiError::new(StatusCode::UNAUTHORIZED, text))
     }
 
     /// Authorizes a change, or a read of sensitive data. The token is always required.
     pub fn require_token(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        self.check_token(headers)?.ok_or_else(|| unauthorized("for this operation"))
+        self.check_token(headers)?
+            .ok_or_else(|| unauthorized("for this operation"))
     }
 
     /// Returns `None` if the request has no token. A wrong token is an error even if no token is
@@ -50,13 +59,22 @@ impl Authorizer {
         if !headers.contains_key(AUTHORIZATION) {
             return Ok(None);
         }
-        if has_token(headers, &self.token) { Ok(Some(())) } else { Err(unauthorized("and the one provided is wrong")) }
+        if has_token(headers, &self.token) {
+            Ok(Some(()))
+        } else {
+            Err(unauthorized("and the one provided is wrong"))
+        }
     }
 }
 
 /// Returns the bearer token of a request.
 pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
-    headers.get(AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ").map(str::trim)
+    headers
+        .get(AUTHORIZATION)?
+        .to_str()
+        .ok()?
+        .strip_prefix("Bearer ")
+        .map(str::trim)
 }
 
 fn has_token(headers: &HeaderMap, token: &str) -> bool {
@@ -64,19 +82,23 @@ fn has_token(headers: &HeaderMap, token: &str) -> bool {
 }
 
 fn unauthorized(detail: &str) -> ApiError {
-    let text =
-        format!("the dashboard token is required {detail}: open the link that `peer dashboard` prints on this node");
+    let text = format!(
+        "the dashboard token is required {detail}: open the link that `peer dashboard` prints on this node"
+    );
     ApiError::new(StatusCode::UNAUTHORIZED, text)
 }
 
 fn host_is_loopback(headers: &HeaderMap) -> bool {
-    let Some(host) = headers.get(HOST).and_then(|h| h.to_str().ok()) else { return false };
+    let Some(host) = headers.get(HOST).and_then(|h| h.to_str().ok()) else {
+        return false;
+    };
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
         _ => host,
     };
     let name = name.trim_start_matches('[').trim_end_matches(']');
-    name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    name.eq_ignore_ascii_case("localhost")
+        || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 #[cfg(test)]
@@ -100,27 +122,68 @@ mod tests {
     fn loopback_requires_token_only_for_actions() {
         for addr in ["127.0.0.1:7373", "[::1]:7373", "127.0.0.4:80"] {
             let authorizer = authorizer(addr);
-            for host in ["localhost:7373", "127.0.0.1:7373", "[::1]:7373", "127.0.0.1", "LOCALHOST"] {
-                assert!(authorizer.authorize_read(&headers(host, None)).is_ok(), "{host}");
-                assert!(authorizer.require_token(&headers(host, None)).is_err(), "{host}");
+            for host in [
+                "localhost:7373",
+                "127.0.0.1:7373",
+                "[::1]:7373",
+                "127.0.0.1",
+                "LOCALHOST",
+            ] {
+                assert!(
+                    authorizer.authorize_read(&headers(host, None)).is_ok(),
+                    "{host}"
+                );
+                assert!(
+                    authorizer.require_token(&headers(host, None)).is_err(),
+                    "{host}"
+                );
             }
-            assert!(authorizer.require_token(&headers("localhost", Some("s3cret"))).is_ok());
+            assert!(
+                authorizer
+                    .require_token(&headers("localhost", Some("s3cret")))
+                    .is_ok()
+            );
         }
     }
 
     #[test]
     fn non_loopback_address_or_host_requires_token() {
-        assert!(authorizer("10.0.0.1:7373").authorize_read(&headers("127.0.0.1:7373", None)).is_err());
-        assert!(authorizer("127.0.0.1:7373").authorize_read(&headers("evil.example:7373", None)).is_err());
-        assert!(authorizer("127.0.0.1:7373").authorize_read(&headers("127.0.0.1.evil.example", None)).is_err());
-        assert!(authorizer("10.0.0.1:7373").authorize_read(&headers("node1:7373", Some("s3cret"))).is_ok());
+        assert!(
+            authorizer("10.0.0.1:7373")
+                .authorize_read(&headers("127.0.0.1:7373", None))
+                .is_err()
+        );
+        assert!(
+            authorizer("127.0.0.1:7373")
+                .authorize_read(&headers("evil.example:7373", None))
+                .is_err()
+        );
+        assert!(
+            authorizer("127.0.0.1:7373")
+                .authorize_read(&headers("127.0.0.1.evil.example", None))
+                .is_err()
+        );
+        assert!(
+            authorizer("10.0.0.1:7373")
+                .authorize_read(&headers("node1:7373", Some("s3cret")))
+                .is_ok()
+        );
     }
 
     #[test]
     fn wrong_token_is_rejected_when_optional() {
-        let error = authorizer("127.0.0.1:7373").authorize_read(&headers("localhost", Some("guess"))).unwrap_err();
+        let error = authorizer("127.0.0.1:7373")
+            .authorize_read(&headers("localhost", Some("guess")))
+            .unwrap_err();
         assert_eq!(error.status, StatusCode::UNAUTHORIZED);
-        assert!(error.body.message.contains("wrong") && error.body.message.contains("peer dashboard"), "{error:?}");
-        assert!(authorizer("127.0.0.1:7373").authorize_read(&headers("localhost", Some(""))).is_err());
+        assert!(
+            error.body.message.contains("wrong") && error.body.message.contains("peer dashboard"),
+            "{error:?}"
+        );
+        assert!(
+            authorizer("127.0.0.1:7373")
+                .authorize_read(&headers("localhost", Some("")))
+                .is_err()
+        );
     }
 }

@@ -24,16 +24,24 @@ pub async fn network(
     Path(node): Path<NodeId>,
 ) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
-    let (local_id, view) =
-        dashboard.agent.query(move |core| (core.query().cluster().node, core.query().node(node))).await?;
+    let (local_id, view) = dashboard
+        .agent
+        .query(move |core| (core.query().cluster().node, core.query().node(node)))
+        .await?;
     let view = view.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
     let remote_view = match view.description {
-        Some(description) => {
-            dashboard.node_stats.network(node, description.addr).await.map_err(|error| error.to_string())
-        }
+        Some(description) => dashboard
+            .node_stats
+            .network(node, description.addr)
+            .await
+            .map_err(|error| error.to_string()),
         None => Err("no description received from this node yet".to_owned()),
     };
-    let local_view = if node == local_id { None } else { dashboard.node_stats.local_peers().await.ok() };
+    let local_view = if node == local_id {
+        None
+    } else {
+        dashboard.node_stats.local_peers().await.ok()
+    };
     let local_view = local_view.and_then(|peers| peers.into_iter().find(|peer| peer.node == node));
     ok(&json!({
         "peers": remote_view.as_ref().ok().map(|peers| peers.iter().map(row).collect::<Vec<_>>()),
@@ -74,28 +82,52 @@ pub async fn canary(
     dashboard.authorizer.authorize_read(&headers)?;
     let find = move |core: &peer_core::Core| {
         let query = core.query();
-        Some((query.canary(service)?, query.service(service)?.rollout, query.revisions(service)))
+        Some((
+            query.canary(service)?,
+            query.service(service)?.rollout,
+            query.revisions(service),
+        ))
     };
     let found = dashboard.agent.query(find).await?;
-    let (status, rollout, revisions) =
-        found.ok_or_else(|| ApiError::not_found(format!("service {service} has no canary release")))?;
-    let started = revisions.iter().position(|view| view.canary.as_ref().is_some_and(|c| c.change == status.change));
+    let (status, rollout, revisions) = found
+        .ok_or_else(|| ApiError::not_found(format!("service {service} has no canary release")))?;
+    let started = revisions.iter().position(|view| {
+        view.canary
+            .as_ref()
+            .is_some_and(|c| c.change == status.change)
+    });
     let (earlier, later) = revisions.split_at(started.unwrap_or(revisions.len()));
     let canary = later.first();
     // Only the release's own rollout names the stable revision, and a later update replaces it.
     let release = canary.map(|view| view.revision.id);
-    let rollout = rollout.filter(|rollout| rollout.canary.as_ref().is_some_and(|c| Some(c.id) == release));
-    let stable = rollout.as_ref().and_then(|r| earlier.iter().find(|view| Some(view.revision.id) == r.from));
+    let rollout = rollout.filter(|rollout| {
+        rollout
+            .canary
+            .as_ref()
+            .is_some_and(|c| Some(c.id) == release)
+    });
+    let stable = rollout
+        .as_ref()
+        .and_then(|r| earlier.iter().find(|view| Some(view.revision.id) == r.from));
     let parse = |view: &RevisionView| spec::parse(&view.revision.spec_json).ok();
     let describe = |view: &RevisionView| json!({"Number": view.revision.id.number(), "Image": parse(view).map(|spec| spec.task.container.image)});
     // An update during the release can change the policy.
-    let target = rollout.filter(|rollout| rollout.active_canary().is_some()).map(|rollout| rollout.to);
-    let policy =
-        later.iter().find(|view| Some(view.revision.id) == target).or(canary).and_then(|view| parse(view)?.canary);
+    let target = rollout
+        .filter(|rollout| rollout.active_canary().is_some())
+        .map(|rollout| rollout.to);
+    let policy = later
+        .iter()
+        .find(|view| Some(view.revision.id) == target)
+        .or(canary)
+        .and_then(|view| parse(view)?.canary);
     let thresholds = policy.and_then(|policy| policy.analysis).map(
         |limits| json!({"MaxErrorIncrease": limits.max_error_increase, "MaxLatencyRatio": limits.max_latency_ratio}),
     );
-    let now = millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+    let now = millis(
+        SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default(),
+    );
     ok(&Release {
         status,
         stable_revision: stable.map(describe),

@@ -14,7 +14,11 @@
 //! - `metrics` serves Prometheus metrics. It shares `address_use` with `snapshot`.
 //! - [`node_stats`] reads resource usage and reachability from any node.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 mod actions;
 mod address_use;
@@ -63,7 +67,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 /// The default dashboard address. Traffic between agents uses the same port number over UDP.
-pub const DEFAULT_ADDR: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 7373);
+pub const DEFAULT_ADDR: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 7373);
 
 /// Maximum number of concurrent connections. This covers all update streams plus short requests.
 const MAX_CONNECTIONS: usize = 512;
@@ -82,9 +87,21 @@ impl DashboardServer {
     /// do not see it in the URL. If the dashboard listens on all addresses, the URL uses
     /// `advertised`.
     pub fn link(&self, advertised: IpAddr) -> String {
-        let ip = if self.addr.ip().is_unspecified() { advertised } else { self.addr.ip() };
-        let scheme = if self.addr.ip().is_loopback() { "http" } else { "https" };
-        format!("{scheme}://{}/#token={}", SocketAddr::new(ip, self.addr.port()), self.token)
+        let ip = if self.addr.ip().is_unspecified() {
+            advertised
+        } else {
+            self.addr.ip()
+        };
+        let scheme = if self.addr.ip().is_loopback() {
+            "http"
+        } else {
+            "https"
+        };
+        format!(
+            "{scheme}://{}/#token={}",
+            SocketAddr::new(ip, self.addr.port()),
+            self.token
+        )
     }
 }
 
@@ -135,10 +152,20 @@ pub async fn serve(
     tls: Arc<DashboardTls>,
     stop: CancellationToken,
 ) -> anyhow::Result<DashboardServer> {
-    let listener =
-        TcpListener::bind(addr).await.with_context(|| format!("--dashboard {addr}: cannot listen on this address"))?;
+    let listener = TcpListener::bind(addr)
+        .await
+        .with_context(|| format!("--dashboard {addr}: cannot listen on this address"))?;
     let addr = listener.local_addr()?;
-    let DashboardSources { agent, counters, recorder, events, logs, mesh, node_stats, routers } = sources;
+    let DashboardSources {
+        agent,
+        counters,
+        recorder,
+        events,
+        logs,
+        mesh,
+        node_stats,
+        routers,
+    } = sources;
     let broadcaster = Broadcaster::start(agent.clone(), node_stats.clone(), events, stop.clone());
     let authorizer = Authorizer::new(addr, token.clone());
     let state = Arc::new(DashboardState {
@@ -164,15 +191,27 @@ pub async fn serve(
         .route("/usage/nodes/{node}", get(usage::node))
         .route("/usage/services/{service}", get(usage::service))
         .route("/network/{node}", get(details::network))
-        .layer(middleware::from_fn_with_state(state.clone(), restrict_worker))
+        .layer(middleware::from_fn_with_state(
+            state.clone(),
+            restrict_worker,
+        ))
         .layer(middleware::from_fn(with_request_id))
         .with_state(state);
-    tokio::spawn(accept_connections(listener, router, Some(tls).filter(|_| !addr.ip().is_loopback()), stop));
+    tokio::spawn(accept_connections(
+        listener,
+        router,
+        Some(tls).filter(|_| !addr.ip().is_loopback()),
+        stop,
+    ));
     Ok(DashboardServer { addr, token })
 }
 
 /// Refuses every request on a worker, except for its metrics.
-async fn restrict_worker(State(dashboard): State<Arc<DashboardState>>, request: Request, next: Next) -> Response {
+async fn restrict_worker(
+    State(dashboard): State<Arc<DashboardState>>,
+    request: Request,
+    next: Next,
+) -> Response {
     if dashboard.agent.is_worker() && request.uri().path() != "/metrics" {
         return peer_api::not_a_manager().into_response();
     }
@@ -199,14 +238,20 @@ async fn accept_connections(
 ) {
     let limiter = ConnectionLimiter::new(MAX_CONNECTIONS);
     while let Some((stream, from)) = accept_loop::accept(&listener, "the dashboard", &stop).await {
-        let Some(slot) = limiter.try_acquire(from.ip()) else { continue };
+        let Some(slot) = limiter.try_acquire(from.ip()) else {
+            continue;
+        };
         let (router, tls, stop) = (router.clone(), tls.clone(), stop.clone());
         tokio::spawn(async move {
             let serving = async {
-                let Some(tls) = tls else { return serve_connection(stream, from, router).await };
+                let Some(tls) = tls else {
+                    return serve_connection(stream, from, router).await;
+                };
                 match tokio::time::timeout(HEADER_TIMEOUT, accept_tls(stream, &tls)).await {
                     Ok(Ok(stream)) => serve_connection(stream, from, router).await,
-                    Ok(Err(error)) => tracing::debug!(%from, "dashboard handshake failed: {error:#}"),
+                    Ok(Err(error)) => {
+                        tracing::debug!(%from, "dashboard handshake failed: {error:#}")
+                    }
                     Err(_) => {}
                 }
             };
@@ -221,24 +266,47 @@ async fn accept_connections(
 }
 
 /// Completes a TLS handshake. A client that sends plain HTTP gets an explanation.
-async fn accept_tls(mut stream: TcpStream, tls: &DashboardTls) -> anyhow::Result<TlsStream<TcpStream>> {
+async fn accept_tls(
+    mut stream: TcpStream,
+    tls: &DashboardTls,
+) -> anyhow::Result<TlsStream<TcpStream>> {
     const HANDSHAKE_RECORD: u8 = 0x16;
     let mut first = [0];
     stream.peek(&mut first).await?;
     if first != [HANDSHAKE_RECORD] {
-        stream.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\nThis dashboard uses TLS: connect with https://\n").await?;
+        stream
+            .write_all(
+                b"HTTP/1.0 400 Bad Request\r\n\r\nThis dashboard uses TLS: connect with https://\n",
+            )
+            .await?;
         stream.shutdown().await?;
         // Closing a socket with unread data would reset the connection.
         tokio::io::copy(&mut stream.take(64 * 1024), &mut tokio::io::sink()).await?;
         anyhow::bail!("the client did not use TLS");
     }
-    Ok(TlsAcceptor::from(tls.config().await?).accept(stream).await?)
+    Ok(TlsAcceptor::from(tls.config().await?)
+        .accept(stream)
+        .await?)
 }
 
-async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, from: SocketAddr, router: Router) {
+async fn serve_connection(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    from: SocketAddr,
+    router: Router,
+) {
     let mut builder = hyper::server::conn::http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT);
     let serving = builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     // Client disconnects are normal and are not logged.
-    let _ = ACTOR.scope(Actor { client: "dashboard".to_owned(), source: from.to_string() }, serving).await;
+    let _ = ACTOR
+        .scope(
+            Actor {
+                client: "dashboard".to_owned(),
+                source: from.to_string(),
+            },
+            serving,
+        )
+        .await;
 }

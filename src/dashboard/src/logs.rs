@@ -40,15 +40,24 @@ impl Rows {
                 let text = String::from_utf8_lossy(&line.text);
                 let text: String = text.trim_end().chars().take(MAX_LINE_CHARS).collect();
                 let (task, at) = (line.task.to_string(), line.at_ns / 1_000_000);
-                self.lines.push(json!({"task": task, "at": at, "stderr": line.stderr, "text": text}));
+                self.lines
+                    .push(json!({"task": task, "at": at, "stderr": line.stderr, "text": text}));
             }
-            LogItem::Error { task, reason } => self.errors.push(json!({"task": task.to_string(), "reason": reason})),
+            LogItem::Error { task, reason } => self
+                .errors
+                .push(json!({"task": task.to_string(), "reason": reason})),
         }
     }
 
     fn into_events(self) -> impl Iterator<Item = Event> {
-        let lists = [("errors", self.errors), ("lines", self.lines)].into_iter().filter(|(_, rows)| !rows.is_empty());
-        lists.map(|(name, rows)| Event::default().event(name).data(Value::from(rows).to_string()))
+        let lists = [("errors", self.errors), ("lines", self.lines)]
+            .into_iter()
+            .filter(|(_, rows)| !rows.is_empty());
+        lists.map(|(name, rows)| {
+            Event::default()
+                .event(name)
+                .data(Value::from(rows).to_string())
+        })
     }
 }
 
@@ -67,9 +76,22 @@ pub async fn follow(
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text)
     })?;
     let tail = Some(LINES_PER_CONTAINER);
-    let request =
-        LogRequest { tasks: Vec::new(), follow: true, stdout: true, stderr: true, since_ns: 0, until_ns: 0, tail };
-    let items = read_service(dashboard.agent.clone(), dashboard.logs.clone(), service, request).await?;
+    let request = LogRequest {
+        tasks: Vec::new(),
+        follow: true,
+        stdout: true,
+        stderr: true,
+        since_ns: 0,
+        until_ns: 0,
+        tail,
+    };
+    let items = read_service(
+        dashboard.agent.clone(),
+        dashboard.logs.clone(),
+        service,
+        request,
+    )
+    .await?;
     let batches = stream::unfold((items, permit), |(mut items, permit)| async {
         tokio::time::sleep(BATCH_INTERVAL).await;
         let (mut batch, mut rows) = (Vec::new(), Rows::default());
@@ -80,5 +102,7 @@ pub async fn follow(
         (count > 0).then(|| (stream::iter(rows.into_events()), (items, permit)))
     });
     let events = batches.flatten().map(Ok::<_, Infallible>);
-    Ok(Sse::new(events).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response())
+    Ok(Sse::new(events)
+        .keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
+        .into_response())
 }

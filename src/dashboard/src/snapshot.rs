@@ -34,17 +34,37 @@ impl DashboardSnapshot {
     /// Builds a snapshot. Usage is included only for nodes that are alive.
     pub fn build(snapshot: &Snapshot, usage: &BTreeMap<NodeId, Usage>) -> Self {
         let mut entries = BTreeMap::from([("cluster".to_owned(), cluster(snapshot))]);
-        entries.extend(snapshot.nodes.iter().map(|n| (format!("node/{}", n.id), node(n))));
-        let is_alive = |id: &NodeId| snapshot.node(*id).is_some_and(|node| node.liveness == Liveness::Alive);
         entries.extend(
-            usage.iter().filter(|(id, _)| is_alive(id)).map(|(id, u)| (format!("usage/{id}"), resource_usage(u))),
+            snapshot
+                .nodes
+                .iter()
+                .map(|n| (format!("node/{}", n.id), node(n))),
+        );
+        let is_alive = |id: &NodeId| {
+            snapshot
+                .node(*id)
+                .is_some_and(|node| node.liveness == Liveness::Alive)
+        };
+        entries.extend(
+            usage
+                .iter()
+                .filter(|(id, _)| is_alive(id))
+                .map(|(id, u)| (format!("usage/{id}"), resource_usage(u))),
         );
         let uses = address_use::by_network(snapshot);
         for view in &snapshot.networks {
             let addresses = uses.get(&view.object.id).copied().unwrap_or_default();
-            entries.insert(format!("network/{}", view.object.public_id()), network(view, addresses));
+            entries.insert(
+                format!("network/{}", view.object.public_id()),
+                network(view, addresses),
+            );
         }
-        entries.extend(snapshot.volumes.iter().map(|v| (format!("volume/{}", v.binding.name), volume(v))));
+        entries.extend(
+            snapshot
+                .volumes
+                .iter()
+                .map(|v| (format!("volume/{}", v.binding.name), volume(v))),
+        );
         entries.extend(services_and_tasks(snapshot));
         Self(entries)
     }
@@ -52,7 +72,10 @@ impl DashboardSnapshot {
     /// Builds the entries of the `changed` tasks and their services. A task that is not in
     /// `snapshot` was removed, and its entry is `null`.
     pub fn of_tasks(changed: &BTreeSet<TaskId>, snapshot: &Snapshot) -> Self {
-        let mut entries: BTreeMap<_, _> = changed.iter().map(|id| (format!("task/{id}"), Value::Null)).collect();
+        let mut entries: BTreeMap<_, _> = changed
+            .iter()
+            .map(|id| (format!("task/{id}"), Value::Null))
+            .collect();
         entries.extend(services_and_tasks(snapshot));
         Self(entries)
     }
@@ -70,22 +93,47 @@ impl DashboardSnapshot {
     /// Returns the entries that are new or changed since `older`, and `null` for each removed
     /// entry.
     pub fn diff(&self, older: &DashboardSnapshot) -> DashboardSnapshot {
-        let changed = self.0.iter().filter(|(key, value)| older.0.get(*key) != Some(value));
-        let removed = older.0.keys().filter(|key| !self.0.contains_key(*key)).map(|key| (key.clone(), Value::Null));
-        DashboardSnapshot(changed.map(|(key, value)| (key.clone(), value.clone())).chain(removed).collect())
+        let changed = self
+            .0
+            .iter()
+            .filter(|(key, value)| older.0.get(*key) != Some(value));
+        let removed = older
+            .0
+            .keys()
+            .filter(|key| !self.0.contains_key(*key))
+            .map(|key| (key.clone(), Value::Null));
+        DashboardSnapshot(
+            changed
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .chain(removed)
+                .collect(),
+        )
     }
 }
 
 type Networks<'a> = BTreeMap<ObjectId, &'a Object>;
 
 fn services_and_tasks(snapshot: &Snapshot) -> Vec<(String, Value)> {
-    let networks: Networks<'_> = snapshot.networks.iter().map(|view| (view.object.id, &view.object)).collect();
-    let canaries: BTreeMap<_, _> =
-        snapshot.services.iter().filter_map(|s| Some((s.service.id, s.rollout.as_ref()?.canary.as_ref()?))).collect();
-    let services =
-        snapshot.services.iter().map(|s| (format!("service/{}", s.service.public_id()), service(s, &networks)));
+    let networks: Networks<'_> = snapshot
+        .networks
+        .iter()
+        .map(|view| (view.object.id, &view.object))
+        .collect();
+    let canaries: BTreeMap<_, _> = snapshot
+        .services
+        .iter()
+        .filter_map(|s| Some((s.service.id, s.rollout.as_ref()?.canary.as_ref()?)))
+        .collect();
+    let services = snapshot.services.iter().map(|s| {
+        (
+            format!("service/{}", s.service.public_id()),
+            service(s, &networks),
+        )
+    });
     let tasks = snapshot.tasks.iter().map(|t| {
-        let is_canary = canaries.get(&t.task.service).is_some_and(|canary| canary.has_slot(t.task.slot));
+        let is_canary = canaries
+            .get(&t.task.service)
+            .is_some_and(|canary| canary.has_slot(t.task.slot));
         (format!("task/{}", t.task.id), task(t, is_canary, &networks))
     });
     services.chain(tasks).collect()
@@ -93,7 +141,9 @@ fn services_and_tasks(snapshot: &Snapshot) -> Vec<(String, Value)> {
 
 fn cluster(snapshot: &Snapshot) -> Value {
     let (view, network) = (&snapshot.cluster, &snapshot.network_status);
-    let leader = view.leader.map(|(node, term)| json!({"node": node.to_string(), "term": term.round}));
+    let leader = view
+        .leader
+        .map(|(node, term)| json!({"node": node.to_string(), "term": term.round}));
     json!({
         "id": view.id.to_string(),
         "self": view.node.to_string(),
@@ -138,8 +188,12 @@ fn volume(view: &VolumeView) -> Value {
 
 /// Renders addresses as an object whose keys are the public ids of their networks.
 fn addresses(addresses: &Addresses, networks: &Networks<'_>) -> Value {
-    let entry =
-        |(id, address): (&ObjectId, &Ipv4Addr)| Some((networks.get(id)?.public_id().to_string(), address.to_string()));
+    let entry = |(id, address): (&ObjectId, &Ipv4Addr)| {
+        Some((
+            networks.get(id)?.public_id().to_string(),
+            address.to_string(),
+        ))
+    };
     addresses.iter().filter_map(entry).collect()
 }
 
@@ -191,7 +245,11 @@ fn service(view: &ServiceView, networks: &Networks<'_>) -> Value {
     };
     let mode = view.spec.mode.as_str();
     let port = |PortGroup { first: p, last }: PortGroup<'_>| {
-        let mode = if p.mode == PublishMode::Host { "host" } else { "ingress" };
+        let mode = if p.mode == PublishMode::Host {
+            "host"
+        } else {
+            "ingress"
+        };
         let options = view.spec.port_options(p);
         json!({
             "published": p.published,
@@ -206,11 +264,20 @@ fn service(view: &ServiceView, networks: &Networks<'_>) -> Value {
     let container = &view.spec.task.container;
     let network_id = |target: &str| {
         let by_name = networks.values().find(|network| network.name == target);
-        by_name.or_else(|| networks.get(&target.parse().ok()?)).map(|network| network.public_id().to_string())
+        by_name
+            .or_else(|| networks.get(&target.parse().ok()?))
+            .map(|network| network.public_id().to_string())
     };
-    let volumes = container.mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
+    let volumes = container
+        .mounts
+        .iter()
+        .filter(|mount| mount.kind == MountKind::Volume);
     let rolls_back = view.rollout.as_ref().is_some_and(|r| r.state.is_rollback());
-    let config = if rolls_back { view.spec.rollback } else { view.spec.update };
+    let config = if rolls_back {
+        view.spec.rollback
+    } else {
+        view.spec.update
+    };
     let rollout = view.rollout.as_ref().map(|r| {
         json!({
             "state": r.state.as_str(),
@@ -296,17 +363,38 @@ mod tests {
     use super::*;
 
     fn snapshot(entries: &[(&str, Value)]) -> DashboardSnapshot {
-        DashboardSnapshot(entries.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect())
+        DashboardSnapshot(
+            entries
+                .iter()
+                .map(|(key, value)| ((*key).to_owned(), value.clone()))
+                .collect(),
+        )
     }
 
     #[test]
     fn diff_contains_changed_added_and_removed_entries() {
-        let older = snapshot(&[("c", json!(1)), ("t/1", json!("same")), ("t/2", json!("old")), ("t/3", json!(3))]);
-        let newer = snapshot(&[("c", json!(1)), ("t/1", json!("same")), ("t/2", json!("new")), ("t/4", json!(4))]);
-        let expected = snapshot(&[("t/2", json!("new")), ("t/3", Value::Null), ("t/4", json!(4))]);
+        let older = snapshot(&[
+            ("c", json!(1)),
+            ("t/1", json!("same")),
+            ("t/2", json!("old")),
+            ("t/3", json!(3)),
+        ]);
+        let newer = snapshot(&[
+            ("c", json!(1)),
+            ("t/1", json!("same")),
+            ("t/2", json!("new")),
+            ("t/4", json!(4)),
+        ]);
+        let expected = snapshot(&[
+            ("t/2", json!("new")),
+            ("t/3", Value::Null),
+            ("t/4", json!(4)),
+        ]);
         assert_eq!(newer.diff(&older), expected);
         let (mut updated, mut update) = (older.clone(), expected.clone());
-        update.0.extend(snapshot(&[("t/1", json!("same")), ("t/5", Value::Null)]).0);
+        update
+            .0
+            .extend(snapshot(&[("t/1", json!("same")), ("t/5", Value::Null)]).0);
         assert_eq!((updated.apply(update), &updated), (expected, &newer));
         assert_eq!(newer.diff(&newer), DashboardSnapshot::default());
         assert_eq!(newer.diff(&DashboardSnapshot::default()), newer);

@@ -74,14 +74,38 @@ struct PollState {
 
 impl Broadcaster {
     /// Spawns the polling tasks, which run until `stop` is cancelled.
-    pub fn start(agent: AgentHandle, node_stats: NodeStats, events: EventLog, stop: CancellationToken) -> Self {
+    pub fn start(
+        agent: AgentHandle,
+        node_stats: NodeStats,
+        events: EventLog,
+        stop: CancellationToken,
+    ) -> Self {
         let changes = broadcast::Sender::new(MAX_QUEUED_DIFFS);
         let (state, usage, client_connected) = <(Arc<_>, Arc<_>, Arc<_>)>::default();
-        let broadcaster = Self { agent, node_stats, events, state, usage, client_connected, changes, stop };
+        let broadcaster = Self {
+            agent,
+            node_stats,
+            events,
+            state,
+            usage,
+            client_connected,
+            changes,
+            stop,
+        };
         let usage_poller = broadcaster.clone();
-        tokio::spawn(async move { usage_poller.stop.run_until_cancelled(usage_poller.poll_usage()).await });
+        tokio::spawn(async move {
+            usage_poller
+                .stop
+                .run_until_cancelled(usage_poller.poll_usage())
+                .await
+        });
         let change_poller = broadcaster.clone();
-        tokio::spawn(async move { change_poller.stop.run_until_cancelled(change_poller.poll_changes()).await });
+        tokio::spawn(async move {
+            change_poller
+                .stop
+                .run_until_cancelled(change_poller.poll_changes())
+                .await
+        });
         broadcaster
     }
 
@@ -115,14 +139,24 @@ impl Broadcaster {
     async fn poll_usage(&self) {
         loop {
             self.wait_for_client().await;
-            let Ok(nodes) = self.agent.query(|core| core.query().nodes()).await else { return };
-            let alive = nodes.into_iter().filter(|node| node.liveness == Liveness::Alive);
-            let alive = alive.filter_map(|node| Some((node.id, node.description?.addr))).take(MAX_USAGE_NODES);
+            let Ok(nodes) = self.agent.query(|core| core.query().nodes()).await else {
+                return;
+            };
+            let alive = nodes
+                .into_iter()
+                .filter(|node| node.liveness == Liveness::Alive);
+            let alive = alive
+                .filter_map(|node| Some((node.id, node.description?.addr)))
+                .take(MAX_USAGE_NODES);
             let responses = stream::iter(alive).map(|(node, addr)| async move {
                 let usage = self.node_stats.usage(node, addr).await;
                 usage.ok().map(|usage| (node, usage))
             });
-            let round = responses.buffer_unordered(USAGE_CONCURRENCY).filter_map(std::future::ready).collect().await;
+            let round = responses
+                .buffer_unordered(USAGE_CONCURRENCY)
+                .filter_map(std::future::ready)
+                .collect()
+                .await;
             *self.usage.lock().unwrap_or_else(PoisonError::into_inner) = round;
             tokio::time::sleep(USAGE_POLL_INTERVAL).await;
         }
@@ -131,7 +165,9 @@ impl Broadcaster {
     /// Updates `state` and broadcasts the diff to the clients.
     async fn poll_once(&self, state: &mut PollState) -> Result<(), RequestError> {
         state.polls += 1;
-        let last = state.change_count.filter(|_| state.polls < FULL_REFRESH_POLLS);
+        let last = state
+            .change_count
+            .filter(|_| state.polls < FULL_REFRESH_POLLS);
         let query = move |core: &peer_core::Core| {
             let change_count = core.change_count();
             if Some(change_count) == last {
@@ -140,20 +176,29 @@ impl Broadcaster {
             let tasks = last.and_then(|last| core.query().tasks_changed_since(last));
             let snapshot = match tasks.clone() {
                 Some(tasks) => {
-                    let scope = SnapshotScope { tasks: true, ..SnapshotScope::SERVICES };
+                    let scope = SnapshotScope {
+                        tasks: true,
+                        ..SnapshotScope::SERVICES
+                    };
                     Snapshot::capture_selection(core, scope, Selection::Tasks(tasks))
                 }
                 None => Snapshot::capture(core, SnapshotScope::ALL),
             };
             Some((change_count, tasks, snapshot))
         };
-        let Some((change_count, tasks, snapshot)) = self.agent.query(query).await? else { return Ok(()) };
+        let Some((change_count, tasks, snapshot)) = self.agent.query(query).await? else {
+            return Ok(());
+        };
         state.change_count = Some(change_count);
         let delta = if let Some(tasks) = tasks {
-            state.snapshot.apply(DashboardSnapshot::of_tasks(&tasks, &snapshot))
+            state
+                .snapshot
+                .apply(DashboardSnapshot::of_tasks(&tasks, &snapshot))
         } else {
-            let current =
-                DashboardSnapshot::build(&snapshot, &self.usage.lock().unwrap_or_else(PoisonError::into_inner));
+            let current = DashboardSnapshot::build(
+                &snapshot,
+                &self.usage.lock().unwrap_or_else(PoisonError::into_inner),
+            );
             let delta = current.diff(&state.snapshot);
             (state.polls, state.snapshot) = (0, current);
             delta
@@ -197,13 +242,19 @@ impl Broadcaster {
                 Err(broadcast::error::RecvError::Closed) => None,
             }
         });
-        Ok(first.chain(stream::select(diffs, new_events)).map(Ok).take_until(stop.cancelled_owned()))
+        Ok(first
+            .chain(stream::select(diffs, new_events))
+            .map(Ok)
+            .take_until(stop.cancelled_owned()))
     }
 }
 
 /// Encodes a batch as a JSON array of Docker messages.
 fn events_message(batch: &EventBatch) -> Event {
-    event("events", &serde_json::json!(batch.messages(|_| true)).to_string())
+    event(
+        "events",
+        &serde_json::json!(batch.messages(|_| true)).to_string(),
+    )
 }
 
 fn event(name: &str, data: &str) -> Event {
@@ -212,7 +263,9 @@ fn event(name: &str, data: &str) -> Event {
 
 fn to_json(snapshot: &DashboardSnapshot) -> Arc<str> {
     // Serializing a map with string keys cannot fail.
-    serde_json::to_string(&snapshot.0).unwrap_or_default().into()
+    serde_json::to_string(&snapshot.0)
+        .unwrap_or_default()
+        .into()
 }
 
 /// Handles `GET /stream`.
@@ -227,5 +280,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
         ));
     }
     let stream = dashboard.broadcaster.clone().stream().await?;
-    Ok(Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response())
+    Ok(Sse::new(stream)
+        .keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
+        .into_response())
 }

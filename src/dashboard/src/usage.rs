@@ -58,14 +58,21 @@ pub async fn node(
     Path(node): Path<NodeId>,
 ) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
-    let view = dashboard.agent.query(move |core| core.query().node(node)).await?;
+    let view = dashboard
+        .agent
+        .query(move |core| core.query().node(node))
+        .await?;
     let view = view.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
     let mut chart = collect(&dashboard, std::slice::from_ref(&view), None).await;
     // The history describes the whole machine, whose capacity can differ from the engine's.
     if let Some(description) = view.description.filter(|_| chart.missing.is_empty())
         && let Ok(usage) = dashboard.node_stats.usage(node, description.addr).await
     {
-        chart.cpu_total = Some(usage.cpu.map_or(description.nano_cpus / 1_000_000, |cpu| cpu.total));
+        chart.cpu_total = Some(
+            usage
+                .cpu
+                .map_or(description.nano_cpus / 1_000_000, |cpu| cpu.total),
+        );
         chart.memory_total = usage.memory.map(|memory| memory.total);
     }
     ok(&chart)
@@ -82,10 +89,15 @@ pub async fn service(
         let query = core.query();
         let tasks = query.tasks_by_id(query.task_ids_of(service));
         let hosts: BTreeSet<NodeId> = tasks.iter().filter_map(|view| view.task.node).collect();
-        Some((query.service(service)?.service.public_id(), hosts, query.nodes()))
+        Some((
+            query.service(service)?.service.public_id(),
+            hosts,
+            query.nodes(),
+        ))
     };
     let found = dashboard.agent.query(find).await?;
-    let (id, hosts, mut nodes) = found.ok_or_else(|| ApiError::not_found(format!("service {service} not found")))?;
+    let (id, hosts, mut nodes) =
+        found.ok_or_else(|| ApiError::not_found(format!("service {service} not found")))?;
     nodes.retain(|node| !node.spec.removed);
     // A node may have run a task whose record has been removed. A small cluster has links between
     // all nodes, so including the other nodes is cheap.
@@ -94,8 +106,15 @@ pub async fn service(
     ok(&collect(&dashboard, &nodes, Some(id)).await)
 }
 
-async fn collect(dashboard: &DashboardState, nodes: &[NodeView], service: Option<PublicId>) -> UsageChart {
-    let requests = nodes.iter().take(MAX_NODES).map(|node| timeout(TIMEOUT, fetch(dashboard, node, service)));
+async fn collect(
+    dashboard: &DashboardState,
+    nodes: &[NodeView],
+    service: Option<PublicId>,
+) -> UsageChart {
+    let requests = nodes
+        .iter()
+        .take(MAX_NODES)
+        .map(|node| timeout(TIMEOUT, fetch(dashboard, node, service)));
     let mut responses = join_all(requests).await.into_iter();
     let (mut total, mut missing) = (UsageHistory::default(), Vec::new());
     for node in nodes {
@@ -108,16 +127,35 @@ async fn collect(dashboard: &DashboardState, nodes: &[NodeView], service: Option
             Some(Err(_)) => format!("no response within {} s", TIMEOUT.as_secs()),
             None => format!("a chart includes at most {MAX_NODES} nodes"),
         };
-        let name = node.description.as_ref().map_or_else(|| node.id.to_string(), |d| d.hostname.clone());
-        missing.push(MissingNode { node: node.id.to_string(), name, reason });
+        let name = node
+            .description
+            .as_ref()
+            .map_or_else(|| node.id.to_string(), |d| d.hostname.clone());
+        missing.push(MissingNode {
+            node: node.id.to_string(),
+            name,
+            reason,
+        });
     }
     let interval = INTERVAL.as_millis();
-    let newest = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() / interval * interval;
+    let newest = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis()
+        / interval
+        * interval;
     UsageChart {
         interval,
-        at: (0..total.points.len()).rev().map(|age| newest.saturating_sub(age as u128 * interval)).collect(),
+        at: (0..total.points.len())
+            .rev()
+            .map(|age| newest.saturating_sub(age as u128 * interval))
+            .collect(),
         cpu: total.points.iter().map(|point| point.millicores).collect(),
-        memory: total.points.iter().map(|point| point.memory_kib.map(|kib| u64::from(kib) * 1024)).collect(),
+        memory: total
+            .points
+            .iter()
+            .map(|point| point.memory_kib.map(|kib| u64::from(kib) * 1024))
+            .collect(),
         cpu_total: None,
         memory_total: None,
         simulated: total.is_simulated,
@@ -125,9 +163,21 @@ async fn collect(dashboard: &DashboardState, nodes: &[NodeView], service: Option
     }
 }
 
-async fn fetch(dashboard: &DashboardState, node: &NodeView, service: Option<PublicId>) -> anyhow::Result<UsageHistory> {
-    anyhow::ensure!(node.is_self || node.liveness != Liveness::Down, "the node is down");
-    let Some(description) = &node.description else { anyhow::bail!("no description received from this node yet") };
+async fn fetch(
+    dashboard: &DashboardState,
+    node: &NodeView,
+    service: Option<PublicId>,
+) -> anyhow::Result<UsageHistory> {
+    anyhow::ensure!(
+        node.is_self || node.liveness != Liveness::Down,
+        "the node is down"
+    );
+    let Some(description) = &node.description else {
+        anyhow::bail!("no description received from this node yet")
+    };
     let _permit = dashboard.usage_fetches.acquire().await?;
-    Ok(dashboard.node_stats.history(node.id, description.addr, service).await?)
+    Ok(dashboard
+        .node_stats
+        .history(node.id, description.addr, service)
+        .await?)
 }

@@ -34,7 +34,14 @@ pub enum Greeter {
 
 impl Greeter {
     /// All variants that have an image.
-    pub const ALL: [Self; 6] = [Self::Version(1), Self::Version(2), Self::Bad, Self::Sick, Self::Flaky, Self::Slow];
+    pub const ALL: [Self; 6] = [
+        Self::Version(1),
+        Self::Version(2),
+        Self::Bad,
+        Self::Sick,
+        Self::Flaky,
+        Self::Slow,
+    ];
 
     /// Returns the image tag.
     pub fn tag(self) -> String {
@@ -57,7 +64,10 @@ impl FromStr for Greeter {
     type Err = UnknownGreeter;
 
     fn from_str(text: &str) -> Result<Self, UnknownGreeter> {
-        Self::ALL.into_iter().find(|greeter| greeter.tag() == text).ok_or_else(|| UnknownGreeter(text.to_owned()))
+        Self::ALL
+            .into_iter()
+            .find(|greeter| greeter.tag() == text)
+            .ok_or_else(|| UnknownGreeter(text.to_owned()))
     }
 }
 
@@ -70,10 +80,18 @@ pub async fn run(greeter: Greeter) -> anyhow::Result<i64> {
     }
     let mut term = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let port = std::env::var("PORT").ok().and_then(|port| port.parse().ok()).unwrap_or(PORT);
+    let port = std::env::var("PORT")
+        .ok()
+        .and_then(|port| port.parse().ok())
+        .unwrap_or(PORT);
     let hello = std::env::var("GREETING").unwrap_or_else(|_| "Hello".to_owned());
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await.with_context(|| format!("port {port}"))?;
+    let host = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned();
+    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
+        .await
+        .with_context(|| format!("port {port}"))?;
     let (signal_tx, signal_rx) = watch::channel(SignalState::Run);
     tokio::spawn(async move {
         tokio::select! {
@@ -85,7 +103,12 @@ pub async fn run(greeter: Greeter) -> anyhow::Result<i64> {
     });
     let (tag, delay_ms) = (greeter.tag(), std::env::var("DELAY_MS").ok());
     let greeting = format!("{hello} from greeter {tag} (container {host})\n");
-    Ok(serve(vec![listener], Behavior::new(&tag, greeting, delay_ms.as_deref()), signal_rx).await)
+    Ok(serve(
+        vec![listener],
+        Behavior::new(&tag, greeting, delay_ms.as_deref()),
+        signal_rx,
+    )
+    .await)
 }
 
 #[cfg(test)]

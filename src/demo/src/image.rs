@@ -13,8 +13,9 @@ use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, ContainerInspectResponse, SystemVersion};
 use bollard::query_parameters::{
-    CreateContainerOptions, ImportImageOptionsBuilder, InspectContainerOptions, ListContainersOptionsBuilder,
-    RemoveContainerOptionsBuilder, RemoveImageOptions, StartContainerOptions,
+    CreateContainerOptions, ImportImageOptionsBuilder, InspectContainerOptions,
+    ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, RemoveImageOptions,
+    StartContainerOptions,
 };
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -54,7 +55,8 @@ impl DemoDocker {
     /// cannot run this binary.
     pub async fn connect(socket: &Path) -> anyhow::Result<Self> {
         let path = socket.to_string_lossy();
-        let docker = Docker::connect_with_unix(&path, CALL_TIMEOUT_SECS, bollard::API_DEFAULT_VERSION)?;
+        let docker =
+            Docker::connect_with_unix(&path, CALL_TIMEOUT_SECS, bollard::API_DEFAULT_VERSION)?;
         let version = timeout(VERSION_TIMEOUT, docker.version())
             .await
             .map_err(|_| anyhow::anyhow!("no response within {} s", VERSION_TIMEOUT.as_secs()))??;
@@ -70,22 +72,33 @@ impl DemoDocker {
     pub async fn prepare(&self) -> anyhow::Result<()> {
         self.load_images().await?;
         let image = format!("{REPOSITORY}:{}", Greeter::Version(1).tag());
-        let body = ContainerCreateBody { image: Some(image), ..Default::default() };
-        let created = self.docker.create_container(None::<CreateContainerOptions>, body).await?;
+        let body = ContainerCreateBody {
+            image: Some(image),
+            ..Default::default()
+        };
+        let created = self
+            .docker
+            .create_container(None::<CreateContainerOptions>, body)
+            .await?;
         let result = self.check_container(&created.id).await;
         self.remove_container(&created.id).await?;
         result
     }
 
     async fn check_container(&self, id: &str) -> anyhow::Result<()> {
-        self.docker.start_container(id, None::<StartContainerOptions>).await?;
+        self.docker
+            .start_container(id, None::<StartContainerOptions>)
+            .await?;
         let result = timeout(TEST_CONTAINER_TIMEOUT, self.wait_for_greeter(id)).await;
         result.map_err(|_| anyhow::anyhow!("its containers are not reachable from this process"))?
     }
 
     async fn wait_for_greeter(&self, id: &str) -> anyhow::Result<()> {
         loop {
-            let container = self.docker.inspect_container(id, None::<InspectContainerOptions>).await?;
+            let container = self
+                .docker
+                .inspect_container(id, None::<InspectContainerOptions>)
+                .await?;
             let state = container.state.as_ref();
             if state.and_then(|state| state.running) == Some(false) {
                 bail!(
@@ -110,21 +123,28 @@ impl DemoDocker {
             match self.docker.inspect_image(name).await {
                 Ok(image) if image.id.as_ref() == Some(id) => {}
                 Ok(image) => {
-                    let labels = image.config.and_then(|config| config.labels).unwrap_or_default();
+                    let labels = image
+                        .config
+                        .and_then(|config| config.labels)
+                        .unwrap_or_default();
                     ensure!(
                         labels.get(LABEL).is_some_and(|v| v == LABEL_VALUE),
                         "an unrelated image named {name} already exists"
                     );
                     missing = true;
                 }
-                Err(Error::DockerResponseServerError { status_code: 404, .. }) => missing = true,
+                Err(Error::DockerResponseServerError {
+                    status_code: 404, ..
+                }) => missing = true,
                 Err(error) => return Err(error.into()),
             }
         }
         if missing {
             let options = ImportImageOptionsBuilder::default().quiet(true).build();
-            let mut progress =
-                self.docker.import_image(options, bollard::body_full(archive.bytes.into()), None).boxed();
+            let mut progress = self
+                .docker
+                .import_image(options, bollard::body_full(archive.bytes.into()), None)
+                .boxed();
             while let Some(line) = progress.next().await {
                 line.context("loading the greeter's images")?;
             }
@@ -141,13 +161,20 @@ impl DemoDocker {
                 removed?;
             }
         }
-        if !self.containers_with_label(LABEL, LABEL_VALUE).await?.is_empty() {
+        if !self
+            .containers_with_label(LABEL, LABEL_VALUE)
+            .await?
+            .is_empty()
+        {
             return Ok(());
         }
         for greeter in Greeter::ALL {
             let name = format!("{REPOSITORY}:{}", greeter.tag());
             ignore_missing_or_in_use(
-                self.docker.remove_image(&name, None::<RemoveImageOptions>, None).await.map(drop),
+                self.docker
+                    .remove_image(&name, None::<RemoveImageOptions>, None)
+                    .await
+                    .map(drop),
             )?;
         }
         Ok(())
@@ -155,23 +182,45 @@ impl DemoDocker {
 
     async fn containers_with_label(&self, key: &str, value: &str) -> anyhow::Result<Vec<String>> {
         let filters = HashMap::from([("label".to_owned(), vec![format!("{key}={value}")])]);
-        let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
+        let options = ListContainersOptionsBuilder::default()
+            .all(true)
+            .filters(&filters)
+            .build();
         let containers = self.docker.list_containers(Some(options)).await?;
-        Ok(containers.into_iter().filter_map(|container| container.id).collect())
+        Ok(containers
+            .into_iter()
+            .filter_map(|container| container.id)
+            .collect())
     }
 
     async fn remove_container(&self, id: &str) -> anyhow::Result<()> {
-        let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
+        let options = RemoveContainerOptionsBuilder::default()
+            .force(true)
+            .v(true)
+            .build();
         ignore_missing_or_in_use(self.docker.remove_container(id, Some(options)).await)
     }
 }
 
 /// Checks that the engine has this binary's platform and is not a `peer` agent.
 fn check_compatible(version: &SystemVersion) -> anyhow::Result<()> {
-    let mut names = version.components.iter().flatten().map(|component| component.name.as_str());
-    let platform = version.platform.as_ref().map(|platform| platform.name.as_str());
-    ensure!(!names.any(|name| name == "peer") && platform != Some("peer"), "it is the socket of a peer agent");
-    let (os, arch) = (version.os.as_deref().unwrap_or_default(), version.arch.as_deref().unwrap_or_default());
+    let mut names = version
+        .components
+        .iter()
+        .flatten()
+        .map(|component| component.name.as_str());
+    let platform = version
+        .platform
+        .as_ref()
+        .map(|platform| platform.name.as_str());
+    ensure!(
+        !names.any(|name| name == "peer") && platform != Some("peer"),
+        "it is the socket of a peer agent"
+    );
+    let (os, arch) = (
+        version.os.as_deref().unwrap_or_default(),
+        version.arch.as_deref().unwrap_or_default(),
+    );
     ensure!(
         cfg!(target_os = "linux") && os == "linux" && arch == architecture(),
         "it runs {os}/{arch}, and this binary is for {}/{}",
@@ -191,7 +240,9 @@ fn architecture() -> &'static str {
 
 fn address(container: &ContainerInspectResponse) -> Option<IpAddr> {
     let networks = container.network_settings.as_ref()?.networks.as_ref()?;
-    networks.values().find_map(|network| network.ip_address.as_ref()?.parse().ok())
+    networks
+        .values()
+        .find_map(|network| network.ip_address.as_ref()?.parse().ok())
 }
 
 /// Returns whether a greeter responds at `ip`. The body is checked because some networks have a
@@ -200,15 +251,22 @@ async fn greeter_responds(ip: IpAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect((ip, PORT)).await?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
     let mut response = Vec::new();
-    stream.take(MAX_GREETING_BYTES).read_to_end(&mut response).await?;
+    stream
+        .take(MAX_GREETING_BYTES)
+        .read_to_end(&mut response)
+        .await?;
     Ok(String::from_utf8_lossy(&response).contains(" from greeter "))
 }
 
 fn ignore_missing_or_in_use(response: Result<(), Error>) -> anyhow::Result<()> {
     match response {
-        Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(()),
+        Err(Error::DockerResponseServerError {
+            status_code: 404, ..
+        }) => Ok(()),
         // The object is already being removed, or is still in use.
-        Err(Error::DockerResponseServerError { status_code: 409, .. }) => Ok(()),
+        Err(Error::DockerResponseServerError {
+            status_code: 409, ..
+        }) => Ok(()),
         other => Ok(other?),
     }
 }
@@ -232,18 +290,30 @@ fn archive(bundle: &SelfBundle) -> anyhow::Result<Archive> {
         let id = sha256(config.as_bytes());
         let name = format!("{REPOSITORY}:{}", greeter.tag());
         append_file(&mut tar, &format!("{id}.json"), config.as_bytes())?;
-        manifest.push(json!({"Config": format!("{id}.json"), "RepoTags": [name], "Layers": ["layer.tar"]}));
+        manifest.push(
+            json!({"Config": format!("{id}.json"), "RepoTags": [name], "Layers": ["layer.tar"]}),
+        );
         images.push((name, format!("sha256:{id}")));
     }
-    append_file(&mut tar, "manifest.json", Value::from(manifest).to_string().as_bytes())?;
-    Ok(Archive { bytes: tar.into_inner()?, images })
+    append_file(
+        &mut tar,
+        "manifest.json",
+        Value::from(manifest).to_string().as_bytes(),
+    )?;
+    Ok(Archive {
+        bytes: tar.into_inner()?,
+        images,
+    })
 }
 
 fn config(bundle: &SelfBundle, greeter: Greeter, layer: &str) -> Value {
     const EPOCH: &str = "1970-01-01T00:00:00Z";
     let command = |extra_args: &[&str]| -> Vec<String> {
         let tag = greeter.tag();
-        let args = ["greeter", &tag].into_iter().chain(extra_args.iter().copied()).map(str::to_owned);
+        let args = ["greeter", &tag]
+            .into_iter()
+            .chain(extra_args.iter().copied())
+            .map(str::to_owned);
         bundle.command().into_iter().chain(args).collect()
     };
     let mut container_config = json!({
@@ -253,8 +323,11 @@ fn config(bundle: &SelfBundle, greeter: Greeter, layer: &str) -> Value {
         "Labels": {LABEL: LABEL_VALUE},
     });
     if greeter == Greeter::Sick {
-        let test: Vec<String> = std::iter::once("CMD".to_owned()).chain(command(&["--check"])).collect();
-        container_config["Healthcheck"] = json!({"Test": test, "Interval": 1_000_000_000, "Retries": 3});
+        let test: Vec<String> = std::iter::once("CMD".to_owned())
+            .chain(command(&["--check"]))
+            .collect();
+        container_config["Healthcheck"] =
+            json!({"Test": test, "Interval": 1_000_000_000, "Retries": 3});
     }
     json!({
         "architecture": architecture(),
@@ -278,13 +351,27 @@ mod tests {
     fn agent_socket_and_other_architecture_are_rejected() {
         let version = |json: Value| serde_json::from_value::<SystemVersion>(json).unwrap();
         let docker = json!({"Os": "linux", "Arch": architecture(), "Components": [{"Name": "Engine", "Version": "1"}]});
-        assert_eq!(check_compatible(&version(docker.clone())).is_ok(), cfg!(target_os = "linux"));
+        assert_eq!(
+            check_compatible(&version(docker.clone())).is_ok(),
+            cfg!(target_os = "linux")
+        );
         let mut agent = docker.clone();
-        agent["Components"] = json!([{"Name": "Engine", "Version": "1"}, {"Name": "peer", "Version": "1"}]);
-        assert!(check_compatible(&version(agent)).unwrap_err().to_string().contains("a peer agent"));
+        agent["Components"] =
+            json!([{"Name": "Engine", "Version": "1"}, {"Name": "peer", "Version": "1"}]);
+        assert!(
+            check_compatible(&version(agent))
+                .unwrap_err()
+                .to_string()
+                .contains("a peer agent")
+        );
         let mut foreign = docker;
         foreign["Arch"] = json!("s390x");
-        assert!(check_compatible(&version(foreign)).unwrap_err().to_string().starts_with("it runs linux/s390x"));
+        assert!(
+            check_compatible(&version(foreign))
+                .unwrap_err()
+                .to_string()
+                .starts_with("it runs linux/s390x")
+        );
     }
 
     #[test]
@@ -298,6 +385,9 @@ mod tests {
         assert_eq!(names.len(), 6);
         let sick = config(&bundle, Greeter::Sick, "ab");
         assert_eq!(sick["config"]["Healthcheck"]["Test"][0], "CMD");
-        assert_eq!(config(&bundle, Greeter::Bad, "ab")["config"].get("Healthcheck"), None);
+        assert_eq!(
+            config(&bundle, Greeter::Bad, "ab")["config"].get("Healthcheck"),
+            None
+        );
     }
 }

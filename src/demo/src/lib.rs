@@ -4,7 +4,11 @@
 //! The command runs each agent as a separate process. For tests, [`DemoCluster`] runs several real
 //! agents in one process on the built-in engine.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 mod archive;
 pub mod greeter;
@@ -43,10 +47,18 @@ impl DemoCluster {
             bail!("--nodes {nodes}: expected 1 to {MAX_NODES}");
         }
         let dir = temp_dir::PrivateTempDir::new()?;
-        let mut demo = Self { agents: Vec::new(), configs: Vec::new(), engine: DemoEngine::new(), dir };
+        let mut demo = Self {
+            agents: Vec::new(),
+            configs: Vec::new(),
+            engine: DemoEngine::new(),
+            dir,
+        };
         for number in 1..=nodes {
             let join = match demo.agents.first().and_then(Option::as_ref) {
-                Some(first) => Some(JoinTarget { host: first.addr.to_string(), token: first.token().await? }),
+                Some(first) => Some(JoinTarget {
+                    host: first.addr.to_string(),
+                    token: first.token().await?,
+                }),
                 None => None,
             };
             let config = demo.config(number, join)?;
@@ -58,7 +70,11 @@ impl DemoCluster {
     }
 
     fn engine_for(&self, config: &AgentConfig) -> AnyEngine {
-        AnyEngine::Demo(self.engine.on_host(&config.hostname).publishing_on(config.publish_on))
+        AnyEngine::Demo(
+            self.engine
+                .on_host(&config.hostname)
+                .publishing_on(config.publish_on),
+        )
     }
 
     fn config(&self, number: usize, join: Option<JoinTarget>) -> anyhow::Result<AgentConfig> {
@@ -68,14 +84,21 @@ impl DemoCluster {
             socket: config.data_dir.join("peer.sock"),
             advertise: Some(config.listen),
             join,
-            dashboard: if number == 1 { DashboardChoice::Default } else { DashboardChoice::On(SocketAddr::new(ip, 0)) },
+            dashboard: if number == 1 {
+                DashboardChoice::Default
+            } else {
+                DashboardChoice::On(SocketAddr::new(ip, 0))
+            },
             ..config
         })
     }
 
     /// Returns the agent of node `index`. Fails if it is stopped.
     pub fn agent(&self, index: usize) -> anyhow::Result<&Agent> {
-        self.agents.get(index).and_then(Option::as_ref).context("that node is stopped")
+        self.agents
+            .get(index)
+            .and_then(Option::as_ref)
+            .context("that node is stopped")
     }
 
     /// Stops an agent abruptly, like `kill -9`.
@@ -94,7 +117,10 @@ impl DemoCluster {
 
     /// Starts a stopped agent again with its existing data directory.
     pub async fn restart(&mut self, index: usize) -> anyhow::Result<()> {
-        let config = AgentConfig { join: None, ..self.configs[index].clone() };
+        let config = AgentConfig {
+            join: None,
+            ..self.configs[index].clone()
+        };
         self.agents[index] = Some(Agent::start(config.clone(), self.engine_for(&config)).await?);
         Ok(())
     }
@@ -102,7 +128,12 @@ impl DemoCluster {
     /// Waits until the first running agent sees a leader and at least `count` ready nodes,
     /// including itself.
     pub async fn wait_formed(&self, count: usize) -> anyhow::Result<()> {
-        let agent = self.agents.iter().flatten().next().context("no node is running")?;
+        let agent = self
+            .agents
+            .iter()
+            .flatten()
+            .next()
+            .context("no node is running")?;
         let deadline = Instant::now() + FORMATION_TIMEOUT;
         loop {
             let (alive, has_leader) = agent
@@ -110,16 +141,24 @@ impl DemoCluster {
                 .query(|core| {
                     let ready = |n: &peer_core::view::NodeView| {
                         n.liveness == peer_model::node::Liveness::Alive
-                            && n.description.as_ref().is_some_and(|d| d.engine == peer_model::node::EngineState::Ready)
+                            && n.description
+                                .as_ref()
+                                .is_some_and(|d| d.engine == peer_model::node::EngineState::Ready)
                     };
-                    (core.query().nodes().iter().filter(|n| ready(n)).count(), core.query().cluster().leader.is_some())
+                    (
+                        core.query().nodes().iter().filter(|n| ready(n)).count(),
+                        core.query().cluster().leader.is_some(),
+                    )
                 })
                 .await?;
             if alive >= count && has_leader {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                bail!("{alive} of {count} nodes are ready after {} s", FORMATION_TIMEOUT.as_secs());
+                bail!(
+                    "{alive} of {count} nodes are ready after {} s",
+                    FORMATION_TIMEOUT.as_secs()
+                );
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -138,7 +177,11 @@ impl DemoCluster {
 pub fn address(number: usize) -> IpAddr {
     let last_octet = u8::try_from(number).unwrap_or(u8::MAX);
     let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet));
-    if TcpListener::bind((ip, 0)).is_ok() { ip } else { IpAddr::V4(Ipv4Addr::LOCALHOST) }
+    if TcpListener::bind((ip, 0)).is_ok() {
+        ip
+    } else {
+        IpAddr::V4(Ipv4Addr::LOCALHOST)
+    }
 }
 
 /// Returns the configuration of a node in `dir` that creates a cluster. It uses the built-in engine
@@ -173,12 +216,17 @@ pub fn config(dir: &Path, number: usize) -> anyhow::Result<AgentConfig> {
 
 /// Returns a TCP address on `ip` that is currently unused.
 pub fn free_tcp_addr(ip: IpAddr) -> anyhow::Result<SocketAddr> {
-    Ok(TcpListener::bind((ip, 0)).context("no free TCP port")?.local_addr()?)
+    Ok(TcpListener::bind((ip, 0))
+        .context("no free TCP port")?
+        .local_addr()?)
 }
 
 /// Returns a UDP port on `ip` that is currently unused.
 pub fn free_udp_port(ip: IpAddr) -> anyhow::Result<u16> {
-    Ok(UdpSocket::bind((ip, 0)).context("no free UDP port")?.local_addr()?.port())
+    Ok(UdpSocket::bind((ip, 0))
+        .context("no free UDP port")?
+        .local_addr()?
+        .port())
 }
 
 /// Private temporary directories.

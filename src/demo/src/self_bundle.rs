@@ -20,10 +20,17 @@ impl SelfBundle {
     /// Reads this process's binary and libraries.
     pub fn from_current_process() -> anyhow::Result<Self> {
         let binary = std::fs::read(SELF_EXE).with_context(|| SELF_EXE)?;
-        let paths = if is_static()? { Vec::new() } else { libraries()? };
+        let paths = if is_static()? {
+            Vec::new()
+        } else {
+            libraries()?
+        };
         let mut libraries = Vec::with_capacity(paths.len());
         for (name, path) in paths {
-            libraries.push((name, std::fs::read(&path).with_context(|| path.display().to_string())?));
+            libraries.push((
+                name,
+                std::fs::read(&path).with_context(|| path.display().to_string())?,
+            ));
         }
         Ok(Self { binary, libraries })
     }
@@ -35,7 +42,12 @@ impl SelfBundle {
         match self.libraries.first() {
             None => vec![binary],
             Some((loader, _)) => {
-                vec![format!("/{LIB_DIR}/{loader}"), "--library-path".to_owned(), format!("/{LIB_DIR}"), binary]
+                vec![
+                    format!("/{LIB_DIR}/{loader}"),
+                    "--library-path".to_owned(),
+                    format!("/{LIB_DIR}"),
+                    binary,
+                ]
             }
         }
     }
@@ -54,7 +66,10 @@ impl SelfBundle {
     /// Returns a bundle with placeholder contents.
     #[cfg(test)]
     pub fn for_test() -> Self {
-        Self { binary: b"binary".to_vec(), libraries: vec![("ld.so".to_owned(), b"loader".to_vec())] }
+        Self {
+            binary: b"binary".to_vec(),
+            libraries: vec![("ld.so".to_owned(), b"loader".to_vec())],
+        }
     }
 }
 
@@ -62,17 +77,26 @@ impl SelfBundle {
 fn is_static() -> anyhow::Result<bool> {
     let exe = std::fs::read_link(SELF_EXE).with_context(|| SELF_EXE)?;
     let maps = std::fs::read_to_string("/proc/self/maps").context("/proc/self/maps")?;
-    let executable_maps =
-        maps.lines().filter(|line| line.split_whitespace().nth(1).is_some_and(|permissions| permissions.contains('x')));
-    let mut files = executable_maps.filter_map(|line| line.find('/').map(|at| Path::new(&line[at..])));
+    let executable_maps = maps.lines().filter(|line| {
+        line.split_whitespace()
+            .nth(1)
+            .is_some_and(|permissions| permissions.contains('x'))
+    });
+    let mut files =
+        executable_maps.filter_map(|line| line.find('/').map(|at| Path::new(&line[at..])));
     Ok(files.all(|file| file == exe))
 }
 
 /// Lists the shared libraries like `ldd`: the loader prints them without running the program.
 fn libraries() -> anyhow::Result<Vec<(String, PathBuf)>> {
     let mut command = Command::new(SELF_EXE);
-    command.arg("--version").env("LD_TRACE_LOADED_OBJECTS", "1").stdin(Stdio::null());
-    let output = command.output().context("cannot list this binary's shared libraries")?;
+    command
+        .arg("--version")
+        .env("LD_TRACE_LOADED_OBJECTS", "1")
+        .stdin(Stdio::null());
+    let output = command
+        .output()
+        .context("cannot list this binary's shared libraries")?;
     parse(&String::from_utf8_lossy(&output.stdout))
 }
 
@@ -87,17 +111,24 @@ fn parse(output: &str) -> anyhow::Result<Vec<(String, PathBuf)>> {
         let fields: Vec<&str> = line.split_whitespace().collect();
         match fields.as_slice() {
             [name, "=>", path, ..] => {
-                ensure!(path.starts_with('/'), "cannot find the shared library {name}");
+                ensure!(
+                    path.starts_with('/'),
+                    "cannot find the shared library {name}"
+                );
                 others.push(((*name).to_owned(), PathBuf::from(path)));
             }
             [path, ..] if path.starts_with('/') => {
-                let name = Path::new(path).file_name().context("the loader's path has no file name")?;
+                let name = Path::new(path)
+                    .file_name()
+                    .context("the loader's path has no file name")?;
                 loader = Some((name.to_string_lossy().into_owned(), PathBuf::from(path)));
             }
             _ => {}
         }
     }
-    let Some(loader) = loader else { bail!("cannot determine this binary's shared libraries") };
+    let Some(loader) = loader else {
+        bail!("cannot determine this binary's shared libraries")
+    };
     Ok(std::iter::once(loader).chain(others).collect())
 }
 
@@ -107,19 +138,35 @@ mod tests {
 
     #[test]
     fn loader_output_is_parsed() {
-        let output =
-            "\tlinux-vdso.so.1 (0x0000)\n\tlibc.so.6 => /lib/x/libc.so.6 (0x1)\n\t/lib64/ld-linux.so.2 (0x2)\n";
+        let output = "\tlinux-vdso.so.1 (0x0000)\n\tlibc.so.6 => /lib/x/libc.so.6 (0x1)\n\t/lib64/ld-linux.so.2 (0x2)\n";
         let libraries = parse(output).unwrap();
-        assert_eq!(libraries[0], ("ld-linux.so.2".to_owned(), PathBuf::from("/lib64/ld-linux.so.2")));
-        assert_eq!(libraries[1], ("libc.so.6".to_owned(), PathBuf::from("/lib/x/libc.so.6")));
+        assert_eq!(
+            libraries[0],
+            (
+                "ld-linux.so.2".to_owned(),
+                PathBuf::from("/lib64/ld-linux.so.2")
+            )
+        );
+        assert_eq!(
+            libraries[1],
+            ("libc.so.6".to_owned(), PathBuf::from("/lib/x/libc.so.6"))
+        );
         assert!(parse("peer 0.1.0\n").is_err());
-        assert!(parse("\tlibx.so.1 => not found\n").unwrap_err().to_string().contains("libx.so.1"));
+        assert!(
+            parse("\tlibx.so.1 => not found\n")
+                .unwrap_err()
+                .to_string()
+                .contains("libx.so.1")
+        );
     }
 
     #[test]
     fn command_uses_loader_only_for_dynamic_binary() {
         let mut bundle = SelfBundle::for_test();
-        assert_eq!(bundle.command(), ["/lib/ld.so", "--library-path", "/lib", "/peer"]);
+        assert_eq!(
+            bundle.command(),
+            ["/lib/ld.so", "--library-path", "/lib", "/peer"]
+        );
         bundle.libraries.clear();
         assert_eq!(bundle.command(), ["/peer"]);
     }

@@ -25,7 +25,12 @@ impl RedbSubject {
     fn new(seed: u64) -> Self {
         let device = formatted();
         let (writer, reports) = start(&device, |_| {});
-        Self { device, writer, reports, rng: ChaCha8Rng::seed_from_u64(seed) }
+        Self {
+            device,
+            writer,
+            reports,
+            rng: ChaCha8Rng::seed_from_u64(seed),
+        }
     }
 }
 
@@ -47,14 +52,21 @@ impl DiskDriver for RedbSubject {
 
     fn crash(&mut self) -> Contents {
         self.device = self.device.after_power_loss(&mut self.rng);
-        let contents = read(Path::new("test"), &self.device.open().expect("the file must open after a power loss"));
+        let contents = read(
+            Path::new("test"),
+            &self
+                .device
+                .open()
+                .expect("the file must open after a power loss"),
+        );
         // The old writer keeps using the old device, which the test no longer reads.
         (self.writer, self.reports) = start(&self.device, |_| {});
         contents.expect("the file must be readable after a power loss")
     }
 
     fn set_full(&mut self, full: bool) {
-        self.device.set_failing(full.then_some(ErrorKind::StorageFull));
+        self.device
+            .set_failing(full.then_some(ErrorKind::StorageFull));
     }
 }
 

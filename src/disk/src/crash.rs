@@ -52,11 +52,19 @@ impl FakeBlockDevice {
     /// contents.
     pub fn after_power_loss(&self, rng: &mut ChaCha8Rng) -> FakeBlockDevice {
         let state = self.state();
-        let len = if rng.random() { state.cached.len() } else { state.durable.len() };
+        let len = if rng.random() {
+            state.cached.len()
+        } else {
+            state.durable.len()
+        };
         let keep_probability = [0.0, 0.5, 1.0][rng.random_range(0..3usize)];
         let mut bytes = vec![0; len];
         for (n, sector) in bytes.chunks_mut(SECTOR).enumerate() {
-            let source = if rng.random_bool(keep_probability) { &state.cached } else { &state.durable };
+            let source = if rng.random_bool(keep_probability) {
+                &state.cached
+            } else {
+                &state.durable
+            };
             let from = source.get(n * SECTOR..).unwrap_or_default();
             let available = from.len().min(sector.len());
             sector[..available].copy_from_slice(&from[..available]);
@@ -86,7 +94,12 @@ impl StorageBackend for FakeBlockDevice {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let state = self.state();
         let start = offset as usize;
-        out.copy_from_slice(state.cached.get(start..start + out.len()).ok_or(ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(
+            state
+                .cached
+                .get(start..start + out.len())
+                .ok_or(ErrorKind::UnexpectedEof)?,
+        );
         Ok(())
     }
 
@@ -128,7 +141,9 @@ pub(super) fn start(
     let device = disk.clone();
     let reopen: Opener = Box::new(move |mode| {
         on_reopen(mode);
-        device.open().map_err(|e| super::to_disk_error(Path::new("test"), e))
+        device
+            .open()
+            .map_err(|e| super::to_disk_error(Path::new("test"), e))
     });
     let disk = Disk::start(disk.open().unwrap(), reopen, move |event| {
         // The test may have dropped the receiver.
@@ -138,20 +153,32 @@ pub(super) fn start(
 }
 
 pub(super) fn next(reports: &Receiver<DiskEvent>) -> DiskEvent {
-    reports.recv_timeout(Duration::from_secs(20)).expect("timed out waiting for a disk event")
+    reports
+        .recv_timeout(Duration::from_secs(20))
+        .expect("timed out waiting for a disk event")
 }
 
 /// Returns a batch that stores `n` under two keys, so that a partial write is detectable.
 fn pair(n: u64) -> Writes {
     let value = [n.to_be_bytes().as_slice(), &[n as u8; 300]].concat();
-    vec![(b"left".to_vec(), Some(value.clone())), (b"right".to_vec(), Some(value))]
+    vec![
+        (b"left".to_vec(), Some(value.clone())),
+        (b"right".to_vec(), Some(value)),
+    ]
 }
 
 fn stored(disk: &FakeBlockDevice) -> Option<u64> {
     let database = disk.open().expect("the file must open after a power loss");
-    let contents = read(Path::new("test"), &database).expect("the file must be readable after a power loss");
-    assert_eq!(contents.get(b"left".as_slice()), contents.get(b"right".as_slice()), "a write was partially applied");
-    contents.get(b"left".as_slice()).map(|v| u64::from_be_bytes(v[..8].try_into().unwrap()))
+    let contents =
+        read(Path::new("test"), &database).expect("the file must be readable after a power loss");
+    assert_eq!(
+        contents.get(b"left".as_slice()),
+        contents.get(b"right".as_slice()),
+        "a write was partially applied"
+    );
+    contents
+        .get(b"left".as_slice())
+        .map(|v| u64::from_be_bytes(v[..8].try_into().unwrap()))
 }
 
 #[test]
@@ -171,8 +198,11 @@ fn completed_writes_survive_power_loss() {
                 drop(database);
                 if let Ok(database) = disk.open() {
                     let (events, reports) = channel();
-                    let reopen: Opener =
-                        Box::new(|_| Err(super::DiskError::Busy { path: Path::new("gone").to_owned() }));
+                    let reopen: Opener = Box::new(|_| {
+                        Err(super::DiskError::Busy {
+                            path: Path::new("gone").to_owned(),
+                        })
+                    });
                     let report = move |event| events.send(event).unwrap();
                     let writer = Disk::start(database, reopen, report).unwrap();
                     for _ in 0..rng.random_range(1..20) {
@@ -197,7 +227,10 @@ fn completed_writes_survive_power_loss() {
             power_losses += u32::from(disk.state().power_loss_after == Some(0));
             let after = disk.after_power_loss(&mut rng);
             let recovered = stored(&after).unwrap_or(0);
-            assert!((done..=number).contains(&recovered), "seed {seed} run {run}: {recovered} of {done}..={number}");
+            assert!(
+                (done..=number).contains(&recovered),
+                "seed {seed} run {run}: {recovered} of {done}..={number}"
+            );
             number = recovered;
             disk = after;
         }
@@ -220,10 +253,16 @@ fn full_disk_fails_writes_in_order_and_recovers() {
     }
     disk.state().fail_with = None;
     writer.persist(PersistId(5), pair(5));
-    assert!(matches!(next(&reports), DiskEvent::Failed { .. }), "a write must not succeed after an earlier one failed");
+    assert!(
+        matches!(next(&reports), DiskEvent::Failed { .. }),
+        "a write must not succeed after an earlier one failed"
+    );
     writer.retry_persist(PersistId(6), pair(5));
     writer.persist(PersistId(7), pair(6));
-    assert_eq!([next(&reports), next(&reports)], [6, 7].map(|n| DiskEvent::Done(PersistId(n))));
+    assert_eq!(
+        [next(&reports), next(&reports)],
+        [6, 7].map(|n| DiskEvent::Done(PersistId(n)))
+    );
     drop(writer);
     assert_eq!(stored(&disk), Some(6));
 }

@@ -9,7 +9,11 @@
 //! unmodified. It is first opened, checked and read through an in-memory copy-on-write view, which
 //! `overlay` implements.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 #[cfg(test)]
 mod conformance;
@@ -20,7 +24,10 @@ mod overlay;
 use overlay::Overlay;
 use peer_core::io::PersistId;
 use peer_identity::data_dir::{create_private_file, sync_dir};
-use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition, TableError};
+use redb::{
+    Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition,
+    TableError,
+};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -143,19 +150,28 @@ impl Disk {
             ReopenMode::SameFile => open_file(&path),
             ReopenMode::Rebuild => rebuild(&path),
         });
-        let disk = Self::start(database, reopen, report).map_err(|(path, error)| DiskError::Io { path, error })?;
+        let disk = Self::start(database, reopen, report)
+            .map_err(|(path, error)| DiskError::Io { path, error })?;
         Ok((disk, contents))
     }
 
     /// Queues a batch of writes without blocking. Requests complete in submission order.
     pub fn persist(&self, id: PersistId, writes: Writes) {
-        self.enqueue(Job { id, writes, is_retry: false });
+        self.enqueue(Job {
+            id,
+            writes,
+            is_retry: false,
+        });
     }
 
     /// Queues a retry after a failure. `writes` must include everything requested since, and
     /// including, the first failed write.
     pub fn retry_persist(&self, id: PersistId, writes: Writes) {
-        self.enqueue(Job { id, writes, is_retry: true });
+        self.enqueue(Job {
+            id,
+            writes,
+            is_retry: true,
+        });
     }
 
     fn enqueue(&self, job: Job) {
@@ -171,12 +187,20 @@ impl Disk {
         report: impl FnMut(DiskEvent) + Send + 'static,
     ) -> Result<Self, (PathBuf, io::Error)> {
         let (queue, jobs) = mpsc::channel();
-        let mut writer = Writer { database: Some(database), reopen, reopen_mode: ReopenMode::SameFile, has_gap: false };
+        let mut writer = Writer {
+            database: Some(database),
+            reopen,
+            reopen_mode: ReopenMode::SameFile,
+            has_gap: false,
+        };
         let writer = std::thread::Builder::new()
             .name("peer-disk".to_owned())
             .spawn(move || writer.run(&jobs, report))
             .map_err(|e| (PathBuf::from("the disk writer thread"), e))?;
-        Ok(Self { queue: Some(queue), writer: Some(writer) })
+        Ok(Self {
+            queue: Some(queue),
+            writer: Some(writer),
+        })
     }
 }
 
@@ -226,9 +250,15 @@ impl Writer {
         while let Ok(first) = jobs.recv() {
             let mut group = collect_group(first, jobs);
             if self.has_gap {
-                let first_retry = group.iter().position(|job| job.is_retry).unwrap_or(group.len());
+                let first_retry = group
+                    .iter()
+                    .position(|job| job.is_retry)
+                    .unwrap_or(group.len());
                 for Job { id, .. } in group.drain(..first_retry) {
-                    report(DiskEvent::Failed { id, reason: "an earlier write failed".to_owned() });
+                    report(DiskEvent::Failed {
+                        id,
+                        reason: "an earlier write failed".to_owned(),
+                    });
                 }
             }
             if group.is_empty() {
@@ -237,12 +267,18 @@ impl Writer {
             let result = self.commit(&group);
             self.has_gap = result.is_err();
             if let Err(reason) = &result {
-                tracing::error!(requests = group.len(), "cannot write the state file: {reason}");
+                tracing::error!(
+                    requests = group.len(),
+                    "cannot write the state file: {reason}"
+                );
             }
             for Job { id, .. } in group {
                 report(match &result {
                     Ok(()) => DiskEvent::Done(id),
-                    Err(reason) => DiskEvent::Failed { id, reason: reason.to_string() },
+                    Err(reason) => DiskEvent::Failed {
+                        id,
+                        reason: reason.to_string(),
+                    },
                 });
             }
         }
@@ -274,7 +310,9 @@ impl Writer {
             Err(panic) => {
                 self.reopen_mode = ReopenMode::Rebuild;
                 drop_quietly(database);
-                Err(CommitError::Panic { message: panic_text(&*panic).to_owned() })
+                Err(CommitError::Panic {
+                    message: panic_text(&*panic).to_owned(),
+                })
             }
         }
     }
@@ -293,7 +331,10 @@ fn collect_group(first: Job, jobs: &mpsc::Receiver<Job>) -> Vec<Job> {
 
 impl Job {
     fn bytes(&self) -> usize {
-        self.writes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum()
+        self.writes
+            .iter()
+            .map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len))
+            .sum()
     }
 }
 
@@ -318,8 +359,13 @@ fn drop_quietly(database: Database) {
 }
 
 fn is_out_of_space(error: &redb::Error) -> bool {
-    let redb::Error::Io(error) = error else { return false };
-    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge)
+    let redb::Error::Io(error) = error else {
+        return false;
+    };
+    matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge
+    )
 }
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
@@ -331,7 +377,10 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
 }
 
 fn exists(path: &Path) -> Result<bool, DiskError> {
-    path.try_exists().map_err(|error| DiskError::Io { path: path.to_owned(), error })
+    path.try_exists().map_err(|error| DiskError::Io {
+        path: path.to_owned(),
+        error,
+    })
 }
 
 fn builder() -> redb::Builder {
@@ -347,17 +396,27 @@ fn open_file(path: &Path) -> Result<Database, DiskError> {
 /// Creates the file under a temporary name and renames it. A crash while redb initializes a file
 /// would leave it unreadable.
 fn create(path: &Path, contents: &Contents) -> Result<(), DiskError> {
-    let io_error = |error| DiskError::Io { path: path.to_owned(), error };
+    let io_error = |error| DiskError::Io {
+        path: path.to_owned(),
+        error,
+    };
     let temporary = path.with_extension("redb.new");
     let file = create_private_file(&temporary).map_err(io_error)?;
-    let database = builder().create(&temporary).map_err(|e| to_disk_error(&temporary, e))?;
-    initialize(&database, contents)
-        .map_err(|e| DiskError::Io { path: temporary.clone(), error: io::Error::other(e) })?;
+    let database = builder()
+        .create(&temporary)
+        .map_err(|e| to_disk_error(&temporary, e))?;
+    initialize(&database, contents).map_err(|e| DiskError::Io {
+        path: temporary.clone(),
+        error: io::Error::other(e),
+    })?;
     drop(database);
     file.sync_all().map_err(io_error)?;
     fs::rename(&temporary, path).map_err(io_error)?;
     // A bare file name has an empty parent.
-    let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent = path
+        .parent()
+        .filter(|p| !p.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     sync_dir(parent).map_err(io_error)
 }
 
@@ -385,8 +444,14 @@ fn rebuild(path: &Path) -> Result<Database, DiskError> {
 
 /// Repairs the file in memory, checks it and returns its contents. Does not modify the file.
 fn verify_and_read(path: &Path) -> Result<Contents, DiskError> {
-    let io_error = |error| DiskError::Io { path: path.to_owned(), error };
-    let corrupt = |reason: String| DiskError::Corrupt { path: path.to_owned(), reason };
+    let io_error = |error| DiskError::Io {
+        path: path.to_owned(),
+        error,
+    };
+    let corrupt = |reason: String| DiskError::Corrupt {
+        path: path.to_owned(),
+        reason,
+    };
     let overlay = Overlay::open(path).map_err(io_error)?;
     if overlay.is_empty() {
         return Err(corrupt("the file is empty".to_owned()));
@@ -395,14 +460,19 @@ fn verify_and_read(path: &Path) -> Result<Contents, DiskError> {
     let attempt = catch_unwind(AssertUnwindSafe(|| {
         let mut builder = builder();
         builder.set_check_integrity_on_open(true);
-        let database = builder.create_with_backend(overlay).map_err(|e| to_disk_error(path, e))?;
+        let database = builder
+            .create_with_backend(overlay)
+            .map_err(|e| to_disk_error(path, e))?;
         read(path, &database)
     }));
     attempt.unwrap_or_else(|panic| Err(corrupt(format!("damaged: {}", panic_text(&*panic)))))
 }
 
 fn read(path: &Path, database: &Database) -> Result<Contents, DiskError> {
-    let corrupt = |reason: String| DiskError::Corrupt { path: path.to_owned(), reason };
+    let corrupt = |reason: String| DiskError::Corrupt {
+        path: path.to_owned(),
+        reason,
+    };
     let transaction = database.begin_read().map_err(|e| corrupt(e.to_string()))?;
     let meta = match transaction.open_table(META) {
         Ok(meta) => meta,
@@ -416,14 +486,28 @@ fn read(path: &Path, database: &Database) -> Result<Contents, DiskError> {
     if value(FORMAT_KEY)?.as_deref() != Some(FORMAT) {
         return Err(corrupt("a redb database of another program".to_owned()));
     }
-    let version = value(VERSION_KEY)?.and_then(|v| v.try_into().ok()).map(u32::from_le_bytes);
+    let version = value(VERSION_KEY)?
+        .and_then(|v| v.try_into().ok())
+        .map(u32::from_le_bytes);
     match version {
         Some(VERSION) => {}
-        Some(found) if found < VERSION => return Err(DiskError::OlderVersion { path: path.to_owned(), found }),
-        Some(found) => return Err(DiskError::NewerVersion { path: path.to_owned(), found }),
+        Some(found) if found < VERSION => {
+            return Err(DiskError::OlderVersion {
+                path: path.to_owned(),
+                found,
+            });
+        }
+        Some(found) => {
+            return Err(DiskError::NewerVersion {
+                path: path.to_owned(),
+                found,
+            });
+        }
         None => return Err(corrupt("the format version is missing".to_owned())),
     }
-    let table = transaction.open_table(KV).map_err(|e| corrupt(e.to_string()))?;
+    let table = transaction
+        .open_table(KV)
+        .map_err(|e| corrupt(e.to_string()))?;
     let mut contents = Contents::new();
     for entry in table.iter().map_err(|e| corrupt(e.to_string()))? {
         let (key, value) = entry.map_err(|e| corrupt(e.to_string()))?;
@@ -438,10 +522,16 @@ fn to_disk_error(path: &Path, error: DatabaseError) -> DiskError {
         DatabaseError::DatabaseAlreadyOpen => DiskError::Busy { path },
         // redb returns this error if the file does not start with its magic number.
         DatabaseError::Storage(StorageError::Io(e)) if e.kind() == ErrorKind::InvalidData => {
-            DiskError::Corrupt { path, reason: format!("not a peer state file: {e}") }
+            DiskError::Corrupt {
+                path,
+                reason: format!("not a peer state file: {e}"),
+            }
         }
         DatabaseError::Storage(StorageError::Io(error)) => DiskError::Io { path, error },
-        other => DiskError::Corrupt { path, reason: other.to_string() },
+        other => DiskError::Corrupt {
+            path,
+            reason: other.to_string(),
+        },
     }
 }
 
@@ -462,7 +552,9 @@ mod tests {
     }
 
     fn next(reports: &Receiver<DiskEvent>) -> DiskEvent {
-        reports.recv_timeout(Duration::from_secs(20)).expect("timed out waiting for a disk event")
+        reports
+            .recv_timeout(Duration::from_secs(20))
+            .expect("timed out waiting for a disk event")
     }
 
     fn text(contents: &Contents) -> Vec<(String, String)> {
@@ -477,14 +569,21 @@ mod tests {
         let (disk, contents, reports) = open(&path);
         assert!(contents.is_empty());
         disk.persist(PersistId(1), [put("a", "1"), put("b", "1")].concat());
-        disk.persist(PersistId(2), vec![(b"a".to_vec(), None), (b"c".to_vec(), Some(b"2".to_vec()))]);
+        disk.persist(
+            PersistId(2),
+            vec![(b"a".to_vec(), None), (b"c".to_vec(), Some(b"2".to_vec()))],
+        );
         assert_eq!(next(&reports), DiskEvent::Done(PersistId(1)));
         assert_eq!(next(&reports), DiskEvent::Done(PersistId(2)));
         drop(disk);
         let (_disk, contents, _) = open(&path);
-        assert_eq!(text(&contents), [("b".into(), "1".into()), ("c".into(), "2".into())]);
+        assert_eq!(
+            text(&contents),
+            [("b".into(), "1".into()), ("c".into(), "2".into())]
+        );
         assert!(!dir.path().join("state.redb.new").exists());
-        let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&path).unwrap().permissions());
+        let mode =
+            std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&path).unwrap().permissions());
         assert_eq!(mode & 0o777, 0o600);
     }
 
@@ -527,7 +626,10 @@ mod tests {
         let before = fs::read(path).unwrap();
         let error = Disk::open(path, |_| {}).unwrap_err();
         assert!(is_expected(&error), "{error:?}");
-        assert!(error.to_string().contains(&path.display().to_string()), "{error}");
+        assert!(
+            error.to_string().contains(&path.display().to_string()),
+            "{error}"
+        );
         assert_eq!(fs::read(path).unwrap(), before, "the file was changed");
     }
 
@@ -553,14 +655,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let (disk, _, reports) = open(&path);
-        disk.persist(PersistId(0), (0..200).flat_map(|n| put(&format!("key{n}"), &"v".repeat(300))).collect());
+        disk.persist(
+            PersistId(0),
+            (0..200)
+                .flat_map(|n| put(&format!("key{n}"), &"v".repeat(300)))
+                .collect(),
+        );
         next(&reports);
         drop(disk);
         let good = fs::read(&path).unwrap();
         let contents = verify_and_read(&path).unwrap();
         let mut refused = 0;
         // Most of the file is preallocated, unused space.
-        let used: Vec<usize> = (0..good.len()).filter(|offset| good[*offset] != 0).collect();
+        let used: Vec<usize> = (0..good.len())
+            .filter(|offset| good[*offset] != 0)
+            .collect();
         for offset in used.into_iter().step_by(397) {
             let mut bad = good.clone();
             bad[offset] ^= 0x40;
@@ -596,7 +705,11 @@ mod tests {
         create(&path, &Contents::new()).unwrap();
         let database = open_file(&path).unwrap();
         let transaction = database.begin_write().unwrap();
-        transaction.open_table(META).unwrap().insert(VERSION_KEY, version.to_le_bytes().as_slice()).unwrap();
+        transaction
+            .open_table(META)
+            .unwrap()
+            .insert(VERSION_KEY, version.to_le_bytes().as_slice())
+            .unwrap();
         transaction.commit().unwrap();
         // A copy of an open database looks like the file of a crashed process.
         let crashed = dir.path().join("crashed.redb");
@@ -618,9 +731,20 @@ mod tests {
         let before = inode(&path);
         let database = rebuild(&path).unwrap();
         assert_ne!(inode(&path), before);
-        apply(&database, &[Job { id: PersistId(1), writes: put("b", "2"), is_retry: false }]).unwrap();
+        apply(
+            &database,
+            &[Job {
+                id: PersistId(1),
+                writes: put("b", "2"),
+                is_retry: false,
+            }],
+        )
+        .unwrap();
         drop(database);
-        assert_eq!(text(&open(&path).1), [("a".into(), "1".into()), ("b".into(), "2".into())]);
+        assert_eq!(
+            text(&open(&path).1),
+            [("a".into(), "1".into()), ("b".into(), "2".into())]
+        );
     }
 
     #[test]

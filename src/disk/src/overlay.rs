@@ -34,7 +34,14 @@ impl Overlay {
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
-        Ok(Self { file, state: Mutex::new(State { len, file_len: len, written: BTreeMap::new() }) })
+        Ok(Self {
+            file,
+            state: Mutex::new(State {
+                len,
+                file_len: len,
+                written: BTreeMap::new(),
+            }),
+        })
     }
 
     /// Returns whether the view has zero length.
@@ -66,7 +73,8 @@ fn pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, std::ops::Range<
         (position < end).then(|| {
             let number = position / PAGE_SIZE;
             let stop = end.min((number + 1).saturating_mul(PAGE_SIZE));
-            let range = (position - number * PAGE_SIZE) as usize..(stop - number * PAGE_SIZE) as usize;
+            let range =
+                (position - number * PAGE_SIZE) as usize..(stop - number * PAGE_SIZE) as usize;
             position = stop;
             (number, range)
         })
@@ -80,7 +88,10 @@ impl StorageBackend for Overlay {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let state = self.state();
-        if offset.checked_add(out.len() as u64).is_none_or(|end| end > state.len) {
+        if offset
+            .checked_add(out.len() as u64)
+            .is_none_or(|end| end > state.len)
+        {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         let mut rest = out;

@@ -32,7 +32,11 @@
 //! - **Refused**: the engine responded with an error. In contrast, an **unreachable** engine did
 //!   not respond, so the outcome of the operation is unknown.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 pub mod demo;
 pub mod docker;
@@ -54,8 +58,8 @@ pub use runner::{EngineHandle, spawn};
 use crate::logs::{LogItem, LogRequest};
 use futures_util::stream::BoxStream;
 use peer_model::engine::{
-    ContainerOwner, EngineInfo, EngineOp, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_TASK, ObservedContainer,
-    OpError,
+    ContainerOwner, EngineInfo, EngineOp, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_TASK,
+    ObservedContainer, OpError,
 };
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_ERROR_CHARS;
@@ -76,11 +80,18 @@ pub trait Engine: Send + Sync + 'static {
     fn info(&self) -> impl Future<Output = Result<EngineInfo, OpError>> + Send;
 
     /// Executes an operation. For `List`, use [`Engine::list`] instead.
-    fn execute(&self, owner: ContainerOwner, op: EngineOp) -> impl Future<Output = Result<(), OpError>> + Send;
+    fn execute(
+        &self,
+        owner: ContainerOwner,
+        op: EngineOp,
+    ) -> impl Future<Output = Result<(), OpError>> + Send;
 
     /// Lists the owner's containers. The result reflects every operation that completed before this
     /// call.
-    fn list(&self, owner: ContainerOwner) -> impl Future<Output = Result<Vec<ObservedContainer>, OpError>> + Send;
+    fn list(
+        &self,
+        owner: ContainerOwner,
+    ) -> impl Future<Output = Result<Vec<ObservedContainer>, OpError>> + Send;
 
     /// Subscribes to changes from this call onwards, even if the stream is first polled later.
     fn changes(&self, owner: ContainerOwner) -> ChangeStream;
@@ -197,12 +208,20 @@ impl Engine for AnyEngine {
 }
 
 /// Returns the task id and attempt from a container's labels, if the container belongs to `owner`.
-fn owned_task<'a>(owner: ContainerOwner, label: impl Fn(&str) -> Option<&'a str>) -> Option<(TaskId, u32)> {
+fn owned_task<'a>(
+    owner: ContainerOwner,
+    label: impl Fn(&str) -> Option<&'a str>,
+) -> Option<(TaskId, u32)> {
     let has_label = |key: &str, expected: &str| label(key) == Some(expected);
-    if !has_label(LABEL_CLUSTER, &owner.cluster.to_string()) || !has_label(LABEL_NODE, &owner.node.to_string()) {
+    if !has_label(LABEL_CLUSTER, &owner.cluster.to_string())
+        || !has_label(LABEL_NODE, &owner.node.to_string())
+    {
         return None;
     }
-    Some((label(LABEL_TASK)?.parse().ok()?, label(LABEL_ATTEMPT)?.parse().ok()?))
+    Some((
+        label(LABEL_TASK)?.parse().ok()?,
+        label(LABEL_ATTEMPT)?.parse().ok()?,
+    ))
 }
 
 /// Builds a refusal whose message is short enough to store in a task status.
@@ -215,7 +234,9 @@ fn truncate_message(message: &str) -> String {
 }
 
 fn not_owned_error(name: &str) -> OpError {
-    refused(format!("container {name:?} does not belong to this node: its ownership labels are missing or different"))
+    refused(format!(
+        "container {name:?} does not belong to this node: its ownership labels are missing or different"
+    ))
 }
 
 #[cfg(test)]
@@ -226,28 +247,49 @@ mod tests {
 
     #[test]
     fn engine_flag_accepts_demo_and_unix_socket() {
-        assert!(matches!(AnyEngine::parse("demo", "a"), Ok(AnyEngine::Demo(_))));
-        assert!(matches!(AnyEngine::parse("unix:///run/docker.sock", "a"), Ok(AnyEngine::Docker(_))));
-        assert!(matches!(AnyEngine::parse("/run/docker.sock", "a"), Ok(AnyEngine::Docker(_))));
+        assert!(matches!(
+            AnyEngine::parse("demo", "a"),
+            Ok(AnyEngine::Demo(_))
+        ));
+        assert!(matches!(
+            AnyEngine::parse("unix:///run/docker.sock", "a"),
+            Ok(AnyEngine::Docker(_))
+        ));
+        assert!(matches!(
+            AnyEngine::parse("/run/docker.sock", "a"),
+            Ok(AnyEngine::Docker(_))
+        ));
         assert!(AnyEngine::parse("tcp://1.2.3.4:2375", "a").is_err());
         assert!(AnyEngine::parse("", "a").is_err());
     }
 
     #[test]
     fn ownership_requires_all_labels() {
-        let owner = ContainerOwner { cluster: ClusterId::from_u128(1), node: NodeId::from_u128(2) };
+        let owner = ContainerOwner {
+            cluster: ClusterId::from_u128(1),
+            node: NodeId::from_u128(2),
+        };
         let labels: BTreeMap<&str, String> = BTreeMap::from([
             (LABEL_CLUSTER, owner.cluster.to_string()),
             (LABEL_NODE, owner.node.to_string()),
             (LABEL_TASK, TaskId::from_u128(3).to_string()),
             (LABEL_ATTEMPT, "4".to_owned()),
         ]);
-        assert_eq!(owned_task(owner, |k| labels.get(k).map(String::as_str)), Some((TaskId::from_u128(3), 4)));
+        assert_eq!(
+            owned_task(owner, |k| labels.get(k).map(String::as_str)),
+            Some((TaskId::from_u128(3), 4))
+        );
         for missing in labels.keys() {
             let remaining = |k: &str| labels.get(k).filter(|_| k != *missing).map(String::as_str);
             assert_eq!(owned_task(owner, remaining), None, "without {missing}");
         }
-        let other = ContainerOwner { node: NodeId::from_u128(9), ..owner };
-        assert_eq!(owned_task(other, |k| labels.get(k).map(String::as_str)), None);
+        let other = ContainerOwner {
+            node: NodeId::from_u128(9),
+            ..owner
+        };
+        assert_eq!(
+            owned_task(other, |k| labels.get(k).map(String::as_str)),
+            None
+        );
     }
 }

@@ -30,7 +30,11 @@ pub(super) enum ProbeTarget {
 /// returns the container's current state.
 ///
 /// Returns [`OpError::PortsClosed`] unless all ports are open.
-pub(super) async fn probe<F, L>(ports: &BTreeSet<u16>, max_wait: Duration, mut inspect: F) -> Result<(), OpError>
+pub(super) async fn probe<F, L>(
+    ports: &BTreeSet<u16>,
+    max_wait: Duration,
+    mut inspect: F,
+) -> Result<(), OpError>
 where
     F: FnMut() -> L + Send,
     L: Future<Output = Result<ProbeTarget, OpError>> + Send,
@@ -40,7 +44,9 @@ where
     loop {
         match inspect().await? {
             ProbeTarget::Failed(reason) => return Err(refused(reason)),
-            ProbeTarget::NotStarted if Instant::now() >= deadline => return Err(OpError::PortsClosed(ports.clone())),
+            ProbeTarget::NotStarted if Instant::now() >= deadline => {
+                return Err(OpError::PortsClosed(ports.clone()));
+            }
             ProbeTarget::NotStarted => sleep(backoff).await,
             ProbeTarget::Running(ip) => {
                 for _ in 0..ATTEMPTS_PER_INSPECTION {
@@ -62,6 +68,9 @@ where
 
 /// Returns `port` if it accepts no connection.
 async fn closed_port(ip: IpAddr, port: u16) -> Option<u16> {
-    let is_open = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await, Ok(Ok(_)));
+    let is_open = matches!(
+        timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await,
+        Ok(Ok(_))
+    );
     (!is_open).then_some(port)
 }

@@ -100,12 +100,18 @@ impl<E: Engine> Shared<E> {
     /// Returns why the engine is unreachable, or `None` if the watcher considers the engine
     /// reachable.
     pub fn down_reason(&self) -> Option<String> {
-        self.down_reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.down_reason
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Marks the engine as unreachable, or as reachable if `reason` is `None`.
     pub fn set_down(&self, reason: Option<String>) {
-        *self.down_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+        *self
+            .down_reason
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = reason;
     }
 
     async fn execute(&self, operation: EngineOp) -> Result<(), OpError> {
@@ -118,7 +124,10 @@ impl<E: Engine> Shared<E> {
             Ok(result) => result,
             Err(_) => {
                 self.check_needed.notify_one();
-                Err(OpError::TimedOut(format!("{name} took longer than {} s", limit.as_secs())))
+                Err(OpError::TimedOut(format!(
+                    "{name} took longer than {} s",
+                    limit.as_secs()
+                )))
             }
         };
         match result {
@@ -138,10 +147,17 @@ impl<E: Engine> Shared<E> {
         let mut reported = None;
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
-            if let Some(message) = self.engine.pull_progress(image).filter(|text| reported.as_ref() != Some(text)) {
+            if let Some(message) = self
+                .engine
+                .pull_progress(image)
+                .filter(|text| reported.as_ref() != Some(text))
+            {
                 reported = Some(message.clone());
                 // Fails only if the agent has exited.
-                let _ = self.events.send(EngineEvent::Progress { op, message }).await;
+                let _ = self
+                    .events
+                    .send(EngineEvent::Progress { op, message })
+                    .await;
             }
         }
     }
@@ -230,7 +246,9 @@ impl ConcurrencyLimits {
             EngineOp::Stop { .. } => &self.stop,
             EngineOp::Probe { .. } => &self.probe,
             EngineOp::Create(_) => &self.create,
-            EngineOp::Start { .. } | EngineOp::Remove { .. } | EngineOp::List => &self.start_and_remove,
+            EngineOp::Start { .. } | EngineOp::Remove { .. } | EngineOp::List => {
+                &self.start_and_remove
+            }
         }
     }
 }
@@ -241,7 +259,9 @@ fn time_limit(op: &EngineOp) -> Duration {
         EngineOp::Create(_) => CREATE_TIMEOUT,
         EngineOp::Start { .. } => START_TIMEOUT,
         EngineOp::Stop { grace, .. } => *grace + TIMEOUT_MARGIN,
-        EngineOp::Probe { timeout: max_wait, .. } => *max_wait + TIMEOUT_MARGIN,
+        EngineOp::Probe {
+            timeout: max_wait, ..
+        } => *max_wait + TIMEOUT_MARGIN,
         EngineOp::Remove { .. } | EngineOp::List => REMOVE_TIMEOUT,
     }
 }

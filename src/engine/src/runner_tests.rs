@@ -3,7 +3,8 @@
 use super::{ChangeStream, Engine, EngineHandle, spawn};
 use futures_util::{StreamExt, stream};
 use peer_model::engine::{
-    ContainerOwner, ContainerState, EngineEvent, EngineInfo, EngineOp, ObservedContainer, OpError, OpId,
+    ContainerOwner, ContainerState, EngineEvent, EngineInfo, EngineOp, ObservedContainer, OpError,
+    OpId,
 };
 use peer_model::ids::{ClusterId, NodeId, TaskId};
 use std::collections::BTreeSet;
@@ -45,7 +46,11 @@ impl FakeEngine {
     async fn check_reachable(&self) -> Result<(), OpError> {
         let mut mode = self.mode.subscribe();
         let current = *mode.wait_for(|mode| *mode != Mode::Hung).await.unwrap();
-        if current == Mode::Up { Ok(()) } else { Err(OpError::Unreachable("switched off".to_owned())) }
+        if current == Mode::Up {
+            Ok(())
+        } else {
+            Err(OpError::Unreachable("switched off".to_owned()))
+        }
     }
 
     fn notify_change(&self) {
@@ -73,7 +78,11 @@ impl Engine for FakeEngine {
                 self.names.lock().unwrap().insert(name);
             }
             EngineOp::Stop { grace, .. } => sleep(grace).await,
-            EngineOp::Probe { .. } => return Err(OpError::TimedOut("the port accepted no connection".to_owned())),
+            EngineOp::Probe { .. } => {
+                return Err(OpError::TimedOut(
+                    "the port accepted no connection".to_owned(),
+                ));
+            }
             _ => {}
         }
         Ok(())
@@ -128,11 +137,19 @@ impl Harness {
     }
 
     fn with_engine(engine: FakeEngine) -> Self {
-        let owner = ContainerOwner { cluster: ClusterId::from_u128(1), node: NodeId::from_u128(2) };
+        let owner = ContainerOwner {
+            cluster: ClusterId::from_u128(1),
+            node: NodeId::from_u128(2),
+        };
         let (sender, events) = mpsc::channel(100);
         let stop = CancellationToken::new();
         let handle = spawn(engine.clone(), owner, sender, stop.clone());
-        Self { engine, handle, events, stop }
+        Self {
+            engine,
+            handle,
+            events,
+            stop,
+        }
     }
 
     async fn next(&mut self) -> EngineEvent {
@@ -150,7 +167,10 @@ impl Harness {
     /// Waits for the result of `op`, and skips other events.
     async fn wait_for_result(&mut self, op: u64) -> Result<(), OpError> {
         loop {
-            if let EngineEvent::Done { op: OpId(done), result } = self.next().await
+            if let EngineEvent::Done {
+                op: OpId(done),
+                result,
+            } = self.next().await
                 && done == op
             {
                 return result;
@@ -170,11 +190,17 @@ impl Harness {
 }
 
 fn start(name: &str) -> EngineOp {
-    EngineOp::Start { name: name.to_owned() }
+    EngineOp::Start {
+        name: name.to_owned(),
+    }
 }
 
 fn stop(grace_s: u64) -> EngineOp {
-    EngineOp::Stop { name: "a".to_owned(), signal: None, grace: Duration::from_secs(grace_s) }
+    EngineOp::Stop {
+        name: "a".to_owned(),
+        signal: None,
+        grace: Duration::from_secs(grace_s),
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -204,7 +230,10 @@ async fn engine_outage_is_reported_once() {
         assert_eq!(result, Err(OpError::Unreachable("switched off".to_owned())));
     }
     sleep(Duration::from_secs(30)).await;
-    assert!(harness.events.try_recv().is_err(), "the outage must be reported only once");
+    assert!(
+        harness.events.try_recv().is_err(),
+        "the outage must be reported only once"
+    );
     harness.engine.mode.send_replace(Mode::Up);
     let started_at = Instant::now();
     harness.expect_up().await;
@@ -218,7 +247,11 @@ async fn hung_engine_is_reported_unreachable() {
     let started_at = Instant::now();
     harness.engine.mode.send_replace(Mode::Hung);
     assert_eq!(harness.expect_unreachable().await, "no response within 6 s");
-    assert!(started_at.elapsed() < Duration::from_secs(11), "{:?}", started_at.elapsed());
+    assert!(
+        started_at.elapsed() < Duration::from_secs(11),
+        "{:?}",
+        started_at.elapsed()
+    );
     harness.engine.mode.send_replace(Mode::Up);
     harness.expect_up().await;
 }
@@ -229,7 +262,10 @@ async fn engine_that_slows_down_gradually_stays_reachable() {
     harness.expect_up().await;
     for secs in [3, 9, 20] {
         *harness.engine.list_latency.lock().unwrap() = Duration::from_secs(secs);
-        assert!(matches!(harness.next().await, EngineEvent::Changed(_)), "a list takes {secs} s");
+        assert!(
+            matches!(harness.next().await, EngineEvent::Changed(_)),
+            "a list takes {secs} s"
+        );
     }
 }
 
@@ -278,7 +314,11 @@ async fn first_start_triggers_list_immediately_and_later_starts_are_rate_limited
     harness.handle.submit(OpId(1), start("a"));
     assert_eq!(harness.wait_for_result(1).await, Ok(()));
     assert!(matches!(harness.next().await, EngineEvent::Changed(changes) if changes.len() == 1));
-    assert!(started_at.elapsed() < Duration::from_millis(5), "{:?}", started_at.elapsed());
+    assert!(
+        started_at.elapsed() < Duration::from_millis(5),
+        "{:?}",
+        started_at.elapsed()
+    );
 
     let before = harness.engine.list_count();
     for n in 10..60 {
@@ -320,7 +360,8 @@ async fn stale_list_is_not_delivered() {
                 EngineEvent::Changed(changes) => {
                     delivered += 1;
                     listed.extend(changes);
-                    let names: BTreeSet<String> = listed.values().flatten().map(|c| c.name.clone()).collect();
+                    let names: BTreeSet<String> =
+                        listed.values().flatten().map(|c| c.name.clone()).collect();
                     assert!(done.is_subset(&names), "done {done:?}, observed {names:?}");
                 }
                 other => panic!("{other:?}"),
@@ -336,7 +377,13 @@ async fn list_operation_sends_observed_before_done() {
     harness.expect_up().await;
     harness.handle.submit(OpId(9), EngineOp::List);
     assert!(matches!(harness.next().await, EngineEvent::Observed(_)));
-    assert_eq!(harness.next().await, EngineEvent::Done { op: OpId(9), result: Ok(()) });
+    assert_eq!(
+        harness.next().await,
+        EngineEvent::Done {
+            op: OpId(9),
+            result: Ok(())
+        }
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -359,16 +406,28 @@ async fn operation_timeout_on_hung_engine_reports_unreachable() {
     harness.engine.mode.send_replace(Mode::Hung);
     harness.handle.submit(OpId(1), start("a"));
     let reason = "no response within 6 s".to_owned();
-    assert_eq!(harness.wait_for_result(1).await, Err(OpError::Unreachable(reason)));
+    assert_eq!(
+        harness.wait_for_result(1).await,
+        Err(OpError::Unreachable(reason))
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn probe_timeout_is_not_reported_as_unreachable() {
     let mut harness = Harness::new();
     harness.expect_up().await;
-    let probe = EngineOp::Probe { name: "a".to_owned(), ports: [1].into(), timeout: Duration::from_secs(1) };
+    let probe = EngineOp::Probe {
+        name: "a".to_owned(),
+        ports: [1].into(),
+        timeout: Duration::from_secs(1),
+    };
     harness.handle.submit(OpId(1), probe);
-    assert_eq!(harness.wait_for_result(1).await, Err(OpError::TimedOut("the port accepted no connection".to_owned())));
+    assert_eq!(
+        harness.wait_for_result(1).await,
+        Err(OpError::TimedOut(
+            "the port accepted no connection".to_owned()
+        ))
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,11 +43,20 @@ pub(crate) fn read(root: &Path, id: &str, pid: i64) -> ContainerUsage {
         return ContainerUsage { cpu_time, memory };
     }
     let processes = process_tree(&proc, pid);
-    let sum =
-        |value: fn(&Path) -> Option<u64>| processes.iter().filter_map(|dir| value(dir)).reduce(u64::saturating_add);
+    let sum = |value: fn(&Path) -> Option<u64>| {
+        processes
+            .iter()
+            .filter_map(|dir| value(dir))
+            .reduce(u64::saturating_add)
+    };
     ContainerUsage {
-        cpu_time: cpu_time.or_else(|| Some(Duration::from_millis(sum(cpu_ticks)?.saturating_mul(MILLIS_PER_TICK)))),
-        memory: memory.or_else(|| sum(|dir| field(&dir.join("status"), "VmRSS:")?.checked_mul(1024))),
+        cpu_time: cpu_time.or_else(|| {
+            Some(Duration::from_millis(
+                sum(cpu_ticks)?.saturating_mul(MILLIS_PER_TICK),
+            ))
+        }),
+        memory: memory
+            .or_else(|| sum(|dir| field(&dir.join("status"), "VmRSS:")?.checked_mul(1024))),
     }
 }
 
@@ -58,13 +67,19 @@ fn cgroup_dir(root: &Path, membership: &str, controller: &str, id: &str) -> Opti
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         controllers.split(',').find(|name| *name == controller)?;
         let path = Path::new(path.trim_start_matches('/'));
-        let path = path.ancestors().filter(|dir| dir.to_string_lossy().contains(id)).last()?;
+        let path = path
+            .ancestors()
+            .filter(|dir| dir.to_string_lossy().contains(id))
+            .last()?;
         Some(root.join("sys/fs/cgroup").join(controller).join(path))
     })
 }
 
 fn working_set(dir: &Path, usage_file: &str, cache_field: &str) -> Option<u64> {
-    Some(number(&dir.join(usage_file))?.saturating_sub(field(&dir.join("memory.stat"), cache_field).unwrap_or(0)))
+    Some(
+        number(&dir.join(usage_file))?
+            .saturating_sub(field(&dir.join("memory.stat"), cache_field).unwrap_or(0)),
+    )
 }
 
 /// Returns the directories of a process and of the descendants that main threads have started.
@@ -72,10 +87,17 @@ fn process_tree(proc: &Path, pid: i64) -> Vec<PathBuf> {
     let (mut pids, mut next) = (vec![pid], 0);
     while let Some(pid) = pids.get(next).filter(|_| pids.len() < MAX_PROCESSES) {
         let children = text(&proc.join(format!("{pid}/task/{pid}/children"))).unwrap_or_default();
-        pids.extend(children.split_whitespace().filter_map(|child| child.parse::<i64>().ok()));
+        pids.extend(
+            children
+                .split_whitespace()
+                .filter_map(|child| child.parse::<i64>().ok()),
+        );
         next += 1;
     }
-    pids.iter().take(MAX_PROCESSES).map(|pid| proc.join(pid.to_string())).collect()
+    pids.iter()
+        .take(MAX_PROCESSES)
+        .map(|pid| proc.join(pid.to_string()))
+        .collect()
 }
 
 /// Returns the user and system time of a process and of its children that have exited.
@@ -83,7 +105,9 @@ fn cpu_ticks(dir: &Path) -> Option<u64> {
     let stat = text(&dir.join("stat"))?;
     // The command name precedes these fields, and may contain spaces and parentheses.
     let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4);
-    times.filter_map(|ticks| ticks.parse().ok()).reduce(u64::saturating_add)
+    times
+        .filter_map(|ticks| ticks.parse().ok())
+        .reduce(u64::saturating_add)
 }
 
 fn text(path: &Path) -> Option<String> {
@@ -98,7 +122,10 @@ fn number(path: &Path) -> Option<u64> {
 fn field(path: &Path, name: &str) -> Option<u64> {
     text(path)?.lines().find_map(|line| {
         let mut words = line.split_whitespace();
-        words.next().filter(|word| *word == name).and_then(|_| words.next()?.parse().ok())
+        words
+            .next()
+            .filter(|word| *word == name)
+            .and_then(|_| words.next()?.parse().ok())
     })
 }
 
@@ -109,7 +136,10 @@ mod tests {
     fn read_files(files: &[(&str, &str)]) -> (Option<u128>, Option<u64>) {
         let root = tempfile::tempdir().unwrap();
         let processes = [
-            ("proc/7/stat", "7 (a) b) S 1 7 7 0 -1 0 0 0 0 0 1 2 3 4 20 0"),
+            (
+                "proc/7/stat",
+                "7 (a) b) S 1 7 7 0 -1 0 0 0 0 0 1 2 3 4 20 0",
+            ),
             ("proc/7/status", "Name:\ta\nVmRSS:\t  2 kB\n"),
             ("proc/7/task/7/children", "8 9 "),
             ("proc/8/stat", "8 (c) S 7 7 7 0 -1 0 0 0 0 0 5 0 0 0 20 0"),
@@ -128,28 +158,52 @@ mod tests {
     fn usage_comes_from_either_cgroup_version() {
         let v2 = [
             ("proc/7/cgroup", "0::/docker-abc.scope/init.scope\n"),
-            ("sys/fs/cgroup/docker-abc.scope/cpu.stat", "usage_usec 5000\nuser_usec 1\n"),
+            (
+                "sys/fs/cgroup/docker-abc.scope/cpu.stat",
+                "usage_usec 5000\nuser_usec 1\n",
+            ),
             ("sys/fs/cgroup/docker-abc.scope/memory.current", "900\n"),
-            ("sys/fs/cgroup/docker-abc.scope/memory.stat", "active_file 1\ninactive_file 200\n"),
+            (
+                "sys/fs/cgroup/docker-abc.scope/memory.stat",
+                "active_file 1\ninactive_file 200\n",
+            ),
         ];
         assert_eq!(read_files(&v2), (Some(5), Some(700)));
         let v1 = [
-            ("proc/7/cgroup", "4:memory:/docker/abc\n2:cpu,cpuacct:/docker/abc\n0::/\n"),
+            (
+                "proc/7/cgroup",
+                "4:memory:/docker/abc\n2:cpu,cpuacct:/docker/abc\n0::/\n",
+            ),
             ("sys/fs/cgroup/cpu.stat", "usage_usec 99000\n"),
-            ("sys/fs/cgroup/cpuacct/docker/abc/cpuacct.usage", "6000000\n"),
-            ("sys/fs/cgroup/memory/docker/abc/memory.usage_in_bytes", "900\n"),
-            ("sys/fs/cgroup/memory/docker/abc/memory.stat", "inactive_file 1\ntotal_inactive_file 300\n"),
+            (
+                "sys/fs/cgroup/cpuacct/docker/abc/cpuacct.usage",
+                "6000000\n",
+            ),
+            (
+                "sys/fs/cgroup/memory/docker/abc/memory.usage_in_bytes",
+                "900\n",
+            ),
+            (
+                "sys/fs/cgroup/memory/docker/abc/memory.stat",
+                "inactive_file 1\ntotal_inactive_file 300\n",
+            ),
         ];
         assert_eq!(read_files(&v1), (Some(6), Some(600)));
     }
 
     #[test]
     fn usage_without_controllers_sums_processes() {
-        assert_eq!(read_files(&[("proc/7/cgroup", "0::/docker/abc\n")]), (Some(150), Some(3 * 1024)));
+        assert_eq!(
+            read_files(&[("proc/7/cgroup", "0::/docker/abc\n")]),
+            (Some(150), Some(3 * 1024))
+        );
     }
 
     #[test]
     fn process_outside_container_gives_no_values() {
-        assert_eq!(read_files(&[("proc/7/cgroup", "0::/docker/other\n")]), (None, None));
+        assert_eq!(
+            read_files(&[("proc/7/cgroup", "0::/docker/other\n")]),
+            (None, None)
+        );
     }
 }

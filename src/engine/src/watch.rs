@@ -106,7 +106,11 @@ impl<E: Engine> Watcher<E> {
             self.send(EngineEvent::Unreachable(reason.clone())).await;
         }
         for op in std::mem::take(&mut self.pending_lists) {
-            self.send(EngineEvent::Done { op, result: Err(OpError::Unreachable(reason.clone())) }).await;
+            self.send(EngineEvent::Done {
+                op,
+                result: Err(OpError::Unreachable(reason.clone())),
+            })
+            .await;
         }
     }
 
@@ -182,11 +186,18 @@ impl<E: Engine> Watcher<E> {
 
     /// Pings the engine. Fails only after two consecutive failures.
     async fn check_alive(&self) -> Result<(), OpError> {
-        if with_timeout(PING_TIMEOUT, self.shared.engine.ping()).await.is_ok() {
+        if with_timeout(PING_TIMEOUT, self.shared.engine.ping())
+            .await
+            .is_ok()
+        {
             return Ok(());
         }
         sleep(INITIAL_BACKOFF).await;
-        with_timeout(self.extend_if_slow(SECOND_PING_TIMEOUT), self.shared.engine.ping()).await
+        with_timeout(
+            self.extend_if_slow(SECOND_PING_TIMEOUT),
+            self.shared.engine.ping(),
+        )
+        .await
     }
 
     fn extend_if_slow(&self, limit: Duration) -> Duration {
@@ -237,7 +248,11 @@ impl<E: Engine> Watcher<E> {
         Ok(containers)
     }
 
-    async fn deliver(&mut self, info: Option<EngineInfo>, containers: Vec<ObservedContainer>) -> Result<(), OpError> {
+    async fn deliver(
+        &mut self,
+        info: Option<EngineInfo>,
+        containers: Vec<ObservedContainer>,
+    ) -> Result<(), OpError> {
         // The difference is computed here, so that the agent's event loop handles only the changes.
         let event = if info.is_some() || !self.pending_lists.is_empty() {
             self.last_listing.replace(containers.iter().cloned());
@@ -262,20 +277,28 @@ impl<E: Engine> Watcher<E> {
     }
 }
 
-async fn with_timeout<T>(limit: Duration, call: impl Future<Output = Result<T, OpError>>) -> Result<T, OpError> {
+async fn with_timeout<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, OpError>>,
+) -> Result<T, OpError> {
     let mut call = std::pin::pin!(call);
     for _ in 0..limit.as_millis().div_ceil(TIMEOUT_STEP.as_millis()) {
         if let Ok(result) = timeout(TIMEOUT_STEP, &mut call).await {
             return result;
         }
     }
-    Err(OpError::Unreachable(format!("no response within {} s", limit.as_secs())))
+    Err(OpError::Unreachable(format!(
+        "no response within {} s",
+        limit.as_secs()
+    )))
 }
 
 /// Returns the reason for an `Unreachable` event, without repeating that the engine is unreachable.
 fn outage_reason(error: OpError) -> String {
     match error {
         OpError::Unreachable(reason) => reason,
-        OpError::Refused(_) | OpError::Busy(_) | OpError::TimedOut(_) | OpError::PortsClosed(_) => error.to_string(),
+        OpError::Refused(_) | OpError::Busy(_) | OpError::TimedOut(_) | OpError::PortsClosed(_) => {
+            error.to_string()
+        }
     }
 }

@@ -14,7 +14,11 @@ impl TaskMachine {
     /// Chooses the task's first step, once the engine's containers have been listed.
     pub(super) fn adopt(&mut self, ctx: &mut TaskContext<'_>) {
         self.restart_history.add_exempt_restarts(
-            self.status.past_attempts.iter().filter(|past| past.error.starts_with(ERROR_STOPPED_WHILE_OFFLINE)).count(),
+            self.status
+                .past_attempts
+                .iter()
+                .filter(|past| past.error.starts_with(ERROR_STOPPED_WHILE_OFFLINE))
+                .count(),
         );
         self.catch_up_with_containers(ctx);
         self.choose_initial_step(ctx);
@@ -22,9 +26,14 @@ impl TaskMachine {
     }
 
     fn choose_initial_step(&mut self, ctx: &mut TaskContext<'_>) {
-        let current = self.current_container(ctx.containers).map(|c| c.state.clone());
+        let current = self
+            .current_container(ctx.containers)
+            .map(|c| c.state.clone());
         self.attempt.exists = current.is_some();
-        let was_started = matches!(current, Some(ContainerState::Running { .. } | ContainerState::Exited { .. }));
+        let was_started = matches!(
+            current,
+            Some(ContainerState::Running { .. } | ContainerState::Exited { .. })
+        );
         self.attempt.adopted = was_started || self.status.phase >= TaskPhase::Starting;
         self.attempt.maybe_started = was_started;
         if !matches!(current, Some(ContainerState::Running { .. })) {
@@ -34,7 +43,10 @@ impl TaskMachine {
         }
         self.step = match (self.status.phase, current) {
             (phase, _) if phase >= TaskPhase::Complete => self.adopt_ended_attempt(ctx),
-            (TaskPhase::Running, Some(ContainerState::Running { .. } | ContainerState::Exited { .. })) => Step::Serve,
+            (
+                TaskPhase::Running,
+                Some(ContainerState::Running { .. } | ContainerState::Exited { .. }),
+            ) => Step::Serve,
             // Without an assignment, readiness cannot be checked. Assume that the container is
             // serving.
             (_, Some(ContainerState::Running { .. })) if self.assignment.is_none() => Step::Serve,
@@ -68,7 +80,9 @@ impl TaskMachine {
     fn adopt_ended_attempt(&mut self, ctx: &TaskContext<'_>) -> Step {
         // Continue the pending restart delay by the wall clock, capped at the policy's delay.
         if let Some(at) = self.status.retry_at {
-            let delay = self.spec().map_or(std::time::Duration::ZERO, |spec| spec.task.restart.delay);
+            let delay = self
+                .spec()
+                .map_or(std::time::Duration::ZERO, |spec| spec.task.restart.delay);
             let remaining = at.since(ctx.now.wall).min(delay);
             self.restart_at = Some(ctx.now.mono + remaining);
         }

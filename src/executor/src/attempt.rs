@@ -26,11 +26,21 @@ impl TaskMachine {
             }
             0 => self.end_attempt(TaskPhase::Complete, "", ctx),
             // If the engine reports a reason, such as out of memory, the container itself failed.
-            _ if self.had_outage && error.is_empty() => {
-                self.end_attempt(TaskPhase::Failed, &format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code {code})"), ctx)
-            }
-            _ if error.is_empty() => self.end_attempt(TaskPhase::Failed, &format!("task: non-zero exit ({code})"), ctx),
-            _ => self.end_attempt(TaskPhase::Failed, &format!("task: non-zero exit ({code}): {error}"), ctx),
+            _ if self.had_outage && error.is_empty() => self.end_attempt(
+                TaskPhase::Failed,
+                &format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code {code})"),
+                ctx,
+            ),
+            _ if error.is_empty() => self.end_attempt(
+                TaskPhase::Failed,
+                &format!("task: non-zero exit ({code})"),
+                ctx,
+            ),
+            _ => self.end_attempt(
+                TaskPhase::Failed,
+                &format!("task: non-zero exit ({code}): {error}"),
+                ctx,
+            ),
         }
     }
 
@@ -52,8 +62,12 @@ impl TaskMachine {
     pub(super) fn end_attempt(&mut self, phase: TaskPhase, error: &str, ctx: &TaskContext<'_>) {
         self.abandon_pull_or_probe();
         self.set_terminal_phase(phase, error, ctx);
-        let run_time = self.attempt.started_at.map_or(Duration::ZERO, |at| ctx.now.mono.since(at));
-        self.restart_history.record_end((!self.attempt.adopted).then_some(run_time));
+        let run_time = self
+            .attempt
+            .started_at
+            .map_or(Duration::ZERO, |at| ctx.now.mono.since(at));
+        self.restart_history
+            .record_end((!self.attempt.adopted).then_some(run_time));
         self.attempt.ended_during_outage = self.had_outage;
         self.restart_at = None;
         self.failed_tries = 0;
@@ -64,8 +78,9 @@ impl TaskMachine {
     /// Applies the restart policy to an ended attempt whose desired state is `Running`. Returns
     /// `true` if a new attempt began.
     pub(super) fn try_restart(&mut self, ctx: &mut TaskContext<'_>) -> bool {
-        let Some(spec) =
-            self.spec().filter(|_| !self.status.will_not_restart && self.status.phase != TaskPhase::Shutdown)
+        let Some(spec) = self
+            .spec()
+            .filter(|_| !self.status.will_not_restart && self.status.phase != TaskPhase::Shutdown)
         else {
             return false;
         };
@@ -79,16 +94,24 @@ impl TaskMachine {
                 phase: self.status.phase,
                 exempt: self.attempt.ended_during_outage,
             };
-            match self.restart_history.decide(&spec.task.restart, ended, ctx.now.mono) {
+            match self
+                .restart_history
+                .decide(&spec.task.restart, ended, ctx.now.mono)
+            {
                 RestartDecision::GiveUp => self.status.will_not_restart = true,
-                RestartDecision::RestartAfter(delay) => self.schedule_restart(ctx.now.mono + delay, ctx),
+                RestartDecision::RestartAfter(delay) => {
+                    self.schedule_restart(ctx.now.mono + delay, ctx)
+                }
             }
         }
         if !self.can_send_attempt_op(ctx) || self.restart_at.is_none_or(|at| at > ctx.now.mono) {
             return false;
         }
         if self.attempt.stopped_at_listing == Some(ctx.listing_count)
-            && matches!(self.current_container(ctx.containers).map(|c| &c.state), Some(ContainerState::Running { .. }))
+            && matches!(
+                self.current_container(ctx.containers).map(|c| &c.state),
+                Some(ContainerState::Running { .. })
+            )
         {
             // The container was just stopped. Wait until a listing shows it as exited, so that it
             // is kept for its logs.
@@ -108,16 +131,25 @@ impl TaskMachine {
         // Publish the failure before the next attempt replaces the status.
         self.publish_status(ctx);
         // An exited container is kept for its logs. See `queue_stale_containers`.
-        let has_ended =
-            matches!(self.current_container(ctx.containers).map(|c| &c.state), Some(ContainerState::Exited { .. }));
-        if let Some(name) = self.container_name(ctx).filter(|_| self.attempt.exists && !has_ended) {
+        let has_ended = matches!(
+            self.current_container(ctx.containers).map(|c| &c.state),
+            Some(ContainerState::Exited { .. })
+        );
+        if let Some(name) = self
+            .container_name(ctx)
+            .filter(|_| self.attempt.exists && !has_ended)
+        {
             self.stale_containers.insert(name, ctx.now.mono);
         }
-        self.restart_history.record_restart(self.attempt.ended_during_outage, ctx.now.mono);
+        self.restart_history
+            .record_restart(self.attempt.ended_during_outage, ctx.now.mono);
         // If the container was created, the image is already present.
         let must_pull = self.status.phase == TaskPhase::Rejected && !self.attempt.created;
         self.reset_status_for_attempt(self.status.attempt.saturating_add(1), ctx);
-        self.attempt = AttemptState { must_pull, ..AttemptState::default() };
+        self.attempt = AttemptState {
+            must_pull,
+            ..AttemptState::default()
+        };
         self.restart_at = None;
         self.step = Step::Pull;
         self.queue_stale_containers(ctx);
@@ -139,7 +171,11 @@ impl TaskMachine {
                 container_id: old.container_id,
             });
         }
-        let excess = self.status.past_attempts.len().saturating_sub(MAX_PAST_ATTEMPTS);
+        let excess = self
+            .status
+            .past_attempts
+            .len()
+            .saturating_sub(MAX_PAST_ATTEMPTS);
         self.status.past_attempts.drain(..excess);
         self.status.attempt = attempt;
         self.status.phase = TaskPhase::Preparing;

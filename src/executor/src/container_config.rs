@@ -30,7 +30,11 @@ pub(super) struct LocalNode {
 /// task name.
 pub(super) fn container_name(service_name: &str, task: &Task, attempt: u32) -> String {
     let name = task.name(service_name);
-    if attempt == 0 { name } else { format!("{name}.{attempt}") }
+    if attempt == 0 {
+        name
+    } else {
+        format!("{name}.{attempt}")
+    }
 }
 
 /// Builds the container configuration for one attempt. `named_resources` are the names allocated to
@@ -61,9 +65,18 @@ pub(super) fn build_container_config(
         service: task.service,
         task: task.id,
         attempt,
-        labels: labels(&container.labels, &context, attempt, node.owner, named_resources),
+        labels: labels(
+            &container.labels,
+            &context,
+            attempt,
+            node.owner,
+            named_resources,
+        ),
         spec: Arc::new(expand_mount_templates(&spec.task, &context)),
-        hostname: container.hostname.as_deref().map(|text| expand_template(text, &context)),
+        hostname: container
+            .hostname
+            .as_deref()
+            .map(|text| expand_template(text, &context)),
         env: env(spec, &context, named_resources),
         host_ports: spec.host_ports().cloned().collect(),
         files: assignment.files.clone(),
@@ -78,9 +91,15 @@ pub(super) fn build_container_config(
 ///
 /// As in Swarm, the value is the allocated names or the count. These variables override those in
 /// the spec.
-fn env(spec: &ServiceSpec, context: &TemplateContext, named_resources: &ResourceNames) -> Vec<String> {
+fn env(
+    spec: &ServiceSpec,
+    context: &TemplateContext,
+    named_resources: &ResourceNames,
+) -> Vec<String> {
     let env_value = |kind: &String, count: &u64| {
-        named_resources.get(kind).map_or_else(|| count.to_string(), |names| names.join(","))
+        named_resources
+            .get(kind)
+            .map_or_else(|| count.to_string(), |names| names.join(","))
     };
     let resource_vars: Vec<(String, String)> = spec
         .task
@@ -88,13 +107,35 @@ fn env(spec: &ServiceSpec, context: &TemplateContext, named_resources: &Resource
         .reserve_generic
         .iter()
         .map(|(kind, count)| {
-            (format!("{}{}", generic_resources::RESOURCE_ENV_PREFIX, kind.to_uppercase()), env_value(kind, count))
+            (
+                format!(
+                    "{}{}",
+                    generic_resources::RESOURCE_ENV_PREFIX,
+                    kind.to_uppercase()
+                ),
+                env_value(kind, count),
+            )
         })
         .collect();
-    let is_resource_var = |text: &str| resource_vars.iter().any(|(name, _)| text.split('=').next() == Some(name));
-    let spec_vars =
-        spec.task.container.env.iter().map(|text| expand_template(text, context)).filter(|text| !is_resource_var(text));
-    spec_vars.chain(resource_vars.iter().map(|(name, value)| format!("{name}={value}"))).collect()
+    let is_resource_var = |text: &str| {
+        resource_vars
+            .iter()
+            .any(|(name, _)| text.split('=').next() == Some(name))
+    };
+    let spec_vars = spec
+        .task
+        .container
+        .env
+        .iter()
+        .map(|text| expand_template(text, context))
+        .filter(|text| !is_resource_var(text));
+    spec_vars
+        .chain(
+            resource_vars
+                .iter()
+                .map(|(name, value)| format!("{name}={value}")),
+        )
+        .collect()
 }
 
 /// Returns a copy of `spec` with the templates in its mounts expanded.
@@ -107,8 +148,14 @@ fn expand_mount_templates(spec: &TaskSpec, context: &TemplateContext) -> TaskSpe
         }
         // Swarm expands templates in these two volume options.
         for pointer in ["/Labels", "/DriverConfig/Options"] {
-            let options = mount.options.get_mut("VolumeOptions").and_then(|options| options.pointer_mut(pointer));
-            let texts = options.and_then(Value::as_object_mut).into_iter().flat_map(|map| map.values_mut());
+            let options = mount
+                .options
+                .get_mut("VolumeOptions")
+                .and_then(|options| options.pointer_mut(pointer));
+            let texts = options
+                .and_then(Value::as_object_mut)
+                .into_iter()
+                .flat_map(|map| map.values_mut());
             for text in texts {
                 if let Value::String(text) = text {
                     *text = expand_template(text, context);
@@ -134,8 +181,14 @@ fn labels(
         ("com.docker.swarm.task.id", context.task_id.to_string()),
         ("com.docker.swarm.task.name", context.task_name.clone()),
         ("com.docker.swarm.node.id", context.node_id.to_string()),
-        ("com.docker.swarm.service.id", context.service_id.to_string()),
-        ("com.docker.swarm.service.name", context.service_name.clone()),
+        (
+            "com.docker.swarm.service.id",
+            context.service_id.to_string(),
+        ),
+        (
+            "com.docker.swarm.service.name",
+            context.service_name.clone(),
+        ),
         (LABEL_CLUSTER, owner.cluster.to_string()),
         (LABEL_NODE, owner.node.to_string()),
         (LABEL_TASK, context.task_id.to_string()),

@@ -39,17 +39,34 @@ pub(super) struct PendingOp {
 }
 
 impl TaskMachine {
-    pub(super) fn send_op(&mut self, kind: OpKind, operation: EngineOp, timeout: Duration, ctx: &mut TaskContext<'_>) {
-        debug_assert!(self.pending_op.is_none(), "a task has at most one operation in flight");
+    pub(super) fn send_op(
+        &mut self,
+        kind: OpKind,
+        operation: EngineOp,
+        timeout: Duration,
+        ctx: &mut TaskContext<'_>,
+    ) {
+        debug_assert!(
+            self.pending_op.is_none(),
+            "a task has at most one operation in flight"
+        );
         // Publish the status before the operation that it announces.
         self.publish_status(ctx);
         let op = ctx.outbox.push_engine_op(operation);
-        self.pending_op = Some(PendingOp { op, kind, deadline: ctx.now.mono + timeout });
+        self.pending_op = Some(PendingOp {
+            op,
+            kind,
+            deadline: ctx.now.mono + timeout,
+        });
     }
 
     /// Stops waiting for a pull or probe in flight. It is harmless if these finish later.
     pub(super) fn abandon_pull_or_probe(&mut self) {
-        if self.pending_op.as_ref().is_some_and(|pending| matches!(pending.kind, OpKind::Pull | OpKind::Probe)) {
+        if self
+            .pending_op
+            .as_ref()
+            .is_some_and(|pending| matches!(pending.kind, OpKind::Pull | OpKind::Probe))
+        {
             self.pending_op = None;
         }
     }
@@ -57,13 +74,22 @@ impl TaskMachine {
     /// Shows the progress of the pull in flight in the task's status.
     pub(super) fn handle_progress(&mut self, message: &str) {
         if self.status.phase == TaskPhase::Preparing {
-            self.status.message = message.chars().take(peer_model::limits::MAX_ERROR_CHARS).collect();
+            self.status.message = message
+                .chars()
+                .take(peer_model::limits::MAX_ERROR_CHARS)
+                .collect();
         }
     }
 
     /// Handles the result or timeout of the operation in flight.
-    pub(super) fn handle_op_result(&mut self, result: Result<(), OpError>, ctx: &mut TaskContext<'_>) {
-        let Some(pending) = self.pending_op.take() else { return };
+    pub(super) fn handle_op_result(
+        &mut self,
+        result: Result<(), OpError>,
+        ctx: &mut TaskContext<'_>,
+    ) {
+        let Some(pending) = self.pending_op.take() else {
+            return;
+        };
         self.last_op_finished_at = Some(ctx.now.mono);
         match result {
             result if pending.kind == OpKind::Probe => self.handle_probe_result(result, ctx),
@@ -85,10 +111,14 @@ impl TaskMachine {
             }
             (OpKind::Start, Step::Start) => self.enter_starting(ctx),
             (OpKind::Stop, _) => {
-                (self.attempt.stopped, self.attempt.stopped_at_listing) = (true, Some(ctx.listing_count))
+                (self.attempt.stopped, self.attempt.stopped_at_listing) =
+                    (true, Some(ctx.listing_count))
             }
             (OpKind::Remove(name), _) => {
-                if self.container_name(ctx).is_some_and(|current_name| current_name == name) {
+                if self
+                    .container_name(ctx)
+                    .is_some_and(|current_name| current_name == name)
+                {
                     self.attempt.removed = true;
                     self.attempt.stopped = true;
                     self.attempt.exists = false;
@@ -103,14 +133,19 @@ impl TaskMachine {
     fn handle_op_failure(&mut self, kind: OpKind, error: OpError, ctx: &mut TaskContext<'_>) {
         match (kind, error) {
             (OpKind::Remove(name), error) => {
-                self.stale_containers.insert(name, ctx.now.mono + REMOVE_RETRY_DELAY);
+                self.stale_containers
+                    .insert(name, ctx.now.mono + REMOVE_RETRY_DELAY);
                 if !matches!(error, OpError::Refused(_)) {
                     self.await_listing_after = Some(ctx.listing_count);
                 }
             }
-            (OpKind::Pull, OpError::TimedOut(reason)) => self.reject(&format!("pull timed out: {reason}"), ctx),
+            (OpKind::Pull, OpError::TimedOut(reason)) => {
+                self.reject(&format!("pull timed out: {reason}"), ctx)
+            }
             // A restart skips the pull, but the image may have been removed since the last attempt.
-            (OpKind::Create, OpError::Refused(_)) if !self.attempt.pulled && self.step == Step::Create => {
+            (OpKind::Create, OpError::Refused(_))
+                if !self.attempt.pulled && self.step == Step::Create =>
+            {
                 self.attempt.must_pull = true;
                 self.step = Step::Pull;
             }
@@ -141,7 +176,9 @@ impl TaskMachine {
                 Some(ctx.now.mono + Duration::from_secs(3_u64.pow((tries - 1).min(3))))
             }
             1 => None,
-            tries => Some(ctx.now.mono + Duration::from_secs(1 << (tries - 2).min(5)).min(MAX_BACKOFF)),
+            tries => {
+                Some(ctx.now.mono + Duration::from_secs(1 << (tries - 2).min(5)).min(MAX_BACKOFF))
+            }
         };
         let text = match kind {
             _ if matches!(error, OpError::Unreachable(_)) => return,
@@ -149,7 +186,10 @@ impl TaskMachine {
             OpKind::Create => format!("the container can't be created yet: {error}"),
             _ => return,
         };
-        self.status.message = text.chars().take(peer_model::limits::MAX_ERROR_CHARS).collect();
+        self.status.message = text
+            .chars()
+            .take(peer_model::limits::MAX_ERROR_CHARS)
+            .collect();
     }
 
     // ---- Removal of stale containers
@@ -164,14 +204,19 @@ impl TaskMachine {
         }
         let has_ended = |c: &ObservedContainer| matches!(c.state, ContainerState::Exited { .. });
         let earlier_attempts = ctx.containers.range(..self.status.attempt).rev();
-        let kept = earlier_attempts.filter(|(_, c)| has_ended(c)).map(|(attempt, _)| *attempt).next();
+        let kept = earlier_attempts
+            .filter(|(_, c)| has_ended(c))
+            .map(|(attempt, _)| *attempt)
+            .next();
         let kept = kept.filter(|_| self.desired() != DesiredState::Remove);
         for (attempt, container) in ctx.containers {
             if *attempt != self.status.attempt
                 && Some(*attempt) != kept
                 && !self.removed_containers.contains(&container.name)
             {
-                self.stale_containers.entry(container.name.clone()).or_insert(ctx.now.mono);
+                self.stale_containers
+                    .entry(container.name.clone())
+                    .or_insert(ctx.now.mono);
             }
         }
     }
@@ -182,9 +227,18 @@ impl TaskMachine {
         if !self.can_send_op(ctx) {
             return false;
         }
-        let due = self.stale_containers.iter().find(|(_, at)| **at <= ctx.now.mono).map(|(name, _)| name.clone());
+        let due = self
+            .stale_containers
+            .iter()
+            .find(|(_, at)| **at <= ctx.now.mono)
+            .map(|(name, _)| name.clone());
         let Some(name) = due else { return false };
-        self.send_op(OpKind::Remove(name.clone()), EngineOp::Remove { name }, REMOVE_TIMEOUT, ctx);
+        self.send_op(
+            OpKind::Remove(name.clone()),
+            EngineOp::Remove { name },
+            REMOVE_TIMEOUT,
+            ctx,
+        );
         true
     }
 }

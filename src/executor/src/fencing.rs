@@ -18,7 +18,8 @@ use peer_model::wire::message::PermitRequest;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const WAITING_FOR_PERMIT: &str = "waiting for a permit from the leader: at most one task may run at a time";
+const WAITING_FOR_PERMIT: &str =
+    "waiting for a permit from the leader: at most one task may run at a time";
 
 impl Worker {
     /// Returns the shortest `stop-after-disconnect` timeout among this node's tasks, or `None` if
@@ -41,26 +42,45 @@ impl Worker {
         self.tasks_changed = false;
         let mut requests = Vec::new();
         for task in self.index.permit_candidates() {
-            let Some(machine) = self.tasks.get_mut(task) else { continue };
-            requests.extend(machine.permit_request(self.containers.get(task).unwrap_or(&NO_CONTAINERS), now));
+            let Some(machine) = self.tasks.get_mut(task) else {
+                continue;
+            };
+            requests.extend(
+                machine.permit_request(self.containers.get(task).unwrap_or(&NO_CONTAINERS), now),
+            );
         }
         // Include running containers of unknown tasks. Their records may have been lost or may not
         // have arrived yet.
         let is_running = |c: &ObservedContainer| matches!(c.state, ContainerState::Running { .. });
-        let has_running = |task: &&TaskId| self.containers.get(*task).is_some_and(|all| all.values().any(is_running));
-        requests.extend(self.orphans.iter().filter(has_running).map(|task| PermitRequest {
-            task: *task,
-            may_be_running: true,
-            permit_valid: false,
-        }));
+        let has_running = |task: &&TaskId| {
+            self.containers
+                .get(*task)
+                .is_some_and(|all| all.values().any(is_running))
+        };
+        requests.extend(
+            self.orphans
+                .iter()
+                .filter(has_running)
+                .map(|task| PermitRequest {
+                    task: *task,
+                    may_be_running: true,
+                    permit_valid: false,
+                }),
+        );
         requests
     }
 
     /// Handles a permit that the leader granted for a request sent at `requested_at`.
     pub fn handle_permit(&mut self, task: TaskId, requested_at: MonoTime, now: Now) {
-        let Some(machine) = self.tasks.get_mut(&task) else { return };
-        let Some(disconnect_timeout) = machine.disconnect_timeout() else { return };
-        machine.permit_expiry = machine.permit_expiry.max(Some(requested_at + disconnect_timeout));
+        let Some(machine) = self.tasks.get_mut(&task) else {
+            return;
+        };
+        let Some(disconnect_timeout) = machine.disconnect_timeout() else {
+            return;
+        };
+        machine.permit_expiry = machine
+            .permit_expiry
+            .max(Some(requested_at + disconnect_timeout));
         self.advance(task, now, |_, _| ());
         self.request_list_if_needed(now);
     }
@@ -68,13 +88,19 @@ impl Worker {
     /// Returns the expiry time of each task's permit.
     pub fn permit_expiries(&self) -> BTreeMap<TaskId, MonoTime> {
         let expiry = |task: &TaskId| Some((*task, self.tasks.get(task)?.permit_expiry?));
-        self.index.permit_candidates().iter().filter_map(expiry).collect()
+        self.index
+            .permit_candidates()
+            .iter()
+            .filter_map(expiry)
+            .collect()
     }
 
     /// Restores a permit from an earlier generation of the agent. The machine must not have
     /// rebooted since it was granted.
     pub fn restore_permit(&mut self, task: TaskId, expires_at: MonoTime, now: Now) {
-        let Some(machine) = self.tasks.get_mut(&task) else { return };
+        let Some(machine) = self.tasks.get_mut(&task) else {
+            return;
+        };
         machine.permit_expiry = machine
             .disconnect_timeout()
             .filter(|disconnect_timeout| expires_at <= now.mono + *disconnect_timeout)
@@ -84,7 +110,13 @@ impl Worker {
 
 impl TaskMachine {
     pub(super) fn disconnect_timeout(&self) -> Option<Duration> {
-        self.assignment.as_ref()?.spec.as_ref()?.task.container.stop_after_disconnect
+        self.assignment
+            .as_ref()?
+            .spec
+            .as_ref()?
+            .task
+            .container
+            .stop_after_disconnect
     }
 
     /// Returns true for an at-most-once task, and for a task that may be one because its spec is
@@ -102,7 +134,9 @@ impl TaskMachine {
         let should_run = self.desired() == DesiredState::Running
             && !self.status.will_not_restart
             && self.status.phase != TaskPhase::Shutdown;
-        let valid = self.permit_expiry.is_some_and(|expires_at| expires_at > now);
+        let valid = self
+            .permit_expiry
+            .is_some_and(|expires_at| expires_at > now);
         let holds_permit = may_run || valid && should_run;
         if !holds_permit {
             self.permit_expiry = None;
@@ -119,15 +153,19 @@ impl TaskMachine {
     /// its slot.
     pub(super) fn must_fence(&self, ctx: &TaskContext<'_>) -> bool {
         let is_running = match self.step {
-            Step::Starting { .. } | Step::Probe { .. } | Step::Serve | Step::Deregister { .. } | Step::Drain { .. } => {
-                true
-            }
+            Step::Starting { .. }
+            | Step::Probe { .. }
+            | Step::Serve
+            | Step::Deregister { .. }
+            | Step::Drain { .. } => true,
             Step::Start => self.attempt.maybe_started,
             _ => false,
         };
         is_running
             && self.disconnect_timeout().is_some()
-            && self.permit_expiry.is_none_or(|expires_at| expires_at <= ctx.now.mono)
+            && self
+                .permit_expiry
+                .is_none_or(|expires_at| expires_at <= ctx.now.mono)
     }
 
     /// Stops the task because its permit has expired. Skips any remaining deregistration and
@@ -138,16 +176,23 @@ impl TaskMachine {
             return;
         }
         let secs = self.disconnect_timeout().unwrap_or_default().as_secs();
-        self.end_attempt(TaskPhase::Failed, &format!("{ERROR_LOST_LEADER_CONTACT} for {secs} s"), ctx);
+        self.end_attempt(
+            TaskPhase::Failed,
+            &format!("{ERROR_LOST_LEADER_CONTACT} for {secs} s"),
+            ctx,
+        );
         self.attempt.fenced = true;
     }
 
     /// Returns whether the task may start. At least half of the permit's lifetime must remain, or a
     /// slow engine could start the container after it expires.
     pub(super) fn has_permit_to_start(&mut self, ctx: &TaskContext<'_>) -> bool {
-        let Some(disconnect_timeout) = self.disconnect_timeout() else { return true };
-        let permitted =
-            self.permit_expiry.is_some_and(|expires_at| expires_at >= ctx.now.mono + disconnect_timeout / 2);
+        let Some(disconnect_timeout) = self.disconnect_timeout() else {
+            return true;
+        };
+        let permitted = self
+            .permit_expiry
+            .is_some_and(|expires_at| expires_at >= ctx.now.mono + disconnect_timeout / 2);
         if !permitted {
             WAITING_FOR_PERMIT.clone_into(&mut self.status.message);
         }

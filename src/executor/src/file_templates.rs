@@ -13,25 +13,41 @@ pub(super) fn expand_file_templates(plan: &mut ContainerPlan) {
     let raw = plan.files.clone();
     let file = |kind: ObjectKind, name: &str| {
         let target = target_path(kind, name);
-        let found = raw.iter().find(|resolved| resolved.file.kind == kind && resolved.file.target == target);
+        let found = raw
+            .iter()
+            .find(|resolved| resolved.file.kind == kind && resolved.file.target == target);
         match found.map(|resolved| &resolved.content) {
             Some(FileContent::Plain(bytes)) => as_utf8(bytes).map(str::to_owned),
             Some(_) => Err(format!("{} {name} is not available", kind.as_str()).into()),
-            None => Err(format!("the service has no {} with the target {name}", kind.as_str()).into()),
+            None => Err(format!(
+                "the service has no {} with the target {name}",
+                kind.as_str()
+            )
+            .into()),
         }
     };
     let variable = |name: &str| {
         let mut pairs = plan.env.iter().filter_map(|env| env.split_once('='));
-        pairs.find(|(key, _)| *key == name).map(|(_, value)| value.to_owned()).unwrap_or_default()
+        pairs
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| value.to_owned())
+            .unwrap_or_default()
     };
     let lookup = |kind: &str, name: &str| match kind {
         "secret" => file(ObjectKind::Secret, name),
         "config" => file(ObjectKind::Config, name),
         _ => Ok(variable(name)),
     };
-    for resolved in plan.files.iter_mut().filter(|resolved| resolved.is_template) {
-        let FileContent::Plain(bytes) = &resolved.content else { continue };
-        let expanded = as_utf8(bytes).and_then(|text| Ok(template::expand_content(text, &plan.context, &lookup)?));
+    for resolved in plan
+        .files
+        .iter_mut()
+        .filter(|resolved| resolved.is_template)
+    {
+        let FileContent::Plain(bytes) = &resolved.content else {
+            continue;
+        };
+        let expanded = as_utf8(bytes)
+            .and_then(|text| Ok(template::expand_content(text, &plan.context, &lookup)?));
         resolved.content = match expanded {
             Ok(text) => FileContent::Plain(text.into_bytes()),
             Err(reason) => FileContent::TemplateError(reason.to_string()),
@@ -84,10 +100,28 @@ mod tests {
         }
     }
 
-    fn file(kind: ObjectKind, id: u128, target: &str, content: FileContent, is_template: bool) -> ResolvedFile {
+    fn file(
+        kind: ObjectKind,
+        id: u128,
+        target: &str,
+        content: FileContent,
+        is_template: bool,
+    ) -> ResolvedFile {
         let (id, target) = (PublicId::from_u128(id), target.to_owned());
-        let file = FileRef { kind, id, name: "x".to_owned(), target, uid: 0, gid: 0, mode: 0o444 };
-        ResolvedFile { file, content, is_template }
+        let file = FileRef {
+            kind,
+            id,
+            name: "x".to_owned(),
+            target,
+            uid: 0,
+            gid: 0,
+            mode: 0o444,
+        };
+        ResolvedFile {
+            file,
+            content,
+            is_template,
+        }
     }
 
     #[test]
@@ -95,11 +129,35 @@ mod tests {
         let plain = |text: &str| FileContent::Plain(text.as_bytes().to_vec());
         let config = r#"{{.Service.Name}}.{{.Task.Slot}}@{{.Node.Hostname}} {{env "LEVEL"}} {{secret "token"}} {{config "/etc/raw"}}"#;
         let mut plan = plan(vec![
-            file(ObjectKind::Secret, 1, "/run/secrets/token", plain("hush"), false),
-            file(ObjectKind::Secret, 2, "/run/secrets/url", plain(r#"pg://{{secret "token"}}@db"#), true),
+            file(
+                ObjectKind::Secret,
+                1,
+                "/run/secrets/token",
+                plain("hush"),
+                false,
+            ),
+            file(
+                ObjectKind::Secret,
+                2,
+                "/run/secrets/url",
+                plain(r#"pg://{{secret "token"}}@db"#),
+                true,
+            ),
             file(ObjectKind::Config, 3, "/etc/app", plain(config), true),
-            file(ObjectKind::Config, 4, "/etc/raw", plain("{{.Not.Touched}}"), false),
-            file(ObjectKind::Config, 5, "/etc/bad", plain(r#"{{secret "other"}}"#), true),
+            file(
+                ObjectKind::Config,
+                4,
+                "/etc/raw",
+                plain("{{.Not.Touched}}"),
+                false,
+            ),
+            file(
+                ObjectKind::Config,
+                5,
+                "/etc/bad",
+                plain(r#"{{secret "other"}}"#),
+                true,
+            ),
         ]);
         expand_file_templates(&mut plan);
         let contents: Vec<FileContent> = plan.files.into_iter().map(|file| file.content).collect();
@@ -110,7 +168,9 @@ mod tests {
                 plain("pg://hush@db"),
                 plain("web.3@n1 debug hush {{.Not.Touched}}"),
                 plain("{{.Not.Touched}}"),
-                FileContent::TemplateError("secret: the service has no secret with the target other".to_owned()),
+                FileContent::TemplateError(
+                    "secret: the service has no secret with the target other".to_owned()
+                ),
             ]
         );
     }

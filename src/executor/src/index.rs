@@ -28,14 +28,20 @@ pub(super) struct IndexKeys {
 impl TaskMachine {
     pub(super) fn index_keys(&self, containers: &BTreeMap<u32, ObservedContainer>) -> IndexKeys {
         IndexKeys {
-            address: self.current_container(containers).and_then(|container| container.address),
+            address: self
+                .current_container(containers)
+                .and_then(|container| container.address),
             timer: self.next_timer(),
             op: self.pending_op.as_ref().map(|pending| pending.op),
             needs_listing: self.needs_listing(),
             watches_listings: self.watches_listings(containers),
             may_need_permit: self.may_need_permit(),
             disconnect_timeout: self.disconnect_timeout(),
-            volumes: self.assignment.as_ref().map(|assignment| assignment.volumes.clone()).unwrap_or_default(),
+            volumes: self
+                .assignment
+                .as_ref()
+                .map(|assignment| assignment.volumes.clone())
+                .unwrap_or_default(),
         }
     }
 }
@@ -66,15 +72,33 @@ impl TaskIndex {
         }
         let old = self.keys.remove(&task).unwrap_or_default();
         let both = [&old, &new];
-        update(&mut self.timers, both.map(|keys| keys.timer.zip(Some(task))));
+        update(
+            &mut self.timers,
+            both.map(|keys| keys.timer.zip(Some(task))),
+        );
         update(&mut self.ops, both.map(|keys| keys.op.zip(Some(task))));
-        update(&mut self.needs_listing, both.map(|keys| keys.needs_listing.then_some(task)));
-        update(&mut self.watches_listings, both.map(|keys| keys.watches_listings.then_some(task)));
-        update(&mut self.may_need_permit, both.map(|keys| keys.may_need_permit.then_some(task)));
-        update(&mut self.disconnect_timeouts, both.map(|keys| keys.disconnect_timeout.zip(Some(task))));
+        update(
+            &mut self.needs_listing,
+            both.map(|keys| keys.needs_listing.then_some(task)),
+        );
+        update(
+            &mut self.watches_listings,
+            both.map(|keys| keys.watches_listings.then_some(task)),
+        );
+        update(
+            &mut self.may_need_permit,
+            both.map(|keys| keys.may_need_permit.then_some(task)),
+        );
+        update(
+            &mut self.disconnect_timeouts,
+            both.map(|keys| keys.disconnect_timeout.zip(Some(task))),
+        );
         if old.volumes != new.volumes {
-            old.volumes.iter().for_each(|name| _ = self.volumes.remove(&(name.clone(), task)));
-            self.volumes.extend(new.volumes.iter().map(|name| (name.clone(), task)));
+            old.volumes
+                .iter()
+                .for_each(|name| _ = self.volumes.remove(&(name.clone(), task)));
+            self.volumes
+                .extend(new.volumes.iter().map(|name| (name.clone(), task)));
         }
         if new != IndexKeys::default() {
             self.keys.insert(task, new);
@@ -89,7 +113,11 @@ impl TaskIndex {
 
     /// Returns the tasks whose timer is due.
     pub fn due(&self, now: MonoTime) -> Vec<TaskId> {
-        self.timers.iter().take_while(|(at, _)| *at <= now).map(|(_, task)| *task).collect()
+        self.timers
+            .iter()
+            .take_while(|(at, _)| *at <= now)
+            .map(|(_, task)| *task)
+            .collect()
     }
 
     /// Returns the task that is waiting for this operation.
@@ -119,10 +147,17 @@ impl TaskIndex {
 
     /// Returns the shortest `stop-after-disconnect` timeout of any task.
     pub fn disconnect_timeout(&self) -> Option<Duration> {
-        self.disconnect_timeouts.first().map(|(timeout, _)| *timeout)
+        self.disconnect_timeouts
+            .first()
+            .map(|(timeout, _)| *timeout)
     }
 }
 
-fn tasks_with<K: Ord + Clone>(index: &BTreeSet<(K, TaskId)>, key: K) -> impl Iterator<Item = TaskId> {
-    index.range((key.clone(), TaskId::from_u128(0))..=(key, TaskId::from_u128(u128::MAX))).map(|(_, task)| *task)
+fn tasks_with<K: Ord + Clone>(
+    index: &BTreeSet<(K, TaskId)>,
+    key: K,
+) -> impl Iterator<Item = TaskId> {
+    index
+        .range((key.clone(), TaskId::from_u128(0))..=(key, TaskId::from_u128(u128::MAX)))
+        .map(|(_, task)| *task)
 }

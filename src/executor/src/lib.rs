@@ -206,7 +206,12 @@ impl Worker {
     /// every id whose result may still arrive from an earlier worker.
     pub fn new(owner: ContainerOwner, hostname: String, first_op_id: u64, now: MonoTime) -> Self {
         Self {
-            node: LocalNode { owner, hostname, os: String::new(), arch: String::new() },
+            node: LocalNode {
+                owner,
+                hostname,
+                os: String::new(),
+                arch: String::new(),
+            },
             engine: EngineState::Unknown,
             info: None,
             containers_listed: false,
@@ -221,7 +226,11 @@ impl Worker {
             next_list_at: None,
             left_cluster: false,
             tasks_changed: true,
-            outbox: Outbox { next_op: first_op_id, queue: VecDeque::new(), list_requested: false },
+            outbox: Outbox {
+                next_op: first_op_id,
+                queue: VecDeque::new(),
+                list_requested: false,
+            },
         }
     }
 
@@ -235,12 +244,16 @@ impl Worker {
 
     /// Returns the last published status of every task.
     pub fn statuses(&self) -> impl Iterator<Item = &TaskStatus> {
-        self.tasks.values().filter_map(|machine| machine.published_status())
+        self.tasks
+            .values()
+            .filter_map(|machine| machine.published_status())
     }
 
     /// Returns the container of the task's current attempt, as last observed.
     pub fn current_container(&self, task: TaskId) -> Option<&ObservedContainer> {
-        self.tasks.get(&task)?.current_container(self.containers.get(&task)?)
+        self.tasks
+            .get(&task)?
+            .current_container(self.containers.get(&task)?)
     }
 
     /// Returns the locally reachable IP address of the task's current container, as last observed.
@@ -265,7 +278,10 @@ impl Worker {
         match self.tasks.get_mut(&task) {
             Some(machine) => machine.reassign(assignment),
             None => {
-                self.tasks.insert(task, Box::new(TaskMachine::new(assignment, self.node.owner.node, now)));
+                self.tasks.insert(
+                    task,
+                    Box::new(TaskMachine::new(assignment, self.node.owner.node, now)),
+                );
             }
         }
         self.advance(task, now, |_, _| ());
@@ -277,8 +293,9 @@ impl Worker {
     /// After [`Worker::remove_all_tasks`], the containers must also have been listed, unless the
     /// engine is unreachable.
     pub fn is_idle(&self) -> bool {
-        let awaiting_listing =
-            self.left_cluster && !self.containers_listed && !matches!(self.engine, EngineState::Unreachable(_));
+        let awaiting_listing = self.left_cluster
+            && !self.containers_listed
+            && !matches!(self.engine, EngineState::Unreachable(_));
         self.tasks.is_empty() && !awaiting_listing
     }
 
@@ -289,7 +306,12 @@ impl Worker {
     /// node leaves the cluster.
     pub fn remove_all_tasks(&mut self, now: Now) {
         self.left_cluster = true;
-        let all: BTreeSet<TaskId> = self.tasks.keys().chain(self.containers.keys()).copied().collect();
+        let all: BTreeSet<TaskId> = self
+            .tasks
+            .keys()
+            .chain(self.containers.keys())
+            .copied()
+            .collect();
         for task in all {
             self.remove_task(task, now);
         }
@@ -300,7 +322,10 @@ impl Worker {
     pub fn remove_task(&mut self, task: TaskId, now: Now) {
         let node = self.node.owner.node;
         let unassigned = || Box::new(TaskMachine::without_assignment(task, node, now));
-        self.tasks.entry(task).or_insert_with(unassigned).mark_for_removal();
+        self.tasks
+            .entry(task)
+            .or_insert_with(unassigned)
+            .mark_for_removal();
         self.advance(task, now, |_, _| ());
         self.request_list_if_needed(now);
     }
@@ -316,10 +341,14 @@ impl Worker {
             }
             EngineEvent::Observed(containers) => {
                 let mut all = group_by_task(containers);
-                self.containers.keys().for_each(|task| _ = all.entry(*task).or_default());
+                self.containers
+                    .keys()
+                    .for_each(|task| _ = all.entry(*task).or_default());
                 self.engine_observed(all, now);
             }
-            EngineEvent::Changed(changes) if self.containers_listed => self.engine_observed(changes, now),
+            EngineEvent::Changed(changes) if self.containers_listed => {
+                self.engine_observed(changes, now)
+            }
             EngineEvent::Changed(_) => {}
             EngineEvent::Reachable(info) => self.engine_reachable(info, now),
             EngineEvent::Unreachable(reason) => self.engine_unreachable(reason, now),
@@ -330,7 +359,9 @@ impl Worker {
     /// Handles confirmation that no live node routes new connections to the task. Open connections
     /// get at most `grace` to finish.
     pub fn handle_deregistered(&mut self, task: TaskId, grace: Duration, now: Now) {
-        self.advance(task, now, |machine, ctx| machine.handle_deregistered(grace, ctx));
+        self.advance(task, now, |machine, ctx| {
+            machine.handle_deregistered(grace, ctx)
+        });
         self.request_list_if_needed(now);
     }
 
@@ -342,7 +373,10 @@ impl Worker {
 
     /// Processes all timers that are due at `now`.
     pub fn handle_deadline(&mut self, now: Now) {
-        if self.pending_list.is_some_and(|(_, deadline)| deadline <= now.mono) {
+        if self
+            .pending_list
+            .is_some_and(|(_, deadline)| deadline <= now.mono)
+        {
             self.list_failed(now);
         }
         for task in self.index.due(now.mono) {
@@ -354,7 +388,10 @@ impl Worker {
     /// Returns the time at which [`Worker::handle_deadline`] must be called next.
     pub fn deadline(&self) -> Option<MonoTime> {
         let list_deadline = self.pending_list.map(|(_, deadline)| deadline);
-        earlier_deadline(self.index.next_timer(), earlier_deadline(list_deadline, self.next_list_at))
+        earlier_deadline(
+            self.index.next_timer(),
+            earlier_deadline(list_deadline, self.next_list_at),
+        )
     }
 
     /// Returns the next queued output. Call it after every input until it returns `None`.
@@ -384,7 +421,9 @@ impl Worker {
         }
         // Ignore results of operations that timed out, were abandoned or predate an engine outage.
         let Some(task) = self.task_of(op) else { return };
-        self.advance(task, now, |machine, ctx| machine.handle_op_result(result, ctx));
+        self.advance(task, now, |machine, ctx| {
+            machine.handle_op_result(result, ctx)
+        });
     }
 
     fn engine_observed(&mut self, changes: ContainersByTask, now: Now) {
@@ -406,14 +445,17 @@ impl Worker {
             self.advance(task, now, TaskMachine::handle_listing);
         }
         if self.left_cluster {
-            self.orphaned_tasks().into_iter().for_each(|task| self.remove_task(task, now));
+            self.orphaned_tasks()
+                .into_iter()
+                .for_each(|task| self.remove_task(task, now));
         }
     }
 
     /// Replaces a task's containers. Returns true if they have changed.
     fn set_containers(&mut self, task: TaskId, listed: Vec<ObservedContainer>) -> bool {
         let old = self.containers.get(&task).unwrap_or(&NO_CONTAINERS);
-        if old.len() == listed.len() && listed.iter().all(|new| old.get(&new.attempt) == Some(new)) {
+        if old.len() == listed.len() && listed.iter().all(|new| old.get(&new.attempt) == Some(new))
+        {
             return false;
         }
         self.restore_named_resources(task, &listed);
@@ -434,8 +476,15 @@ impl Worker {
             self.engine = EngineState::Ready;
             self.pending_list = None;
             self.list_not_before = now.mono + LIST_RETRY_DELAY;
-            self.tasks.values_mut().for_each(|machine| machine.handle_engine_reconnected(now));
-            self.tasks.keys().copied().collect::<Vec<_>>().into_iter().for_each(|task| self.reindex(task));
+            self.tasks
+                .values_mut()
+                .for_each(|machine| machine.handle_engine_reconnected(now));
+            self.tasks
+                .keys()
+                .copied()
+                .collect::<Vec<_>>()
+                .into_iter()
+                .for_each(|task| self.reindex(task));
         }
         if reconnected || self.info.as_ref() != Some(&info) {
             (self.node.os, self.node.arch) = (info.os.clone(), info.arch.clone());
@@ -452,7 +501,9 @@ impl Worker {
     fn engine_unreachable(&mut self, reason: String, now: Now) {
         self.containers_listed = false;
         self.pending_list = None;
-        self.tasks.values_mut().for_each(|machine| machine.handle_engine_disconnected());
+        self.tasks
+            .values_mut()
+            .for_each(|machine| machine.handle_engine_disconnected());
         let state = EngineState::Unreachable(reason);
         if self.engine != state {
             self.engine = state;
@@ -465,7 +516,9 @@ impl Worker {
 
     fn report_engine(&mut self) {
         let (state, info) = (self.engine.clone(), self.info.clone());
-        self.outbox.queue.push_back(Output::EngineState { state, info });
+        self.outbox
+            .queue
+            .push_back(Output::EngineState { state, info });
     }
 
     fn list_failed(&mut self, now: Now) {
@@ -477,7 +530,8 @@ impl Worker {
     /// became reachable.
     fn request_list_if_needed(&mut self, now: Now) {
         self.next_list_at = None;
-        let needed = !self.containers_listed || self.outbox.list_requested || self.index.needs_listing();
+        let needed =
+            !self.containers_listed || self.outbox.list_requested || self.index.needs_listing();
         if self.engine != EngineState::Ready || self.pending_list.is_some() || !needed {
             return;
         }
@@ -486,7 +540,10 @@ impl Worker {
             return;
         }
         self.outbox.list_requested = false;
-        self.pending_list = Some((self.outbox.push_engine_op(EngineOp::List), now.mono + LIST_TIMEOUT));
+        self.pending_list = Some((
+            self.outbox.push_engine_op(EngineOp::List),
+            now.mono + LIST_TIMEOUT,
+        ));
         self.list_not_before = now.mono + MIN_LIST_INTERVAL;
     }
 
@@ -494,26 +551,45 @@ impl Worker {
     /// to the replaced task, or to an earlier user of the task's volumes. The leader may already
     /// consider it ended, because a failed task restarts by itself.
     fn has_running_predecessor(&self, task: TaskId) -> bool {
-        let Some(machine) = self.tasks.get(&task) else { return false };
+        let Some(machine) = self.tasks.get(&task) else {
+            return false;
+        };
         let containers = |old: &TaskMachine| self.containers.get(&old.id).unwrap_or(&NO_CONTAINERS);
         let replaced = machine.replaces().and_then(|old| self.tasks.get(&old));
-        let Some(new) = machine.assignment.as_ref() else { return false };
-        let is_earlier_user = |other: TaskId| {
-            let Some(other) = self.tasks.get(&other).filter(|_| other != task) else { return false };
-            let Some(old) = &other.assignment else { return false };
-            // Two services may share a volume on purpose, for example for backups.
-            (old.task.service == new.task.service || other.should_stop()) && other.may_be_running_in(containers(other))
+        let Some(new) = machine.assignment.as_ref() else {
+            return false;
         };
-        let mut users = new.volumes.iter().flat_map(|name| self.index.users_of(name));
+        let is_earlier_user = |other: TaskId| {
+            let Some(other) = self.tasks.get(&other).filter(|_| other != task) else {
+                return false;
+            };
+            let Some(old) = &other.assignment else {
+                return false;
+            };
+            // Two services may share a volume on purpose, for example for backups.
+            (old.task.service == new.task.service || other.should_stop())
+                && other.may_be_running_in(containers(other))
+        };
+        let mut users = new
+            .volumes
+            .iter()
+            .flat_map(|name| self.index.users_of(name));
         replaced.is_some_and(|old| old.is_being_stopped(containers(old)))
             || users.any(is_earlier_user) && !is_injected(Bug::SharesVolumeWithStoppingTask)
     }
 
     /// Applies `input` to a task's state machine, advances it, and drops it once it is fully
     /// removed.
-    fn advance(&mut self, task: TaskId, now: Now, input: impl FnOnce(&mut TaskMachine, &mut TaskContext<'_>)) {
+    fn advance(
+        &mut self,
+        task: TaskId,
+        now: Now,
+        input: impl FnOnce(&mut TaskMachine, &mut TaskContext<'_>),
+    ) {
         let predecessor_stopping = self.has_running_predecessor(task);
-        let Some(machine) = self.tasks.get_mut(&task) else { return self.reindex(task) };
+        let Some(machine) = self.tasks.get_mut(&task) else {
+            return self.reindex(task);
+        };
         let mut ctx = TaskContext {
             now,
             engine_ready: self.engine == EngineState::Ready && self.containers_listed,
@@ -532,10 +608,17 @@ impl Worker {
         if !machine.is_removed() {
             return self.reindex(task);
         }
-        let Some(assignment) = self.tasks.remove(&task).and_then(|mut removed| removed.next_assignment.take()) else {
+        let Some(assignment) = self
+            .tasks
+            .remove(&task)
+            .and_then(|mut removed| removed.next_assignment.take())
+        else {
             return self.reindex(task);
         };
-        self.tasks.insert(task, Box::new(TaskMachine::new(assignment, self.node.owner.node, now)));
+        self.tasks.insert(
+            task,
+            Box::new(TaskMachine::new(assignment, self.node.owner.node, now)),
+        );
         let no_input: fn(&mut TaskMachine, &mut TaskContext<'_>) = |_, _| ();
         self.advance(task, now, no_input);
     }
@@ -549,7 +632,9 @@ impl Worker {
         } else {
             self.orphans.remove(&task);
         }
-        let keys = machine.map(|machine| machine.index_keys(containers.unwrap_or(&NO_CONTAINERS))).unwrap_or_default();
+        let keys = machine
+            .map(|machine| machine.index_keys(containers.unwrap_or(&NO_CONTAINERS)))
+            .unwrap_or_default();
         let address = keys.address;
         if self.index.replace(task, keys).address != address {
             self.outbox.queue.push_back(Output::AddressChanged(task));

@@ -37,25 +37,41 @@ impl NamedResources {
     /// free.
     ///
     /// Repeated calls return the same names until they are released.
-    pub fn allocate(&mut self, task: &Task, requested: &GenericResources) -> Result<ResourceNames, AllocationError> {
+    pub fn allocate(
+        &mut self,
+        task: &Task,
+        requested: &GenericResources,
+    ) -> Result<ResourceNames, AllocationError> {
         if let Some(allocated) = self.allocated.get(&task.id) {
             return Ok(allocated.clone());
         }
-        let predecessor = task.replaces.filter(|_| task.desired == DesiredState::Ready);
+        let predecessor = task
+            .replaces
+            .filter(|_| task.desired == DesiredState::Ready);
         let mut allocation = ResourceNames::new();
         for (kind, count) in requested {
-            let Some(advertised_names) = self.advertised.get(kind) else { continue };
-            let names_of_kind = |task_names: &ResourceNames| task_names.get(kind).cloned().unwrap_or_default();
+            let Some(advertised_names) = self.advertised.get(kind) else {
+                continue;
+            };
+            let names_of_kind =
+                |task_names: &ResourceNames| task_names.get(kind).cloned().unwrap_or_default();
             let taken: BTreeSet<String> = self.allocated.values().flat_map(names_of_kind).collect();
-            let used_by_others = self.allocated.iter().filter(|(other, _)| Some(**other) != predecessor);
-            let used_by_others: BTreeSet<String> =
-                used_by_others.flat_map(|(_, task_names)| names_of_kind(task_names)).collect();
+            let used_by_others = self
+                .allocated
+                .iter()
+                .filter(|(other, _)| Some(**other) != predecessor);
+            let used_by_others: BTreeSet<String> = used_by_others
+                .flat_map(|(_, task_names)| names_of_kind(task_names))
+                .collect();
             let (free, in_use) = (
                 advertised_names.iter().filter(|n| !taken.contains(*n)),
                 advertised_names.iter().filter(|n| taken.contains(*n)),
             );
             let names = free.chain(in_use.filter(|n| !used_by_others.contains(*n)));
-            let names: Vec<String> = names.take(usize::try_from(*count).unwrap_or(usize::MAX)).cloned().collect();
+            let names: Vec<String> = names
+                .take(usize::try_from(*count).unwrap_or(usize::MAX))
+                .cloned()
+                .collect();
             if (names.len() as u64) < *count {
                 return Err(AllocationError {
                     kind: kind.clone(),
@@ -81,12 +97,17 @@ impl NamedResources {
 impl Worker {
     /// Restores allocations from container labels, for containers of an earlier agent generation or
     /// of unknown tasks.
-    pub(super) fn restore_named_resources(&mut self, task: TaskId, containers: &[ObservedContainer]) {
+    pub(super) fn restore_named_resources(
+        &mut self,
+        task: TaskId,
+        containers: &[ObservedContainer],
+    ) {
         if !self.tasks.contains_key(&task) {
             self.named_resources.release(task);
         }
-        let live =
-            |c: &&ObservedContainer| !matches!(c.state, ContainerState::Exited { .. }) && !c.named_resources.is_empty();
+        let live = |c: &&ObservedContainer| {
+            !matches!(c.state, ContainerState::Exited { .. }) && !c.named_resources.is_empty()
+        };
         for container in containers.iter().filter(live) {
             self.named_resources
                 .allocated
@@ -99,9 +120,13 @@ impl Worker {
 impl TaskMachine {
     /// Returns whether the task's names can be released: no container uses them or is about to. A
     /// task that will restart keeps them.
-    pub(super) fn can_release_named_resources(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
-        let restarts =
-            self.step == Step::Ended && self.desired() == DesiredState::Running && !self.status.will_not_restart;
+    pub(super) fn can_release_named_resources(
+        &self,
+        containers: &BTreeMap<u32, ObservedContainer>,
+    ) -> bool {
+        let restarts = self.step == Step::Ended
+            && self.desired() == DesiredState::Running
+            && !self.status.will_not_restart;
         matches!(self.step, Step::Pull | Step::Ended | Step::Removed)
             && !restarts
             && !self.may_be_running_in(containers)
@@ -114,7 +139,10 @@ mod tests {
     use crate::tests::{assignment, spec};
 
     fn task(id: u128, desired: DesiredState, replaces: Option<u128>) -> Task {
-        Task { replaces: replaces.map(TaskId::from_u128), ..assignment(id, desired, spec()).task }
+        Task {
+            replaces: replaces.map(TaskId::from_u128),
+            ..assignment(id, desired, spec()).task
+        }
     }
 
     #[test]
@@ -124,8 +152,10 @@ mod tests {
             ..NamedResources::default()
         };
         let mut allocate = |id, desired, replaces, count| {
-            let names = resources
-                .allocate(&task(id, desired, replaces), &[("gpu".to_owned(), count), ("ssd".to_owned(), 1)].into());
+            let names = resources.allocate(
+                &task(id, desired, replaces),
+                &[("gpu".to_owned(), count), ("ssd".to_owned(), 1)].into(),
+            );
             names.map(|names| names["gpu"].join(" "))
         };
         assert_eq!(allocate(1, DesiredState::Running, None, 2).unwrap(), "a b");
@@ -135,7 +165,9 @@ mod tests {
             "a repeated call returns the same names"
         );
         assert_eq!(
-            allocate(2, DesiredState::Running, Some(1), 2).unwrap_err().to_string(),
+            allocate(2, DesiredState::Running, Some(1), 2)
+                .unwrap_err()
+                .to_string(),
             "cannot allocate 2 gpu: only 1 of 3 are free on this node"
         );
         assert_eq!(
@@ -144,7 +176,10 @@ mod tests {
             "a stop-first successor may reuse its predecessor's names"
         );
         resources.release(TaskId::from_u128(1));
-        let after_release = resources.allocate(&task(4, DesiredState::Running, None), &[("gpu".to_owned(), 1)].into());
+        let after_release = resources.allocate(
+            &task(4, DesiredState::Running, None),
+            &[("gpu".to_owned(), 1)].into(),
+        );
         assert_eq!(after_release.unwrap()["gpu"], ["b"]);
     }
 }

@@ -66,13 +66,28 @@ pub struct ReadinessPorts {
 impl ReadinessPorts {
     /// Selects from the service's current `ports`. `others` describes the service's other tasks.
     pub fn new<'a>(ports: &[PublishedPort], others: impl Iterator<Item = &'a ServedPorts>) -> Self {
-        let tcp: BTreeSet<u16> = ports.iter().filter(|p| p.protocol == Protocol::Tcp).map(|p| p.target).collect();
+        let tcp: BTreeSet<u16> = ports
+            .iter()
+            .filter(|p| p.protocol == Protocol::Tcp)
+            .map(|p| p.target)
+            .collect();
         if tcp.is_empty() {
             return Self::default();
         }
         let probed = probed_ports(ports);
-        let start_of_run = tcp.into_iter().take(if probed.is_empty() { MAX_PROBED_PORTS } else { 0 }).collect();
-        let mut this = Self { start_of_run, probed, served: None };
+        let start_of_run = tcp
+            .into_iter()
+            .take(if probed.is_empty() {
+                MAX_PROBED_PORTS
+            } else {
+                0
+            })
+            .collect();
+        let mut this = Self {
+            start_of_run,
+            probed,
+            served: None,
+        };
         let all = this.at_start();
         for other in others {
             this.served.get_or_insert_default().extend(match other {
@@ -111,20 +126,29 @@ impl TaskMachine {
     /// Starts probing a running container that has no health check.
     pub(super) fn enter_probe(&mut self, ctx: &TaskContext<'_>) {
         self.status.open_ports.get_or_insert_default();
-        self.step = Step::Probe { deadline: ctx.now.mono + PORT_WAIT };
+        self.step = Step::Probe {
+            deadline: ctx.now.mono + PORT_WAIT,
+        };
     }
 
     pub(super) fn step_probe(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> bool {
         if self.end_attempt_if_container_failed(ctx) {
             return true;
         }
-        let Some((assignment, open)) = self.assignment.as_ref().zip(self.status.open_ports.as_ref()) else {
+        let Some((assignment, open)) = self
+            .assignment
+            .as_ref()
+            .zip(self.status.open_ports.as_ref())
+        else {
             return false;
         };
         if !self.can_send_op(ctx) {
             return false;
         }
-        let (awaited, closed) = (assignment.readiness.awaited(open), &assignment.readiness.at_start() - open);
+        let (awaited, closed) = (
+            assignment.readiness.awaited(open),
+            &assignment.readiness.at_start() - open,
+        );
         if awaited.is_empty() || ctx.now.mono >= deadline {
             self.attempt.next_probe_at = None;
             self.enter_serve(ctx);
@@ -137,16 +161,28 @@ impl TaskMachine {
             let list: Vec<String> = awaited.iter().map(u16::to_string).collect();
             self.status.message = format!("waiting for port {}", list.join(", "));
         }
-        let timeout = remaining.min(if is_first_probe { FIRST_PROBE_DURATION } else { MAX_PROBE_DURATION });
+        let timeout = remaining.min(if is_first_probe {
+            FIRST_PROBE_DURATION
+        } else {
+            MAX_PROBE_DURATION
+        });
         self.send_probe(closed, timeout, ctx);
         false
     }
 
     /// Probes the ports of a running task that have not opened yet, including newly published ones.
     pub(super) fn probe_closed_ports(&mut self, ctx: &mut TaskContext<'_>) {
-        let Some((assignment, open)) = self.assignment.as_ref().zip(self.status.open_ports.as_ref()) else { return };
+        let Some((assignment, open)) = self
+            .assignment
+            .as_ref()
+            .zip(self.status.open_ports.as_ref())
+        else {
+            return;
+        };
         let closed = &assignment.readiness.probed - open;
-        self.status.closed_ports.retain(|port| closed.contains(port));
+        self.status
+            .closed_ports
+            .retain(|port| closed.contains(port));
         // Without a timeout, the probe does not delay the task's other operations.
         self.send_probe(closed, Duration::ZERO, ctx);
     }
@@ -154,37 +190,73 @@ impl TaskMachine {
     fn send_probe(&mut self, ports: BTreeSet<u16>, timeout: Duration, ctx: &mut TaskContext<'_>) {
         // The interval does not apply to a running task's port that was never tried.
         let has_new_port = self.step == Step::Serve && !ports.is_subset(&self.attempt.tried_ports);
-        let is_due = has_new_port || self.attempt.next_probe_at.is_none_or(|at| at <= ctx.now.mono);
+        let is_due = has_new_port
+            || self
+                .attempt
+                .next_probe_at
+                .is_none_or(|at| at <= ctx.now.mono);
         if ports.is_empty() || !is_due || !self.can_send_op(ctx) {
             return;
         }
-        let Some(name) = self.container_name(ctx) else { return };
+        let Some(name) = self.container_name(ctx) else {
+            return;
+        };
         self.attempt.tried_ports.clone_from(&ports);
-        self.send_op(OpKind::Probe, EngineOp::Probe { name, ports, timeout }, timeout + PROBE_SLACK, ctx);
+        self.send_op(
+            OpKind::Probe,
+            EngineOp::Probe {
+                name,
+                ports,
+                timeout,
+            },
+            timeout + PROBE_SLACK,
+            ctx,
+        );
     }
 
-    pub(super) fn handle_probe_result(&mut self, result: Result<(), OpError>, ctx: &TaskContext<'_>) {
+    pub(super) fn handle_probe_result(
+        &mut self,
+        result: Result<(), OpError>,
+        ctx: &TaskContext<'_>,
+    ) {
         let is_starting = matches!(self.step, Step::Probe { .. });
         let closed = match result {
             Ok(()) => BTreeSet::new(),
             Err(OpError::PortsClosed(closed)) => closed,
             Err(_) => {
                 // The container may have exited. Wait for a listing before reporting it as running.
-                self.await_listing_after = self.await_listing_after.or(is_starting.then_some(ctx.listing_count));
+                self.await_listing_after = self
+                    .await_listing_after
+                    .or(is_starting.then_some(ctx.listing_count));
                 self.attempt.tried_ports.clone()
             }
         };
         let opened = &self.attempt.tried_ports - &closed;
-        let interval = if is_starting { Duration::ZERO } else { self.attempt.probe_interval * 2 };
+        let interval = if is_starting {
+            Duration::ZERO
+        } else {
+            self.attempt.probe_interval * 2
+        };
         self.attempt.probe_interval = interval.clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL);
-        self.attempt.next_probe_at = opened.is_empty().then(|| ctx.now.mono + self.attempt.probe_interval);
-        self.status.open_ports.get_or_insert_default().extend(opened);
+        self.attempt.next_probe_at = opened
+            .is_empty()
+            .then(|| ctx.now.mono + self.attempt.probe_interval);
+        self.status
+            .open_ports
+            .get_or_insert_default()
+            .extend(opened);
         self.status.closed_ports = closed;
     }
 
     /// Returns whether the status lists an open port, or lets DNS list the task while it starts.
     pub(super) fn is_routed_while_starting(&self) -> bool {
-        let has_address = self.assignment.as_ref().is_none_or(|a| !a.task.addresses.is_empty());
-        self.status.open_ports.as_ref().is_some_and(|open| has_address || !open.is_empty())
+        let has_address = self
+            .assignment
+            .as_ref()
+            .is_none_or(|a| !a.task.addresses.is_empty());
+        self.status
+            .open_ports
+            .as_ref()
+            .is_some_and(|open| has_address || !open.is_empty())
     }
 }

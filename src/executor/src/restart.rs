@@ -69,7 +69,9 @@ impl RestartHistory {
     /// Records restarts from earlier generations of the agent that were caused by an engine or
     /// machine outage.
     pub fn add_exempt_restarts(&mut self, restarts: usize) {
-        self.exempt_restarts = self.exempt_restarts.saturating_add(u32::try_from(restarts).unwrap_or(u32::MAX));
+        self.exempt_restarts = self
+            .exempt_restarts
+            .saturating_add(u32::try_from(restarts).unwrap_or(u32::MAX));
     }
 
     /// Records a restart. An `exempt` restart does not count toward `max_attempts`.
@@ -85,7 +87,12 @@ impl RestartHistory {
     }
 
     /// Decides whether to restart the task, and after what delay.
-    pub fn decide(&self, policy: &RestartPolicy, outcome: AttemptOutcome, now: MonoTime) -> RestartDecision {
+    pub fn decide(
+        &self,
+        policy: &RestartPolicy,
+        outcome: AttemptOutcome,
+        now: MonoTime,
+    ) -> RestartDecision {
         let allowed = match policy.condition {
             RestartCondition::None => false,
             RestartCondition::OnFailure => outcome.phase != TaskPhase::Complete,
@@ -104,7 +111,10 @@ impl RestartHistory {
         let used = if policy.window.is_zero() {
             u64::from(attempt.saturating_sub(self.exempt_restarts))
         } else {
-            self.restarts.iter().filter(|at| now.since(**at) <= policy.window).count() as u64
+            self.restarts
+                .iter()
+                .filter(|at| now.since(**at) <= policy.window)
+                .count() as u64
         };
         used >= policy.max_attempts
     }
@@ -116,7 +126,9 @@ impl RestartHistory {
         // The base is at least half a second, so that a policy without a delay also backs off.
         let base = policy_delay.max(Duration::from_millis(500));
         let doublings = (self.consecutive_short_runs - BACKOFF_THRESHOLD).min(16);
-        base.saturating_mul(1 << doublings).min(MAX_BACKOFF).max(policy_delay)
+        base.saturating_mul(1 << doublings)
+            .min(MAX_BACKOFF)
+            .max(policy_delay)
     }
 }
 
@@ -127,7 +139,11 @@ mod tests {
     const NOW: MonoTime = MonoTime(1_000_000_000);
 
     fn failed(attempt: u32) -> AttemptOutcome {
-        AttemptOutcome { attempt, phase: TaskPhase::Failed, exempt: false }
+        AttemptOutcome {
+            attempt,
+            phase: TaskPhase::Failed,
+            exempt: false,
+        }
     }
 
     fn delays(policy: &RestartPolicy, ends: usize) -> Vec<u64> {
@@ -145,10 +161,19 @@ mod tests {
 
     #[test]
     fn delay_doubles_after_three_short_runs_up_to_a_minute() {
-        assert_eq!(delays(&RestartPolicy::default(), 8), [5, 5, 5, 10, 20, 40, 60, 60]);
-        let no_delay = RestartPolicy { delay: Duration::ZERO, ..RestartPolicy::default() };
+        assert_eq!(
+            delays(&RestartPolicy::default(), 8),
+            [5, 5, 5, 10, 20, 40, 60, 60]
+        );
+        let no_delay = RestartPolicy {
+            delay: Duration::ZERO,
+            ..RestartPolicy::default()
+        };
         assert_eq!(delays(&no_delay, 8), [0, 0, 0, 1, 2, 4, 8, 16]);
-        let long_delay = RestartPolicy { delay: Duration::from_secs(90), ..RestartPolicy::default() };
+        let long_delay = RestartPolicy {
+            delay: Duration::from_secs(90),
+            ..RestartPolicy::default()
+        };
         assert_eq!(delays(&long_delay, 6), [90; 6]);
     }
 
@@ -160,13 +185,19 @@ mod tests {
         }
         history.record_end(Some(SHORT_RUN));
         let decision = history.decide(&RestartPolicy::default(), failed(7), NOW);
-        assert_eq!(decision, RestartDecision::RestartAfter(Duration::from_secs(5)));
+        assert_eq!(
+            decision,
+            RestartDecision::RestartAfter(Duration::from_secs(5))
+        );
     }
 
     #[test]
     fn restart_after_outage_is_immediate_unless_crash_looping() {
         let mut history = RestartHistory::default();
-        let outcome = AttemptOutcome { exempt: true, ..failed(0) };
+        let outcome = AttemptOutcome {
+            exempt: true,
+            ..failed(0)
+        };
         history.record_end(None);
         assert_eq!(
             history.decide(&RestartPolicy::default(), outcome, NOW),
@@ -184,30 +215,60 @@ mod tests {
     #[test]
     fn restart_condition_selects_which_exits_restart() {
         let history = RestartHistory::default();
-        let complete = AttemptOutcome { phase: TaskPhase::Complete, ..failed(0) };
+        let complete = AttemptOutcome {
+            phase: TaskPhase::Complete,
+            ..failed(0)
+        };
         for (condition, after_failure, after_success) in [
             (RestartCondition::None, false, false),
             (RestartCondition::OnFailure, true, false),
             (RestartCondition::Any, true, true),
         ] {
-            let policy = RestartPolicy { condition, ..RestartPolicy::default() };
-            assert_eq!(history.decide(&policy, failed(0), NOW) != RestartDecision::GiveUp, after_failure);
-            assert_eq!(history.decide(&policy, complete, NOW) != RestartDecision::GiveUp, after_success);
+            let policy = RestartPolicy {
+                condition,
+                ..RestartPolicy::default()
+            };
+            assert_eq!(
+                history.decide(&policy, failed(0), NOW) != RestartDecision::GiveUp,
+                after_failure
+            );
+            assert_eq!(
+                history.decide(&policy, complete, NOW) != RestartDecision::GiveUp,
+                after_success
+            );
         }
     }
 
     #[test]
     fn max_attempts_applies_in_total_or_per_window() {
-        let without_window = RestartPolicy { max_attempts: 2, ..RestartPolicy::default() };
+        let without_window = RestartPolicy {
+            max_attempts: 2,
+            ..RestartPolicy::default()
+        };
         let history = RestartHistory::default();
-        assert_ne!(history.decide(&without_window, failed(1), NOW), RestartDecision::GiveUp);
-        assert_eq!(history.decide(&without_window, failed(2), NOW), RestartDecision::GiveUp);
+        assert_ne!(
+            history.decide(&without_window, failed(1), NOW),
+            RestartDecision::GiveUp
+        );
+        assert_eq!(
+            history.decide(&without_window, failed(2), NOW),
+            RestartDecision::GiveUp
+        );
 
-        let windowed = RestartPolicy { window: Duration::from_secs(60), ..without_window };
+        let windowed = RestartPolicy {
+            window: Duration::from_secs(60),
+            ..without_window
+        };
         let mut history = RestartHistory::default();
         history.record_restart(false, NOW);
         history.record_restart(false, NOW + Duration::from_secs(30));
-        assert_eq!(history.decide(&windowed, failed(2), NOW + Duration::from_secs(31)), RestartDecision::GiveUp);
-        assert_ne!(history.decide(&windowed, failed(2), NOW + Duration::from_secs(61)), RestartDecision::GiveUp);
+        assert_eq!(
+            history.decide(&windowed, failed(2), NOW + Duration::from_secs(31)),
+            RestartDecision::GiveUp
+        );
+        assert_ne!(
+            history.decide(&windowed, failed(2), NOW + Duration::from_secs(61)),
+            RestartDecision::GiveUp
+        );
     }
 }

@@ -48,7 +48,10 @@ pub(super) enum Step {
     /// Starting the container.
     Start,
     /// Started, and waiting to be observed running, and healthy if it has a health check.
-    Starting { deadline: MonoTime, awaiting_health: bool },
+    Starting {
+        deadline: MonoTime,
+        awaiting_health: bool,
+    },
     /// Running, and waiting for its ports to accept connections.
     Probe { deadline: MonoTime },
     /// Running and ready for traffic.
@@ -68,7 +71,10 @@ pub(super) enum Step {
 
 impl Step {
     fn is_before_stopping(self) -> bool {
-        !matches!(self, Step::Deregister { .. } | Step::Drain { .. } | Step::Stop | Step::Ended | Step::Removed)
+        !matches!(
+            self,
+            Step::Deregister { .. } | Step::Drain { .. } | Step::Stop | Step::Ended | Step::Removed
+        )
     }
 }
 
@@ -154,10 +160,19 @@ impl TaskMachine {
     /// one.
     pub fn new(assignment: Assignment, node: NodeId, now: Now) -> Self {
         let id = assignment.task.id;
-        let published_status =
-            assignment.stored_status.clone().filter(|stored| stored.task == id && stored.node == node);
-        let status = published_status.clone().unwrap_or_else(|| TaskStatus::new(id, node, now.wall));
-        Self { status, published_status, assignment: Some(assignment), ..Self::without_assignment(id, node, now) }
+        let published_status = assignment
+            .stored_status
+            .clone()
+            .filter(|stored| stored.task == id && stored.node == node);
+        let status = published_status
+            .clone()
+            .unwrap_or_else(|| TaskStatus::new(id, node, now.wall));
+        Self {
+            status,
+            published_status,
+            assignment: Some(assignment),
+            ..Self::without_assignment(id, node, now)
+        }
     }
 
     /// Creates the state machine for a task that has no assignment but may have containers on this
@@ -176,7 +191,10 @@ impl TaskMachine {
             backoff_until: None,
             failed_tries: 0,
             last_error: String::new(),
-            attempt: AttemptState { must_pull: true, ..AttemptState::default() },
+            attempt: AttemptState {
+                must_pull: true,
+                ..AttemptState::default()
+            },
             had_outage: true,
             last_op_finished_at: None,
             restart_history: RestartHistory::default(),
@@ -198,16 +216,22 @@ impl TaskMachine {
             self.next_assignment = Some(new);
             return;
         }
-        let Some(assignment) = self.assignment.as_mut() else { return };
+        let Some(assignment) = self.assignment.as_mut() else {
+            return;
+        };
         // The desired state only advances. A delayed older record must not move it backward.
         let desired = assignment.task.desired.max(new.task.desired);
-        let task = peer_model::task::Task { desired, ..new.task };
+        let task = peer_model::task::Task {
+            desired,
+            ..new.task
+        };
         new.readiness.keep_all_closed(&assignment.readiness);
         if new.spec.is_some() {
             *assignment = Assignment { task, ..new };
         } else {
             // Keep the spec together with the files and networks that it refers to.
-            (assignment.task, assignment.ingress, assignment.readiness) = (task, new.ingress, new.readiness);
+            (assignment.task, assignment.ingress, assignment.readiness) =
+                (task, new.ingress, new.readiness);
         }
     }
 
@@ -219,7 +243,9 @@ impl TaskMachine {
 
     /// Returns the last published status, unless the task is marked for removal.
     pub fn published_status(&self) -> Option<&TaskStatus> {
-        self.published_status.as_ref().filter(|_| !self.marked_for_removal)
+        self.published_status
+            .as_ref()
+            .filter(|_| !self.marked_for_removal)
     }
 
     /// Returns whether the cleanup has finished, so that the state machine can be dropped.
@@ -264,7 +290,9 @@ impl TaskMachine {
         &self,
         containers: &'c BTreeMap<u32, ObservedContainer>,
     ) -> Option<&'c ObservedContainer> {
-        containers.get(&self.status.attempt).filter(|_| !self.attempt.removed)
+        containers
+            .get(&self.status.attempt)
+            .filter(|_| !self.attempt.removed)
     }
 
     pub(super) fn spec(&self) -> Option<Arc<ServiceSpec>> {
@@ -283,9 +311,16 @@ impl TaskMachine {
     }
 
     pub(super) fn container_name(&self, ctx: &TaskContext<'_>) -> Option<String> {
-        let observed_name = self.current_container(ctx.containers).map(|c| c.name.clone());
-        let derived =
-            |assignment: &Assignment| container_name(&assignment.service_name, &assignment.task, self.status.attempt);
+        let observed_name = self
+            .current_container(ctx.containers)
+            .map(|c| c.name.clone());
+        let derived = |assignment: &Assignment| {
+            container_name(
+                &assignment.service_name,
+                &assignment.task,
+                self.status.attempt,
+            )
+        };
         observed_name.or_else(|| self.assignment.as_ref().map(derived))
     }
 
@@ -315,7 +350,9 @@ impl TaskMachine {
         self.backoff_until = None;
         self.failed_tries = 0;
         match &mut self.step {
-            Step::Starting { deadline, .. } => *deadline = (*deadline).max(now.mono + START_TIMEOUT),
+            Step::Starting { deadline, .. } => {
+                *deadline = (*deadline).max(now.mono + START_TIMEOUT)
+            }
             Step::Probe { deadline } => *deadline = now.mono + PORT_WAIT,
             _ => {}
         }
@@ -323,7 +360,10 @@ impl TaskMachine {
 
     /// Handles a new container listing.
     pub fn handle_listing(&mut self, ctx: &mut TaskContext<'_>) {
-        if self.await_listing_after.is_some_and(|count| ctx.listing_count > count) {
+        if self
+            .await_listing_after
+            .is_some_and(|count| ctx.listing_count > count)
+        {
             self.await_listing_after = None;
         }
         self.removed_containers.clear();
@@ -338,7 +378,9 @@ impl TaskMachine {
             self.attempt.missing_from_listing = false;
             return;
         }
-        let listing_is_fresh = self.last_op_finished_at.is_none_or(|at| ctx.now.mono.since(at) > STALE_LISTING_WINDOW);
+        let listing_is_fresh = self
+            .last_op_finished_at
+            .is_none_or(|at| ctx.now.mono.since(at) > STALE_LISTING_WINDOW);
         if !listing_is_fresh && !self.attempt.missing_from_listing {
             self.attempt.missing_from_listing = true;
             self.await_listing_after = Some(ctx.listing_count);
@@ -369,10 +411,20 @@ impl TaskMachine {
     }
 
     fn expire_timers(&mut self, ctx: &mut TaskContext<'_>) {
-        if self.pending_op.as_ref().is_some_and(|pending| pending.deadline <= ctx.now.mono) {
-            self.handle_op_result(Err(OpError::TimedOut("no response from the engine".to_owned())), ctx);
+        if self
+            .pending_op
+            .as_ref()
+            .is_some_and(|pending| pending.deadline <= ctx.now.mono)
+        {
+            self.handle_op_result(
+                Err(OpError::TimedOut("no response from the engine".to_owned())),
+                ctx,
+            );
         }
-        if self.backoff_until.is_some_and(|deadline| deadline <= ctx.now.mono) {
+        if self
+            .backoff_until
+            .is_some_and(|deadline| deadline <= ctx.now.mono)
+        {
             self.backoff_until = None;
         }
     }
@@ -398,7 +450,12 @@ impl TaskMachine {
             self.predecessor_deadline,
             self.attempt.next_probe_at,
         ];
-        times.into_iter().flatten().chain(self.stale_containers.values().copied()).filter(|at| *at > ctx.now.mono).min()
+        times
+            .into_iter()
+            .flatten()
+            .chain(self.stale_containers.values().copied())
+            .filter(|at| *at > ctx.now.mono)
+            .min()
     }
 
     /// Takes one step. Returns `false` if no further step is possible now.
@@ -416,7 +473,10 @@ impl TaskMachine {
             Step::Create => self.step_create(ctx),
             Step::Prepared => self.step_prepared(ctx),
             Step::Start => self.step_start(ctx),
-            Step::Starting { deadline, awaiting_health } => self.step_starting(deadline, awaiting_health, ctx),
+            Step::Starting {
+                deadline,
+                awaiting_health,
+            } => self.step_starting(deadline, awaiting_health, ctx),
             Step::Probe { deadline } => self.step_probe(deadline, ctx),
             Step::Serve => self.step_serve(ctx),
             Step::Deregister { deadline } => self.step_deregister(deadline, ctx),
@@ -439,9 +499,13 @@ impl TaskMachine {
     }
 
     fn step_pull(&mut self, ctx: &mut TaskContext<'_>) -> bool {
-        let Some(spec) = self.spec() else { return false };
+        let Some(spec) = self.spec() else {
+            return false;
+        };
         self.advance_phase(TaskPhase::Accepted, "accepted", ctx);
-        if !self.can_send_attempt_op(ctx) || self.is_blocked(|assignment| &assignment.create_blocked) {
+        if !self.can_send_attempt_op(ctx)
+            || self.is_blocked(|assignment| &assignment.create_blocked)
+        {
             return false;
         }
         if let Some(reason) = &spec.task.container.rejection {
@@ -456,9 +520,17 @@ impl TaskMachine {
             return true;
         }
         self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
-        let auth = self.assignment.as_ref().and_then(|assignment| assignment.auth.clone());
+        let auth = self
+            .assignment
+            .as_ref()
+            .and_then(|assignment| assignment.auth.clone());
         let image = spec.task.container.image.clone();
-        self.send_op(OpKind::Pull, EngineOp::Pull { image, auth }, PULL_TIMEOUT, ctx);
+        self.send_op(
+            OpKind::Pull,
+            EngineOp::Pull { image, auth },
+            PULL_TIMEOUT,
+            ctx,
+        );
         false
     }
 
@@ -471,23 +543,40 @@ impl TaskMachine {
                 self.failed_tries = 0;
                 self.step = Step::Prepared;
             }
-            Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => self.enter_starting(ctx),
+            Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => {
+                self.enter_starting(ctx)
+            }
             _ if self.is_blocked(|assignment| &assignment.create_blocked) => return false,
             _ if self.reject_if_tries_exhausted(ctx) => {}
             _ => {
-                let (Some(spec), Some(assignment)) = (self.spec(), self.assignment.as_ref()) else { return false };
-                let named_resources =
-                    match ctx.named_resources.allocate(&assignment.task, &spec.task.resources.reserve_generic) {
-                        Ok(named_resources) => named_resources,
-                        Err(error) => {
-                            self.reject(&error.to_string(), ctx);
-                            return true;
-                        }
-                    };
-                let config = build_container_config(assignment, &spec, self.status.attempt, ctx.node, &named_resources);
+                let (Some(spec), Some(assignment)) = (self.spec(), self.assignment.as_ref()) else {
+                    return false;
+                };
+                let named_resources = match ctx
+                    .named_resources
+                    .allocate(&assignment.task, &spec.task.resources.reserve_generic)
+                {
+                    Ok(named_resources) => named_resources,
+                    Err(error) => {
+                        self.reject(&error.to_string(), ctx);
+                        return true;
+                    }
+                };
+                let config = build_container_config(
+                    assignment,
+                    &spec,
+                    self.status.attempt,
+                    ctx.node,
+                    &named_resources,
+                );
                 self.attempt.exists = true;
                 self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
-                self.send_op(OpKind::Create, EngineOp::Create(Box::new(config)), CREATE_OP_TIMEOUT, ctx);
+                self.send_op(
+                    OpKind::Create,
+                    EngineOp::Create(Box::new(config)),
+                    CREATE_OP_TIMEOUT,
+                    ctx,
+                );
                 return false;
             }
         }
@@ -510,7 +599,9 @@ impl TaskMachine {
             return false;
         }
         match self.current_container(ctx.containers).map(|c| &c.state) {
-            Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => self.enter_starting(ctx),
+            Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => {
+                self.enter_starting(ctx)
+            }
             _ if self.is_blocked(|assignment| &assignment.start_blocked)
                 || self.waits_for_predecessor(ctx)
                 || !self.has_permit_to_start(ctx) =>
@@ -519,11 +610,18 @@ impl TaskMachine {
             }
             _ if self.reject_if_tries_exhausted(ctx) => {}
             _ => {
-                let Some(name) = self.container_name(ctx) else { return false };
+                let Some(name) = self.container_name(ctx) else {
+                    return false;
+                };
                 self.advance_phase(TaskPhase::Starting, "starting", ctx);
                 self.attempt.maybe_started = true;
                 self.attempt.started_at = Some(ctx.now.mono);
-                self.send_op(OpKind::Start, EngineOp::Start { name }, START_OP_TIMEOUT, ctx);
+                self.send_op(
+                    OpKind::Start,
+                    EngineOp::Start { name },
+                    START_OP_TIMEOUT,
+                    ctx,
+                );
                 return false;
             }
         }
@@ -532,39 +630,76 @@ impl TaskMachine {
 
     /// Returns true, and shows the reason in the status, if the assignment has a `blocker`.
     fn is_blocked(&mut self, blocker: fn(&Assignment) -> &Option<String>) -> bool {
-        let reason = self.assignment.as_ref().and_then(|assignment| blocker(assignment).as_ref());
-        reason.map(|reason| self.status.message.clone_from(reason)).is_some()
+        let reason = self
+            .assignment
+            .as_ref()
+            .and_then(|assignment| blocker(assignment).as_ref());
+        reason
+            .map(|reason| self.status.message.clone_from(reason))
+            .is_some()
     }
 
     pub(super) fn enter_starting(&mut self, ctx: &TaskContext<'_>) {
         self.attempt.maybe_started = true;
         self.failed_tries = 0;
         self.next_poll_at = ctx.now.mono + FIRST_POLL_DELAY;
-        self.step = Step::Starting { deadline: ctx.now.mono + START_TIMEOUT, awaiting_health: false };
+        self.step = Step::Starting {
+            deadline: ctx.now.mono + START_TIMEOUT,
+            awaiting_health: false,
+        };
     }
 
-    fn step_starting(&mut self, deadline: MonoTime, awaiting_health: bool, ctx: &mut TaskContext<'_>) -> bool {
+    fn step_starting(
+        &mut self,
+        deadline: MonoTime,
+        awaiting_health: bool,
+        ctx: &mut TaskContext<'_>,
+    ) -> bool {
         self.advance_phase(TaskPhase::Starting, "starting", ctx);
         if !ctx.engine_ready || self.await_listing_after.is_some() {
             return false;
         }
-        match self.current_container(ctx.containers).map(|c| c.state.clone()) {
+        match self
+            .current_container(ctx.containers)
+            .map(|c| c.state.clone())
+        {
             Some(ContainerState::Exited { code, error, .. }) => self.handle_exit(code, &error, ctx),
-            Some(ContainerState::Running { .. }) if is_injected(Bug::ReadyBeforeHealthy) => self.enter_serve(ctx),
-            Some(ContainerState::Running { health: Health::Unhealthy }) => {
+            Some(ContainerState::Running { .. }) if is_injected(Bug::ReadyBeforeHealthy) => {
+                self.enter_serve(ctx)
+            }
+            Some(ContainerState::Running {
+                health: Health::Unhealthy,
+            }) => {
                 self.end_attempt(TaskPhase::Failed, "unhealthy container", ctx);
             }
-            Some(ContainerState::Running { health: Health::Healthy }) => self.enter_serve(ctx),
-            Some(ContainerState::Running { health: Health::None }) if self.spec().is_some() => self.enter_probe(ctx),
-            Some(ContainerState::Running { health: Health::Starting }) if !awaiting_health => {
+            Some(ContainerState::Running {
+                health: Health::Healthy,
+            }) => self.enter_serve(ctx),
+            Some(ContainerState::Running {
+                health: Health::None,
+            }) if self.spec().is_some() => self.enter_probe(ctx),
+            Some(ContainerState::Running {
+                health: Health::Starting,
+            }) if !awaiting_health => {
                 self.record_container(ctx);
                 self.status.message = "waiting for the health check".to_owned();
                 let since = self.attempt.started_at.unwrap_or(ctx.now.mono);
-                self.step = Step::Starting { deadline: since + self.health_wait(), awaiting_health: true };
+                self.step = Step::Starting {
+                    deadline: since + self.health_wait(),
+                    awaiting_health: true,
+                };
             }
             _ if ctx.now.mono >= deadline => {
-                let expected_state = if awaiting_health { "healthy" } else { "running" };
-                let timeout = if awaiting_health { self.health_wait() } else { START_TIMEOUT };
+                let expected_state = if awaiting_health {
+                    "healthy"
+                } else {
+                    "running"
+                };
+                let timeout = if awaiting_health {
+                    self.health_wait()
+                } else {
+                    START_TIMEOUT
+                };
                 self.end_attempt(
                     TaskPhase::Failed,
                     &format!("not {expected_state} within {} s", timeout.as_secs()),
@@ -587,14 +722,21 @@ impl TaskMachine {
     }
 
     fn health_wait(&self) -> Duration {
-        self.spec().map_or(START_TIMEOUT, |spec| spec.health_timeout().max(START_TIMEOUT))
+        self.spec().map_or(START_TIMEOUT, |spec| {
+            spec.health_timeout().max(START_TIMEOUT)
+        })
     }
 
     pub(super) fn enter_serve(&mut self, ctx: &mut TaskContext<'_>) {
         self.step = Step::Serve;
-        let named_resources = self.current_container(ctx.containers).map_or("", |container| &container.named_resources);
-        let message =
-            if named_resources.is_empty() { "started".to_owned() } else { format!("started with {named_resources}") };
+        let named_resources = self
+            .current_container(ctx.containers)
+            .map_or("", |container| &container.named_resources);
+        let message = if named_resources.is_empty() {
+            "started".to_owned()
+        } else {
+            format!("started with {named_resources}")
+        };
         self.advance_phase(TaskPhase::Running, &message, ctx);
         self.record_container(ctx);
     }
@@ -611,9 +753,14 @@ impl TaskMachine {
 
     /// Ends the attempt and returns `true` if its container has exited or is unhealthy.
     pub(super) fn end_attempt_if_container_failed(&mut self, ctx: &mut TaskContext<'_>) -> bool {
-        match self.current_container(ctx.containers).map(|c| c.state.clone()) {
+        match self
+            .current_container(ctx.containers)
+            .map(|c| c.state.clone())
+        {
             Some(ContainerState::Exited { code, error, .. }) => self.handle_exit(code, &error, ctx),
-            Some(ContainerState::Running { health: Health::Unhealthy }) => {
+            Some(ContainerState::Running {
+                health: Health::Unhealthy,
+            }) => {
                 self.end_attempt(TaskPhase::Failed, "unhealthy container", ctx);
             }
             _ => return false,

@@ -22,7 +22,12 @@ impl TaskMachine {
         }
     }
 
-    pub(super) fn set_terminal_phase(&mut self, phase: TaskPhase, error: &str, ctx: &TaskContext<'_>) {
+    pub(super) fn set_terminal_phase(
+        &mut self,
+        phase: TaskPhase,
+        error: &str,
+        ctx: &TaskContext<'_>,
+    ) {
         let message = match phase {
             TaskPhase::Complete => "finished",
             TaskPhase::Shutdown => "shutdown",
@@ -37,9 +42,14 @@ impl TaskMachine {
 
     /// Copies the container's id, pid and ports into the status, once they have been observed.
     pub(super) fn record_container(&mut self, ctx: &TaskContext<'_>) {
-        let Some(container) = self.current_container(ctx.containers) else { return };
+        let Some(container) = self.current_container(ctx.containers) else {
+            return;
+        };
         let (id, pid) = (container.id.clone(), container.pid);
-        if let Some(ports) = self.spec().and_then(|spec| chosen_ports(spec.host_ports(), &container.bound_ports)) {
+        if let Some(ports) = self
+            .spec()
+            .and_then(|spec| chosen_ports(spec.host_ports(), &container.bound_ports))
+        {
             self.status.chosen_ports = ports;
         }
         self.status.container_id = Some(id);
@@ -51,11 +61,14 @@ impl TaskMachine {
     /// Copies the exit code into the status for a container that the worker stopped. It is observed
     /// only after the stop.
     pub(super) fn record_exit_code(&mut self, ctx: &TaskContext<'_>) {
-        let stopped_by_worker = matches!(self.status.phase, TaskPhase::Shutdown | TaskPhase::Failed);
+        let stopped_by_worker =
+            matches!(self.status.phase, TaskPhase::Shutdown | TaskPhase::Failed);
         if !stopped_by_worker || self.status.exit_code.is_some() {
             return;
         }
-        if let Some(ContainerState::Exited { code, .. }) = self.current_container(ctx.containers).map(|c| &c.state) {
+        if let Some(ContainerState::Exited { code, .. }) =
+            self.current_container(ctx.containers).map(|c| &c.state)
+        {
             self.status.exit_code = Some(*code);
             self.record_container(ctx);
         }
@@ -63,32 +76,48 @@ impl TaskMachine {
 
     /// Publishes the status if it has changed.
     pub(super) fn publish_status(&mut self, ctx: &mut TaskContext<'_>) {
-        let changed = self.status.phase > TaskPhase::Assigned && self.published_status.as_ref() != Some(&self.status);
+        let changed = self.status.phase > TaskPhase::Assigned
+            && self.published_status.as_ref() != Some(&self.status);
         if !changed || self.marked_for_removal {
             return;
         }
         debug_assert!(
-            self.published_status.as_ref().is_none_or(|old| invariants::status_moves_forward(old, &self.status)),
+            self.published_status
+                .as_ref()
+                .is_none_or(|old| invariants::status_moves_forward(old, &self.status)),
             "status moved backward: {:?} to {:?}",
             self.published_status,
             self.status
         );
         self.published_status = Some(self.status.clone());
-        ctx.outbox.queue.push_back(Output::Status(self.status.clone()));
+        ctx.outbox
+            .queue
+            .push_back(Output::Status(self.status.clone()));
     }
 }
 
 /// Returns the bound number of each requested port that has no published port, or `None` if one is
 /// not known. A container's port can be published several times, with and without a number.
-fn chosen_ports<'a>(requested: impl Iterator<Item = &'a PublishedPort>, bound: &[BoundPort]) -> Option<Vec<u16>> {
-    let (unnumbered, numbered): (Vec<&PublishedPort>, Vec<_>) = requested.partition(|port| port.published == 0);
+fn chosen_ports<'a>(
+    requested: impl Iterator<Item = &'a PublishedPort>,
+    bound: &[BoundPort],
+) -> Option<Vec<u16>> {
+    let (unnumbered, numbered): (Vec<&PublishedPort>, Vec<_>) =
+        requested.partition(|port| port.published == 0);
     if unnumbered.is_empty() {
         return None;
     }
-    let mut taken: BTreeSet<_> = numbered.iter().map(|port| (port.protocol, port.published)).collect();
+    let mut taken: BTreeSet<_> = numbered
+        .iter()
+        .map(|port| (port.protocol, port.published))
+        .collect();
     let choose = |port: &PublishedPort| {
-        let candidates = bound.iter().filter(|bound| (bound.protocol, bound.target) == (port.protocol, port.target));
-        candidates.map(|bound| bound.published).find(|number| taken.insert((port.protocol, *number)))
+        let candidates = bound
+            .iter()
+            .filter(|bound| (bound.protocol, bound.target) == (port.protocol, port.target));
+        candidates
+            .map(|bound| bound.published)
+            .find(|number| taken.insert((port.protocol, *number)))
     };
     unnumbered.into_iter().map(choose).collect()
 }
@@ -101,16 +130,27 @@ mod tests {
 
     #[test]
     fn chosen_ports_follow_the_spec_and_skip_requested_numbers() {
-        let requested = [(Udp, 0), (Tcp, 0), (Tcp, 8_080), (Tcp, 0)].map(|(protocol, published)| PublishedPort {
-            name: String::new(),
-            protocol,
-            target: 80,
-            published,
-            mode: PublishMode::Host,
-        });
-        let bound = [(Tcp, 8_080), (Tcp, 40_000), (Tcp, 40_001), (Udp, 40_000)]
-            .map(|(protocol, published)| BoundPort { protocol, target: 80, published });
-        assert_eq!(chosen_ports(requested.iter(), &bound), Some(vec![40_000, 40_000, 40_001]));
+        let requested =
+            [(Udp, 0), (Tcp, 0), (Tcp, 8_080), (Tcp, 0)].map(|(protocol, published)| {
+                PublishedPort {
+                    name: String::new(),
+                    protocol,
+                    target: 80,
+                    published,
+                    mode: PublishMode::Host,
+                }
+            });
+        let bound = [(Tcp, 8_080), (Tcp, 40_000), (Tcp, 40_001), (Udp, 40_000)].map(
+            |(protocol, published)| BoundPort {
+                protocol,
+                target: 80,
+                published,
+            },
+        );
+        assert_eq!(
+            chosen_ports(requested.iter(), &bound),
+            Some(vec![40_000, 40_000, 40_001])
+        );
         assert_eq!(chosen_ports(requested.iter(), &[]), None);
     }
 }

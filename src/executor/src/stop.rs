@@ -38,7 +38,9 @@ impl TaskMachine {
             _ if self.may_be_routed_to() && !is_injected(Bug::StopBeforeDeregister) => {
                 self.abandon_pull_or_probe();
                 ctx.outbox.queue.push_back(Output::Deregister(self.id));
-                self.step = Step::Deregister { deadline: ctx.now.mono + DEREGISTER_TIMEOUT };
+                self.step = Step::Deregister {
+                    deadline: ctx.now.mono + DEREGISTER_TIMEOUT,
+                };
             }
             _ => {
                 // The task is not serving yet, or has no published port and no network, so no node routes to it.
@@ -54,9 +56,15 @@ impl TaskMachine {
         if self.step != Step::Serve && !self.is_routed_while_starting() {
             return false;
         }
-        let in_spec = self.spec().is_some_and(|s| s.ports.iter().any(|p| p.mode == PublishMode::Ingress));
+        let in_spec = self
+            .spec()
+            .is_some_and(|s| s.ports.iter().any(|p| p.mode == PublishMode::Ingress));
         // Without an assignment the ports are unknown, so assume that the task is published.
-        in_spec || self.assignment.as_ref().is_none_or(|a| a.ingress || !a.task.addresses.is_empty())
+        in_spec
+            || self
+                .assignment
+                .as_ref()
+                .is_none_or(|a| a.ingress || !a.task.addresses.is_empty())
     }
 
     pub(super) fn handle_deregistered(&mut self, grace: Duration, ctx: &mut TaskContext<'_>) {
@@ -71,7 +79,11 @@ impl TaskMachine {
         }
     }
 
-    pub(super) fn step_deregister(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> bool {
+    pub(super) fn step_deregister(
+        &mut self,
+        deadline: MonoTime,
+        ctx: &mut TaskContext<'_>,
+    ) -> bool {
         if !self.may_be_running(ctx) {
             self.step = Step::Stop;
         } else if ctx.now.mono >= deadline {
@@ -82,9 +94,19 @@ impl TaskMachine {
         true
     }
 
-    fn enter_drain(&mut self, deregistered_everywhere: bool, grace: Duration, ctx: &mut TaskContext<'_>) {
-        ctx.outbox.queue.push_back(Output::AwaitDrained { task: self.id, deregistered_everywhere });
-        self.step = Step::Drain { deadline: ctx.now.mono + self.stop_grace().min(grace) };
+    fn enter_drain(
+        &mut self,
+        deregistered_everywhere: bool,
+        grace: Duration,
+        ctx: &mut TaskContext<'_>,
+    ) {
+        ctx.outbox.queue.push_back(Output::AwaitDrained {
+            task: self.id,
+            deregistered_everywhere,
+        });
+        self.step = Step::Drain {
+            deadline: ctx.now.mono + self.stop_grace().min(grace),
+        };
     }
 
     pub(super) fn step_drain(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> bool {
@@ -105,14 +127,31 @@ impl TaskMachine {
     }
 
     fn stop_container(&mut self, ctx: &mut TaskContext<'_>) {
-        let Some(name) = self.container_name(ctx).filter(|_| self.can_send_attempt_op(ctx)) else { return };
+        let Some(name) = self
+            .container_name(ctx)
+            .filter(|_| self.can_send_attempt_op(ctx))
+        else {
+            return;
+        };
         let grace = self.stop_grace();
-        let signal = self.spec().and_then(|spec| spec.task.container.stop_signal.clone());
-        self.send_op(OpKind::Stop, EngineOp::Stop { name, signal, grace }, grace.saturating_add(STOP_SLACK), ctx);
+        let signal = self
+            .spec()
+            .and_then(|spec| spec.task.container.stop_signal.clone());
+        self.send_op(
+            OpKind::Stop,
+            EngineOp::Stop {
+                name,
+                signal,
+                grace,
+            },
+            grace.saturating_add(STOP_SLACK),
+            ctx,
+        );
     }
 
     fn stop_grace(&self) -> Duration {
-        self.spec().map_or(DEFAULT_STOP_GRACE, |spec| spec.task.container.stop_grace())
+        self.spec()
+            .map_or(DEFAULT_STOP_GRACE, |spec| spec.task.container.stop_grace())
     }
 
     /// Completes a requested stop. A container that exited by itself during the shutdown also
@@ -128,7 +167,10 @@ impl TaskMachine {
     /// Returns whether the attempt is stopping or has ended while its container may still be
     /// running.
     pub(super) fn is_being_stopped(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
-        let is_ending = matches!(self.step, Step::Deregister { .. } | Step::Drain { .. } | Step::Stop | Step::Ended);
+        let is_ending = matches!(
+            self.step,
+            Step::Deregister { .. } | Step::Drain { .. } | Step::Stop | Step::Ended
+        );
         is_ending && self.may_be_running_in(containers)
     }
 
@@ -142,8 +184,14 @@ impl TaskMachine {
             self.predecessor_deadline = None;
             return false;
         }
-        let timeout = self.stop_grace().saturating_mul(2).saturating_add(STOP_SLACK * 2);
-        *self.predecessor_deadline.get_or_insert(ctx.now.mono + timeout) > ctx.now.mono
+        let timeout = self
+            .stop_grace()
+            .saturating_mul(2)
+            .saturating_add(STOP_SLACK * 2);
+        *self
+            .predecessor_deadline
+            .get_or_insert(ctx.now.mono + timeout)
+            > ctx.now.mono
     }
 
     /// Returns whether the container may be running: it was started and has not been observed to
@@ -204,7 +252,9 @@ impl TaskMachine {
     fn should_remove_container(&self) -> bool {
         match self.desired() {
             DesiredState::Remove => true,
-            DesiredState::Shutdown => !self.attempt.maybe_started && self.status.phase == TaskPhase::Shutdown,
+            DesiredState::Shutdown => {
+                !self.attempt.maybe_started && self.status.phase == TaskPhase::Shutdown
+            }
             _ => false,
         }
     }

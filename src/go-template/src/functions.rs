@@ -6,8 +6,8 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 const BUILTIN_NAMES: [&str; 23] = [
-    "and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index", "slice", "print", "println", "printf",
-    "json", "join", "split", "lower", "upper", "title", "pad", "truncate",
+    "and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index", "slice", "print",
+    "println", "printf", "json", "join", "split", "lower", "upper", "title", "pad", "truncate",
 ];
 
 /// Maximum padding width for `pad` and `printf`.
@@ -30,8 +30,18 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, FunctionError> {
         return call(name, &args);
     }
     match (name, args) {
-        ("and", [_, ..]) => Ok(args.iter().find(|arg| !is_true(arg)).or(args.last()).cloned().unwrap_or_default()),
-        ("or", [_, ..]) => Ok(args.iter().find(|arg| is_true(arg)).or(args.last()).cloned().unwrap_or_default()),
+        ("and", [_, ..]) => Ok(args
+            .iter()
+            .find(|arg| !is_true(arg))
+            .or(args.last())
+            .cloned()
+            .unwrap_or_default()),
+        ("or", [_, ..]) => Ok(args
+            .iter()
+            .find(|arg| is_true(arg))
+            .or(args.last())
+            .cloned()
+            .unwrap_or_default()),
         ("not", [arg]) => Ok(Value::Bool(!is_true(arg))),
         ("eq", [first, others @ ..]) if !others.is_empty() => {
             let mut equal = false;
@@ -47,7 +57,9 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, FunctionError> {
         ("ge", [a, b]) => Ok(Value::Bool(compare(a, b)? != Ordering::Less)),
         ("len", [arg]) => length(arg).map(Value::from),
         ("index", [collection, keys @ ..]) if !keys.is_empty() => {
-            keys.iter().try_fold(collection.clone(), |collection, key| index_into(&collection, key))
+            keys.iter().try_fold(collection.clone(), |collection, key| {
+                index_into(&collection, key)
+            })
         }
         ("slice", [Value::String(text), bounds @ ..]) if bounds.len() <= 2 => {
             // As in Go, the bounds count bytes.
@@ -56,8 +68,20 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, FunctionError> {
         ("slice", [Value::Array(list), bounds @ ..]) if bounds.len() <= 2 => {
             Ok(list[slice_range(bounds, list.len())?].into())
         }
-        ("print", _) => Ok(args.iter().map(format_go_value).collect::<Vec<_>>().join(" ").into()),
-        ("println", _) => Ok(format!("{}\n", args.iter().map(format_go_value).collect::<Vec<_>>().join(" ")).into()),
+        ("print", _) => Ok(args
+            .iter()
+            .map(format_go_value)
+            .collect::<Vec<_>>()
+            .join(" ")
+            .into()),
+        ("println", _) => Ok(format!(
+            "{}\n",
+            args.iter()
+                .map(format_go_value)
+                .collect::<Vec<_>>()
+                .join(" ")
+        )
+        .into()),
         ("printf", [Value::String(format), args @ ..]) => printf(format, args).map(Value::String),
         ("json", [arg]) => Ok(arg.to_string().into()),
         ("join", [Value::Array(list), Value::String(separator)])
@@ -65,9 +89,12 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, FunctionError> {
         {
             Err(FunctionError::OutputTooLarge(MAX_SEPARATOR_BYTES))
         }
-        ("join", [Value::Array(list), Value::String(separator)]) => {
-            Ok(list.iter().map(format_go_value).collect::<Vec<_>>().join(separator).into())
-        }
+        ("join", [Value::Array(list), Value::String(separator)]) => Ok(list
+            .iter()
+            .map(format_go_value)
+            .collect::<Vec<_>>()
+            .join(separator)
+            .into()),
         ("join", [Value::Null, Value::String(_)]) => Ok(String::new().into()),
         ("split", [Value::String(text), Value::String(separator)]) if !separator.is_empty() => {
             Ok(text.split(separator.as_str()).map(Value::from).collect())
@@ -75,17 +102,24 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, FunctionError> {
         ("lower", [Value::String(text)]) => Ok(text.to_lowercase().into()),
         ("upper", [Value::String(text)]) => Ok(text.to_uppercase().into()),
         ("title", [Value::String(text)]) => Ok(title(text).into()),
-        ("pad", [Value::String(text), before, after]) if !text.is_empty() => {
-            Ok(format!("{}{text}{}", " ".repeat(width(before)?), " ".repeat(width(after)?)).into())
-        }
+        ("pad", [Value::String(text), before, after]) if !text.is_empty() => Ok(format!(
+            "{}{text}{}",
+            " ".repeat(width(before)?),
+            " ".repeat(width(after)?)
+        )
+        .into()),
         ("pad", [Value::String(_), _, _]) => Ok(String::new().into()),
         ("truncate", [Value::String(text), max_chars]) => {
-            let max_chars =
-                max_chars.as_u64().and_then(|n| usize::try_from(n).ok()).ok_or(FunctionError::InvalidLength)?;
+            let max_chars = max_chars
+                .as_u64()
+                .and_then(|n| usize::try_from(n).ok())
+                .ok_or(FunctionError::InvalidLength)?;
             Ok(text.chars().take(max_chars).collect::<String>().into())
         }
         (_, []) => Err(FunctionError::NoArguments),
-        _ => Err(FunctionError::WrongArguments(args.iter().map(type_name).collect())),
+        _ => Err(FunctionError::WrongArguments(
+            args.iter().map(type_name).collect(),
+        )),
     }
 }
 
@@ -119,10 +153,18 @@ pub fn format_go_value(value: &Value) -> String {
         Value::Null => "<nil>".to_owned(),
         Value::String(text) => text.clone(),
         Value::Bool(_) | Value::Number(_) => value.to_string(),
-        Value::Array(list) => format!("[{}]", list.iter().map(format_go_value).collect::<Vec<_>>().join(" ")),
+        Value::Array(list) => format!(
+            "[{}]",
+            list.iter()
+                .map(format_go_value)
+                .collect::<Vec<_>>()
+                .join(" ")
+        ),
         Value::Object(map) => {
-            let pairs: Vec<String> =
-                map.iter().map(|(key, value)| format!("{key}:{}", format_go_value(value))).collect();
+            let pairs: Vec<String> = map
+                .iter()
+                .map(|(key, value)| format!("{key}:{}", format_go_value(value)))
+                .collect();
             format!("map[{}]", pairs.join(" "))
         }
     }
@@ -142,7 +184,10 @@ fn compare(a: &Value, b: &Value) -> Result<Ordering, FunctionError> {
         (Value::String(a), Value::String(b)) => Ok(a.cmp(b)),
         (Value::Number(a), Value::Number(b)) => match (a.as_i64(), b.as_i64()) {
             (Some(a), Some(b)) => Ok(a.cmp(&b)),
-            _ => a.as_f64().partial_cmp(&b.as_f64()).ok_or(FunctionError::NotANumber),
+            _ => a
+                .as_f64()
+                .partial_cmp(&b.as_f64())
+                .ok_or(FunctionError::NotANumber),
         },
         _ => Err(FunctionError::Incomparable(type_name(a), type_name(b))),
     }
@@ -162,15 +207,27 @@ fn length(value: &Value) -> Result<usize, FunctionError> {
 /// here.
 fn index_into(collection: &Value, key: &Value) -> Result<Value, FunctionError> {
     match (collection, key) {
-        (Value::Object(map), Value::String(key)) => Ok(map.get(key).cloned().unwrap_or_else(|| String::new().into())),
+        (Value::Object(map), Value::String(key)) => Ok(map
+            .get(key)
+            .cloned()
+            .unwrap_or_else(|| String::new().into())),
         (Value::Null, Value::String(_)) => Ok(String::new().into()),
         (Value::Array(list), Value::Number(index)) => {
-            let found = index.as_u64().and_then(|index| usize::try_from(index).ok()).and_then(|index| list.get(index));
-            found.cloned().ok_or_else(|| FunctionError::IndexOutOfRange { index: index.clone(), len: list.len() })
+            let found = index
+                .as_u64()
+                .and_then(|index| usize::try_from(index).ok())
+                .and_then(|index| list.get(index));
+            found
+                .cloned()
+                .ok_or_else(|| FunctionError::IndexOutOfRange {
+                    index: index.clone(),
+                    len: list.len(),
+                })
         }
-        (collection, key) => {
-            Err(FunctionError::InvalidIndex { key: type_name(key), collection: type_name(collection) })
-        }
+        (collection, key) => Err(FunctionError::InvalidIndex {
+            key: type_name(key),
+            collection: type_name(collection),
+        }),
     }
 }
 
@@ -179,10 +236,19 @@ fn slice_range(bounds: &[Value], len: usize) -> Result<Range<usize>, FunctionErr
     let bound = |value: Option<&Value>, max: usize, default: usize| match value {
         None => Ok(default),
         Some(Value::Number(index)) => {
-            let valid = index.as_u64().and_then(|index| usize::try_from(index).ok()).filter(|index| *index <= max);
-            valid.ok_or_else(|| FunctionError::IndexOutOfRange { index: index.clone(), len: max })
+            let valid = index
+                .as_u64()
+                .and_then(|index| usize::try_from(index).ok())
+                .filter(|index| *index <= max);
+            valid.ok_or_else(|| FunctionError::IndexOutOfRange {
+                index: index.clone(),
+                len: max,
+            })
         }
-        Some(other) => Err(FunctionError::InvalidIndex { key: type_name(other), collection: "a slice" }),
+        Some(other) => Err(FunctionError::InvalidIndex {
+            key: type_name(other),
+            collection: "a slice",
+        }),
     };
     let end = bound(bounds.get(1), len, len)?;
     Ok(bound(bounds.first(), end, 0)?..end)
@@ -203,7 +269,10 @@ fn title(text: &str) -> String {
 }
 
 fn width(value: &Value) -> Result<usize, FunctionError> {
-    let width = value.as_u64().and_then(|n| usize::try_from(n).ok()).filter(|n| *n <= MAX_WIDTH);
+    let width = value
+        .as_u64()
+        .and_then(|n| usize::try_from(n).ok())
+        .filter(|n| *n <= MAX_WIDTH);
     width.ok_or(FunctionError::InvalidWidth)
 }
 
@@ -228,7 +297,9 @@ fn printf(format: &str, args: &[Value]) -> Result<String, FunctionError> {
         }
         let precision = chars.next_if_eq(&'.').map(|_| {
             let digits = std::iter::from_fn(|| chars.next_if(char::is_ascii_digit)?.to_digit(10));
-            digits.fold(0usize, |number, digit| number.saturating_mul(10).saturating_add(digit as usize))
+            digits.fold(0usize, |number, digit| {
+                number.saturating_mul(10).saturating_add(digit as usize)
+            })
         });
         let verb = chars.next().ok_or(FunctionError::MissingVerb)?;
         if verb == '%' {
@@ -237,15 +308,25 @@ fn printf(format: &str, args: &[Value]) -> Result<String, FunctionError> {
         }
         let arg = args.next().ok_or(FunctionError::MissingArgument(verb))?;
         let text = match (verb, arg) {
-            ('s' | 'v', Value::String(text)) => text.chars().take(precision.unwrap_or(usize::MAX)).collect(),
-            _ if precision.is_some() => return Err(FunctionError::InvalidVerb(verb, type_name(arg))),
+            ('s' | 'v', Value::String(text)) => {
+                text.chars().take(precision.unwrap_or(usize::MAX)).collect()
+            }
+            _ if precision.is_some() => {
+                return Err(FunctionError::InvalidVerb(verb, type_name(arg)));
+            }
             ('s' | 'v', arg) => format_go_value(arg),
-            ('d', Value::Number(n)) if n.as_f64().is_some_and(|n| n.fract() == 0.0) => n.to_string(),
+            ('d', Value::Number(n)) if n.as_f64().is_some_and(|n| n.fract() == 0.0) => {
+                n.to_string()
+            }
             ('t', Value::Bool(b)) => b.to_string(),
             ('q', Value::String(text)) => format!("{text:?}"),
             _ => return Err(FunctionError::InvalidVerb(verb, type_name(arg))),
         };
-        let min_width: usize = if digits.is_empty() { 0 } else { digits.parse().unwrap_or(usize::MAX) };
+        let min_width: usize = if digits.is_empty() {
+            0
+        } else {
+            digits.parse().unwrap_or(usize::MAX)
+        };
         if min_width > MAX_WIDTH {
             return Err(FunctionError::WidthTooLarge(digits));
         }

@@ -19,16 +19,23 @@ pub fn split_segments(text: &str) -> Result<Vec<Segment<'_>>, ParseError> {
     let (mut rest, mut trim_start) = (text, false);
     while let Some(open) = rest.find("{{") {
         let (mut before, inside) = (&rest[..open], &rest[open + 2..]);
-        let close = end_of_action(inside).ok_or_else(|| ParseError::UnclosedAction(excerpt(&rest[open..])))?;
+        let close = end_of_action(inside)
+            .ok_or_else(|| ParseError::UnclosedAction(excerpt(&rest[open..])))?;
         let (mut action, after) = (&inside[..close], &inside[close + 2..]);
         if trim_start {
             before = before.trim_start();
         }
-        if let Some(marked) = action.strip_prefix('-').filter(|marked| marked.starts_with(char::is_whitespace)) {
+        if let Some(marked) = action
+            .strip_prefix('-')
+            .filter(|marked| marked.starts_with(char::is_whitespace))
+        {
             (action, before) = (marked, before.trim_end());
         }
         trim_start = false;
-        if let Some(marked) = action.strip_suffix('-').filter(|marked| marked.ends_with(char::is_whitespace)) {
+        if let Some(marked) = action
+            .strip_suffix('-')
+            .filter(|marked| marked.ends_with(char::is_whitespace))
+        {
             (action, trim_start) = (marked, true);
         }
         out.push(Segment::Text(before));
@@ -39,7 +46,11 @@ pub fn split_segments(text: &str) -> Result<Vec<Segment<'_>>, ParseError> {
         }
         rest = after;
     }
-    out.push(Segment::Text(if trim_start { rest.trim_start() } else { rest }));
+    out.push(Segment::Text(if trim_start {
+        rest.trim_start()
+    } else {
+        rest
+    }));
     out.retain(|segment| *segment != Segment::Text(""));
     Ok(out)
 }
@@ -121,8 +132,13 @@ pub fn tokenize(action: &str) -> Result<Vec<Token>, SyntaxError> {
             }
             '"' => quoted_string(rest)?,
             '`' => {
-                let end = rest[1..].find('`').ok_or_else(|| SyntaxError::UnterminatedString(excerpt(rest)))?;
-                (Token::Literal(Value::String(rest[1..=end].to_owned())), &rest[end + 2..])
+                let end = rest[1..]
+                    .find('`')
+                    .ok_or_else(|| SyntaxError::UnterminatedString(excerpt(rest)))?;
+                (
+                    Token::Literal(Value::String(rest[1..=end].to_owned())),
+                    &rest[end + 2..],
+                )
             }
             c if c.is_ascii_digit() || matches!(c, '-' | '+' | '.') => number(rest)?,
             c if c.is_alphabetic() || c == '_' => {
@@ -132,9 +148,14 @@ pub fn tokenize(action: &str) -> Result<Vec<Token>, SyntaxError> {
             c => return Err(SyntaxError::UnexpectedChar(c)),
         };
         // As in Go, operands must be separated from each other.
-        let is_operand =
-            !matches!(token, Token::Pipe | Token::OpenParen | Token::Comma | Token::Assign | Token::Declare);
-        if is_operand && !tail.is_empty() && !tail.starts_with(|c: char| c.is_whitespace() || "|(),=:".contains(c)) {
+        let is_operand = !matches!(
+            token,
+            Token::Pipe | Token::OpenParen | Token::Comma | Token::Assign | Token::Declare
+        );
+        if is_operand
+            && !tail.is_empty()
+            && !tail.starts_with(|c: char| c.is_whitespace() || "|(),=:".contains(c))
+        {
             return Err(SyntaxError::UnexpectedText(excerpt(tail)));
         }
         out.push(token);
@@ -153,7 +174,9 @@ fn name_or_literal(name: &str) -> Token {
 }
 
 fn identifier(text: &str) -> (&str, &str) {
-    let end = text.find(|c: char| !(c.is_alphanumeric() || c == '_')).unwrap_or(text.len());
+    let end = text
+        .find(|c: char| !(c.is_alphanumeric() || c == '_'))
+        .unwrap_or(text.len());
     text.split_at(end)
 }
 
@@ -194,7 +217,9 @@ fn quoted_string(input: &str) -> Result<(Token, &str), SyntaxError> {
 }
 
 fn number(input: &str) -> Result<(Token, &str), SyntaxError> {
-    let end = input[1..].find(|c: char| !(c.is_ascii_digit() || c == '.')).map_or(input.len(), |end| end + 1);
+    let end = input[1..]
+        .find(|c: char| !(c.is_ascii_digit() || c == '.'))
+        .map_or(input.len(), |end| end + 1);
     let (digits, tail) = input.split_at(end);
     let integer = digits.parse::<i64>().ok().map(Number::from);
     let number = integer.or_else(|| digits.parse::<f64>().ok().and_then(Number::from_f64));

@@ -36,11 +36,30 @@ pub struct Template {
 enum Node {
     Text(String),
     Print(Pipeline),
-    Declare { name: String, value: Pipeline },
-    Assign { name: String, value: Pipeline },
-    If { arms: Vec<(Pipeline, Vec<Node>)>, otherwise: Vec<Node> },
-    With { subject: Pipeline, body: Vec<Node>, otherwise: Vec<Node> },
-    Range { key: Option<String>, value: Option<String>, subject: Pipeline, body: Vec<Node>, otherwise: Vec<Node> },
+    Declare {
+        name: String,
+        value: Pipeline,
+    },
+    Assign {
+        name: String,
+        value: Pipeline,
+    },
+    If {
+        arms: Vec<(Pipeline, Vec<Node>)>,
+        otherwise: Vec<Node>,
+    },
+    With {
+        subject: Pipeline,
+        body: Vec<Node>,
+        otherwise: Vec<Node>,
+    },
+    Range {
+        key: Option<String>,
+        value: Option<String>,
+        subject: Pipeline,
+        body: Vec<Node>,
+        otherwise: Vec<Node>,
+    },
 }
 
 /// A pipeline. The result of each call becomes the last argument of the next call.
@@ -106,7 +125,9 @@ impl Template {
     /// Evaluates every branch with sample data, regardless of the conditions. An error means that
     /// some real data with the same types would also fail.
     pub fn check_all_branches(&self, data: &RenderContext<'_>) -> Result<(), RenderError> {
-        render::render(self, data, render::Branches::All).0.map(|_| ())
+        render::render(self, data, render::Branches::All)
+            .0
+            .map(|_| ())
     }
 
     /// Returns the number of steps that [`Self::check_all_branches`] takes until it ends or fails.
@@ -134,13 +155,22 @@ impl Pipeline {
 
     /// Returns the first unknown field path in the pipeline. `dot_is_root` is true if `.` refers to
     /// the root value.
-    fn find_unknown_field(&self, dot_is_root: bool, is_known: &dyn Fn(&[String]) -> bool) -> Option<String> {
-        let terms = self.0.iter().flat_map(|call| std::iter::once(&call.head).chain(&call.args));
+    fn find_unknown_field(
+        &self,
+        dot_is_root: bool,
+        is_known: &dyn Fn(&[String]) -> bool,
+    ) -> Option<String> {
+        let terms = self
+            .0
+            .iter()
+            .flat_map(|call| std::iter::once(&call.head).chain(&call.args));
         terms.into_iter().find_map(|term| match term {
             Term::Field(names) if dot_is_root && !names.is_empty() && !is_known(names) => {
                 Some(format!(".{}", names.join(".")))
             }
-            Term::Variable(name, names) if name.is_empty() && !names.is_empty() && !is_known(names) => {
+            Term::Variable(name, names)
+                if name.is_empty() && !names.is_empty() && !is_known(names) =>
+            {
                 Some(format!("$.{}", names.join(".")))
             }
             Term::Parenthesized(pipeline, _) => pipeline.find_unknown_field(dot_is_root, is_known),
@@ -149,12 +179,20 @@ impl Pipeline {
     }
 }
 
-fn find_unknown_field_in(nodes: &[Node], dot_is_root: bool, is_known: &dyn Fn(&[String]) -> bool) -> Option<String> {
+fn find_unknown_field_in(
+    nodes: &[Node],
+    dot_is_root: bool,
+    is_known: &dyn Fn(&[String]) -> bool,
+) -> Option<String> {
     nodes.iter().find_map(|node| match node {
         Node::Text(_) => None,
-        Node::Print(pipeline) | Node::Declare { value: pipeline, .. } | Node::Assign { value: pipeline, .. } => {
-            pipeline.find_unknown_field(dot_is_root, is_known)
+        Node::Print(pipeline)
+        | Node::Declare {
+            value: pipeline, ..
         }
+        | Node::Assign {
+            value: pipeline, ..
+        } => pipeline.find_unknown_field(dot_is_root, is_known),
         Node::If { arms, otherwise } => arms
             .iter()
             .find_map(|(pipeline, body)| {
@@ -163,7 +201,17 @@ fn find_unknown_field_in(nodes: &[Node], dot_is_root: bool, is_known: &dyn Fn(&[
                     .or_else(|| find_unknown_field_in(body, dot_is_root, is_known))
             })
             .or_else(|| find_unknown_field_in(otherwise, dot_is_root, is_known)),
-        Node::With { subject, body, otherwise } | Node::Range { subject, body, otherwise, .. } => subject
+        Node::With {
+            subject,
+            body,
+            otherwise,
+        }
+        | Node::Range {
+            subject,
+            body,
+            otherwise,
+            ..
+        } => subject
             .find_unknown_field(dot_is_root, is_known)
             .or_else(|| find_unknown_field_in(body, false, is_known))
             .or_else(|| find_unknown_field_in(otherwise, dot_is_root, is_known)),

@@ -6,10 +6,17 @@ use super::{Call, MAX_DEPTH, Node, ParseError, Pipeline, SyntaxError, Template, 
 /// Parses `text`. `extra_functions` lists the allowed functions in addition to the built-in ones.
 pub fn parse_template(text: &str, extra_functions: &[&str]) -> Result<Template, ParseError> {
     let segments = lexer::split_segments(text)?;
-    let mut parser = Parser { segments: segments.into_iter(), extra_functions, depth: 0 };
+    let mut parser = Parser {
+        segments: segments.into_iter(),
+        extra_functions,
+        depth: 0,
+    };
     let (body, end) = parser.block()?;
     match end {
-        BlockEnd::EndOfInput => Ok(Template { body, max_steps: super::render::MAX_STEPS }),
+        BlockEnd::EndOfInput => Ok(Template {
+            body,
+            max_steps: super::render::MAX_STEPS,
+        }),
         BlockEnd::End => Err(ParseError::UnmatchedEnd),
         BlockEnd::Else(_) => Err(ParseError::UnmatchedElse),
     }
@@ -47,10 +54,13 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
                 }
                 Some(Segment::Action(action)) => action,
             };
-            let tokens = lexer::tokenize(action).map_err(|reason| invalid_action_error(action, reason))?;
+            let tokens =
+                lexer::tokenize(action).map_err(|reason| invalid_action_error(action, reason))?;
             match tokens.split_first() {
                 Some((Token::Name(name), [])) if name == "end" => break BlockEnd::End,
-                Some((Token::Name(name), rest)) if name == "else" => break BlockEnd::Else(rest.to_vec()),
+                Some((Token::Name(name), rest)) if name == "else" => {
+                    break BlockEnd::Else(rest.to_vec());
+                }
                 _ => body.push(self.node(action, &tokens)?),
             }
         };
@@ -65,13 +75,21 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
             [Token::Name(name), rest @ ..] if name == "with" => {
                 let subject = self.pipeline(rest).map_err(invalid)?;
                 let (body, otherwise) = self.body_and_else(action)?;
-                Ok(Node::With { subject, body, otherwise })
+                Ok(Node::With {
+                    subject,
+                    body,
+                    otherwise,
+                })
             }
             [Token::Name(name), rest @ ..] if name == "range" => {
                 let (key, value, rest) = match rest {
-                    [Token::Variable(key, a), Token::Comma, Token::Variable(value, b), Token::Declare, rest @ ..]
-                        if a.is_empty() && b.is_empty() =>
-                    {
+                    [
+                        Token::Variable(key, a),
+                        Token::Comma,
+                        Token::Variable(value, b),
+                        Token::Declare,
+                        rest @ ..,
+                    ] if a.is_empty() && b.is_empty() => {
                         (Some(key.clone()), Some(value.clone()), rest)
                     }
                     [Token::Variable(value, a), Token::Declare, rest @ ..] if a.is_empty() => {
@@ -81,17 +99,30 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
                 };
                 let subject = self.pipeline(rest).map_err(invalid)?;
                 let (body, otherwise) = self.body_and_else(action)?;
-                Ok(Node::Range { key, value, subject, body, otherwise })
+                Ok(Node::Range {
+                    key,
+                    value,
+                    subject,
+                    body,
+                    otherwise,
+                })
             }
-            [Token::Variable(name, fields), sign @ (Token::Declare | Token::Assign), rest @ ..]
-                if fields.is_empty() && !name.is_empty() =>
-            {
+            [
+                Token::Variable(name, fields),
+                sign @ (Token::Declare | Token::Assign),
+                rest @ ..,
+            ] if fields.is_empty() && !name.is_empty() => {
                 let (name, value) = (name.clone(), self.pipeline(rest).map_err(invalid)?);
                 let is_new = *sign == Token::Declare;
-                Ok(if is_new { Node::Declare { name, value } } else { Node::Assign { name, value } })
+                Ok(if is_new {
+                    Node::Declare { name, value }
+                } else {
+                    Node::Assign { name, value }
+                })
             }
             [Token::Name(name), ..]
-                if ["define", "template", "block", "break", "continue"].contains(&name.as_str()) =>
+                if ["define", "template", "block", "break", "continue"]
+                    .contains(&name.as_str()) =>
             {
                 Err(invalid(SyntaxError::UnsupportedKeyword(name.clone())))
             }
@@ -101,17 +132,26 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
 
     fn if_chain(&mut self, action: &str, condition: &[Token]) -> Result<Node, ParseError> {
         let mut arms = Vec::new();
-        let mut condition = self.pipeline(condition).map_err(|reason| invalid_action_error(action, reason))?;
+        let mut condition = self
+            .pipeline(condition)
+            .map_err(|reason| invalid_action_error(action, reason))?;
         loop {
             let (body, end) = self.block()?;
             arms.push((condition, body));
             match end {
                 BlockEnd::EndOfInput => return Err(missing_end_error(action)),
-                BlockEnd::End => return Ok(Node::If { arms, otherwise: Vec::new() }),
+                BlockEnd::End => {
+                    return Ok(Node::If {
+                        arms,
+                        otherwise: Vec::new(),
+                    });
+                }
                 BlockEnd::Else(tokens) => match tokens.as_slice() {
                     [] => break,
                     [Token::Name(name), rest @ ..] if name == "if" => {
-                        condition = self.pipeline(rest).map_err(|reason| invalid_action_error(action, reason))?;
+                        condition = self
+                            .pipeline(rest)
+                            .map_err(|reason| invalid_action_error(action, reason))?;
                     }
                     _ => return Err(invalid_action_error(action, SyntaxError::InvalidElse)),
                 },
@@ -168,13 +208,20 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
                     return Ok(false);
                 }
                 Token::Field(names) => terms.push(Term::Field(names.clone())),
-                Token::Variable(name, names) => terms.push(Term::Variable(name.clone(), names.clone())),
+                Token::Variable(name, names) => {
+                    terms.push(Term::Variable(name.clone(), names.clone()))
+                }
                 Token::Literal(value) => terms.push(Term::Literal(value.clone())),
-                Token::Name(name) if functions::is_builtin(name) || self.extra_functions.contains(&name.as_str()) => {
+                Token::Name(name)
+                    if functions::is_builtin(name)
+                        || self.extra_functions.contains(&name.as_str()) =>
+                {
                     terms.push(Term::Function(name.clone()));
                 }
                 Token::Name(name) => return Err(SyntaxError::UnknownFunction(name.clone())),
-                Token::Declare | Token::Assign | Token::Comma => return Err(SyntaxError::MisplacedAssignment),
+                Token::Declare | Token::Assign | Token::Comma => {
+                    return Err(SyntaxError::MisplacedAssignment);
+                }
             }
             Ok(true)
         })?;
@@ -182,7 +229,10 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
             return Err(SyntaxError::UnmatchedOpenParen);
         }
         calls.push(self.call(terms)?);
-        let pipes_into_non_function = calls.iter().skip(1).any(|call| !matches!(call.head, Term::Function(_)));
+        let pipes_into_non_function = calls
+            .iter()
+            .skip(1)
+            .any(|call| !matches!(call.head, Term::Function(_)));
         if pipes_into_non_function {
             return Err(SyntaxError::PipeIntoValue);
         }
@@ -197,7 +247,9 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
         let takes_args = match &head {
             Term::Function(_) => true,
             // `.Label` is the only method in Docker's templates that takes an argument.
-            Term::Field(names) | Term::Variable(_, names) => names.last().is_some_and(|name| name == "Label"),
+            Term::Field(names) | Term::Variable(_, names) => {
+                names.last().is_some_and(|name| name == "Label")
+            }
             Term::Literal(_) | Term::Parenthesized(..) => false,
         };
         if !terms.is_empty() && !takes_args {
@@ -221,7 +273,10 @@ fn for_each_token<'t>(
 }
 
 fn invalid_action_error(action: &str, reason: SyntaxError) -> ParseError {
-    ParseError::InvalidAction { action: lexer::excerpt(action), reason }
+    ParseError::InvalidAction {
+        action: lexer::excerpt(action),
+        reason,
+    }
 }
 
 fn missing_end_error(action: &str) -> ParseError {

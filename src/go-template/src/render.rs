@@ -45,7 +45,15 @@ pub fn render(
     branches: Branches,
 ) -> (Result<String, RenderError>, usize) {
     let (max_steps, variables, out) = (template.max_steps, Vec::new(), String::new());
-    let mut renderer = Renderer { data, branches, steps: 0, max_steps, condition_depth: 0, variables, out };
+    let mut renderer = Renderer {
+        data,
+        branches,
+        steps: 0,
+        max_steps,
+        condition_depth: 0,
+        variables,
+        out,
+    };
     let result = renderer.nodes(&template.body, data.root);
     (result.map(|()| renderer.out), renderer.steps)
 }
@@ -57,7 +65,10 @@ const STRING_BYTES_PER_STEP: usize = 64;
 fn copy_cost(value: &Value) -> usize {
     1 + match value {
         Value::Array(list) => list.iter().map(copy_cost).sum(),
-        Value::Object(map) => map.iter().map(|(key, item)| key.len() / STRING_BYTES_PER_STEP + copy_cost(item)).sum(),
+        Value::Object(map) => map
+            .iter()
+            .map(|(key, item)| key.len() / STRING_BYTES_PER_STEP + copy_cost(item))
+            .sum(),
         Value::String(text) => text.len() / STRING_BYTES_PER_STEP,
         _ => 0,
     }
@@ -88,7 +99,11 @@ impl Renderer<'_> {
 
     fn charge_steps(&mut self, steps: usize) -> Result<(), RenderError> {
         self.steps = self.steps.saturating_add(steps);
-        if self.steps > self.max_steps { Err(RenderError::TooManySteps(self.max_steps)) } else { Ok(()) }
+        if self.steps > self.max_steps {
+            Err(RenderError::TooManySteps(self.max_steps))
+        } else {
+            Ok(())
+        }
     }
 
     fn node(&mut self, node: &Node, dot: &Value) -> Result<(), RenderError> {
@@ -100,7 +115,11 @@ impl Renderer<'_> {
             }
             Node::Print(pipeline) => {
                 let value = self.pipeline(pipeline, dot)?;
-                let text = if value.is_null() { self.data.missing_text.to_owned() } else { format_go_value(&value) };
+                let text = if value.is_null() {
+                    self.data.missing_text.to_owned()
+                } else {
+                    format_go_value(&value)
+                };
                 self.out.push_str(&text);
             }
             Node::Declare { name, value } => {
@@ -109,7 +128,11 @@ impl Renderer<'_> {
             }
             Node::Assign { name, value } => {
                 let value = self.pipeline(value, dot)?;
-                let found = self.variables.iter_mut().rev().find(|(known, _)| known == name);
+                let found = self
+                    .variables
+                    .iter_mut()
+                    .rev()
+                    .find(|(known, _)| known == name);
                 let (_, old) = found.ok_or_else(|| RenderError::UndefinedVariable(name.clone()))?;
                 *old = value;
             }
@@ -125,7 +148,11 @@ impl Renderer<'_> {
                 }
                 self.scope(otherwise, dot)?;
             }
-            Node::With { subject, body, otherwise } => {
+            Node::With {
+                subject,
+                body,
+                otherwise,
+            } => {
                 let value = self.eval_condition(subject, dot)?;
                 if is_true(&value) || all {
                     self.scope(body, &value)?;
@@ -134,7 +161,13 @@ impl Renderer<'_> {
                     self.scope(otherwise, dot)?;
                 }
             }
-            Node::Range { key, value, subject, body, otherwise } => {
+            Node::Range {
+                key,
+                value,
+                subject,
+                body,
+                otherwise,
+            } => {
                 let list = entries(self.eval_condition(subject, dot)?)?;
                 if list.is_empty() || all {
                     self.scope(otherwise, dot)?;
@@ -142,7 +175,8 @@ impl Renderer<'_> {
                 for (index, item) in list {
                     let outer_len = self.variables.len();
                     for (name, bound) in [(key, &index), (value, &item)] {
-                        self.variables.extend(name.iter().map(|name| (name.clone(), bound.clone())));
+                        self.variables
+                            .extend(name.iter().map(|name| (name.clone(), bound.clone())));
                     }
                     self.nodes(body, &item)?;
                     self.variables.truncate(outer_len);
@@ -175,7 +209,12 @@ impl Renderer<'_> {
         Ok(last.unwrap_or_default())
     }
 
-    fn call(&mut self, call: &Call, piped: Option<Value>, dot: &Value) -> Result<Value, RenderError> {
+    fn call(
+        &mut self,
+        call: &Call,
+        piped: Option<Value>,
+        dot: &Value,
+    ) -> Result<Value, RenderError> {
         self.charge_steps(1)?;
         let mut args = Vec::new();
         for arg in &call.args {
@@ -197,12 +236,14 @@ impl Renderer<'_> {
     fn function(&self, name: &str, args: &[Value]) -> Result<Value, RenderError> {
         // Custom functions take precedence over built-in functions.
         match (self.data.call)(name, args) {
-            Some(result) => {
-                result.map_err(|error| RenderError::Custom { name: name.to_owned(), reason: error.to_string() })
-            }
-            None => {
-                functions::call(name, args).map_err(|reason| RenderError::Builtin { name: name.to_owned(), reason })
-            }
+            Some(result) => result.map_err(|error| RenderError::Custom {
+                name: name.to_owned(),
+                reason: error.to_string(),
+            }),
+            None => functions::call(name, args).map_err(|reason| RenderError::Builtin {
+                name: name.to_owned(),
+                reason,
+            }),
         }
     }
 
@@ -225,19 +266,27 @@ impl Renderer<'_> {
             }
             Term::Variable(name, names) => {
                 let found = self.variables.iter().rev().find(|(known, _)| known == name);
-                let (_, value) = found.ok_or_else(|| RenderError::UndefinedVariable(name.clone()))?;
+                let (_, value) =
+                    found.ok_or_else(|| RenderError::UndefinedVariable(name.clone()))?;
                 follow_path(value, names)
             }
             Term::Function(name) => self.function(name, &[]),
-            Term::Parenthesized(pipeline, names) => follow_path(&self.pipeline(pipeline, dot)?, names),
+            Term::Parenthesized(pipeline, names) => {
+                follow_path(&self.pipeline(pipeline, dot)?, names)
+            }
         }
     }
 
     fn reject_missing_field(&self, names: &[String], dot: &Value) -> Result<(), RenderError> {
-        let ([name], Value::Object(map)) = (names, dot) else { return Ok(()) };
+        let ([name], Value::Object(map)) = (names, dot) else {
+            return Ok(());
+        };
         let is_root = std::ptr::eq(dot, self.data.root);
         if self.data.strict && self.condition_depth == 0 && is_root && !map.contains_key(name) {
-            return Err(RenderError::UnknownField { name: name.clone(), known: map.keys().cloned().collect() });
+            return Err(RenderError::UnknownField {
+                name: name.clone(),
+                known: map.keys().cloned().collect(),
+            });
         }
         Ok(())
     }
@@ -249,7 +298,12 @@ fn follow_path(from: &Value, names: &[String]) -> Result<Value, RenderError> {
         found = match found {
             Value::Object(map) => map.get(name).unwrap_or(&Value::Null),
             Value::Null => &Value::Null,
-            other => return Err(RenderError::NotAMap { name: name.clone(), found: functions::type_name(other) }),
+            other => {
+                return Err(RenderError::NotAMap {
+                    name: name.clone(),
+                    found: functions::type_name(other),
+                });
+            }
         };
     }
     Ok(found.clone())
@@ -258,16 +312,25 @@ fn follow_path(from: &Value, names: &[String]) -> Result<Value, RenderError> {
 /// Implements `.Label "key"` for Docker's list commands, where the labels can be one string such as
 /// `a=b,c=d`.
 fn label(names: &[String], args: &[Value], dot: &Value) -> Result<Value, RenderError> {
-    let (parent_path, [Value::String(key)]) = (&names[..names.len().saturating_sub(1)], args) else {
+    let (parent_path, [Value::String(key)]) = (&names[..names.len().saturating_sub(1)], args)
+    else {
         return Err(RenderError::InvalidLabelCall);
     };
     let mut path = parent_path.to_vec();
     path.push("Labels".to_owned());
     Ok(match follow_path(dot, &path)? {
-        Value::Object(map) => map.get(key).cloned().unwrap_or_else(|| Value::String(String::new())),
+        Value::Object(map) => map
+            .get(key)
+            .cloned()
+            .unwrap_or_else(|| Value::String(String::new())),
         Value::String(text) => {
-            let pairs = text.split(',').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-            let found = pairs.into_iter().find(|(name, _)| name == key).map(|(_, value)| value.to_owned());
+            let pairs = text
+                .split(',')
+                .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+            let found = pairs
+                .into_iter()
+                .find(|(name, _)| name == key)
+                .map(|(_, value)| value.to_owned());
             Value::String(found.unwrap_or_default())
         }
         _ => Value::String(String::new()),
@@ -277,10 +340,15 @@ fn label(names: &[String], args: &[Value], dot: &Value) -> Result<Value, RenderE
 fn entries(value: Value) -> Result<Vec<(Value, Value)>, RenderError> {
     match value {
         Value::Null => Ok(Vec::new()),
-        Value::Array(list) => {
-            Ok(list.into_iter().enumerate().map(|(index, item)| (Value::from(index), item)).collect())
-        }
-        Value::Object(map) => Ok(map.into_iter().map(|(key, item)| (Value::String(key), item)).collect()),
+        Value::Array(list) => Ok(list
+            .into_iter()
+            .enumerate()
+            .map(|(index, item)| (Value::from(index), item))
+            .collect()),
+        Value::Object(map) => Ok(map
+            .into_iter()
+            .map(|(key, item)| (Value::String(key), item))
+            .collect()),
         other => Err(RenderError::NotIterable(functions::type_name(&other))),
     }
 }

@@ -6,8 +6,8 @@ use super::random::{self, RandomError};
 use peer_model::access::{KeyFingerprint, UnsealedApiCa, is_valid_client_name};
 use peer_model::time::WallTime;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SerialNumber,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SerialNumber,
 };
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -71,8 +71,17 @@ impl ClientIdentity {
     /// name. Does not verify the signature.
     pub fn from_cert(der: &[u8]) -> Option<Self> {
         let (_, cert) = X509Certificate::from_der(der).ok()?;
-        let name = cert.subject().iter_common_name().next()?.as_str().ok().filter(|name| is_valid_client_name(name))?;
-        Some(Self { name: name.to_owned(), fingerprint: fingerprint(cert.public_key().raw) })
+        let name = cert
+            .subject()
+            .iter_common_name()
+            .next()?
+            .as_str()
+            .ok()
+            .filter(|name| is_valid_client_name(name))?;
+        Some(Self {
+            name: name.to_owned(),
+            fingerprint: fingerprint(cert.public_key().raw),
+        })
     }
 }
 
@@ -87,7 +96,11 @@ fn fingerprint(public_key: &[u8]) -> KeyFingerprint {
 pub fn new_ca(previous: Option<&UnsealedApiCa>, now: WallTime) -> Result<UnsealedApiCa, CertError> {
     let key = new_key()?;
     // Clients find an issuer by its name, so each CA needs its own.
-    let mut params = base_params(&format!("peer CA {:016x}", random::number()?), CA_LIFETIME, now)?;
+    let mut params = base_params(
+        &format!("peer CA {:016x}", random::number()?),
+        CA_LIFETIME,
+        now,
+    )?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let cert_pem = params.self_signed(&key)?.pem();
@@ -95,17 +108,35 @@ pub fn new_ca(previous: Option<&UnsealedApiCa>, now: WallTime) -> Result<Unseale
     if let Some(previous) = previous {
         params.use_authority_key_identifier_extension = true;
         cross_signed_pem.push(params.signed_by(&key, &issuer(previous)?)?.pem());
-        cross_signed_pem.extend(previous.cross_signed_pem.iter().take(MAX_CROSS_SIGNED - 1).cloned());
+        cross_signed_pem.extend(
+            previous
+                .cross_signed_pem
+                .iter()
+                .take(MAX_CROSS_SIGNED - 1)
+                .cloned(),
+        );
     }
-    Ok(UnsealedApiCa { cert_pem, cross_signed_pem, key_pem: key.serialize_pem() })
+    Ok(UnsealedApiCa {
+        cert_pem,
+        cross_signed_pem,
+        key_pem: key.serialize_pem(),
+    })
 }
 
 /// Issues a client certificate with a new key.
-pub fn issue_client(ca: &UnsealedApiCa, name: &str, now: WallTime) -> Result<IssuedClient, CertError> {
+pub fn issue_client(
+    ca: &UnsealedApiCa,
+    name: &str,
+    now: WallTime,
+) -> Result<IssuedClient, CertError> {
     let key = new_key()?;
-    let cert = leaf_params(name, ExtendedKeyUsagePurpose::ClientAuth, now)?.signed_by(&key, &issuer(ca)?)?;
+    let cert = leaf_params(name, ExtendedKeyUsagePurpose::ClientAuth, now)?
+        .signed_by(&key, &issuer(ca)?)?;
     Ok(IssuedClient {
-        certified: CertifiedKey { chain_pem: cert.pem(), key_pem: key.serialize_pem() },
+        certified: CertifiedKey {
+            chain_pem: cert.pem(),
+            key_pem: key.serialize_pem(),
+        },
         fingerprint: fingerprint(&key.subject_public_key_info()),
         expires: WallTime(now.0.saturating_add(LEAF_LIFETIME.as_secs() * 1_000)),
     })
@@ -113,7 +144,11 @@ pub fn issue_client(ca: &UnsealedApiCa, name: &str, now: WallTime) -> Result<Iss
 
 /// Issues a server certificate with a new key for the given host names and addresses. Without a
 /// `ca`, the certificate is self-signed.
-pub fn issue_server(ca: Option<&UnsealedApiCa>, names: Vec<String>, now: WallTime) -> Result<CertifiedKey, CertError> {
+pub fn issue_server(
+    ca: Option<&UnsealedApiCa>,
+    names: Vec<String>,
+    now: WallTime,
+) -> Result<CertifiedKey, CertError> {
     let key = new_key()?;
     let mut params = leaf_params("peer agent", ExtendedKeyUsagePurpose::ServerAuth, now)?;
     params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
@@ -121,7 +156,10 @@ pub fn issue_server(ca: Option<&UnsealedApiCa>, names: Vec<String>, now: WallTim
         Some(ca) => params.signed_by(&key, &issuer(ca)?)?.pem() + &ca.cross_signed_pem.concat(),
         None => params.self_signed(&key)?.pem(),
     };
-    Ok(CertifiedKey { chain_pem, key_pem: key.serialize_pem() })
+    Ok(CertifiedKey {
+        chain_pem,
+        key_pem: key.serialize_pem(),
+    })
 }
 
 fn new_key() -> Result<KeyPair, CertError> {
@@ -129,10 +167,17 @@ fn new_key() -> Result<KeyPair, CertError> {
 }
 
 fn issuer(ca: &UnsealedApiCa) -> Result<Issuer<'static, KeyPair>, CertError> {
-    Ok(Issuer::from_ca_cert_pem(&ca.cert_pem, KeyPair::from_pem(&ca.key_pem)?)?)
+    Ok(Issuer::from_ca_cert_pem(
+        &ca.cert_pem,
+        KeyPair::from_pem(&ca.key_pem)?,
+    )?)
 }
 
-fn leaf_params(name: &str, usage: ExtendedKeyUsagePurpose, now: WallTime) -> Result<CertificateParams, CertError> {
+fn leaf_params(
+    name: &str,
+    usage: ExtendedKeyUsagePurpose,
+    now: WallTime,
+) -> Result<CertificateParams, CertError> {
     let mut params = base_params(name, LEAF_LIFETIME, now)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![usage];
@@ -140,10 +185,16 @@ fn leaf_params(name: &str, usage: ExtendedKeyUsagePurpose, now: WallTime) -> Res
     Ok(params)
 }
 
-fn base_params(common_name: &str, lifetime: Duration, now: WallTime) -> Result<CertificateParams, CertError> {
+fn base_params(
+    common_name: &str,
+    lifetime: Duration,
+    now: WallTime,
+) -> Result<CertificateParams, CertError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, common_name);
+    params
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     // Certificate dates have a resolution of one second and end with the year 9999.
     let now = Duration::from_secs((now.0 / 1_000).min(MAX_UNIX_SECS));
@@ -160,7 +211,10 @@ fn base_params(common_name: &str, lifetime: Duration, now: WallTime) -> Result<C
 pub fn subject_and_public_key(pem: &str) -> Option<(Vec<u8>, Vec<u8>)> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
     let cert = pem.parse_x509().ok()?;
-    Some((cert.subject().as_raw().to_vec(), cert.public_key().raw.to_vec()))
+    Some((
+        cert.subject().as_raw().to_vec(),
+        cert.public_key().raw.to_vec(),
+    ))
 }
 
 #[cfg(test)]
@@ -175,16 +229,31 @@ mod tests {
     const NOW: WallTime = WallTime(1_800_000_000_000);
 
     fn der(pem: &str) -> Vec<CertificateDer<'static>> {
-        CertificateDer::pem_slice_iter(pem.as_bytes()).map(Result::unwrap).collect()
+        CertificateDer::pem_slice_iter(pem.as_bytes())
+            .map(Result::unwrap)
+            .collect()
     }
 
     fn trusts(root: &UnsealedApiCa, server: &CertifiedKey) -> bool {
         let mut roots = rustls::RootCertStore::empty();
         roots.add_parsable_certificates(der(&root.cert_pem));
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
-        let (chain, now) = (der(&server.chain_pem), UnixTime::since_unix_epoch(Duration::from_millis(NOW.0)));
-        verifier.verify_server_cert(&chain[0], &chain[1..], &"10.0.0.1".try_into().unwrap(), &[], now).is_ok()
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
+            .build()
+            .unwrap();
+        let (chain, now) = (
+            der(&server.chain_pem),
+            UnixTime::since_unix_epoch(Duration::from_millis(NOW.0)),
+        );
+        verifier
+            .verify_server_cert(
+                &chain[0],
+                &chain[1..],
+                &"10.0.0.1".try_into().unwrap(),
+                &[],
+                now,
+            )
+            .is_ok()
     }
 
     #[test]
@@ -197,14 +266,23 @@ mod tests {
         assert!(!trusts(&cas[0], &server));
         assert!(cas[1..].iter().all(|ca| trusts(ca, &server)));
         let outdated = issue_server(cas.first(), vec!["10.0.0.1".to_owned()], NOW).unwrap();
-        assert!(!trusts(&cas[1], &outdated), "the new CA must not vouch for the old key");
+        assert!(
+            !trusts(&cas[1], &outdated),
+            "the new CA must not vouch for the old key"
+        );
     }
 
     #[test]
     fn client_certificate_yields_its_name_and_fingerprint() {
         let issued = issue_client(&new_ca(None, NOW).unwrap(), "ann", NOW).unwrap();
         let identity = ClientIdentity::from_cert(&der(&issued.certified.chain_pem)[0]);
-        assert_eq!(identity, Some(ClientIdentity { name: "ann".to_owned(), fingerprint: issued.fingerprint }));
+        assert_eq!(
+            identity,
+            Some(ClientIdentity {
+                name: "ann".to_owned(),
+                fingerprint: issued.fingerprint
+            })
+        );
     }
 
     proptest::proptest! {

@@ -27,7 +27,9 @@ const MAX_CREDENTIAL_BYTES: usize = 2 * 1024;
 const PURPOSE: &str = "peer endorsement, version 1";
 const URI_PREFIX: &str = "peer:";
 /// The DER encoding of an Ed25519 `SubjectPublicKeyInfo`, up to the key (RFC 8410, section 4).
-const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
+const SPKI_PREFIX: [u8; 12] = [
+    0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
+];
 
 /// A signed statement that a key belongs to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,12 +44,19 @@ pub(crate) struct Endorsement {
 impl Endorsement {
     /// Returns true if the owner of `signer` has made this statement in `cluster`.
     pub fn is_signed_by(&self, signer: &PublicKey, cluster: ClusterId) -> bool {
-        self.signature.is_valid(signer, PURPOSE, &self.statement(cluster))
+        self.signature
+            .is_valid(signer, PURPOSE, &self.statement(cluster))
     }
 
     fn statement(&self, cluster: ClusterId) -> Vec<u8> {
         let role = self.role.as_str().as_bytes();
-        [cluster.as_u128().to_be_bytes().as_slice(), &self.node.as_u128().to_be_bytes(), &self.key.0, role].concat()
+        [
+            cluster.as_u128().to_be_bytes().as_slice(),
+            &self.node.as_u128().to_be_bytes(),
+            &self.key.0,
+            role,
+        ]
+        .concat()
     }
 }
 
@@ -62,20 +71,41 @@ pub struct Credential {
 impl Credential {
     /// Returns the credential of a cluster's first node, which no other key has endorsed.
     pub fn of_founder(cluster: ClusterId, node: NodeId, key: PublicKey) -> Self {
-        let first = Endorsement { node, key, role: Role::Full, signature: Signature::default() };
-        Self { cluster, first, earlier: Vec::new() }
+        let first = Endorsement {
+            node,
+            key,
+            role: Role::Full,
+            signature: Signature::default(),
+        };
+        Self {
+            cluster,
+            first,
+            earlier: Vec::new(),
+        }
     }
 
     /// Extends the chain. `signer` must be the private half of [`Self::key`].
     pub fn endorse(&self, signer: &SigningKey, node: NodeId, key: PublicKey, role: Role) -> Self {
-        let mut first = Endorsement { node, key, role, signature: Signature::default() };
+        let mut first = Endorsement {
+            node,
+            key,
+            role,
+            signature: Signature::default(),
+        };
         first.signature = signer.sign(PURPOSE, &first.statement(self.cluster));
-        Self { cluster: self.cluster, first, earlier: self.chain().take(MAX_ENDORSEMENTS - 1).cloned().collect() }
+        Self {
+            cluster: self.cluster,
+            first,
+            earlier: self.chain().take(MAX_ENDORSEMENTS - 1).cloned().collect(),
+        }
     }
 
     /// Iterates over the endorsements, newest first.
     pub(crate) fn chain(&self) -> impl Iterator<Item = &Endorsement> {
-        [&self.first].into_iter().chain(&self.earlier).take(MAX_ENDORSEMENTS)
+        [&self.first]
+            .into_iter()
+            .chain(&self.earlier)
+            .take(MAX_ENDORSEMENTS)
     }
 
     /// Returns the claimed cluster.
@@ -99,11 +129,19 @@ impl Credential {
     }
 
     /// Creates a self-signed certificate for `key` that contains this credential.
-    pub fn to_certificate(&self, key: &SigningKey) -> Result<CertificateDer<'static>, rcgen::Error> {
-        let uri = format!("{URI_PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(codec::encode(self)));
+    pub fn to_certificate(
+        &self,
+        key: &SigningKey,
+    ) -> Result<CertificateDer<'static>, rcgen::Error> {
+        let uri = format!(
+            "{URI_PREFIX}{}",
+            BASE64_URL_SAFE_NO_PAD.encode(codec::encode(self))
+        );
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![SanType::URI(uri.try_into()?)];
-        Ok(params.self_signed(&KeyPair::try_from(key.to_pkcs8())?)?.into())
+        Ok(params
+            .self_signed(&KeyPair::try_from(key.to_pkcs8())?)?
+            .into())
     }
 
     /// Reads the credential in a certificate. Returns `None` if there is none, or if it names
@@ -111,11 +149,17 @@ impl Credential {
     pub fn from_certificate(cert: &CertificateDer<'_>) -> Option<Self> {
         let (_, parsed) = X509Certificate::from_der(cert).ok()?;
         let names = parsed.subject_alternative_name().ok()??;
-        let [GeneralName::URI(uri)] = names.value.general_names.as_slice() else { return None };
-        let bytes = BASE64_URL_SAFE_NO_PAD.decode(uri.strip_prefix(URI_PREFIX)?).ok()?;
+        let [GeneralName::URI(uri)] = names.value.general_names.as_slice() else {
+            return None;
+        };
+        let bytes = BASE64_URL_SAFE_NO_PAD
+            .decode(uri.strip_prefix(URI_PREFIX)?)
+            .ok()?;
         let credential: Self = codec::decode(&bytes, MAX_CREDENTIAL_BYTES).ok()?;
         // Use the parser that rustls verifies the handshake with, so that both see the same key.
-        let key = ParsedCertificate::try_from(cert).ok()?.subject_public_key_info();
+        let key = ParsedCertificate::try_from(cert)
+            .ok()?
+            .subject_public_key_info();
         (key.strip_prefix(&SPKI_PREFIX)? == credential.key().0).then_some(credential)
     }
 }
@@ -132,15 +176,26 @@ mod tests {
 
     #[test]
     fn longest_credential_round_trips_through_certificate() {
-        let identity = (1..30).fold(founder(), |identity, generation| identity.rotated(generation).unwrap());
-        let cert = identity.credential().to_certificate(identity.signing_key()).unwrap();
-        assert_eq!(Credential::from_certificate(&cert).as_ref(), Some(identity.credential()));
+        let identity = (1..30).fold(founder(), |identity, generation| {
+            identity.rotated(generation).unwrap()
+        });
+        let cert = identity
+            .credential()
+            .to_certificate(identity.signing_key())
+            .unwrap();
+        assert_eq!(
+            Credential::from_certificate(&cert).as_ref(),
+            Some(identity.credential())
+        );
         assert!(cert.len() < 2_400, "{} bytes", cert.len());
     }
 
     #[test]
     fn credential_of_another_key_is_rejected() {
-        let cert = founder().credential().to_certificate(founder().signing_key()).unwrap();
+        let cert = founder()
+            .credential()
+            .to_certificate(founder().signing_key())
+            .unwrap();
         assert_eq!(Credential::from_certificate(&cert), None);
     }
 }

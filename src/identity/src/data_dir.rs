@@ -151,7 +151,11 @@ impl DataDir {
         check_version(&path)?;
         create_private_dir(&path)?;
         let lock = take_lock(&path)?;
-        let dir = Self { path, keys: Mutex::default(), _lock: lock };
+        let dir = Self {
+            path,
+            keys: Mutex::default(),
+            _lock: lock,
+        };
         if dir.read_private(REMOVAL_MARKER)?.is_some() {
             dir.remove_identity()?;
         }
@@ -166,7 +170,9 @@ impl DataDir {
         let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
         loop {
             match Self::open(&path) {
-                Err(DataDirError::InUse { .. }) if Instant::now() < deadline => thread::sleep(LOCK_RETRY_INTERVAL),
+                Err(DataDirError::InUse { .. }) if Instant::now() < deadline => {
+                    thread::sleep(LOCK_RETRY_INTERVAL)
+                }
                 result => return result,
             }
         }
@@ -178,9 +184,20 @@ impl DataDir {
         let unlocked = match File::open(path) {
             Ok(file) => Lock(file),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(DataDirError::Io { path: path.to_owned(), error }),
+            Err(error) => {
+                return Err(DataDirError::Io {
+                    path: path.to_owned(),
+                    error,
+                });
+            }
         };
-        Self { path: path.to_owned(), keys: Mutex::default(), _lock: unlocked }.load().map(drop)
+        Self {
+            path: path.to_owned(),
+            keys: Mutex::default(),
+            _lock: unlocked,
+        }
+        .load()
+        .map(drop)
     }
 
     /// Returns whether the directory holds a node identity.
@@ -192,20 +209,38 @@ impl DataDir {
     /// file. Fails after [`Self::leave_cluster`], until [`Self::allow_new_membership`].
     pub fn load(&self) -> Result<Option<Identity>, DataDirError> {
         if self.has_left() {
-            return Err(DataDirError::Left { marker: self.path.join(LEFT) });
+            return Err(DataDirError::Left {
+                marker: self.path.join(LEFT),
+            });
         }
         let Some(text) = self.read_if_exists(IDENTITY)? else {
             let has_state = self.state_path().exists();
-            return if has_state { Err(DataDirError::LostIdentity { dir: self.path.clone() }) } else { Ok(None) };
+            return if has_state {
+                Err(DataDirError::LostIdentity {
+                    dir: self.path.clone(),
+                })
+            } else {
+                Ok(None)
+            };
         };
         let file = self.parse_identity(&text)?;
         let mut keys = self.keys();
-        let locked = || DataDirError::Locked { path: self.path.join(NODE_KEYS) };
-        let bytes = self.read_key_file()?.open(keys.unlock_key.as_ref())?.ok_or_else(locked)?;
+        let locked = || DataDirError::Locked {
+            path: self.path.join(NODE_KEYS),
+        };
+        let bytes = self
+            .read_key_file()?
+            .open(keys.unlock_key.as_ref())?
+            .ok_or_else(locked)?;
         let identity: Identity = codec::decode(&bytes, MAX_FILE_BYTES as usize)
             .map_err(|error| self.corrupt(NODE_KEYS, error.to_string()))?;
-        if !identity.is_consistent() || (identity.node(), identity.cluster()) != (file.node_id, file.cluster_id) {
-            return Err(self.corrupt(NODE_KEYS, format!("the keys do not match the node in {IDENTITY}")));
+        if !identity.is_consistent()
+            || (identity.node(), identity.cluster()) != (file.node_id, file.cluster_id)
+        {
+            return Err(self.corrupt(
+                NODE_KEYS,
+                format!("the keys do not match the node in {IDENTITY}"),
+            ));
         }
         keys.identity = Some(identity.clone());
         Ok(Some(identity))
@@ -249,7 +284,9 @@ impl DataDir {
     pub fn set_unlock_key(&self, key: Option<UnlockKey>) -> Result<(), DataDirError> {
         let mut keys = self.keys();
         keys.unlock_key = key;
-        keys.identity.as_ref().map_or(Ok(()), |identity| self.write_key_file(identity, keys.unlock_key.as_ref()))
+        keys.identity.as_ref().map_or(Ok(()), |identity| {
+            self.write_key_file(identity, keys.unlock_key.as_ref())
+        })
     }
 
     fn keys(&self) -> MutexGuard<'_, Keys> {
@@ -257,19 +294,32 @@ impl DataDir {
     }
 
     fn read_key_file(&self) -> Result<KeyFile, DataDirError> {
-        let missing = || DataDirError::Missing { path: self.path.join(NODE_KEYS) };
+        let missing = || DataDirError::Missing {
+            path: self.path.join(NODE_KEYS),
+        };
         let bytes = self.read_private(NODE_KEYS)?.ok_or_else(missing)?;
-        codec::decode(&bytes, MAX_FILE_BYTES as usize).map_err(|error| self.corrupt(NODE_KEYS, error.to_string()))
+        codec::decode(&bytes, MAX_FILE_BYTES as usize)
+            .map_err(|error| self.corrupt(NODE_KEYS, error.to_string()))
     }
 
-    fn write_key_file(&self, identity: &Identity, key: Option<&UnlockKey>) -> Result<(), DataDirError> {
+    fn write_key_file(
+        &self,
+        identity: &Identity,
+        key: Option<&UnlockKey>,
+    ) -> Result<(), DataDirError> {
         let plaintext = codec::encode(identity);
         // Skip an unchanged file, so that an agent can restart on a full disk.
-        if self.read_key_file().is_ok_and(|file| file.holds(&plaintext, key)) {
+        if self
+            .read_key_file()
+            .is_ok_and(|file| file.holds(&plaintext, key))
+        {
             return Ok(());
         }
-        let file = KeyFile::new(plaintext, key).map_err(|error| self.io(NODE_KEYS, io::Error::other(error)))?;
-        let replaced = OpenOptions::new().write(true).open(self.path.join(NODE_KEYS));
+        let file = KeyFile::new(plaintext, key)
+            .map_err(|error| self.io(NODE_KEYS, io::Error::other(error)))?;
+        let replaced = OpenOptions::new()
+            .write(true)
+            .open(self.path.join(NODE_KEYS));
         self.write_private(NODE_KEYS, &codec::encode(&file))?;
         if let Ok(Err(error)) = replaced.map(overwrite_unlinked) {
             tracing::warn!(%error, "cannot overwrite the previous content of {NODE_KEYS}");
@@ -292,7 +342,9 @@ impl DataDir {
     /// is interrupted, the next [`Self::open`] completes it.
     pub fn leave_cluster(&self) -> Result<(), DataDirError> {
         let renamed = fs::rename(self.path.join(IDENTITY), self.path.join(LEFT));
-        renamed.and_then(|()| sync_dir(&self.path)).map_err(|e| self.io(IDENTITY, e))?;
+        renamed
+            .and_then(|()| sync_dir(&self.path))
+            .map_err(|e| self.io(IDENTITY, e))?;
         self.remove_member_files()
     }
 
@@ -328,7 +380,10 @@ impl DataDir {
     /// Replaces a file atomically and durably. Only the current user can read it.
     pub fn write_private(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         // Skip unchanged files, so that an agent can restart on a full disk.
-        if self.read_private(name).is_ok_and(|existing| existing.as_deref() == Some(bytes)) {
+        if self
+            .read_private(name)
+            .is_ok_and(|existing| existing.as_deref() == Some(bytes))
+        {
             return Ok(());
         }
         let temporary = format!("{name}.new");
@@ -350,9 +405,14 @@ impl DataDir {
             Err(e) => return Err(self.io(name, e)),
         };
         let mut bytes = Vec::new();
-        file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(|e| self.io(name, e))?;
+        file.take(MAX_FILE_BYTES + 1)
+            .read_to_end(&mut bytes)
+            .map_err(|e| self.io(name, e))?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err(self.corrupt(name, format!("longer than the {MAX_FILE_BYTES} bytes allowed")));
+            return Err(self.corrupt(
+                name,
+                format!("longer than the {MAX_FILE_BYTES} bytes allowed"),
+            ));
         }
         Ok(Some(bytes))
     }
@@ -374,24 +434,38 @@ impl DataDir {
     fn parse_identity(&self, text: &str) -> Result<IdentityFile, DataDirError> {
         // Check the version first, because a newer file may have a different structure.
         check_version(&self.path)?;
-        let value: serde_json::Value = serde_json::from_str(text).map_err(|e| self.corrupt(IDENTITY, e.to_string()))?;
+        let value: serde_json::Value =
+            serde_json::from_str(text).map_err(|e| self.corrupt(IDENTITY, e.to_string()))?;
         if !value.get("version").is_some_and(serde_json::Value::is_u64) {
-            return Err(self.corrupt(IDENTITY, "not a peer identity file: it has no version".to_owned()));
+            return Err(self.corrupt(
+                IDENTITY,
+                "not a peer identity file: it has no version".to_owned(),
+            ));
         }
         serde_json::from_value(value).map_err(|e| self.corrupt(IDENTITY, e.to_string()))
     }
 
     fn read_if_exists(&self, name: &str) -> Result<Option<String>, DataDirError> {
-        let Some(bytes) = self.read_private(name)? else { return Ok(None) };
-        String::from_utf8(bytes).map(Some).map_err(|_| self.corrupt(name, "not valid UTF-8".to_owned()))
+        let Some(bytes) = self.read_private(name)? else {
+            return Ok(None);
+        };
+        String::from_utf8(bytes)
+            .map(Some)
+            .map_err(|_| self.corrupt(name, "not valid UTF-8".to_owned()))
     }
 
     fn corrupt(&self, name: &str, reason: String) -> DataDirError {
-        DataDirError::Corrupt { path: self.path.join(name), reason }
+        DataDirError::Corrupt {
+            path: self.path.join(name),
+            reason,
+        }
     }
 
     fn io(&self, name: &str, error: io::Error) -> DataDirError {
-        DataDirError::Io { path: self.path.join(name), error }
+        DataDirError::Io {
+            path: self.path.join(name),
+            error,
+        }
     }
 }
 
@@ -399,8 +473,11 @@ impl DataDir {
 /// the identity is loaded.
 fn check_version(dir: &Path) -> Result<(), DataDirError> {
     let path = dir.join(IDENTITY);
-    let reader = File::open(&path).ok().map(|file| io::BufReader::new(file.take(MAX_FILE_BYTES)));
-    let value = reader.and_then(|reader| serde_json::from_reader::<_, serde_json::Value>(reader).ok());
+    let reader = File::open(&path)
+        .ok()
+        .map(|file| io::BufReader::new(file.take(MAX_FILE_BYTES)));
+    let value =
+        reader.and_then(|reader| serde_json::from_reader::<_, serde_json::Value>(reader).ok());
     match value.and_then(|value| value.get("version")?.as_u64()) {
         Some(VERSION) | None => Ok(()),
         Some(found @ ..VERSION) => Err(DataDirError::OlderVersion { path, found }),
@@ -426,7 +503,12 @@ pub fn create_private_file(path: &Path) -> io::Result<File> {
         Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
 }
 
 /// Makes renames and creations in this directory durable.
@@ -435,7 +517,10 @@ pub fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 fn create_private_dir(path: &Path) -> Result<(), DataDirError> {
-    let io_error = |error| DataDirError::Io { path: path.to_owned(), error };
+    let io_error = |error| DataDirError::Io {
+        path: path.to_owned(),
+        error,
+    };
     match fs::metadata(path) {
         Ok(meta) if !meta.is_dir() => Err(io_error(ErrorKind::NotADirectory.into())),
         Ok(meta) => {
@@ -448,8 +533,15 @@ fn create_private_dir(path: &Path) -> Result<(), DataDirError> {
             Ok(())
         }
         Err(e) if e.kind() == ErrorKind::NotFound => {
-            DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error)?;
-            path.parent().filter(|p| !p.as_os_str().is_empty()).map_or(Ok(()), sync_dir).map_err(io_error)
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(path)
+                .map_err(io_error)?;
+            path.parent()
+                .filter(|p| !p.as_os_str().is_empty())
+                .map_or(Ok(()), sync_dir)
+                .map_err(io_error)
         }
         Err(e) => Err(io_error(e)),
     }
@@ -473,7 +565,10 @@ impl Drop for Lock {
 
 fn take_lock(dir: &Path) -> Result<Lock, DataDirError> {
     let path = dir.join(LOCK);
-    let io_error = |error| DataDirError::Io { path: path.clone(), error };
+    let io_error = |error| DataDirError::Io {
+        path: path.clone(),
+        error,
+    };
     let mut file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -488,12 +583,18 @@ fn take_lock(dir: &Path) -> Result<Lock, DataDirError> {
             let mut pid_text = String::new();
             let read = (&file).take(32).read_to_string(&mut pid_text);
             let pid = read.ok().and_then(|_| pid_text.trim().parse().ok());
-            return Err(DataDirError::InUse { dir: dir.to_owned(), pid });
+            return Err(DataDirError::InUse {
+                dir: dir.to_owned(),
+                pid,
+            });
         }
         Err(e) => return Err(io_error(e.into())),
     }
     // The pid is used only in error messages. The lock itself is the `flock`.
-    if let Err(error) = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())) {
+    if let Err(error) = file
+        .set_len(0)
+        .and_then(|()| writeln!(file, "{}", std::process::id()))
+    {
         tracing::warn!(%error, "cannot write the pid to {}", path.display());
     }
     Ok(Lock(file))
@@ -540,31 +641,51 @@ mod tests {
     #[test]
     fn keys_follow_the_unlock_key() {
         let (_root, dir, identity) = fresh();
-        let (path, [first, second]) = (dir.path().to_owned(), [1, 2].map(|byte| UnlockKey::from_bytes([byte; 32])));
+        let (path, [first, second]) = (
+            dir.path().to_owned(),
+            [1, 2].map(|byte| UnlockKey::from_bytes([byte; 32])),
+        );
         let mut plain_file = File::open(path.join(NODE_KEYS)).unwrap();
         dir.set_unlock_key(Some(first.clone())).unwrap();
         let mut remains = Vec::new();
         plain_file.read_to_end(&mut remains).unwrap();
-        assert!(!remains.is_empty() && remains.iter().all(|byte| *byte == 0), "the old file must be overwritten");
+        assert!(
+            !remains.is_empty() && remains.iter().all(|byte| *byte == 0),
+            "the old file must be overwritten"
+        );
         dir.save(&identity.rotated(1).unwrap()).unwrap();
         dir.set_unlock_key(Some(second.clone())).unwrap();
         drop(dir);
 
         let dir = DataDir::open(&path).unwrap();
         assert!(dir.is_locked().unwrap() && matches!(dir.load(), Err(DataDirError::Locked { .. })));
-        assert!(matches!(dir.unlock(first), Err(DataDirError::Unlock(UnlockError::WrongKey))));
+        assert!(matches!(
+            dir.unlock(first),
+            Err(DataDirError::Unlock(UnlockError::WrongKey))
+        ));
         dir.unlock(second).unwrap();
         assert_eq!(dir.load().unwrap().unwrap().key_generation(), 1);
         dir.set_unlock_key(None).unwrap();
         drop(dir);
-        assert_eq!(DataDir::open(&path).unwrap().load().unwrap().unwrap().key_generation(), 1);
+        assert_eq!(
+            DataDir::open(&path)
+                .unwrap()
+                .load()
+                .unwrap()
+                .unwrap()
+                .key_generation(),
+            1
+        );
     }
 
     #[test]
     fn directory_of_another_version_is_refused_before_it_is_changed() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join(IDENTITY), br#"{"version": 1}"#).unwrap();
-        assert!(matches!(DataDir::open(root.path()), Err(DataDirError::OlderVersion { found: 1, .. })));
+        assert!(matches!(
+            DataDir::open(root.path()),
+            Err(DataDirError::OlderVersion { found: 1, .. })
+        ));
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
@@ -572,8 +693,16 @@ mod tests {
     fn two_agents_cannot_share_a_directory() {
         let (_root, dir, _) = fresh();
         let error = DataDir::open(dir.path()).unwrap_err();
-        assert!(matches!(error, DataDirError::InUse { pid, .. } if pid == Some(std::process::id())), "{error}");
-        assert!(error.to_string().contains(&dir.path().display().to_string()), "{error}");
+        assert!(
+            matches!(error, DataDirError::InUse { pid, .. } if pid == Some(std::process::id())),
+            "{error}"
+        );
+        assert!(
+            error
+                .to_string()
+                .contains(&dir.path().display().to_string()),
+            "{error}"
+        );
         let path = dir.path().to_owned();
         drop(dir);
         DataDir::open(path).unwrap();
@@ -583,7 +712,8 @@ mod tests {
     fn open_with_retry_succeeds_after_lock_is_released() {
         let (_root, dir, _) = fresh();
         let path = dir.path().to_owned();
-        let next = thread::spawn(move || DataDir::open_with_retry(path).map(|next| next.is_member()));
+        let next =
+            thread::spawn(move || DataDir::open_with_retry(path).map(|next| next.is_member()));
         // The first attempt may run before or after the lock is released. Both cases must succeed.
         thread::sleep(LOCK_RETRY_INTERVAL);
         drop(dir);
@@ -597,7 +727,10 @@ mod tests {
         assert!(dir.load().unwrap().is_none());
         let next = new_identity();
         dir.save(&next).unwrap();
-        assert_eq!(dir.load().unwrap().expect("saved").credential(), next.credential());
+        assert_eq!(
+            dir.load().unwrap().expect("saved").credential(),
+            next.credential()
+        );
     }
 
     #[test]
@@ -628,9 +761,20 @@ mod tests {
             let path = dir.path().join(name);
             fs::write(&path, bytes).unwrap();
             let error = dir.load().unwrap_err();
-            assert_eq!(matches!(error, DataDirError::NewerVersion { found: 3, .. }), bytes == newer, "{error}");
-            assert_eq!(matches!(error, DataDirError::OlderVersion { found: 0, .. }), bytes == older, "{error}");
-            assert!(error.to_string().contains(&path.display().to_string()), "{error}");
+            assert_eq!(
+                matches!(error, DataDirError::NewerVersion { found: 3, .. }),
+                bytes == newer,
+                "{error}"
+            );
+            assert_eq!(
+                matches!(error, DataDirError::OlderVersion { found: 0, .. }),
+                bytes == older,
+                "{error}"
+            );
+            assert!(
+                error.to_string().contains(&path.display().to_string()),
+                "{error}"
+            );
             assert_eq!(fs::read(&path).unwrap(), bytes);
         }
     }
@@ -641,10 +785,16 @@ mod tests {
         let other = new_identity();
         dir.write_key_file(&other, None).unwrap();
         let error = dir.load().unwrap_err().to_string();
-        assert!(error.contains(NODE_KEYS) && error.contains("do not match"), "{error}");
+        assert!(
+            error.contains(NODE_KEYS) && error.contains("do not match"),
+            "{error}"
+        );
         fs::remove_file(dir.path().join(NODE_KEYS)).unwrap();
         let error = dir.load().unwrap_err().to_string();
-        assert!(error.contains(NODE_KEYS) && error.contains("is missing"), "{error}");
+        assert!(
+            error.contains(NODE_KEYS) && error.contains("is missing"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -667,8 +817,14 @@ mod tests {
         fs::rename(path.join(IDENTITY), path.join(LEFT)).unwrap();
         drop(dir);
         let dir = DataDir::open(&path).unwrap();
-        let remaining: Vec<_> = fs::read_dir(&path).unwrap().map(|f| f.unwrap().file_name()).collect();
-        assert!(remaining.iter().all(|name| name == LOCK || name == LEFT), "{remaining:?}");
+        let remaining: Vec<_> = fs::read_dir(&path)
+            .unwrap()
+            .map(|f| f.unwrap().file_name())
+            .collect();
+        assert!(
+            remaining.iter().all(|name| name == LOCK || name == LEFT),
+            "{remaining:?}"
+        );
         assert!(matches!(dir.load(), Err(DataDirError::Left { .. })));
         dir.allow_new_membership().unwrap();
         assert!(dir.load().unwrap().is_none());
@@ -687,11 +843,21 @@ mod tests {
             data_dir.write_private("settings.json", b"{}").unwrap();
             data_dir.write_private(REMOVAL_MARKER, &[]).unwrap();
             drop(data_dir);
-            files[..removed_count].iter().for_each(|name| drop(fs::remove_file(path.join(name))));
+            files[..removed_count]
+                .iter()
+                .for_each(|name| drop(fs::remove_file(path.join(name))));
             let data_dir = DataDir::open(&path).unwrap();
             assert!(data_dir.load().unwrap().is_none() && !data_dir.is_member());
-            let remaining: Vec<_> = fs::read_dir(&path).unwrap().map(|f| f.unwrap().file_name()).collect();
-            assert!(remaining.iter().all(|name| name == LOCK || name == "settings.json"), "{remaining:?}");
+            let remaining: Vec<_> = fs::read_dir(&path)
+                .unwrap()
+                .map(|f| f.unwrap().file_name())
+                .collect();
+            assert!(
+                remaining
+                    .iter()
+                    .all(|name| name == LOCK || name == "settings.json"),
+                "{remaining:?}"
+            );
         }
     }
 }

@@ -47,7 +47,10 @@ impl KeyFile {
 
     /// Returns true if the file holds `plaintext`, protected by exactly `key`.
     pub fn holds(&self, plaintext: &[u8], key: Option<&UnlockKey>) -> bool {
-        self.is_locked() == key.is_some() && self.open(key).is_ok_and(|opened| opened.as_deref() == Some(plaintext))
+        self.is_locked() == key.is_some()
+            && self
+                .open(key)
+                .is_ok_and(|opened| opened.as_deref() == Some(plaintext))
     }
 }
 
@@ -62,18 +65,43 @@ mod tests {
 
     #[test]
     fn key_file_matches_golden_bytes() {
-        let (founder, signing) = (SigningKey::from_seed([1; 32]), SigningKey::from_seed([2; 32]));
+        let (founder, signing) = (
+            SigningKey::from_seed([1; 32]),
+            SigningKey::from_seed([2; 32]),
+        );
         let [founder_id, node] = [0x0102, 0x0304].map(NodeId::from_u128);
-        let credential = Credential::of_founder(ClusterId::from_u128(0x0506), founder_id, founder.public_key());
+        let credential = Credential::of_founder(
+            ClusterId::from_u128(0x0506),
+            founder_id,
+            founder.public_key(),
+        );
         let credential = credential.endorse(&founder, node, signing.public_key(), Role::Worker);
         let full_nodes = [(founder_id, PublicKey([4; 32]))].into();
-        let enrollment = Enrollment { credential, full_nodes, key_generation: 300 };
-        let identity = Identity::new(PrivateKeys { signing, encryption: [3; 32] }, enrollment, WallTime(400)).unwrap();
+        let enrollment = Enrollment {
+            credential,
+            full_nodes,
+            key_generation: 300,
+        };
+        let identity = Identity::new(
+            PrivateKeys {
+                signing,
+                encryption: [3; 32],
+            },
+            enrollment,
+            WallTime(400),
+        )
+        .unwrap();
         let locked = KeyFile::Locked(UnlockKey::from_bytes([5; 32]).encrypt(b"identity", [6; 12]));
         peer_golden::check("node-keys.txt", |golden| {
             golden.round_trip("Identity", &identity);
             golden.bytes("derived-secret", &identity.derive("purpose"));
-            golden.variants("KeyFile", &[("Plain", KeyFile::Plain(b"identity".into())), ("Locked", locked)]);
+            golden.variants(
+                "KeyFile",
+                &[
+                    ("Plain", KeyFile::Plain(b"identity".into())),
+                    ("Locked", locked),
+                ],
+            );
         });
     }
 }

@@ -9,7 +9,11 @@
 //! [`token`] defines the join token. [`data_dir`] stores the identity on disk. [`certs`] creates the
 //! certificates of the API, and [`random`] reads the operating system's random number generator.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 pub mod certs;
 pub mod credential;
@@ -44,7 +48,10 @@ pub struct PrivateKeys {
 impl PrivateKeys {
     /// Generates the keys of a new node.
     pub fn generate() -> Result<Self, RandomError> {
-        Ok(Self { signing: SigningKey::from_seed(random::seed()?), encryption: random::seed()? })
+        Ok(Self {
+            signing: SigningKey::from_seed(random::seed()?),
+            encryption: random::seed()?,
+        })
     }
 
     /// Returns the public halves.
@@ -58,8 +65,17 @@ impl PrivateKeys {
 
 /// Returns the id of the node that joins with this signing key: 128 bits of its SHA-256 digest.
 pub fn node_id_from_key(key: &PublicKey) -> NodeId {
-    let digest = ring::digest::digest(&ring::digest::SHA256, &[b"peer node\n".as_slice(), &key.0].concat());
-    NodeId::from_u128(digest.as_ref().iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte)))
+    let digest = ring::digest::digest(
+        &ring::digest::SHA256,
+        &[b"peer node\n".as_slice(), &key.0].concat(),
+    );
+    NodeId::from_u128(
+        digest
+            .as_ref()
+            .iter()
+            .take(16)
+            .fold(0, |id, byte| id << 8 | u128::from(*byte)),
+    )
 }
 
 /// What the leader gives to a node that it has admitted.
@@ -87,13 +103,26 @@ impl Identity {
         let keys = PrivateKeys::generate()?;
         let key = keys.signing.public_key();
         let credential = Credential::of_founder(cluster, node_id_from_key(&key), key);
-        let enrollment = Enrollment { credential, full_nodes: BTreeMap::new(), key_generation: 0 };
-        Ok(Self { keys, enrollment, created: now })
+        let enrollment = Enrollment {
+            credential,
+            full_nodes: BTreeMap::new(),
+            key_generation: 0,
+        };
+        Ok(Self {
+            keys,
+            enrollment,
+            created: now,
+        })
     }
 
     /// Builds the identity of an admitted node. Returns `None` if the enrollment is for another key.
     pub fn new(keys: PrivateKeys, enrollment: Enrollment, now: WallTime) -> Option<Self> {
-        Some(Self { keys, enrollment, created: now }).filter(Self::is_consistent)
+        Some(Self {
+            keys,
+            enrollment,
+            created: now,
+        })
+        .filter(Self::is_consistent)
     }
 
     fn is_consistent(&self) -> bool {
@@ -102,7 +131,8 @@ impl Identity {
 
     /// Returns the credential of a node that this node has admitted.
     pub fn endorse(&self, node: NodeId, key: PublicKey, role: Role) -> Credential {
-        self.credential().endorse(&self.keys.signing, node, key, role)
+        self.credential()
+            .endorse(&self.keys.signing, node, key, role)
     }
 
     /// Returns this identity with a new signing key, which the current key endorses.
@@ -152,12 +182,18 @@ impl Identity {
 
     /// Returns this node's current key with its initial role.
     pub fn roster_entry(&self) -> RosterEntry {
-        RosterEntry { key: self.credential().key(), role: self.initial_role() }
+        RosterEntry {
+            key: self.credential().key(),
+            role: self.initial_role(),
+        }
     }
 
     /// Returns the encryption key with new entropy, for one run of the core.
     pub fn secrets(&self) -> Result<NodeSecrets, RandomError> {
-        Ok(NodeSecrets { encryption_key: self.keys.encryption, entropy: random::seed()? })
+        Ok(NodeSecrets {
+            encryption_key: self.keys.encryption,
+            entropy: random::seed()?,
+        })
     }
 
     /// Derives a secret for `purpose`. It is the same for the node's whole life.
@@ -171,6 +207,8 @@ impl Identity {
 
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Identity").field("node", &self.node()).finish_non_exhaustive()
+        f.debug_struct("Identity")
+            .field("node", &self.node())
+            .finish_non_exhaustive()
     }
 }

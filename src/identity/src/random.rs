@@ -12,7 +12,9 @@ pub struct RandomError;
 /// Returns `N` random bytes.
 pub fn bytes<const N: usize>() -> Result<[u8; N], RandomError> {
     let mut out = [0; N];
-    SystemRandom::new().fill(&mut out).map_err(|_| RandomError)?;
+    SystemRandom::new()
+        .fill(&mut out)
+        .map_err(|_| RandomError)?;
     Ok(out)
 }
 

@@ -50,11 +50,21 @@ impl Roster {
     /// Creates the list with which the node joined.
     pub fn new(identity: &Identity) -> Self {
         let full_nodes = &identity.enrollment.full_nodes;
-        let entries = full_nodes.iter().map(|(node, key)| (*node, RosterEntry { key: *key, role: Role::Full }));
+        let entries = full_nodes.iter().map(|(node, key)| {
+            (
+                *node,
+                RosterEntry {
+                    key: *key,
+                    role: Role::Full,
+                },
+            )
+        });
         Self {
             cluster: identity.cluster(),
             local_id: identity.node(),
-            members: entries.chain([(identity.node(), identity.roster_entry())]).collect(),
+            members: entries
+                .chain([(identity.node(), identity.roster_entry())])
+                .collect(),
             removed: BTreeMap::new(),
             has_records: full_nodes.is_empty(),
         }
@@ -74,7 +84,9 @@ impl Roster {
 
     /// Returns true if `node` is listed as a full node.
     pub fn is_full(&self, node: NodeId) -> bool {
-        self.members.get(&node).is_some_and(|entry| entry.role == Role::Full)
+        self.members
+            .get(&node)
+            .is_some_and(|entry| entry.role == Role::Full)
     }
 
     /// Returns the removal record of `node`, or `None` if it was not removed.
@@ -91,10 +103,21 @@ impl Roster {
         if self.removed.contains_key(&node) {
             return Err(Untrusted::Removed);
         }
-        let refusal = if self.members.contains_key(&node) { Untrusted::ReplacedKey } else { Untrusted::Unlisted };
+        let refusal = if self.members.contains_key(&node) {
+            Untrusted::ReplacedKey
+        } else {
+            Untrusted::Unlisted
+        };
         let length = self.distance_to_listed_key(credential).ok_or(refusal)?;
-        let mut pairs = credential.chain().zip(credential.chain().skip(1)).take(length);
-        if pairs.all(|(signed, signer)| signed.is_signed_by(&signer.key, self.cluster)) { Ok(()) } else { Err(refusal) }
+        let mut pairs = credential
+            .chain()
+            .zip(credential.chain().skip(1))
+            .take(length);
+        if pairs.all(|(signed, signer)| signed.is_signed_by(&signer.key, self.cluster)) {
+            Ok(())
+        } else {
+            Err(refusal)
+        }
     }
 
     /// Returns how many endorsements precede the first listed key, if they are all permitted. It
@@ -103,13 +126,17 @@ impl Roster {
         // Once the chain has reached a listed node, only that node's earlier keys may follow.
         let mut listed_node = None;
         for (index, endorsement) in credential.chain().enumerate() {
-            if self.removed.contains_key(&endorsement.node) || listed_node.is_some_and(|node| node != endorsement.node)
+            if self.removed.contains_key(&endorsement.node)
+                || listed_node.is_some_and(|node| node != endorsement.node)
             {
                 return None;
             }
             match self.members.get(&endorsement.node) {
                 Some(entry) if entry.key == endorsement.key => {
-                    let is_own_key = credential.chain().take(index + 1).all(|e| e.node == credential.node());
+                    let is_own_key = credential
+                        .chain()
+                        .take(index + 1)
+                        .all(|e| e.node == credential.node());
                     return (is_own_key || entry.role == Role::Full).then_some(index);
                 }
                 Some(_) => listed_node = Some(endorsement.node),
@@ -136,7 +163,16 @@ mod tests {
         let key = keys.public().signing;
         let credential = leader.endorse(node.unwrap_or(node_id_from_key(&key)), key, role);
         let full_nodes = BTreeMap::from([(leader.node(), leader.roster_entry().key)]);
-        Identity::new(keys, Enrollment { credential, full_nodes, key_generation: 0 }, WallTime(0)).unwrap()
+        Identity::new(
+            keys,
+            Enrollment {
+                credential,
+                full_nodes,
+                key_generation: 0,
+            },
+            WallTime(0),
+        )
+        .unwrap()
     }
 
     fn admit(leader: &Identity, role: Role) -> Identity {
@@ -145,7 +181,12 @@ mod tests {
 
     fn roster_of(members: &[&Identity]) -> Roster {
         let mut roster = Roster::new(members[0]);
-        roster.update(members.iter().map(|member| (member.node(), member.roster_entry())).collect());
+        roster.update(
+            members
+                .iter()
+                .map(|member| (member.node(), member.roster_entry()))
+                .collect(),
+        );
         roster
     }
 
@@ -154,9 +195,18 @@ mod tests {
         let first = founder();
         let second = admit(&first, Role::Full).rotated(1).unwrap();
         let roster = roster_of(&[&first]);
-        assert_eq!(roster.authorize(admit(&second, Role::Full).credential()), Ok(()));
-        assert_eq!(roster.authorize(admit(&second, Role::Worker).credential()), Err(Untrusted::Unlisted));
-        assert_eq!(roster.authorize(founder().credential()), Err(Untrusted::Unlisted));
+        assert_eq!(
+            roster.authorize(admit(&second, Role::Full).credential()),
+            Ok(())
+        );
+        assert_eq!(
+            roster.authorize(admit(&second, Role::Worker).credential()),
+            Err(Untrusted::Unlisted)
+        );
+        assert_eq!(
+            roster.authorize(founder().credential()),
+            Err(Untrusted::Unlisted)
+        );
     }
 
     #[test]
@@ -166,10 +216,16 @@ mod tests {
         let promoted_by_itself = admit_as(&worker, Some(worker.node()), Role::Full);
         for roster in [roster_of(&[&first]), roster_of(&[&first, &worker])] {
             for sponsor in [&worker, &promoted_by_itself] {
-                assert_eq!(roster.authorize(admit(sponsor, Role::Full).credential()), Err(Untrusted::Unlisted));
+                assert_eq!(
+                    roster.authorize(admit(sponsor, Role::Full).credential()),
+                    Err(Untrusted::Unlisted)
+                );
             }
         }
-        assert_eq!(roster_of(&[&first]).authorize(promoted_by_itself.credential()), Err(Untrusted::Unlisted));
+        assert_eq!(
+            roster_of(&[&first]).authorize(promoted_by_itself.credential()),
+            Err(Untrusted::Unlisted)
+        );
     }
 
     #[test]
@@ -179,8 +235,14 @@ mod tests {
         let listed = admit(&removed, Role::Full);
         let mut roster = roster_of(&[&first, &removed, &listed]);
         roster.remove(BTreeMap::from([(removed.node(), Vec::new())]));
-        assert_eq!(roster.authorize(removed.credential()), Err(Untrusted::Removed));
-        assert_eq!(roster.authorize(admit(&removed, Role::Full).credential()), Err(Untrusted::Unlisted));
+        assert_eq!(
+            roster.authorize(removed.credential()),
+            Err(Untrusted::Removed)
+        );
+        assert_eq!(
+            roster.authorize(admit(&removed, Role::Full).credential()),
+            Err(Untrusted::Unlisted)
+        );
         assert_eq!(roster.authorize(listed.credential()), Ok(()));
     }
 
@@ -189,11 +251,23 @@ mod tests {
         let first = founder();
         let stolen = admit(&first, Role::Full);
         let current = stolen.rotated(1).unwrap();
-        assert_eq!(roster_of(&[&first, &stolen]).authorize(current.credential()), Ok(()));
+        assert_eq!(
+            roster_of(&[&first, &stolen]).authorize(current.credential()),
+            Ok(())
+        );
         let roster = roster_of(&[&first, &current]);
-        assert_eq!(roster.authorize(stolen.credential()), Err(Untrusted::ReplacedKey));
-        assert_eq!(roster.authorize(stolen.rotated(2).unwrap().credential()), Err(Untrusted::ReplacedKey));
-        assert_eq!(roster.authorize(admit(&stolen, Role::Full).credential()), Err(Untrusted::Unlisted));
+        assert_eq!(
+            roster.authorize(stolen.credential()),
+            Err(Untrusted::ReplacedKey)
+        );
+        assert_eq!(
+            roster.authorize(stolen.rotated(2).unwrap().credential()),
+            Err(Untrusted::ReplacedKey)
+        );
+        assert_eq!(
+            roster.authorize(admit(&stolen, Role::Full).credential()),
+            Err(Untrusted::Unlisted)
+        );
     }
 
     #[test]
@@ -201,15 +275,26 @@ mod tests {
         let first = founder();
         let victim = admit(&first, Role::Full);
         let impostor = admit_as(&first, Some(victim.node()), Role::Full);
-        assert_eq!(roster_of(&[&first, &victim]).authorize(impostor.credential()), Err(Untrusted::ReplacedKey));
+        assert_eq!(
+            roster_of(&[&first, &victim]).authorize(impostor.credential()),
+            Err(Untrusted::ReplacedKey)
+        );
     }
 
     #[test]
     fn endorsement_with_wrong_signature_is_refused() {
         let (first, attacker) = (founder(), founder());
         let entry = attacker.roster_entry();
-        let forged = first.credential().endorse(attacker.signing_key(), attacker.node(), entry.key, Role::Full);
-        assert_eq!(roster_of(&[&first]).authorize(&forged), Err(Untrusted::Unlisted));
+        let forged = first.credential().endorse(
+            attacker.signing_key(),
+            attacker.node(),
+            entry.key,
+            Role::Full,
+        );
+        assert_eq!(
+            roster_of(&[&first]).authorize(&forged),
+            Err(Untrusted::Unlisted)
+        );
     }
 
     #[test]
@@ -217,7 +302,13 @@ mod tests {
         let first = founder();
         let (joining, maybe_removed) = (admit(&first, Role::Full), admit(&first, Role::Full));
         assert_eq!(Roster::new(&joining).authorize(first.credential()), Ok(()));
-        assert_eq!(Roster::new(&joining).authorize(maybe_removed.credential()), Err(Untrusted::Unlisted));
-        assert_eq!(roster_of(&[&joining]).authorize(maybe_removed.credential()), Ok(()));
+        assert_eq!(
+            Roster::new(&joining).authorize(maybe_removed.credential()),
+            Err(Untrusted::Unlisted)
+        );
+        assert_eq!(
+            roster_of(&[&joining]).authorize(maybe_removed.credential()),
+            Ok(())
+        );
     }
 }

@@ -34,7 +34,9 @@ pub enum TokenError {
     #[error("not a join token (expected {PREFIX}-{VERSION}-…)")]
     Prefix,
     /// The token has this version, which is newer than this build or not a number.
-    #[error("the token has version {0:?}, but this build reads only version {VERSION}: upgrade peer on this node")]
+    #[error(
+        "the token has version {0:?}, but this build reads only version {VERSION}: upgrade peer on this node"
+    )]
     Version(String),
     /// The token has this version, which is older than this build reads.
     #[error(
@@ -64,7 +66,11 @@ pub fn same_secret(a: &str, b: &str) -> bool {
 impl Token {
     /// Derives the token of `cluster` from the issuer's secret.
     pub fn new(cluster: ClusterId, secret: TokenSecret) -> Self {
-        Self { cluster, server: secret.server_key(cluster).digest(), key: secret.client_key(cluster) }
+        Self {
+            cluster,
+            server: secret.server_key(cluster).digest(),
+            key: secret.client_key(cluster),
+        }
     }
 
     /// Generates a token. It is not valid until the cluster has received the returned secret.
@@ -95,10 +101,16 @@ impl Token {
                 });
             }
         }
-        let cluster = ClusterId::from_u128(parse_part("cluster id", parts.next().unwrap_or_default())?);
-        let server = ServerDigest(parse_part("digest", parts.next().unwrap_or_default())?.to_be_bytes());
+        let cluster =
+            ClusterId::from_u128(parse_part("cluster id", parts.next().unwrap_or_default())?);
+        let server =
+            ServerDigest(parse_part("digest", parts.next().unwrap_or_default())?.to_be_bytes());
         let key = ClientKey(parse_part("secret", parts.next().unwrap_or_default())?.to_be_bytes());
-        let token = Self { cluster, server, key };
+        let token = Self {
+            cluster,
+            server,
+            key,
+        };
         match parts.next() {
             None => Ok(token),
             Some(_) => Err(TokenError::Malformed("end")),
@@ -129,14 +141,21 @@ impl Token {
 /// Parses 128 bits in the text format of ids.
 fn parse_part(part: &'static str, text: &str) -> Result<u128, TokenError> {
     if text.len() < ID_TEXT_LEN {
-        return Err(TokenError::Truncated { part, actual: text.len(), expected: ID_TEXT_LEN });
+        return Err(TokenError::Truncated {
+            part,
+            actual: text.len(),
+            expected: ID_TEXT_LEN,
+        });
     }
-    text.parse().map(TokenId::as_u128).map_err(|_| TokenError::Malformed(part))
+    text.parse()
+        .map(TokenId::as_u128)
+        .map_err(|_| TokenError::Malformed(part))
 }
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [server, key] = [self.server.0, self.key.0].map(|bytes| TokenId::from_u128(u128::from_be_bytes(bytes)));
+        let [server, key] =
+            [self.server.0, self.key.0].map(|bytes| TokenId::from_u128(u128::from_be_bytes(bytes)));
         write!(f, "{PREFIX}-{VERSION}-{}-{server}-{key}", self.cluster)
     }
 }
@@ -159,7 +178,9 @@ mod tests {
     use super::*;
 
     fn token() -> Token {
-        Token::generate(ClusterId::from_u128(u128::MAX - 7)).unwrap().0
+        Token::generate(ClusterId::from_u128(u128::MAX - 7))
+            .unwrap()
+            .0
     }
 
     #[test]
@@ -187,13 +208,31 @@ mod tests {
         let text = token().to_string();
         assert_eq!(Token::parse("SWMTKN-1-abc-def"), Err(TokenError::Swarm));
         assert_eq!(Token::parse("hello"), Err(TokenError::Prefix));
-        assert_eq!(Token::parse(&text.replacen("-2-", "-3-", 1)), Err(TokenError::Version("3".to_owned())));
-        assert_eq!(Token::parse(&text.replacen("-2-", "-1-", 1)), Err(TokenError::OlderVersion(1)));
-        assert_eq!(Token::parse(&format!("{text}x")), Err(TokenError::Malformed("secret")));
-        assert_eq!(Token::parse(&format!("{text}-x")), Err(TokenError::Malformed("end")));
-        assert_eq!(Token::parse(&text.to_uppercase()), Err(TokenError::Malformed("cluster id")));
+        assert_eq!(
+            Token::parse(&text.replacen("-2-", "-3-", 1)),
+            Err(TokenError::Version("3".to_owned()))
+        );
+        assert_eq!(
+            Token::parse(&text.replacen("-2-", "-1-", 1)),
+            Err(TokenError::OlderVersion(1))
+        );
+        assert_eq!(
+            Token::parse(&format!("{text}x")),
+            Err(TokenError::Malformed("secret"))
+        );
+        assert_eq!(
+            Token::parse(&format!("{text}-x")),
+            Err(TokenError::Malformed("end"))
+        );
+        assert_eq!(
+            Token::parse(&text.to_uppercase()),
+            Err(TokenError::Malformed("cluster id"))
+        );
         let non_ascii = format!("PEERTKN-2-{}é-{}", "0".repeat(23), "0".repeat(25));
-        assert_eq!(Token::parse(&non_ascii), Err(TokenError::Malformed("cluster id")));
+        assert_eq!(
+            Token::parse(&non_ascii),
+            Err(TokenError::Malformed("cluster id"))
+        );
     }
 
     proptest::proptest! {

@@ -25,13 +25,18 @@ impl Clock {
     /// Returns the current monotonic time and wall-clock time.
     pub fn now(&self) -> Now {
         let mono_us = self.clamp_monotonic(monotonic_us());
-        Now { mono: MonoTime(mono_us), wall: wall() }
+        Now {
+            mono: MonoTime(mono_us),
+            wall: wall(),
+        }
     }
 
     /// Returns the highest reading so far. The kernel already guarantees monotonic time, but a
     /// faulty hypervisor can break that, and the core must never see time go backwards.
     fn clamp_monotonic(&self, reading_us: u64) -> u64 {
-        self.max_reading_us.fetch_max(reading_us, Ordering::Relaxed).max(reading_us)
+        self.max_reading_us
+            .fetch_max(reading_us, Ordering::Relaxed)
+            .max(reading_us)
     }
 }
 
@@ -43,7 +48,9 @@ fn monotonic_us() -> u64 {
     let reading = rustix::time::clock_gettime(CLOCK);
     let seconds = u64::try_from(reading.tv_sec).unwrap_or(0);
     let nanos = u64::try_from(reading.tv_nsec).unwrap_or(0);
-    seconds.saturating_mul(1_000_000).saturating_add(nanos / 1_000)
+    seconds
+        .saturating_mul(1_000_000)
+        .saturating_add(nanos / 1_000)
 }
 
 /// Returns an interval for periodic maintenance. All such intervals are aligned to one start time,
@@ -52,14 +59,19 @@ pub fn aligned_interval(period: Duration) -> Interval {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
     let origin = *ORIGIN.get_or_init(Instant::now);
     let periods = origin.elapsed().as_millis() / period.as_millis().max(1) + 1;
-    let mut ticks = interval_at(origin + period * u32::try_from(periods).unwrap_or(u32::MAX), period);
+    let mut ticks = interval_at(
+        origin + period * u32::try_from(periods).unwrap_or(u32::MAX),
+        period,
+    );
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
 }
 
 /// Returns the wall-clock time. A time before 1970 is reported as the Unix epoch.
 pub fn wall() -> WallTime {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since_epoch = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 

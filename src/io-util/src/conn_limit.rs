@@ -40,7 +40,10 @@ pub struct ConnectionSlot {
 impl ConnectionLimiter {
     /// Creates a limiter with `capacity` slots, but at least one.
     pub fn new(capacity: usize) -> Arc<Self> {
-        Arc::new(Self { capacity: capacity.max(1), slots: Mutex::default() })
+        Arc::new(Self {
+            capacity: capacity.max(1),
+            slots: Mutex::default(),
+        })
     }
 
     /// Acquires a slot, and evicts another connection if necessary. Returns `None` if all slots are
@@ -54,8 +57,17 @@ impl ConnectionLimiter {
         let (id, evicted) = (slots.next_id, CancellationToken::new());
         slots.next_id += 1;
         slots.count += 1;
-        slots.by_source.entry(source).or_default().insert(id, evicted.clone());
-        Some(ConnectionSlot { limiter: self.clone(), source, id, evicted })
+        slots
+            .by_source
+            .entry(source)
+            .or_default()
+            .insert(id, evicted.clone());
+        Some(ConnectionSlot {
+            limiter: self.clone(),
+            source,
+            id,
+            evicted,
+        })
     }
 
     /// Returns the number of unused slots.
@@ -72,13 +84,16 @@ impl SlotTable {
     /// Evicts the oldest connection of the source with the most slots. Returns false if that source
     /// is below [`EVICTION_THRESHOLD`].
     fn evict_one(&mut self) -> bool {
-        let largest_source = self.by_source.iter().max_by_key(|(_, connections)| connections.len());
-        let oldest = largest_source.filter(|(_, connections)| connections.len() >= EVICTION_THRESHOLD).and_then(
-            |(source, connections)| {
+        let largest_source = self
+            .by_source
+            .iter()
+            .max_by_key(|(_, connections)| connections.len());
+        let oldest = largest_source
+            .filter(|(_, connections)| connections.len() >= EVICTION_THRESHOLD)
+            .and_then(|(source, connections)| {
                 let (id, _) = connections.first_key_value()?;
                 Some((*source, *id))
-            },
-        );
+            });
         if let Some((source, id)) = oldest {
             self.remove(source, id);
         }
@@ -86,7 +101,9 @@ impl SlotTable {
     }
 
     fn remove(&mut self, source: IpAddr, id: u64) {
-        let Some(connections) = self.by_source.get_mut(&source) else { return };
+        let Some(connections) = self.by_source.get_mut(&source) else {
+            return;
+        };
         if let Some(evicted) = connections.remove(&id) {
             evicted.cancel();
             self.count -= 1;
@@ -131,22 +148,29 @@ mod tests {
     fn flooding_source_loses_its_oldest_slots_first() {
         let limiter = ConnectionLimiter::new(EVICTION_THRESHOLD + 1);
         let legitimate = limiter.try_acquire(ip("10.0.0.1")).unwrap();
-        let flood: Vec<ConnectionSlot> =
-            (0..EVICTION_THRESHOLD + 2).map(|_| limiter.try_acquire(ip("10.0.0.66")).unwrap()).collect();
-        let evicted = flood.iter().filter(|slot| slot.evicted.is_cancelled()).count();
+        let flood: Vec<ConnectionSlot> = (0..EVICTION_THRESHOLD + 2)
+            .map(|_| limiter.try_acquire(ip("10.0.0.66")).unwrap())
+            .collect();
+        let evicted = flood
+            .iter()
+            .filter(|slot| slot.evicted.is_cancelled())
+            .count();
         assert!(evicted == 2 && flood[0].evicted.is_cancelled() && flood[1].evicted.is_cancelled());
         assert_eq!(limiter.available(), 0);
         let second = limiter.try_acquire(ip("10.0.0.2")).unwrap();
         assert!(
-            flood[2].evicted.is_cancelled() && !legitimate.evicted.is_cancelled() && !second.evicted.is_cancelled()
+            flood[2].evicted.is_cancelled()
+                && !legitimate.evicted.is_cancelled()
+                && !second.evicted.is_cancelled()
         );
     }
 
     #[test]
     fn full_limiter_rejects_new_connection_when_no_source_floods() {
         let limiter = ConnectionLimiter::new(EVICTION_THRESHOLD);
-        let all: Vec<ConnectionSlot> =
-            (0..EVICTION_THRESHOLD).map(|n| limiter.try_acquire(ip(&format!("10.0.0.{n}"))).unwrap()).collect();
+        let all: Vec<ConnectionSlot> = (0..EVICTION_THRESHOLD)
+            .map(|n| limiter.try_acquire(ip(&format!("10.0.0.{n}"))).unwrap())
+            .collect();
         assert!(limiter.try_acquire(ip("10.0.1.1")).is_none());
         assert!(all.iter().all(|slot| !slot.evicted.is_cancelled()));
     }
@@ -154,10 +178,14 @@ mod tests {
     #[test]
     fn evicted_slot_is_released_only_once() {
         let limiter = ConnectionLimiter::new(EVICTION_THRESHOLD);
-        let same_network: Vec<ConnectionSlot> =
-            (0..EVICTION_THRESHOLD).map(|n| limiter.try_acquire(ip(&format!("2001:db8::{n}"))).unwrap()).collect();
+        let same_network: Vec<ConnectionSlot> = (0..EVICTION_THRESHOLD)
+            .map(|n| limiter.try_acquire(ip(&format!("2001:db8::{n}"))).unwrap())
+            .collect();
         let other = limiter.try_acquire(ip("10.0.0.1")).unwrap();
-        assert!(same_network[0].evicted.is_cancelled(), "all addresses are in one /64");
+        assert!(
+            same_network[0].evicted.is_cancelled(),
+            "all addresses are in one /64"
+        );
         drop(same_network);
         assert_eq!(limiter.available(), EVICTION_THRESHOLD - 1);
         drop(other);

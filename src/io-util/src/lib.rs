@@ -4,7 +4,11 @@
 //! from transient errors and from floods of unauthenticated clients. [`log_names`] adds names to
 //! the ids in log lines.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 pub mod accept_loop;
 pub mod clock;

@@ -18,17 +18,27 @@ struct NameTable {
     previous: BTreeMap<String, String>,
 }
 
-static NAMES: RwLock<NameTable> = RwLock::new(NameTable { current: BTreeMap::new(), previous: BTreeMap::new() });
+static NAMES: RwLock<NameTable> = RwLock::new(NameTable {
+    current: BTreeMap::new(),
+    previous: BTreeMap::new(),
+});
 
 /// Registers the name of an id.
 pub fn insert(id: impl Display, name: &str) {
-    NAMES.write().unwrap_or_else(PoisonError::into_inner).current.insert(id.to_string(), sanitize(name));
+    NAMES
+        .write()
+        .unwrap_or_else(PoisonError::into_inner)
+        .current
+        .insert(id.to_string(), sanitize(name));
 }
 
 /// Registers all current names, and drops those that were not registered since the previous
 /// refresh. Periodic calls bound the table's size.
 pub fn refresh(names: Vec<(String, String)>) {
-    let names = names.into_iter().map(|(id, name)| (id, sanitize(&name))).collect();
+    let names = names
+        .into_iter()
+        .map(|(id, name)| (id, sanitize(&name)))
+        .collect();
     let mut table = NAMES.write().unwrap_or_else(PoisonError::into_inner);
     table.previous = std::mem::replace(&mut table.current, names);
 }
@@ -49,10 +59,17 @@ pub fn annotate_text(line: &str) -> String {
 
 /// Adds the member `names`, which maps ids to names, to a line that holds one JSON object.
 pub fn annotate_json(line: &str) -> String {
-    let names: BTreeMap<&str, String> = words(line).filter_map(|(word, _)| Some((word, lookup(word)?))).collect();
-    let members: Vec<String> = names.iter().map(|(id, name)| format!(r#""{id}":"{name}""#)).collect();
+    let names: BTreeMap<&str, String> = words(line)
+        .filter_map(|(word, _)| Some((word, lookup(word)?)))
+        .collect();
+    let members: Vec<String> = names
+        .iter()
+        .map(|(id, name)| format!(r#""{id}":"{name}""#))
+        .collect();
     match line.rsplit_once('}') {
-        Some((object, end)) if !members.is_empty() => format!(r#"{object},"names":{{{}}}}}{end}"#, members.join(",")),
+        Some((object, end)) if !members.is_empty() => {
+            format!(r#"{object},"names":{{{}}}}}{end}"#, members.join(","))
+        }
         _ => line.to_owned(),
     }
 }
@@ -62,7 +79,11 @@ fn lookup(word: &str) -> Option<String> {
         return None;
     }
     let table = NAMES.read().unwrap_or_else(PoisonError::into_inner);
-    table.current.get(word).or_else(|| table.previous.get(word)).cloned()
+    table
+        .current
+        .get(word)
+        .or_else(|| table.previous.get(word))
+        .cloned()
 }
 
 /// Splits a line into words, each with the separator that follows it. A terminal's colour code is a
@@ -71,16 +92,28 @@ fn words(mut line: &str) -> impl Iterator<Item = (&str, &str)> {
     std::iter::from_fn(move || {
         let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_./".contains(c);
         let (word, rest) = line.split_at(line.find(is_separator).unwrap_or(line.len()));
-        let colour_code_len = rest.strip_prefix('\x1b').and_then(|code| Some(code.find('m')? + 2));
+        let colour_code_len = rest
+            .strip_prefix('\x1b')
+            .and_then(|code| Some(code.find('m')? + 2));
         let separator;
-        (separator, line) = rest.split_at(colour_code_len.or(rest.chars().next().map(char::len_utf8)).unwrap_or(0));
+        (separator, line) = rest.split_at(
+            colour_code_len
+                .or(rest.chars().next().map(char::len_utf8))
+                .unwrap_or(0),
+        );
         (!word.is_empty() || !separator.is_empty()).then_some((word, separator))
     })
 }
 
 /// Names come from other nodes. The result needs no escaping in text or in JSON.
 fn sanitize(name: &str) -> String {
-    let safe = |c: char| if c.is_alphanumeric() || "-_.:[]".contains(c) { c } else { '?' };
+    let safe = |c: char| {
+        if c.is_alphanumeric() || "-_.:[]".contains(c) {
+            c
+        } else {
+            '?'
+        }
+    };
     name.chars().take(MAX_NAME_CHARS).map(safe).collect()
 }
 
@@ -93,8 +126,14 @@ mod tests {
     fn ids_are_named_until_two_refreshes_omit_them() {
         let (id, unknown) = (NodeId::from_u128(1), NodeId::from_u128(2));
         insert(id, "web\"\n1");
-        assert_eq!(annotate_text(&format!("é node={id}, {unknown}\n")), format!("é node={id} (web??1), {unknown}\n"));
-        assert_eq!(annotate_text(&format!("=\x1b[0m{id}")), format!("=\x1b[0m{id} (web??1)"));
+        assert_eq!(
+            annotate_text(&format!("é node={id}, {unknown}\n")),
+            format!("é node={id} (web??1), {unknown}\n")
+        );
+        assert_eq!(
+            annotate_text(&format!("=\x1b[0m{id}")),
+            format!("=\x1b[0m{id} (web??1)")
+        );
         let compound = format!("change=1f-{id} container=web.1.{id} path=/nodes/{id}");
         assert_eq!(annotate_text(&compound), compound);
         assert_eq!(

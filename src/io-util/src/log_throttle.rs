@@ -16,8 +16,14 @@ impl LogThrottle {
 
     /// Counts one message and returns true if it may be logged. Allows 20 messages per 10 seconds.
     pub fn allow(&mut self, now: Instant) -> bool {
-        if self.window_start.is_none_or(|window_start| now >= window_start + Self::WINDOW) {
-            *self = Self { window_start: Some(now), count: 0 };
+        if self
+            .window_start
+            .is_none_or(|window_start| now >= window_start + Self::WINDOW)
+        {
+            *self = Self {
+                window_start: Some(now),
+                count: 0,
+            };
         }
         self.count += 1;
         self.count <= Self::MAX_PER_WINDOW
@@ -32,9 +38,16 @@ mod tests {
     fn log_throttle_limits_messages_per_window() {
         let mut throttle = LogThrottle::default();
         let start = Instant::now();
-        let count_allowed = |throttle: &mut LogThrottle, now| (0..100).filter(|_| throttle.allow(now)).count();
+        let count_allowed =
+            |throttle: &mut LogThrottle, now| (0..100).filter(|_| throttle.allow(now)).count();
         assert_eq!(count_allowed(&mut throttle, start), 20);
-        assert_eq!(count_allowed(&mut throttle, start + Duration::from_secs(9)), 0);
-        assert_eq!(count_allowed(&mut throttle, start + Duration::from_secs(10)), 20);
+        assert_eq!(
+            count_allowed(&mut throttle, start + Duration::from_secs(9)),
+            0
+        );
+        assert_eq!(
+            count_allowed(&mut throttle, start + Duration::from_secs(10)),
+            20
+        );
     }
 }

@@ -42,21 +42,35 @@ impl Grant {
     /// After a restart, all other candidates must wait for one grant duration, but that node need
     /// not. A voter whose last promise was to itself can lead again immediately, in a higher round,
     /// because its previous generation can no longer act. Single-voter clusters rely on this.
-    pub fn assumed_after_restart(durable: &DurableState, timing: Timing, now: MonoTime) -> Option<Self> {
-        (durable.promised != Term::ZERO)
-            .then_some(Self { ballot: durable.promised, expires: now + timing.grant_duration })
+    pub fn assumed_after_restart(
+        durable: &DurableState,
+        timing: Timing,
+        now: MonoTime,
+    ) -> Option<Self> {
+        (durable.promised != Term::ZERO).then_some(Self {
+            ballot: durable.promised,
+            expires: now + timing.grant_duration,
+        })
     }
 }
 
 impl Lease {
     /// Returns the expiry time of this voter's grant, if it is unexpired and not for `node`.
     pub(super) fn conflicting_grant_expiry(&self, node: NodeId, now: MonoTime) -> Option<MonoTime> {
-        self.grant.filter(|g| g.ballot.node != node && g.expires > now).map(|g| g.expires)
+        self.grant
+            .filter(|g| g.ballot.node != node && g.expires > now)
+            .map(|g| g.expires)
     }
 
     /// Promises `ballot` unless the ballot is too low, the candidate's voter set is outdated, or
     /// another node has an unexpired grant (R1).
-    pub(super) fn on_prepare(&mut self, from: NodeId, ballot: Term, voter_set: &VoterSet, now: MonoTime) {
+    pub(super) fn on_prepare(
+        &mut self,
+        from: NodeId,
+        ballot: Term,
+        voter_set: &VoterSet,
+        now: MonoTime,
+    ) {
         if !is_valid_ballot(from, ballot) || !is_valid_voter_set(voter_set) {
             return;
         }
@@ -66,8 +80,8 @@ impl Lease {
             self.send(from, LeaseMessage::StaleVoterSet { voter_set });
             return;
         }
-        let has_conflicting_grant =
-            self.conflicting_grant_expiry(from, now).is_some() && !is_injected(Bug::PromiseWhileGranted);
+        let has_conflicting_grant = self.conflicting_grant_expiry(from, now).is_some()
+            && !is_injected(Bug::PromiseWhileGranted);
         // An equal ballot is a retransmission after a lost response. It is safe to promise it
         // again.
         if ballot < self.durable.min_ballot() || has_conflicting_grant {
@@ -92,18 +106,41 @@ impl Lease {
     pub(super) fn on_renew(&mut self, from: NodeId, seq: u64, id: VoterSetId, now: MonoTime) {
         if self.durable.voter_set.id == id {
             let voter_set = self.durable.voter_set.clone();
-            let response = LeaseMessage::Renewed { round: id.term.round, seq };
+            let response = LeaseMessage::Renewed {
+                round: id.term.round,
+                seq,
+            };
             self.accept(from, id.term, voter_set, response, now);
         }
     }
 
-    pub(super) fn on_propose(&mut self, from: NodeId, ballot: Term, seq: u64, voter_set: VoterSet, now: MonoTime) {
-        self.accept(from, ballot, voter_set, LeaseMessage::Accepted { ballot, seq }, now);
+    pub(super) fn on_propose(
+        &mut self,
+        from: NodeId,
+        ballot: Term,
+        seq: u64,
+        voter_set: VoterSet,
+        now: MonoTime,
+    ) {
+        self.accept(
+            from,
+            ballot,
+            voter_set,
+            LeaseMessage::Accepted { ballot, seq },
+            now,
+        );
     }
 
     /// Accepts a proposal and starts a new grant, unless the ballot is too low or released, or the
     /// voter set is outdated (R2).
-    fn accept(&mut self, from: NodeId, ballot: Term, voter_set: VoterSet, response: LeaseMessage, now: MonoTime) {
+    fn accept(
+        &mut self,
+        from: NodeId,
+        ballot: Term,
+        voter_set: VoterSet,
+        response: LeaseMessage,
+        now: MonoTime,
+    ) {
         if !is_valid_ballot(from, ballot) || !is_valid_voter_set(&voter_set) {
             return;
         }
@@ -126,7 +163,10 @@ impl Lease {
         }
         changed |= ballot != self.durable.promised;
         self.durable.promised = ballot;
-        self.grant = Some(Grant { ballot, expires: now + self.timing.grant_duration });
+        self.grant = Some(Grant {
+            ballot,
+            expires: now + self.timing.grant_duration,
+        });
         if changed {
             self.save();
         }
@@ -165,7 +205,8 @@ impl Lease {
                 promised: self.durable.min_ballot(),
                 holder: active_grant.map(|g| g.ballot.node),
                 // Round up, because a retry that is a millisecond early would be refused again.
-                remaining_ms: u32::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX),
+                remaining_ms: u32::try_from(remaining.as_micros().div_ceil(1_000))
+                    .unwrap_or(u32::MAX),
             },
         );
     }

@@ -45,7 +45,14 @@ impl Lease {
             me: _,
             timing: _,
             reconfig_timeouts: _,
-            durable: DurableState { promised, voter_set, round_used, promise_floor, restored },
+            durable:
+                DurableState {
+                    promised,
+                    voter_set,
+                    round_used,
+                    promise_floor,
+                    restored,
+                },
             recovery,
             disk_unverified,
             grant,
@@ -64,17 +71,40 @@ impl Lease {
             changes_gated: _,
             removed,
             // The model has no workers.
-            members: Members { states, departed, workers: _ },
+            members:
+                Members {
+                    states,
+                    departed,
+                    workers: _,
+                },
             jitter_rng: _,
             outputs,
         } = self;
         debug_assert!(outputs.is_empty());
-        let clock = StepClock { now, step: u64::try_from(step.as_micros()).unwrap_or(u64::MAX).max(1) };
-        (promised, voter_set.id, &voter_set.voters, round_used, promise_floor, restored).hash(hasher);
+        let clock = StepClock {
+            now,
+            step: u64::try_from(step.as_micros()).unwrap_or(u64::MAX).max(1),
+        };
+        (
+            promised,
+            voter_set.id,
+            &voter_set.voters,
+            round_used,
+            promise_floor,
+            restored,
+        )
+            .hash(hasher);
         disk_unverified.hash(hasher);
-        recovery.as_ref().map(|recovery| fingerprint_recovery(recovery, clock, hasher)).is_some().hash(hasher);
+        recovery
+            .as_ref()
+            .map(|recovery| fingerprint_recovery(recovery, clock, hasher))
+            .is_some()
+            .hash(hasher);
         (released, highest_round, shutting_down, changes_allowed).hash(hasher);
-        grant.filter(|g| g.expires > now).map(|g| (g.ballot, clock.until(g.expires))).hash(hasher);
+        grant
+            .filter(|g| g.expires > now)
+            .map(|g| (g.ballot, clock.until(g.expires)))
+            .hash(hasher);
         campaign_at.map(|at| clock.until(at)).hash(hasher);
         // The age of a member's liveness affects only reconfiguration.
         let max_age = self
@@ -83,7 +113,12 @@ impl Lease {
             .max(self.reconfig_timeouts.admit_after)
             .max(self.reconfig_timeouts.bootstrap_admit_after);
         for (node, (state, since)) in states {
-            (node, *state as u8, changes_allowed.then(|| clock.since(*since, max_age))).hash(hasher);
+            (
+                node,
+                *state as u8,
+                changes_allowed.then(|| clock.since(*since, max_age)),
+            )
+                .hash(hasher);
         }
         (departed, removed).hash(hasher);
         match role {
@@ -111,15 +146,33 @@ impl Lease {
         } = leading;
         let lease_duration = self.timing.lease_duration;
         (2u8, ballot, seq, committed, promised_higher).hash(hasher);
-        (lease_end.map(|at| clock.until(at)), clock.until(*renew_at), resend_at.map(|at| clock.until(at))).hash(hasher);
-        for (seq, Proposal { started_at, accepted }) in proposals {
+        (
+            lease_end.map(|at| clock.until(at)),
+            clock.until(*renew_at),
+            resend_at.map(|at| clock.until(at)),
+        )
+            .hash(hasher);
+        for (
+            seq,
+            Proposal {
+                started_at,
+                accepted,
+            },
+        ) in proposals
+        {
             (seq, clock.since(*started_at, lease_duration), accepted).hash(hasher);
         }
         // The times of the last acceptances affect only reconfiguration and the choice of spares.
-        let has_spares = self.members.states.keys().any(|n| !self.durable.voter_set.voters.contains(n));
+        let has_spares = self
+            .members
+            .states
+            .keys()
+            .any(|n| !self.durable.voter_set.voters.contains(n));
         if self.changes_allowed || has_spares {
-            let replace_timeout =
-                self.reconfig_timeouts.replace_after.max(self.reconfig_timeouts.replace_unresponsive_after);
+            let replace_timeout = self
+                .reconfig_timeouts
+                .replace_after
+                .max(self.reconfig_timeouts.replace_unresponsive_after);
             let max_age = self.timing.grant_duration.max(replace_timeout);
             clock.since(*started_at, max_age).hash(hasher);
             clock.until(*no_change_before).hash(hasher);
@@ -137,7 +190,14 @@ impl Lease {
 }
 
 fn fingerprint_preparing(preparing: &Preparing, clock: StepClock, hasher: &mut impl Hasher) {
-    let Preparing { ballot, promised, sent_to_self, granted_until, attempts, resend_at } = preparing;
+    let Preparing {
+        ballot,
+        promised,
+        sent_to_self,
+        granted_until,
+        attempts,
+        resend_at,
+    } = preparing;
     (1u8, ballot, promised, sent_to_self, clock.until(*resend_at)).hash(hasher);
     // The backoff stops growing after the third attempt.
     (*attempts).min(3).hash(hasher);
@@ -150,8 +210,20 @@ fn fingerprint_preparing(preparing: &Preparing, clock: StepClock, hasher: &mut i
 }
 
 fn fingerprint_recovery(recovery: &Recovery, clock: StepClock, hasher: &mut impl Hasher) {
-    let Recovery { nonce, responses, old_grants_expire_at, trust_disk_at, next_query_at, attempts } = recovery;
-    (nonce, clock.until(*old_grants_expire_at), trust_disk_at.map(|at| clock.until(at)), clock.until(*next_query_at))
+    let Recovery {
+        nonce,
+        responses,
+        old_grants_expire_at,
+        trust_disk_at,
+        next_query_at,
+        attempts,
+    } = recovery;
+    (
+        nonce,
+        clock.until(*old_grants_expire_at),
+        trust_disk_at.map(|at| clock.until(at)),
+        clock.until(*next_query_at),
+    )
         .hash(hasher);
     // The backoff stops growing at this limit.
     (*attempts).min(MAX_BACKOFF_EXPONENT).hash(hasher);

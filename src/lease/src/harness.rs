@@ -42,10 +42,22 @@ pub struct Conditions {
 
 #[derive(Debug)]
 enum Event {
-    Wake { node: usize, generation: u32 },
-    Deliver { from: usize, to: usize, message: LeaseMessage },
-    WriteCompleted { node: usize, generation: u32 },
-    MembershipUpdate { node: usize },
+    Wake {
+        node: usize,
+        generation: u32,
+    },
+    Deliver {
+        from: usize,
+        to: usize,
+        message: LeaseMessage,
+    },
+    WriteCompleted {
+        node: usize,
+        generation: u32,
+    },
+    MembershipUpdate {
+        node: usize,
+    },
 }
 
 /// A simulated machine.
@@ -115,16 +127,24 @@ impl Checker {
             return;
         }
         if self.last_leader.is_some_and(|(_, term)| term >= new.1) {
-            self.fail(format!("term did not increase at {now}: {:?} then {new:?}", self.last_leader));
+            self.fail(format!(
+                "term did not increase at {now}: {:?} then {new:?}",
+                self.last_leader
+            ));
         }
         self.last_leader = Some(new);
         self.terms += 1;
     }
 
     fn check_stored(&mut self, voter_set: &VoterSet) {
-        let known = self.written.entry(voter_set.id).or_insert_with(|| voter_set.voters.clone());
+        let known = self
+            .written
+            .entry(voter_set.id)
+            .or_insert_with(|| voter_set.voters.clone());
         if *known != voter_set.voters {
-            self.violation.get_or_insert(format!("two voter sets share one id: {voter_set:?} and {known:?}"));
+            self.violation.get_or_insert(format!(
+                "two voter sets share one id: {voter_set:?} and {known:?}"
+            ));
         }
     }
 
@@ -133,8 +153,12 @@ impl Checker {
             if voter_set.id <= last.id {
                 let message = format!("voter set {:?} committed after {:?}", voter_set.id, last.id);
                 self.violation.get_or_insert(message);
-            } else if voter_set.id.epoch == last.id.epoch && !majorities_intersect(&last.voters, &voter_set.voters) {
-                let message = format!("majorities of successive voter sets may not intersect: {last:?} {voter_set:?}");
+            } else if voter_set.id.epoch == last.id.epoch
+                && !majorities_intersect(&last.voters, &voter_set.voters)
+            {
+                let message = format!(
+                    "majorities of successive voter sets may not intersect: {last:?} {voter_set:?}"
+                );
                 self.violation.get_or_insert(message);
             }
         }
@@ -185,7 +209,11 @@ impl World {
     pub fn new(seed: u64, size: usize, voters: usize) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let initial_voters = VoterSet {
-            id: VoterSetId { epoch: 0, term: Term::ZERO, version: 0 },
+            id: VoterSetId {
+                epoch: 0,
+                term: Term::ZERO,
+                version: 0,
+            },
             voters: (0..voters).map(node_id).collect(),
         };
         let nodes = (0..size).map(|index| Node {
@@ -235,7 +263,8 @@ impl World {
 
     fn schedule(&mut self, time: u64, event: Event) {
         self.next_event_id += 1;
-        self.events.insert((time.max(self.now), self.next_event_id), event);
+        self.events
+            .insert((time.max(self.now), self.next_event_id), event);
     }
 
     // Fault injection.
@@ -251,7 +280,14 @@ impl World {
         let is_first_start = node.generation == 0;
         node.generation += 1;
         (node.booted_at, node.booted_local) = (now, offset);
-        let lease = Lease::new(node.id, timing, node.disk.clone(), is_first_start, seed, MonoTime(offset));
+        let lease = Lease::new(
+            node.id,
+            timing,
+            node.disk.clone(),
+            is_first_start,
+            seed,
+            MonoTime(offset),
+        );
         node.lease = Some(lease.with_reconfig_timeouts(reconfig_timeouts));
         self.update_membership(index);
         self.schedule_membership_updates();
@@ -261,7 +297,8 @@ impl World {
     pub fn crash(&mut self, index: usize) {
         let write_lost = self.chance(50);
         let node = &mut self.nodes[index];
-        if let (true, false, Some(Output::Persist(durable))) = (node.writing, write_lost, node.pending_outputs.front())
+        if let (true, false, Some(Output::Persist(durable))) =
+            (node.writing, write_lost, node.pending_outputs.front())
         {
             node.disk = durable.clone();
         }
@@ -344,10 +381,18 @@ impl World {
                 || (self.nodes[other].lease.is_some()
                     && !self.blocked_links.contains(&(index, other))
                     && !self.blocked_links.contains(&(other, index)));
-            let mut state = if reachable { Liveness::Alive } else { Liveness::Down };
+            let mut state = if reachable {
+                Liveness::Alive
+            } else {
+                Liveness::Down
+            };
             if misreports && other != index && self.chance(40) {
-                state =
-                    [Liveness::Alive, Liveness::Suspect, Liveness::Away, Liveness::Down][self.rng.random_range(0..4)];
+                state = [
+                    Liveness::Alive,
+                    Liveness::Suspect,
+                    Liveness::Away,
+                    Liveness::Down,
+                ][self.rng.random_range(0..4)];
             }
             if !self.nodes[other].removed {
                 live.insert(node_id(other), state);
@@ -361,7 +406,11 @@ impl World {
     /// Drains the node's outputs, sends the messages that wait for no write, and schedules the
     /// node's next deadline.
     fn process_outputs(&mut self, index: usize) {
-        while let Some(output) = self.nodes[index].lease.as_mut().and_then(Lease::poll_output) {
+        while let Some(output) = self.nodes[index]
+            .lease
+            .as_mut()
+            .and_then(Lease::poll_output)
+        {
             match output {
                 Output::Acquired(_) | Output::Lost(_) => {}
                 Output::VoterSetCommitted(voter_set) => {
@@ -370,13 +419,19 @@ impl World {
                 }
                 Output::Persist(durable) => {
                     self.checker.check_stored(&durable.voter_set);
-                    self.nodes[index].pending_outputs.push_back(Output::Persist(durable));
+                    self.nodes[index]
+                        .pending_outputs
+                        .push_back(Output::Persist(durable));
                 }
                 Output::Send { to, message } => {
-                    if is_injected(Bug::AckBeforeFsync) || self.nodes[index].pending_outputs.is_empty() {
+                    if is_injected(Bug::AckBeforeFsync)
+                        || self.nodes[index].pending_outputs.is_empty()
+                    {
                         self.transmit(index, to, message);
                     } else {
-                        self.nodes[index].pending_outputs.push_back(Output::Send { to, message });
+                        self.nodes[index]
+                            .pending_outputs
+                            .push_back(Output::Send { to, message });
                     }
                 }
             }
@@ -391,7 +446,9 @@ impl World {
         for to in 0..self.nodes.len() {
             if to != from && self.chance(50) {
                 let at = self.now + self.rng.random_range(MS..3 * SECOND);
-                let message = LeaseMessage::StaleVoterSet { voter_set: voter_set.clone() };
+                let message = LeaseMessage::StaleVoterSet {
+                    voter_set: voter_set.clone(),
+                };
                 self.schedule(at, Event::Deliver { from, to, message });
             }
         }
@@ -406,7 +463,13 @@ impl World {
                     let (generation, slow) = (node.generation, self.conditions.slow_disk_percent);
                     let max_latency = if self.chance(slow) { SECOND } else { 8 * MS };
                     let latency = self.rng.random_range(MS..max_latency);
-                    self.schedule(self.now + latency, Event::WriteCompleted { node: index, generation });
+                    self.schedule(
+                        self.now + latency,
+                        Event::WriteCompleted {
+                            node: index,
+                            generation,
+                        },
+                    );
                     return;
                 }
                 Some(Output::Send { .. }) => {
@@ -425,27 +488,54 @@ impl World {
             self.schedule(self.now, Event::Deliver { from, to, message });
             return;
         }
-        let Conditions { loss_percent, duplicate_percent, slow_percent, max_delay_us, .. } = self.conditions;
+        let Conditions {
+            loss_percent,
+            duplicate_percent,
+            slow_percent,
+            max_delay_us,
+            ..
+        } = self.conditions;
         if self.blocked_links.contains(&(from, to)) || self.chance(loss_percent) {
             return;
         }
         let copies = if self.chance(duplicate_percent) { 2 } else { 1 };
         for _ in 0..copies {
             let slow = self.chance(slow_percent);
-            let latency =
-                if slow { self.rng.random_range(0..max_delay_us.max(1)) } else { self.rng.random_range(200..5 * MS) };
-            self.schedule(self.now + latency, Event::Deliver { from, to, message: message.clone() });
+            let latency = if slow {
+                self.rng.random_range(0..max_delay_us.max(1))
+            } else {
+                self.rng.random_range(200..5 * MS)
+            };
+            self.schedule(
+                self.now + latency,
+                Event::Deliver {
+                    from,
+                    to,
+                    message: message.clone(),
+                },
+            );
         }
     }
 
     fn schedule_wake(&mut self, index: usize) {
         let node = &mut self.nodes[index];
-        let Some(deadline) = node.lease.as_ref().and_then(Lease::deadline) else { return };
+        let Some(deadline) = node.lease.as_ref().and_then(Lease::deadline) else {
+            return;
+        };
         let at = node.true_time(deadline).max(self.now);
-        if node.wake_at.is_none_or(|planned| at < planned || planned < self.now) {
+        if node
+            .wake_at
+            .is_none_or(|planned| at < planned || planned < self.now)
+        {
             node.wake_at = Some(at);
             let generation = node.generation;
-            self.schedule(at, Event::Wake { node: index, generation });
+            self.schedule(
+                at,
+                Event::Wake {
+                    node: index,
+                    generation,
+                },
+            );
         }
     }
 
@@ -465,7 +555,9 @@ impl World {
             if done(self) {
                 return true;
             }
-            let Some((&(at, order), _)) = self.events.first_key_value() else { break };
+            let Some((&(at, order), _)) = self.events.first_key_value() else {
+                break;
+            };
             if at > end {
                 break;
             }
@@ -486,7 +578,9 @@ impl World {
 
     fn dispatch(&mut self, event: Event) {
         let index = match &event {
-            Event::Wake { node, .. } | Event::WriteCompleted { node, .. } | Event::MembershipUpdate { node } => *node,
+            Event::Wake { node, .. }
+            | Event::WriteCompleted { node, .. }
+            | Event::MembershipUpdate { node } => *node,
             Event::Deliver { to, .. } => *to,
         };
         if self.nodes[index].paused_until > self.now {
@@ -500,12 +594,16 @@ impl World {
                 let from = node_id(from);
                 self.call(to, |lease, now| lease.handle(from, message, now));
             }
-            Event::WriteCompleted { node: index, generation } => {
+            Event::WriteCompleted {
+                node: index,
+                generation,
+            } => {
                 let node = &mut self.nodes[index];
                 if node.generation == generation && node.writing {
                     node.writing = false;
                     if let Some(Output::Persist(durable)) = node.pending_outputs.pop_front() {
-                        node.snapshots.push(std::mem::replace(&mut node.disk, durable));
+                        node.snapshots
+                            .push(std::mem::replace(&mut node.disk, durable));
                     }
                     self.flush_pending_outputs(index);
                 }
@@ -522,7 +620,12 @@ impl World {
         }
         node.wake_at = None;
         let local = node.local_time(now);
-        if node.lease.as_ref().and_then(Lease::deadline).is_some_and(|at| at <= local) {
+        if node
+            .lease
+            .as_ref()
+            .and_then(Lease::deadline)
+            .is_some_and(|at| at <= local)
+        {
             self.call(index, Lease::handle_deadline);
         } else {
             self.schedule_wake(index);
@@ -539,12 +642,20 @@ impl World {
     /// Returns the indices in the last committed voter set.
     pub fn voters(&self) -> BTreeSet<usize> {
         let last = self.checker.committed.last();
-        last.map(|set| set.voters.iter().map(|n| n.as_u128() as usize - 1).collect()).unwrap_or_default()
+        last.map(|set| {
+            set.voters
+                .iter()
+                .map(|n| n.as_u128() as usize - 1)
+                .collect()
+        })
+        .unwrap_or_default()
     }
 
     /// Returns the indices of the running nodes.
     pub fn running_nodes(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|i| self.nodes[*i].lease.is_some()).collect()
+        (0..self.nodes.len())
+            .filter(|i| self.nodes[*i].lease.is_some())
+            .collect()
     }
 
     /// Panics if an invariant was violated.

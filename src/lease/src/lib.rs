@@ -74,11 +74,28 @@ pub struct Timing {
 impl Timing {
     fn clamped(self) -> Self {
         let grant_duration = self.grant_duration.max(Duration::from_millis(10));
-        let lease_duration = self.lease_duration.min(grant_duration * 94 / 100).max(Duration::from_millis(6));
-        let renew_interval = self.renew_interval.clamp(Duration::from_millis(1), lease_duration / 2);
-        let lease_duration = if is_injected(Bug::ActsAfterLeaseExpiry) { grant_duration * 2 } else { lease_duration };
-        let lease_duration = if is_injected(Bug::NoDriftMargin) { grant_duration } else { lease_duration };
-        Self { grant_duration, lease_duration, renew_interval }
+        let lease_duration = self
+            .lease_duration
+            .min(grant_duration * 94 / 100)
+            .max(Duration::from_millis(6));
+        let renew_interval = self
+            .renew_interval
+            .clamp(Duration::from_millis(1), lease_duration / 2);
+        let lease_duration = if is_injected(Bug::ActsAfterLeaseExpiry) {
+            grant_duration * 2
+        } else {
+            lease_duration
+        };
+        let lease_duration = if is_injected(Bug::NoDriftMargin) {
+            grant_duration
+        } else {
+            lease_duration
+        };
+        Self {
+            grant_duration,
+            lease_duration,
+            renew_interval,
+        }
     }
 
     /// Returns how long before the end of its lease the leader stops acting. This gives its last
@@ -147,7 +164,13 @@ pub struct DurableState {
 impl DurableState {
     /// Returns the state of a node that has never voted.
     pub fn new(voter_set: VoterSet) -> Self {
-        Self { promised: Term::ZERO, voter_set, round_used: 0, promise_floor: Term::ZERO, restored: false }
+        Self {
+            promised: Term::ZERO,
+            voter_set,
+            round_used: 0,
+            promise_floor: Term::ZERO,
+            restored: false,
+        }
     }
 
     /// Returns the lowest ballot that this voter may promise or accept.
@@ -183,7 +206,11 @@ struct JitterRng(Option<ChaCha8Rng>);
 
 impl Clone for JitterRng {
     fn clone(&self) -> Self {
-        Self(self.0.as_ref().map(|rng| ChaCha8Rng::deserialize_state(&rng.serialize_state())))
+        Self(
+            self.0
+                .as_ref()
+                .map(|rng| ChaCha8Rng::deserialize_state(&rng.serialize_state())),
+        )
     }
 }
 
@@ -247,7 +274,14 @@ impl Lease {
     ) -> Self {
         let timing = timing.clamped();
         let drops_promise = is_injected(Bug::ForgottenPromise) && !is_first_start;
-        let durable = if drops_promise { DurableState { promised: Term::ZERO, ..durable } } else { durable };
+        let durable = if drops_promise {
+            DurableState {
+                promised: Term::ZERO,
+                ..durable
+            }
+        } else {
+            durable
+        };
         let grant = if is_first_start || is_injected(Bug::NoBootWait) {
             None
         } else {
@@ -257,7 +291,10 @@ impl Lease {
             me,
             timing,
             reconfig_timeouts: ReconfigTimeouts::default(),
-            highest_round: durable.round_used.max(durable.min_ballot().round).max(durable.voter_set.id.term.round),
+            highest_round: durable
+                .round_used
+                .max(durable.min_ballot().round)
+                .max(durable.voter_set.id.term.round),
             durable,
             recovery: None,
             disk_unverified: false,
@@ -337,14 +374,19 @@ impl Lease {
             return Some((self.me, term));
         }
         // Recovery may leave a placeholder grant to `NO_NODE`, which does not identify a leader.
-        let names_leader =
-            |g: &Grant| g.expires > now && g.ballot.node != self.me && g.ballot.node != recovery::NO_NODE;
+        let names_leader = |g: &Grant| {
+            g.expires > now && g.ballot.node != self.me && g.ballot.node != recovery::NO_NODE
+        };
         let by_grant = self.grant.filter(names_leader).map(|g| g.ballot);
-        let by_hint = self.leader_hint.filter(|(_, until)| *until > now).map(|(term, _)| term);
+        let by_hint = self
+            .leader_hint
+            .filter(|(_, until)| *until > now)
+            .map(|(term, _)| term);
         // A non-voter receives no renewals, so it reports the author of the latest voter set.
         let author = self.durable.voter_set.id.term;
         let by_record =
-            (!self.is_voter() && author != Term::ZERO && self.members.may_be_up(author.node)).then_some(author);
+            (!self.is_voter() && author != Term::ZERO && self.members.may_be_up(author.node))
+                .then_some(author);
         let term = by_grant.or(by_hint).or(by_record)?;
         (term.node != self.me).then_some((term.node, term))
     }
@@ -361,7 +403,9 @@ impl Lease {
 
     /// Returns the ballot and expiry time of this voter's grant, if it is unexpired.
     pub fn granted(&self, now: MonoTime) -> Option<(Term, MonoTime)> {
-        self.grant.filter(|g| g.expires > now).map(|g| (g.ballot, g.expires))
+        self.grant
+            .filter(|g| g.expires > now)
+            .map(|g| (g.ballot, g.expires))
     }
 
     /// Returns this node's own ballot while it is a candidate or the leader.
@@ -391,9 +435,10 @@ impl Lease {
     pub fn deadline(&self) -> Option<MonoTime> {
         match &self.role {
             _ if self.is_worker() => None,
-            _ if self.recovery.is_some() => {
-                self.recovery.as_ref().map(|recovery| recovery.deadline(!self.durable.restored))
-            }
+            _ if self.recovery.is_some() => self
+                .recovery
+                .as_ref()
+                .map(|recovery| recovery.deadline(!self.durable.restored)),
             Role::Follower => self.campaign_at,
             Role::Preparing(preparing) => Some(preparing.resend_at),
             Role::Leading(leading) => Some(leading.deadline(self.timing)),
@@ -413,29 +458,73 @@ impl Lease {
         self.step_down_if_expired(now);
         match message {
             _ if self.is_worker() => {}
-            LeaseMessage::Prepare { ballot: Term { round, .. }, .. }
-            | LeaseMessage::Propose { ballot: Term { round, .. }, .. }
+            LeaseMessage::Prepare {
+                ballot: Term { round, .. },
+                ..
+            }
+            | LeaseMessage::Propose {
+                ballot: Term { round, .. },
+                ..
+            }
             | LeaseMessage::Renew { round, .. }
                 if self.recovery.is_some() =>
             {
                 self.observe_round(round);
             }
-            LeaseMessage::Prepare { ballot, voter_set } => self.on_prepare(from, ballot, &voter_set, now),
-            LeaseMessage::Propose { ballot, seq, voter_set } => self.on_propose(from, ballot, seq, voter_set, now),
-            LeaseMessage::Renew { round, seq, epoch, version } => {
-                let id = VoterSetId { epoch, term: Term { round, node: from }, version };
+            LeaseMessage::Prepare { ballot, voter_set } => {
+                self.on_prepare(from, ballot, &voter_set, now)
+            }
+            LeaseMessage::Propose {
+                ballot,
+                seq,
+                voter_set,
+            } => self.on_propose(from, ballot, seq, voter_set, now),
+            LeaseMessage::Renew {
+                round,
+                seq,
+                epoch,
+                version,
+            } => {
+                let id = VoterSetId {
+                    epoch,
+                    term: Term { round, node: from },
+                    version,
+                };
                 self.on_renew(from, seq, id, now);
             }
-            LeaseMessage::Renewed { round, seq } => self.on_accepted(from, Term { round, node: self.me }, seq, now),
+            LeaseMessage::Renewed { round, seq } => self.on_accepted(
+                from,
+                Term {
+                    round,
+                    node: self.me,
+                },
+                seq,
+                now,
+            ),
             LeaseMessage::Release { ballot } => self.on_release(from, ballot, now),
             LeaseMessage::Promise { ballot } => self.on_promise(from, ballot, now),
             LeaseMessage::Accepted { ballot, seq } => self.on_accepted(from, ballot, seq, now),
-            LeaseMessage::Rejected { promised, holder, remaining_ms } => {
-                self.on_rejected(from, promised, holder, Duration::from_millis(remaining_ms.into()), now);
+            LeaseMessage::Rejected {
+                promised,
+                holder,
+                remaining_ms,
+            } => {
+                self.on_rejected(
+                    from,
+                    promised,
+                    holder,
+                    Duration::from_millis(remaining_ms.into()),
+                    now,
+                );
             }
             LeaseMessage::StaleVoterSet { voter_set } => self.learn_voter_set(voter_set, now),
             LeaseMessage::RecoveryRequest { nonce } => self.on_recovery_request(from, nonce),
-            LeaseMessage::RecoveryResponse { nonce, promised, voter_set, state } => {
+            LeaseMessage::RecoveryResponse {
+                nonce,
+                promised,
+                voter_set,
+                state,
+            } => {
                 self.on_recovery_response(from, nonce, promised, voter_set, state, now);
             }
         }
@@ -487,14 +576,30 @@ impl Lease {
 
     /// Sets the liveness of all members that have not been removed, including this node.
     pub fn set_members(&mut self, live: &BTreeMap<NodeId, Liveness>, now: MonoTime) {
-        let departed: Vec<_> = self.members.all().filter(|n| !live.contains_key(n)).map(|n| (n, None)).collect();
-        self.update_members(live.iter().map(|(node, state)| (*node, Some(*state))).chain(departed), now);
+        let departed: Vec<_> = self
+            .members
+            .all()
+            .filter(|n| !live.contains_key(n))
+            .map(|n| (n, None))
+            .collect();
+        self.update_members(
+            live.iter()
+                .map(|(node, state)| (*node, Some(*state)))
+                .chain(departed),
+            now,
+        );
     }
 
     /// Updates the liveness of new or changed members. `None` stands for a node that is no longer a
     /// member.
-    pub fn update_members(&mut self, changes: impl IntoIterator<Item = (NodeId, Option<Liveness>)>, now: MonoTime) {
-        changes.into_iter().for_each(|(node, state)| self.members.update(node, state, now));
+    pub fn update_members(
+        &mut self,
+        changes: impl IntoIterator<Item = (NodeId, Option<Liveness>)>,
+        now: MonoTime,
+    ) {
+        changes
+            .into_iter()
+            .for_each(|(node, state)| self.members.update(node, state, now));
         self.try_finish_recovery(now);
         self.reconfigure(now);
     }
@@ -585,13 +690,26 @@ impl Lease {
         self.recovery = None;
         self.durable.restored = false;
         self.shutting_down = false;
-        let other_voters = voters.into_iter().filter(|n| *n != self.me).take(MAX_FORCED_VOTERS - 1);
+        let other_voters = voters
+            .into_iter()
+            .filter(|n| *n != self.me)
+            .take(MAX_FORCED_VOTERS - 1);
         let voters: BTreeSet<NodeId> = other_voters.chain([self.me]).collect();
-        let round = self.highest_round.saturating_add(FORCED_RECOVERY_ROUND_GAP).min(MAX_ROUND);
+        let round = self
+            .highest_round
+            .saturating_add(FORCED_RECOVERY_ROUND_GAP)
+            .min(MAX_ROUND);
         self.highest_round = round;
         self.durable.round_used = round;
         let epoch = self.durable.voter_set.id.epoch.saturating_add(1);
-        let id = VoterSetId { epoch, term: Term { round, node: self.me }, version: 0 };
+        let id = VoterSetId {
+            epoch,
+            term: Term {
+                round,
+                node: self.me,
+            },
+            version: 0,
+        };
         self.durable.voter_set = VoterSet { id, voters };
         self.save();
         self.failed_campaigns = 0;
@@ -605,11 +723,23 @@ impl Lease {
     /// partition keeps renewing until it learns of the removal. The operator who removes it accepts
     /// that risk, as with [`Lease::force_recover`].
     pub fn replace_removed_voters(&mut self, now: MonoTime) {
-        let removed_voter = self.durable.voter_set.voters.iter().find(|n| **n != self.me).copied();
+        let removed_voter = self
+            .durable
+            .voter_set
+            .voters
+            .iter()
+            .find(|n| **n != self.me)
+            .copied();
         self.force_recover(BTreeSet::from([self.me]), now);
         if let Some(node) = removed_voter {
-            let ballot = Term { round: self.durable.promised.round, node };
-            self.grant = Some(Grant { ballot, expires: now + self.timing.grant_duration });
+            let ballot = Term {
+                round: self.durable.promised.round,
+                node,
+            };
+            self.grant = Some(Grant {
+                ballot,
+                expires: now + self.timing.grant_duration,
+            });
             self.schedule_campaign(now);
         }
     }
@@ -618,7 +748,8 @@ impl Lease {
 
     /// Queues a write of the durable state ahead of later sends.
     fn save(&mut self) {
-        self.outputs.push_back(Output::Persist(self.durable.clone()));
+        self.outputs
+            .push_back(Output::Persist(self.durable.clone()));
     }
 
     fn send(&mut self, to: NodeId, message: LeaseMessage) {
@@ -640,18 +771,33 @@ impl Lease {
 
     /// Returns all voters except this node.
     fn other_voters(&self) -> Vec<NodeId> {
-        self.durable.voter_set.voters.iter().copied().filter(|n| *n != self.me).collect()
+        self.durable
+            .voter_set
+            .voters
+            .iter()
+            .copied()
+            .filter(|n| *n != self.me)
+            .collect()
     }
 
     /// Returns `wait`, or zero in the model checker. Use it for delays that only reduce traffic or
     /// collisions between candidates. No invariant may depend on them.
     fn optional_delay(&self, wait: Duration) -> Duration {
-        if self.jitter_rng.0.is_some() { wait } else { Duration::ZERO }
+        if self.jitter_rng.0.is_some() {
+            wait
+        } else {
+            Duration::ZERO
+        }
     }
 
     fn jitter(&mut self, up_to: Duration) -> Duration {
         let micros = u64::try_from(up_to.as_micros()).unwrap_or(u64::MAX);
-        Duration::from_micros(self.jitter_rng.0.as_mut().map_or(0, |rng| rng.random_range(0..=micros)))
+        Duration::from_micros(
+            self.jitter_rng
+                .0
+                .as_mut()
+                .map_or(0, |rng| rng.random_range(0..=micros)),
+        )
     }
 }
 

@@ -104,7 +104,8 @@ pub(super) struct PendingChange {
 impl Leading {
     /// Returns true if the lease is held at `now` with more than the safety margin left.
     pub fn holds_lease(&self, now: MonoTime, timing: Timing) -> bool {
-        self.lease_end.is_some_and(|lease_end| now + timing.safety_margin() < lease_end)
+        self.lease_end
+            .is_some_and(|lease_end| now + timing.safety_margin() < lease_end)
     }
 
     /// Returns when this node steps down unless a proposal succeeds.
@@ -112,7 +113,10 @@ impl Leading {
     /// That is the end of the lease minus the safety margin. A proposer that has not acquired the
     /// lease yet gets one lease duration to do so.
     pub fn expires_at(&self, timing: Timing) -> MonoTime {
-        self.lease_end.map_or(self.started_at + timing.lease_duration, |lease_end| lease_end - timing.safety_margin())
+        self.lease_end
+            .map_or(self.started_at + timing.lease_duration, |lease_end| {
+                lease_end - timing.safety_margin()
+            })
     }
 
     /// Returns the time of the next renewal, resend or expiry, whichever is first.
@@ -158,7 +162,11 @@ impl Lease {
         }
         let earliest = self.conflicting_grant_expiry(self.me, from).unwrap_or(from);
         let delay = self.candidate_delay();
-        let handicap = if from < self.resigned_until { self.timing.grant_duration * 2 } else { Duration::ZERO };
+        let handicap = if from < self.resigned_until {
+            self.timing.grant_duration * 2
+        } else {
+            Duration::ZERO
+        };
         self.campaign_at = Some(earliest + delay + handicap);
     }
 
@@ -171,10 +179,17 @@ impl Lease {
             return Duration::ZERO;
         }
         let before_me = |n: &&NodeId| **n < self.me && self.members.may_be_up(**n);
-        let rank = self.durable.voter_set.voters.iter().filter(before_me).count();
+        let rank = self
+            .durable
+            .voter_set
+            .voters
+            .iter()
+            .filter(before_me)
+            .count();
         let stagger = self.timing.candidate_stagger();
         let rank = u32::try_from(rank).unwrap_or(u32::MAX).min(8);
-        self.optional_delay(stagger * rank) + self.jitter(stagger * (1 << self.failed_campaigns.min(4)))
+        self.optional_delay(stagger * rank)
+            + self.jitter(stagger * (1 << self.failed_campaigns.min(4)))
     }
 
     /// Abandons this node's campaign or lease and becomes a follower.
@@ -229,7 +244,9 @@ impl Lease {
             Role::Follower => self.schedule_campaign(now),
             Role::Preparing(preparing) => {
                 preparing.granted_until.clear();
-                preparing.resend_at = preparing.resend_at.min(now + self.timing.candidate_stagger());
+                preparing.resend_at = preparing
+                    .resend_at
+                    .min(now + self.timing.candidate_stagger());
             }
             Role::Leading(leading) => {
                 leading.last_accepted.remove(&by);
@@ -254,7 +271,10 @@ impl Lease {
         self.observe_round(round);
         self.durable.round_used = round;
         self.role = Role::Preparing(Preparing {
-            ballot: Term { round, node: self.me },
+            ballot: Term {
+                round,
+                node: self.me,
+            },
             promised: BTreeSet::new(),
             sent_to_self: false,
             granted_until: BTreeMap::new(),
@@ -272,12 +292,17 @@ impl Lease {
         let resend_interval = self.optional_delay(self.timing.resend_interval());
         let jitter = self.jitter(self.timing.candidate_stagger());
         let others = self.other_voters();
-        let Role::Preparing(preparing) = &mut self.role else { return };
+        let Role::Preparing(preparing) = &mut self.role else {
+            return;
+        };
         preparing.resend_at = now + resend_interval * (1 << preparing.attempts.min(3)) + jitter;
         preparing.attempts = preparing.attempts.saturating_add(1);
         preparing.granted_until.retain(|_, until| *until > now);
         let ballot = preparing.ballot;
-        let mut to: Vec<NodeId> = others.into_iter().filter(|n| !preparing.promised.contains(n)).collect();
+        let mut to: Vec<NodeId> = others
+            .into_iter()
+            .filter(|n| !preparing.promised.contains(n))
+            .collect();
         if preparing.sent_to_self && !preparing.promised.contains(&self.me) {
             to.push(self.me);
         }
@@ -300,11 +325,15 @@ impl Lease {
 
     fn count_promises(&mut self, now: MonoTime) {
         let voter_set = &self.durable.voter_set;
-        let Role::Preparing(preparing) = &mut self.role else { return };
+        let Role::Preparing(preparing) = &mut self.role else {
+            return;
+        };
         if voter_set.is_majority(&preparing.promised) {
             let ballot = preparing.ballot;
             self.propose_first(ballot, now);
-        } else if !preparing.sent_to_self && voter_set.is_majority(preparing.promised.iter().chain([&self.me])) {
+        } else if !preparing.sent_to_self
+            && voter_set.is_majority(preparing.promised.iter().chain([&self.me]))
+        {
             preparing.sent_to_self = true;
             let (to, ballot) = (self.me, preparing.ballot);
             let voter_set = voter_set.clone();
@@ -317,8 +346,16 @@ impl Lease {
     /// It carries the voter set with a new id that contains this term. Committing that id first
     /// prevents an earlier leader's uncommitted change from taking effect later.
     fn propose_first(&mut self, ballot: Term, now: MonoTime) {
-        let id = VoterSetId { epoch: self.durable.voter_set.id.epoch, term: ballot, version: 0 };
-        let id = if is_injected(Bug::ReusesVoterSetId) { self.durable.voter_set.id } else { id };
+        let id = VoterSetId {
+            epoch: self.durable.voter_set.id.epoch,
+            term: ballot,
+            version: 0,
+        };
+        let id = if is_injected(Bug::ReusesVoterSetId) {
+            self.durable.voter_set.id
+        } else {
+            id
+        };
         self.durable.voter_set.id = id;
         self.save();
         self.role = Role::Leading(Box::new(Leading {
@@ -393,12 +430,18 @@ impl Lease {
     /// Returns the earliest time at which a majority can promise, based on the grants reported in
     /// refusals. Voters that have not refused are assumed to be available now.
     fn majority_available_at(&self, now: MonoTime) -> MonoTime {
-        let Role::Preparing(preparing) = &self.role else { return now };
+        let Role::Preparing(preparing) = &self.role else {
+            return now;
+        };
         let voter_set = &self.durable.voter_set;
         let available_at = |n: &NodeId| preparing.granted_until.get(n).copied().unwrap_or(now);
-        let mut available_times: Vec<MonoTime> = voter_set.voters.iter().map(available_at).collect();
+        let mut available_times: Vec<MonoTime> =
+            voter_set.voters.iter().map(available_at).collect();
         available_times.sort_unstable();
-        available_times.get(voter_set.majority() - 1).copied().unwrap_or(now)
+        available_times
+            .get(voter_set.majority() - 1)
+            .copied()
+            .unwrap_or(now)
     }
 }
 
@@ -413,7 +456,9 @@ impl Lease {
 
     /// Handles a deadline of the leader: renews the lease or resends the latest proposal.
     pub(super) fn handle_leader_deadline(&mut self, now: MonoTime) {
-        let Role::Leading(leading) = &self.role else { return };
+        let Role::Leading(leading) = &self.role else {
+            return;
+        };
         if leading.renew_at <= now {
             if self.needs_higher_ballot(now) {
                 self.revert_pending_change();
@@ -436,20 +481,34 @@ impl Lease {
     /// again. The leader wins it immediately, because the other voters' grants block every other
     /// candidate.
     fn needs_higher_ballot(&self, now: MonoTime) -> bool {
-        let Role::Leading(leading) = &self.role else { return false };
-        let term_is_established = now >= leading.started_at + self.optional_delay(self.timing.grant_duration);
-        (term_is_established && !leading.promised_higher.is_empty()) || leading.is_preempted(&self.durable.voter_set)
+        let Role::Leading(leading) = &self.role else {
+            return false;
+        };
+        let term_is_established =
+            now >= leading.started_at + self.optional_delay(self.timing.grant_duration);
+        (term_is_established && !leading.promised_higher.is_empty())
+            || leading.is_preempted(&self.durable.voter_set)
     }
 
     /// Sends a new proposal with the same ballot and the next sequence number (R4). The lease that
     /// it can win is measured from `now`.
     pub(super) fn propose(&mut self, now: MonoTime) {
-        let (renew, resend) =
-            (self.optional_delay(self.timing.renew_interval), self.optional_delay(self.timing.resend_interval()));
+        let (renew, resend) = (
+            self.optional_delay(self.timing.renew_interval),
+            self.optional_delay(self.timing.resend_interval()),
+        );
         let is_sole_voter = self.durable.voter_set.voters.len() == 1;
-        let Some(leading) = self.leading() else { return };
+        let Some(leading) = self.leading() else {
+            return;
+        };
         leading.seq += 1;
-        leading.proposals.insert(leading.seq, Proposal { started_at: now, accepted: BTreeSet::new() });
+        leading.proposals.insert(
+            leading.seq,
+            Proposal {
+                started_at: now,
+                accepted: BTreeSet::new(),
+            },
+        );
         while leading.proposals.len() > MAX_PROPOSALS_IN_FLIGHT {
             leading.proposals.pop_first();
         }
@@ -465,17 +524,35 @@ impl Lease {
     /// Returns true if `voter` should receive a compact renewal, which omits the committed voter
     /// set. The model checker never uses the compact form, because it would only add states.
     fn uses_compact_renewal(&self, voter: NodeId) -> bool {
-        let Role::Leading(leading) = &self.role else { return false };
+        let Role::Leading(leading) = &self.role else {
+            return false;
+        };
         let id = self.durable.voter_set.id;
         let is_committed = leading.committed == Some(id) && id.term == leading.ballot;
         voter != self.me && is_committed && self.jitter_rng.0.is_some()
     }
 
     fn send_renewal(&mut self, to: Vec<NodeId>) {
-        let VoterSetId { epoch, term: Term { round, .. }, version } = self.durable.voter_set.id;
-        let Some(leading) = self.leading() else { return };
+        let VoterSetId {
+            epoch,
+            term: Term { round, .. },
+            version,
+        } = self.durable.voter_set.id;
+        let Some(leading) = self.leading() else {
+            return;
+        };
         let seq = leading.seq;
-        to.into_iter().for_each(|to| self.send(to, LeaseMessage::Renew { round, seq, epoch, version }));
+        to.into_iter().for_each(|to| {
+            self.send(
+                to,
+                LeaseMessage::Renew {
+                    round,
+                    seq,
+                    epoch,
+                    version,
+                },
+            )
+        });
     }
 
     /// Resends the latest proposal in full to the voters that have not accepted it. Its lease is
@@ -483,7 +560,9 @@ impl Lease {
     fn resend_proposal(&mut self, now: MonoTime) {
         let resend = self.optional_delay(self.timing.resend_interval());
         let voters = self.durable.voter_set.voters.clone();
-        let Some(leading) = self.leading() else { return };
+        let Some(leading) = self.leading() else {
+            return;
+        };
         let Some((_, proposal)) = leading.proposals.last_key_value() else {
             leading.resend_at = None;
             return;
@@ -494,17 +573,28 @@ impl Lease {
     }
 
     fn send_proposal(&mut self, to: Vec<NodeId>) {
-        let Some((ballot, seq)) = self.leading().map(|l| (l.ballot, l.seq)) else { return };
+        let Some((ballot, seq)) = self.leading().map(|l| (l.ballot, l.seq)) else {
+            return;
+        };
         for to in to {
             let voter_set = self.durable.voter_set.clone();
-            self.send(to, LeaseMessage::Propose { ballot, seq, voter_set });
+            self.send(
+                to,
+                LeaseMessage::Propose {
+                    ballot,
+                    seq,
+                    voter_set,
+                },
+            );
         }
     }
 
     pub(super) fn on_accepted(&mut self, from: NodeId, ballot: Term, seq: u64, now: MonoTime) {
         let (lease_duration, margin) = (self.timing.lease_duration, self.timing.safety_margin());
         let voter_set = self.durable.voter_set.clone();
-        let Some(leading) = self.leading() else { return };
+        let Some(leading) = self.leading() else {
+            return;
+        };
         if leading.ballot != ballot || seq > leading.seq {
             return;
         }
@@ -523,7 +613,9 @@ impl Lease {
     }
 
     fn on_proposal_accepted(&mut self, lease_end: MonoTime, voter_set: &VoterSet) {
-        let Some(leading) = self.leading() else { return };
+        let Some(leading) = self.leading() else {
+            return;
+        };
         let ballot = leading.ballot;
         let first = leading.lease_end.is_none();
         leading.lease_end = leading.lease_end.max(Some(lease_end));
@@ -537,7 +629,8 @@ impl Lease {
             self.outputs.push_back(Output::Acquired(ballot));
         }
         if newly_committed {
-            self.outputs.push_back(Output::VoterSetCommitted(voter_set.clone()));
+            self.outputs
+                .push_back(Output::VoterSetCommitted(voter_set.clone()));
         }
     }
 }
@@ -545,8 +638,15 @@ impl Lease {
 // Changing the voter set (R6). A change is persisted locally and proposed immediately. It is
 // committed when a majority of the new set accepts it.
 impl Lease {
-    pub(super) fn change_voter_set(&mut self, voters: BTreeSet<NodeId>, change: PendingChange, now: MonoTime) {
-        let Some(leading) = self.leading() else { return };
+    pub(super) fn change_voter_set(
+        &mut self,
+        voters: BTreeSet<NodeId>,
+        change: PendingChange,
+        now: MonoTime,
+    ) {
+        let Some(leading) = self.leading() else {
+            return;
+        };
         leading.clear_proposals();
         leading.change = Some(change);
         self.store_next_voter_set(voters);
@@ -556,8 +656,14 @@ impl Lease {
     /// Reverts an uncommitted change at the end of a term, so that the next campaign counts votes
     /// against the last committed voters.
     pub(super) fn revert_pending_change(&mut self) {
-        let Role::Leading(leading) = &self.role else { return };
-        if let Some(previous) = leading.change.as_ref().and_then(|change| change.previous.clone()) {
+        let Role::Leading(leading) = &self.role else {
+            return;
+        };
+        if let Some(previous) = leading
+            .change
+            .as_ref()
+            .and_then(|change| change.previous.clone())
+        {
             self.store_next_voter_set(previous);
         }
     }

@@ -47,7 +47,11 @@ impl Members {
     /// Records the liveness of one member, which may be new, or its departure.
     pub fn update(&mut self, node: NodeId, state: Option<Liveness>, now: MonoTime) {
         let state = state.filter(|_| !self.workers.contains(&node));
-        let Some(state) = state else { return self.departed.extend(self.states.remove(&node).map(|_| node)) };
+        let Some(state) = state else {
+            return self
+                .departed
+                .extend(self.states.remove(&node).map(|_| node));
+        };
         self.departed.remove(&node);
         let entry = self.states.entry(node).or_insert((state, now));
         if entry.0 != state {
@@ -57,7 +61,11 @@ impl Members {
 
     /// Returns true unless `node` is known to be down, stopped or a worker.
     pub fn may_be_up(&self, node: NodeId) -> bool {
-        !self.workers.contains(&node) && !matches!(self.states.get(&node), Some((Liveness::Down | Liveness::Away, _)))
+        !self.workers.contains(&node)
+            && !matches!(
+                self.states.get(&node),
+                Some((Liveness::Down | Liveness::Away, _))
+            )
     }
 
     /// Returns the ids of all members, regardless of liveness.
@@ -75,7 +83,9 @@ impl Members {
     }
 
     fn has_been(&self, node: NodeId, state: Liveness, at_least: Duration, now: MonoTime) -> bool {
-        self.states.get(&node).is_some_and(|(current, since)| *current == state && now.since(*since) >= at_least)
+        self.states
+            .get(&node)
+            .is_some_and(|(current, since)| *current == state && now.since(*since) >= at_least)
     }
 }
 
@@ -113,12 +123,22 @@ struct ReconfigPlanner<'a> {
 impl ReconfigPlanner<'_> {
     /// Returns the time since `node` last accepted a proposal, or since the start of this term.
     fn silence(&self, node: NodeId) -> Duration {
-        self.now.since(self.leading.last_accepted.get(&node).copied().unwrap_or(self.leading.started_at))
+        self.now.since(
+            self.leading
+                .last_accepted
+                .get(&node)
+                .copied()
+                .unwrap_or(self.leading.started_at),
+        )
     }
 
     fn is_responsive(&self, node: NodeId) -> bool {
         node == self.me
-            || self.leading.last_accepted.get(&node).is_some_and(|at| self.now.since(*at) <= self.responsive_window)
+            || self
+                .leading
+                .last_accepted
+                .get(&node)
+                .is_some_and(|at| self.now.since(*at) <= self.responsive_window)
     }
 
     fn is_voter(&self, node: NodeId) -> bool {
@@ -127,7 +147,11 @@ impl ReconfigPlanner<'_> {
 
     fn other_voters(&self) -> impl Iterator<Item = NodeId> {
         let me = self.me;
-        self.voter_set.voters.iter().copied().filter(move |n| *n != me)
+        self.voter_set
+            .voters
+            .iter()
+            .copied()
+            .filter(move |n| *n != me)
     }
 
     /// Returns true if `node` was removed from the cluster or demoted. Removal is either observed, or
@@ -136,8 +160,11 @@ impl ReconfigPlanner<'_> {
         if self.members.workers.contains(&node) {
             return true;
         }
-        let is_presumed = !self.members.contains(node) && self.silence(node) >= self.timeouts.replace_after;
-        self.members.departed.contains(&node) || self.removed.contains(&node) || (is_presumed && !self.is_minimal())
+        let is_presumed =
+            !self.members.contains(node) && self.silence(node) >= self.timeouts.replace_after;
+        self.members.departed.contains(&node)
+            || self.removed.contains(&node)
+            || (is_presumed && !self.is_minimal())
     }
 
     /// Returns true if the set would no longer tolerate a failure if it lost a voter.
@@ -160,8 +187,16 @@ impl ReconfigPlanner<'_> {
     /// Returns the cluster size that determines the number of voters. It includes nodes that are
     /// suspect, briefly stopped or only recently down.
     fn stable_cluster_size(&self) -> usize {
-        let unknown_voters = self.other_voters().filter(|n| !self.members.contains(*n) && !self.is_removed(*n)).count();
-        self.members.states.keys().filter(|n| !self.is_dead(**n)).count() + unknown_voters
+        let unknown_voters = self
+            .other_voters()
+            .filter(|n| !self.members.contains(*n) && !self.is_removed(*n))
+            .count();
+        self.members
+            .states
+            .keys()
+            .filter(|n| !self.is_dead(**n))
+            .count()
+            + unknown_voters
     }
 
     /// Returns the desired number of voters. Failures never reduce it below three, because a single
@@ -169,41 +204,75 @@ impl ReconfigPlanner<'_> {
     /// quorum.
     fn target(&self) -> usize {
         let is_fault_tolerant = self.voter_set.voters.len() >= MIN_FAULT_TOLERANT_VOTERS;
-        target_size(self.stable_cluster_size()).max(if is_fault_tolerant { MIN_FAULT_TOLERANT_VOTERS } else { 1 })
+        target_size(self.stable_cluster_size()).max(if is_fault_tolerant {
+            MIN_FAULT_TOLERANT_VOTERS
+        } else {
+            1
+        })
     }
 
     /// Returns how long a node must have been alive before it is tried as a voter.
     fn admit_after(&self) -> Duration {
-        let ReconfigTimeouts { admit_after, bootstrap_admit_after, .. } = self.timeouts;
-        if self.voter_set.voters.len() < MIN_FAULT_TOLERANT_VOTERS { bootstrap_admit_after } else { admit_after }
+        let ReconfigTimeouts {
+            admit_after,
+            bootstrap_admit_after,
+            ..
+        } = self.timeouts;
+        if self.voter_set.voters.len() < MIN_FAULT_TOLERANT_VOTERS {
+            bootstrap_admit_after
+        } else {
+            admit_after
+        }
     }
 
     /// Returns the next time at which a live non-voter becomes old enough to be tried.
     fn next_admission_time(&self) -> Option<MonoTime> {
-        let alive =
-            self.members.states.iter().filter(|(n, (state, _))| *state == Liveness::Alive && !self.is_voter(**n));
-        alive.map(|(_, (_, since))| *since + self.admit_after()).filter(|at| *at > self.now).min()
+        let alive = self
+            .members
+            .states
+            .iter()
+            .filter(|(n, (state, _))| *state == Liveness::Alive && !self.is_voter(**n));
+        alive
+            .map(|(_, (_, since))| *since + self.admit_after())
+            .filter(|at| *at > self.now)
+            .min()
     }
 
     /// Returns the non-voters that have been alive for long enough to be tried as voters.
     fn spares(&self) -> Vec<NodeId> {
-        let alive = |n: &NodeId| self.members.has_been(*n, Liveness::Alive, self.admit_after(), self.now);
-        self.members.states.keys().copied().filter(|n| !self.is_voter(*n) && alive(n)).collect()
+        let alive = |n: &NodeId| {
+            self.members
+                .has_been(*n, Liveness::Alive, self.admit_after(), self.now)
+        };
+        self.members
+            .states
+            .keys()
+            .copied()
+            .filter(|n| !self.is_voter(*n) && alive(n))
+            .collect()
     }
 
     /// Returns the spares that recently accepted a trial proposal. This proves that their disk
     /// works and that the network works in both directions.
     fn verified_spares(&self) -> Vec<NodeId> {
-        self.spares().into_iter().filter(|n| self.is_responsive(*n)).collect()
+        self.spares()
+            .into_iter()
+            .filter(|n| self.is_responsive(*n))
+            .collect()
     }
 
     /// Returns true if spares should be tried. This starts as soon as a voter is down, so that a
     /// replacement is ready when it is needed.
     fn needs_spares(&self) -> bool {
-        let may_have_failed =
-            |n| self.members.has_been(n, Liveness::Down, Duration::ZERO, self.now) && !self.is_responsive(n);
+        let may_have_failed = |n| {
+            self.members
+                .has_been(n, Liveness::Down, Duration::ZERO, self.now)
+                && !self.is_responsive(n)
+        };
         self.voter_set.voters.len() < self.target()
-            || self.other_voters().any(|n| self.is_removed(n) || may_have_failed(n) || self.is_silent_too_long(n))
+            || self
+                .other_voters()
+                .any(|n| self.is_removed(n) || may_have_failed(n) || self.is_silent_too_long(n))
     }
 
     /// Returns true if a majority of the voter set that results from `step` is responsive.
@@ -223,7 +292,10 @@ impl ReconfigPlanner<'_> {
             return None;
         }
         // A removed node can never vote again, so there is no reason to wait for its replacement.
-        let removal = self.other_voters().find(|n| self.is_removed(*n)).map(Step::Remove);
+        let removal = self
+            .other_voters()
+            .find(|n| self.is_removed(*n))
+            .map(Step::Remove);
         let step = removal
             .or_else(|| self.grow_to_odd_size())
             .or_else(|| self.replace_failed_voter())
@@ -236,7 +308,11 @@ impl ReconfigPlanner<'_> {
     fn grow_to_odd_size(&self) -> Option<Step> {
         let size = self.voter_set.voters.len();
         let should_grow = size.is_multiple_of(2) && size < self.target();
-        if should_grow { self.verified_spares().first().copied().map(Step::Add) } else { None }
+        if should_grow {
+            self.verified_spares().first().copied().map(Step::Add)
+        } else {
+            None
+        }
     }
 
     fn failed_voter(&self) -> Option<NodeId> {
@@ -261,7 +337,11 @@ impl ReconfigPlanner<'_> {
             let verified = self.verified_spares();
             // An odd-sized set needs two more voters. Adding only one would reduce availability.
             let required = if size.is_multiple_of(2) { 1 } else { 2 };
-            return if verified.len() >= required { verified.first().copied().map(Step::Add) } else { None };
+            return if verified.len() >= required {
+                verified.first().copied().map(Step::Add)
+            } else {
+                None
+            };
         }
         if size > target {
             return self.voter_to_remove().map(Step::Remove);
@@ -272,14 +352,20 @@ impl ReconfigPlanner<'_> {
     /// Returns the other voter that is best to remove: an unresponsive one, else one that is not
     /// alive, else the one with the highest id.
     fn voter_to_remove(&self) -> Option<NodeId> {
-        let alive = |n: NodeId| self.members.has_been(n, Liveness::Alive, Duration::ZERO, self.now);
-        self.other_voters().min_by_key(|n| (self.is_responsive(*n), alive(*n), std::cmp::Reverse(*n)))
+        let alive = |n: NodeId| {
+            self.members
+                .has_been(n, Liveness::Alive, Duration::ZERO, self.now)
+        };
+        self.other_voters()
+            .min_by_key(|n| (self.is_responsive(*n), alive(*n), std::cmp::Reverse(*n)))
     }
 }
 
 impl Lease {
     fn reconfig_planner(&self, now: MonoTime) -> Option<ReconfigPlanner<'_>> {
-        let Role::Leading(leading) = &self.role else { return None };
+        let Role::Leading(leading) = &self.role else {
+            return None;
+        };
         Some(ReconfigPlanner {
             me: self.me,
             voter_set: &self.durable.voter_set,
@@ -297,14 +383,29 @@ impl Lease {
     /// Only a node that accepts is added as a voter. Adding an unresponsive node could lose the
     /// quorum.
     pub(super) fn spares_to_try(&self, now: MonoTime) -> Vec<NodeId> {
-        let Some(planner) = self.reconfig_planner(now).filter(ReconfigPlanner::needs_spares) else { return Vec::new() };
+        let Some(planner) = self
+            .reconfig_planner(now)
+            .filter(ReconfigPlanner::needs_spares)
+        else {
+            return Vec::new();
+        };
         let mut spares = planner.spares();
-        let (responsive, silent): (Vec<_>, Vec<_>) = spares.drain(..).partition(|n| planner.is_responsive(*n));
+        let (responsive, silent): (Vec<_>, Vec<_>) =
+            spares.drain(..).partition(|n| planner.is_responsive(*n));
         // Rotate through the silent spares. Keep including responsive ones so that they stay
         // verified.
         let offset = planner.leading.proposal_count() * SPARES_PER_ROUND % silent.len().max(1);
-        let rotating = silent.iter().cycle().skip(offset).take(silent.len().min(SPARES_PER_ROUND)).copied();
-        responsive.into_iter().take(SPARES_PER_ROUND).chain(rotating).collect()
+        let rotating = silent
+            .iter()
+            .cycle()
+            .skip(offset)
+            .take(silent.len().min(SPARES_PER_ROUND))
+            .copied();
+        responsive
+            .into_iter()
+            .take(SPARES_PER_ROUND)
+            .chain(rotating)
+            .collect()
     }
 
     /// Starts the next reconfiguration step, or reverts one that was not committed in time. Returns
@@ -314,13 +415,17 @@ impl Lease {
         if self.held_term(now).is_none() {
             return false;
         }
-        let Role::Leading(leading) = &self.role else { return false };
+        let Role::Leading(leading) = &self.role else {
+            return false;
+        };
         if let Some(change) = &leading.change {
             if is_injected(Bug::OverlappingVoterChanges) {
                 return self.start_next_step(now);
             }
             let timed_out = now >= change.since + commit_timeout;
-            let Some(previous) = change.previous.clone().filter(|_| timed_out) else { return false };
+            let Some(previous) = change.previous.clone().filter(|_| timed_out) else {
+                return false;
+            };
             self.revert_step(previous, now);
             return true;
         }
@@ -340,9 +445,9 @@ impl Lease {
     /// Moves the next renewal forward to the moment at which a new spare becomes eligible. Applies
     /// only while there are fewer than three voters.
     fn schedule_early_trial(&mut self, now: MonoTime) {
-        let growing = self
-            .reconfig_planner(now)
-            .filter(|planner| planner.voter_set.voters.len() < MIN_FAULT_TOLERANT_VOTERS && planner.needs_spares());
+        let growing = self.reconfig_planner(now).filter(|planner| {
+            planner.voter_set.voters.len() < MIN_FAULT_TOLERANT_VOTERS && planner.needs_spares()
+        });
         let at = growing.and_then(|planner| planner.next_admission_time());
         if let (Some(at), Some(leading)) = (at, self.leading()) {
             leading.renew_at = leading.renew_at.min(at);
@@ -350,7 +455,12 @@ impl Lease {
     }
 
     fn start_next_step(&mut self, now: MonoTime) -> bool {
-        let Some(step) = self.reconfig_planner(now).and_then(|planner| planner.next_step()) else { return false };
+        let Some(step) = self
+            .reconfig_planner(now)
+            .and_then(|planner| planner.next_step())
+        else {
+            return false;
+        };
         self.changes_allowed &= !self.changes_gated;
         let previous = self.durable.voter_set.voters.clone();
         let mut voters: BTreeSet<NodeId> = previous.clone();
@@ -359,14 +469,24 @@ impl Lease {
             Step::Remove(node) => voters.remove(&node),
         };
         if is_injected(Bug::SingleStepVoterSwap) && matches!(step, Step::Add(_)) {
-            let failed_voter = self.reconfig_planner(now).and_then(|planner| planner.failed_voter());
+            let failed_voter = self
+                .reconfig_planner(now)
+                .and_then(|planner| planner.failed_voter());
             failed_voter.inspect(|failed_voter| _ = voters.remove(failed_voter));
         }
         debug_assert!(
-            is_injected(Bug::SingleStepVoterSwap) || invariants::majorities_intersect(&previous, &voters),
+            is_injected(Bug::SingleStepVoterSwap)
+                || invariants::majorities_intersect(&previous, &voters),
             "{previous:?} {voters:?}"
         );
-        self.change_voter_set(voters, PendingChange { since: now, previous: Some(previous) }, now);
+        self.change_voter_set(
+            voters,
+            PendingChange {
+                since: now,
+                previous: Some(previous),
+            },
+            now,
+        );
         true
     }
 
@@ -375,6 +495,13 @@ impl Lease {
         if let Some(leading) = self.leading() {
             leading.no_change_before = now + pause;
         }
-        self.change_voter_set(previous, PendingChange { since: now, previous: None }, now);
+        self.change_voter_set(
+            previous,
+            PendingChange {
+                since: now,
+                previous: None,
+            },
+            now,
+        );
     }
 }

@@ -78,12 +78,18 @@ impl Recovery {
     }
 
     fn highest_promise(&self) -> Term {
-        self.responses.values().map(|response| response.promised).max().unwrap_or(Term::ZERO)
+        self.responses
+            .values()
+            .map(|response| response.promised)
+            .max()
+            .unwrap_or(Term::ZERO)
     }
 
     /// Returns the time of the next query or, if earlier and allowed, of the disk fallback.
     pub fn deadline(&self, may_trust_disk: bool) -> MonoTime {
-        self.trust_disk_at.filter(|_| may_trust_disk).map_or(self.next_query_at, |at| at.min(self.next_query_at))
+        self.trust_disk_at
+            .filter(|_| may_trust_disk)
+            .map_or(self.next_query_at, |at| at.min(self.next_query_at))
     }
 }
 
@@ -151,31 +157,52 @@ impl Lease {
         }
         let resend_interval = self.optional_delay(self.timing.resend_interval());
         let peers = self.recovery_peers();
-        let Some(recovery) = &mut self.recovery else { return };
+        let Some(recovery) = &mut self.recovery else {
+            return;
+        };
         if recovery.next_query_at > now {
             return;
         }
-        recovery.next_query_at = now + resend_interval * (1 << recovery.attempts.min(MAX_BACKOFF_EXPONENT));
+        recovery.next_query_at =
+            now + resend_interval * (1 << recovery.attempts.min(MAX_BACKOFF_EXPONENT));
         recovery.attempts += 1;
         let nonce = recovery.nonce;
-        let needs_query =
-            |n: &NodeId| recovery.responses.get(n).is_none_or(|response| response.state != RecoveryState::Recovered);
+        let needs_query = |n: &NodeId| {
+            recovery
+                .responses
+                .get(n)
+                .is_none_or(|response| response.state != RecoveryState::Recovered)
+        };
         for to in peers.into_iter().filter(needs_query) {
-            self.outputs.push_back(Output::Send { to, message: LeaseMessage::RecoveryRequest { nonce } });
+            self.outputs.push_back(Output::Send {
+                to,
+                message: LeaseMessage::RecoveryRequest { nonce },
+            });
         }
     }
 
     /// Responds to a recovery query. The response is queued behind pending writes, so it reports
     /// only durable state.
     pub(super) fn on_recovery_request(&mut self, from: NodeId, nonce: u64) {
-        let promised = self.durable.min_ballot().max(self.role.ballot().unwrap_or(Term::ZERO));
+        let promised = self
+            .durable
+            .min_ballot()
+            .max(self.role.ballot().unwrap_or(Term::ZERO));
         let voter_set = self.durable.voter_set.clone();
         let state = match (&self.recovery, self.durable.restored) {
             (None, _) => RecoveryState::Recovered,
             (Some(_), false) => RecoveryState::Recovering,
             (Some(_), true) => RecoveryState::Restored,
         };
-        self.send(from, LeaseMessage::RecoveryResponse { nonce, promised, voter_set, state });
+        self.send(
+            from,
+            LeaseMessage::RecoveryResponse {
+                nonce,
+                promised,
+                voter_set,
+                state,
+            },
+        );
     }
 
     pub(super) fn on_recovery_response(
@@ -187,8 +214,20 @@ impl Lease {
         state: RecoveryState,
         now: MonoTime,
     ) {
-        let Some(recovery) = self.recovery.as_mut().filter(|recovery| recovery.nonce == nonce) else { return };
-        recovery.responses.insert(from, RecoveryResponse { promised: promised.max(voter_set.id.term), state });
+        let Some(recovery) = self
+            .recovery
+            .as_mut()
+            .filter(|recovery| recovery.nonce == nonce)
+        else {
+            return;
+        };
+        recovery.responses.insert(
+            from,
+            RecoveryResponse {
+                promised: promised.max(voter_set.id.term),
+                state,
+            },
+        );
         self.observe_round(promised.round);
         if voter_set.id > self.durable.voter_set.id && is_valid_voter_set(&voter_set) {
             self.adopt(voter_set);
@@ -209,25 +248,47 @@ impl Lease {
         // There is no node to query until the voter set is known and, for a small set, the members.
         let voters = self.durable.voter_set.voters.len();
         let peers_are_known = voters > 2 || (voters > 0 && self.members.are_known());
-        let peers = if peers_are_known { self.recovery_peers() } else { BTreeSet::new() };
-        let Some(recovery) = &mut self.recovery else { return };
+        let peers = if peers_are_known {
+            self.recovery_peers()
+        } else {
+            BTreeSet::new()
+        };
+        let Some(recovery) = &mut self.recovery else {
+            return;
+        };
         let voters = &self.durable.voter_set.voters;
-        let witnesses = recovery.responses.iter().filter(|(_, response)| response.state != RecoveryState::Restored);
-        let has_majority = self.durable.voter_set.is_majority(witnesses.map(|(node, _)| node).chain([&self.me]));
-        recovery.trust_disk_at =
-            has_majority.then(|| recovery.trust_disk_at.unwrap_or(now + self.timing.grant_duration));
+        let witnesses = recovery
+            .responses
+            .iter()
+            .filter(|(_, response)| response.state != RecoveryState::Restored);
+        let has_majority = self
+            .durable
+            .voter_set
+            .is_majority(witnesses.map(|(node, _)| node).chain([&self.me]));
+        recovery.trust_disk_at = has_majority.then(|| {
+            recovery
+                .trust_disk_at
+                .unwrap_or(now + self.timing.grant_duration)
+        });
         let recovered_count = voters
             .iter()
-            .filter(|n| recovery.responses.get(n).is_some_and(|response| response.state == RecoveryState::Recovered))
+            .filter(|n| {
+                recovery
+                    .responses
+                    .get(n)
+                    .is_some_and(|response| response.state == RecoveryState::Recovered)
+            })
             .count();
         let all_responded = peers.iter().all(|n| recovery.responses.contains_key(n));
         let confirmed_by_peers = (peers_are_known && all_responded)
             || (voters.len() > 2 && recovered_count >= required_responses(voters.len()));
-        let disk_fallback_due = !self.durable.restored && recovery.trust_disk_at.is_some_and(|at| at <= now);
+        let disk_fallback_due =
+            !self.durable.restored && recovery.trust_disk_at.is_some_and(|at| at <= now);
         if !confirmed_by_peers && !disk_fallback_due {
             return;
         }
-        let (highest_promise, old_grants_expire_at) = (recovery.highest_promise(), recovery.old_grants_expire_at);
+        let (highest_promise, old_grants_expire_at) =
+            (recovery.highest_promise(), recovery.old_grants_expire_at);
         self.disk_unverified = !confirmed_by_peers;
         self.recovery = None;
         let missed_promise = highest_promise > self.durable.promised;
@@ -239,7 +300,10 @@ impl Lease {
         }
         if missed_promise || restored {
             self.grant = Some(Grant {
-                ballot: Term { round: highest_promise.round, node: NO_NODE },
+                ballot: Term {
+                    round: highest_promise.round,
+                    node: NO_NODE,
+                },
                 expires: old_grants_expire_at,
             });
         }
@@ -253,7 +317,9 @@ mod tests {
 
     #[test]
     fn required_responses_intersect_every_possible_majority() {
-        let required: Vec<(usize, usize)> = (1..=6).map(|voters| (voters, required_responses(voters))).collect();
+        let required: Vec<(usize, usize)> = (1..=6)
+            .map(|voters| (voters, required_responses(voters)))
+            .collect();
         assert_eq!(required, [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4)]);
     }
 }

@@ -55,7 +55,12 @@ fn inject_fault(world: &mut World) {
 /// Restarts a random node from an older snapshot of its disk, and notifies it shortly afterwards.
 fn inject_disk_restore(world: &mut World) {
     // Recovery cannot repair a sole voter, because no other node has its promises.
-    if world.checker.committed.last().is_none_or(|set| set.voters.len() < 3) {
+    if world
+        .checker
+        .committed
+        .last()
+        .is_none_or(|set| set.voters.len() < 3)
+    {
         return;
     }
     let victim = world.rng.random_range(0..world.nodes.len());
@@ -64,10 +69,18 @@ fn inject_disk_restore(world: &mut World) {
     world.run(duration);
     // Operators must start a restored node only while the other voters are reachable and recovered.
     world.heal();
-    (0..world.nodes.len()).filter(|node| *node != victim).for_each(|node| world.start(node));
-    let is_recovered =
-        |world: &World, node: usize| world.nodes[node].lease.as_ref().is_some_and(|lease| !lease.is_recovering());
-    world.run_until(10 * SECOND, |w| (0..w.nodes.len()).all(|node| node == victim || is_recovered(w, node)));
+    (0..world.nodes.len())
+        .filter(|node| *node != victim)
+        .for_each(|node| world.start(node));
+    let is_recovered = |world: &World, node: usize| {
+        world.nodes[node]
+            .lease
+            .as_ref()
+            .is_some_and(|lease| !lease.is_recovering())
+    };
+    world.run_until(10 * SECOND, |w| {
+        (0..w.nodes.len()).all(|node| node == victim || is_recovered(w, node))
+    });
     world.start(victim);
     let duration = world.rng.random_range(MS..2 * SECOND);
     world.run(duration);
@@ -116,7 +129,11 @@ fn run_fault_scenario(seed: u64, restore_disks: bool) -> Result<RunStats, String
     world.conditions = Conditions::default();
     world.unreliable_membership = false;
     for node in world.running_nodes() {
-        if world.nodes[node].lease.as_ref().is_some_and(|l| l.shutting_down) {
+        if world.nodes[node]
+            .lease
+            .as_ref()
+            .is_some_and(|l| l.shutting_down)
+        {
             world.crash(node);
         }
     }
@@ -136,8 +153,15 @@ fn run_fault_scenario(seed: u64, restore_disks: bool) -> Result<RunStats, String
         (None, leader) if leader != expected_leader => {
             format!("leader changed without faults: {expected_leader:?}, then {leader:?}")
         }
-        (None, _) if world.voters().len() != expected => format!("{size} nodes, voters {:?}", world.voters()),
-        _ => return Ok(RunStats { terms: world.checker.terms, waited }),
+        (None, _) if world.voters().len() != expected => {
+            format!("{size} nodes, voters {:?}", world.voters())
+        }
+        _ => {
+            return Ok(RunStats {
+                terms: world.checker.terms,
+                waited,
+            });
+        }
     };
     Err(failure)
 }
@@ -170,7 +194,10 @@ fn run_with_restarting_bridge(seed: u64) -> Result<RunStats, String> {
             return Err(violation);
         }
     }
-    Ok(RunStats { terms: world.checker.terms, waited: 0 })
+    Ok(RunStats {
+        terms: world.checker.terms,
+        waited: 0,
+    })
 }
 
 #[test]
@@ -198,7 +225,12 @@ fn restored_voter_does_not_help_another_voter_trust_its_disk() {
     world.start(4);
     world.call(4, Lease::on_disk_restored);
     world.start(3);
-    let is_recovering = |world: &World| world.nodes[3].lease.as_ref().is_some_and(Lease::is_recovering);
+    let is_recovering = |world: &World| {
+        world.nodes[3]
+            .lease
+            .as_ref()
+            .is_some_and(Lease::is_recovering)
+    };
     assert!(!world.run_until(20 * SECOND, |w| !is_recovering(w)));
     world.start(2);
     assert!(world.run_until(20 * SECOND, |w| !is_recovering(w) && w.leader().is_some()));
@@ -229,7 +261,10 @@ fn check_fault_seeds(seeds: std::ops::Range<u64>) {
         terms += u64::from(stats.terms);
         longest = longest.max(stats.waited);
     }
-    assert!(terms > runs * 5 / 2, "too few elections for a meaningful test: {terms}");
+    assert!(
+        terms > runs * 5 / 2,
+        "too few elections for a meaningful test: {terms}"
+    );
     // After the last fault, a pause may last six seconds and a grant three.
     assert!(longest < 10 * SECOND, "waited {longest} us for a leader");
 }
@@ -238,7 +273,8 @@ fn check_fault_seeds(seeds: std::ops::Range<u64>) {
 fn restarting_bridge_voter_never_causes_two_leaders() {
     let mut terms = 0;
     for seed in 0..200 {
-        let stats = run_with_restarting_bridge(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let stats =
+            run_with_restarting_bridge(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         terms += stats.terms;
     }
     assert!(terms > 1_000, "{terms}");
@@ -250,7 +286,11 @@ fn same_seed_gives_same_run() {
         let mut world = World::all_up(11, 5, 3);
         world.conditions.loss_percent = 20;
         world.run(30 * SECOND);
-        (world.checker.last_leader, world.checker.committed, world.rng.random::<u64>())
+        (
+            world.checker.last_leader,
+            world.checker.committed,
+            world.rng.random::<u64>(),
+        )
     });
     let second_outcome = outcomes[1].clone();
     assert_eq!(outcomes[0], second_outcome);
@@ -268,12 +308,17 @@ fn first_violation(run: fn(u64) -> Result<RunStats, String>, bug: Bug, seeds: u6
 
 #[test]
 fn promising_during_grant_causes_two_leaders() {
-    assert!(first_violation(run_with_restarting_bridge, Bug::PromiseWhileGranted, 100).contains("two leaders"));
+    assert!(
+        first_violation(run_with_restarting_bridge, Bug::PromiseWhileGranted, 100)
+            .contains("two leaders")
+    );
 }
 
 #[test]
 fn skipping_boot_wait_causes_two_leaders() {
-    assert!(first_violation(run_with_restarting_bridge, Bug::NoBootWait, 100).contains("two leaders"));
+    assert!(
+        first_violation(run_with_restarting_bridge, Bug::NoBootWait, 100).contains("two leaders")
+    );
 }
 
 #[test]
@@ -283,7 +328,10 @@ fn skipping_recovery_with_restored_disks_violates_invariant() {
 
 #[test]
 fn forgetting_promises_causes_two_leaders() {
-    assert!(first_violation(run_with_restarting_bridge, Bug::ForgottenPromise, 100).contains("two leaders"));
+    assert!(
+        first_violation(run_with_restarting_bridge, Bug::ForgottenPromise, 100)
+            .contains("two leaders")
+    );
 }
 
 #[test]
@@ -293,7 +341,9 @@ fn sending_before_fsync_violates_invariant() {
 
 #[test]
 fn acting_after_lease_expiry_causes_two_leaders() {
-    assert!(first_violation(run_with_faults, Bug::ActsAfterLeaseExpiry, 300).contains("two leaders"));
+    assert!(
+        first_violation(run_with_faults, Bug::ActsAfterLeaseExpiry, 300).contains("two leaders")
+    );
 }
 
 #[test]
@@ -303,17 +353,25 @@ fn accepting_old_voter_sets_violates_invariant() {
 
 #[test]
 fn overlapping_changes_cause_disjoint_majorities() {
-    assert!(first_violation(run_with_faults, Bug::OverlappingVoterChanges, 20).contains("may not intersect"));
+    assert!(
+        first_violation(run_with_faults, Bug::OverlappingVoterChanges, 20)
+            .contains("may not intersect")
+    );
 }
 
 #[test]
 fn swapping_voter_in_one_step_causes_disjoint_majorities() {
-    assert!(first_violation(run_with_faults, Bug::SingleStepVoterSwap, 300).contains("may not intersect"));
+    assert!(
+        first_violation(run_with_faults, Bug::SingleStepVoterSwap, 300)
+            .contains("may not intersect")
+    );
 }
 
 #[test]
 fn reusing_voter_set_id_commits_voter_set_twice() {
-    assert!(first_violation(run_with_faults, Bug::ReusesVoterSetId, 20).contains("committed after"));
+    assert!(
+        first_violation(run_with_faults, Bug::ReusesVoterSetId, 20).contains("committed after")
+    );
 }
 
 /// Tests R7: a candidate accepts another node's higher proposal, and then receives delayed promises
@@ -322,18 +380,53 @@ fn reusing_voter_set_id_commits_voter_set_twice() {
 /// Returns true if the candidate continues with its own ballot, which would revert its voter set.
 fn candidate_keeps_preempted_ballot() -> bool {
     let [me, other, third] = [1, 2, 3].map(NodeId::from_u128);
-    let id = VoterSetId { epoch: 0, term: Term::ZERO, version: 0 };
-    let first = VoterSet { id, voters: [me, other, third].into() };
-    let mut lease = Lease::new(me, timing(), DurableState::new(first.clone()), true, 1, MonoTime(0));
+    let id = VoterSetId {
+        epoch: 0,
+        term: Term::ZERO,
+        version: 0,
+    };
+    let first = VoterSet {
+        id,
+        voters: [me, other, third].into(),
+    };
+    let mut lease = Lease::new(
+        me,
+        timing(),
+        DurableState::new(first.clone()),
+        true,
+        1,
+        MonoTime(0),
+    );
     let now = MonoTime(SECOND);
     lease.handle_deadline(now);
     let own = lease.ballot().unwrap();
 
-    let ballot = Term { round: 9, node: third };
-    lease.handle(third, LeaseMessage::Prepare { ballot, voter_set: first.clone() }, now);
+    let ballot = Term {
+        round: 9,
+        node: third,
+    };
+    lease.handle(
+        third,
+        LeaseMessage::Prepare {
+            ballot,
+            voter_set: first.clone(),
+        },
+        now,
+    );
     let id = VoterSetId { term: ballot, ..id };
-    let changed = VoterSet { id, voters: first.voters };
-    lease.handle(third, LeaseMessage::Propose { ballot, seq: 1, voter_set: changed.clone() }, now);
+    let changed = VoterSet {
+        id,
+        voters: first.voters,
+    };
+    lease.handle(
+        third,
+        LeaseMessage::Propose {
+            ballot,
+            seq: 1,
+            voter_set: changed.clone(),
+        },
+        now,
+    );
     while lease.poll_output().is_some() {}
 
     lease.handle(other, LeaseMessage::Promise { ballot: own }, now);
@@ -345,7 +438,10 @@ fn candidate_keeps_preempted_ballot() -> bool {
 fn candidate_drops_ballot_after_accepting_higher_proposal() {
     assert!(!candidate_keeps_preempted_ballot());
     inject_in_thread(Some(Bug::NoStepDown));
-    assert!(candidate_keeps_preempted_ballot(), "the test must detect the injected bug");
+    assert!(
+        candidate_keeps_preempted_ballot(),
+        "the test must detect the injected bug"
+    );
 }
 
 // Fixed scenarios.
@@ -356,7 +452,12 @@ fn expect_voters(world: &mut World, within: u64, expected: &[usize]) {
     let expected: BTreeSet<usize> = expected.iter().copied().collect();
     let done = world.run_until(within, |w| w.voters() == expected && w.leader().is_some());
     world.assert_no_violation();
-    assert!(done, "voters {:?}, leader {:?}, expected {expected:?}", world.voters(), world.leader());
+    assert!(
+        done,
+        "voters {:?}, leader {:?}, expected {expected:?}",
+        world.voters(),
+        world.leader()
+    );
 }
 
 #[track_caller]
@@ -399,8 +500,17 @@ fn voter_set_grows_to_three_then_five_as_nodes_join() {
         world.start(4);
         world.start(5);
         expect_voters(&mut world, 15 * SECOND, &[0, 1, 2, 3, 4]);
-        let sizes: Vec<usize> = world.checker.committed.iter().map(|set| set.voters.len()).collect();
-        assert_eq!(sizes, [1, 2, 3, 4, 5], "each step adds one voter and is committed before the next");
+        let sizes: Vec<usize> = world
+            .checker
+            .committed
+            .iter()
+            .map(|set| set.voters.len())
+            .collect();
+        assert_eq!(
+            sizes,
+            [1, 2, 3, 4, 5],
+            "each step adds one voter and is committed before the next"
+        );
         assert_eq!(world.checker.terms, 1, "growing must not cause an election");
     }
 }
@@ -418,9 +528,23 @@ fn cluster_keeps_leader_as_nodes_fail_one_by_one() {
             world.run(45 * SECOND);
             expect_leader(&mut world, 0);
             let expected = [0, 0, 3, 3, 3, 5, 5][survivors];
-            assert_eq!(world.voters().len(), expected, "{survivors} nodes left: {:?}", world.voters());
-            let dead_voters = world.voters().iter().filter(|v| world.nodes[**v].lease.is_none()).count();
-            assert_eq!(dead_voters, usize::from(survivors == 2), "{survivors} nodes left: {:?}", world.voters());
+            assert_eq!(
+                world.voters().len(),
+                expected,
+                "{survivors} nodes left: {:?}",
+                world.voters()
+            );
+            let dead_voters = world
+                .voters()
+                .iter()
+                .filter(|v| world.nodes[**v].lease.is_none())
+                .count();
+            assert_eq!(
+                dead_voters,
+                usize::from(survivors == 2),
+                "{survivors} nodes left: {:?}",
+                world.voters()
+            );
         }
     }
 }
@@ -458,7 +582,11 @@ fn resigned_leader_loses_later_elections_while_another_voter_can_win() {
         assert_ne!(second, resigned);
         world.run(10 * SECOND);
         world.crash(second);
-        assert_ne!(expect_leader(&mut world, 5 * SECOND), resigned, "seed {seed}");
+        assert_ne!(
+            expect_leader(&mut world, 5 * SECOND),
+            resigned,
+            "seed {seed}"
+        );
     }
 }
 
@@ -471,7 +599,9 @@ fn every_node_reports_current_leader() {
     let latest = world.checker.committed.last().unwrap().clone();
     for index in 0..6 {
         // A non-voter learns the leader from the replicated voter set.
-        world.call(index, |lease, now| lease.learn_voter_set(latest.clone(), now));
+        world.call(index, |lease, now| {
+            lease.learn_voter_set(latest.clone(), now)
+        });
         world.call(index, |lease, now| assert_eq!(lease.leader(now), expected));
     }
 }
@@ -496,7 +626,12 @@ fn failed_voter_is_removed_after_replacement_is_added() {
         world.crash(victim);
         let rest: Vec<usize> = (0..4).filter(|n| *n != victim).collect();
         expect_voters(&mut world, 20 * SECOND, &rest);
-        let sizes: Vec<usize> = world.checker.committed.iter().map(|set| set.voters.len()).collect();
+        let sizes: Vec<usize> = world
+            .checker
+            .committed
+            .iter()
+            .map(|set| set.voters.len())
+            .collect();
         assert_eq!(sizes, [3, 4, 3], "seed {seed}");
         assert_eq!(world.checker.terms, 1, "seed {seed}");
     }
@@ -517,8 +652,16 @@ fn crash_voter_before_reconfig_step(seed: u64, nodes: usize, lead_time: u64) {
     };
     let (mut world, leader) = set_up();
     let since = world.now;
-    let has_stepped = |w: &World| w.nodes[leader].lease.as_ref().is_some_and(|l| l.voter_set().voters.len() != 3);
-    assert!(world.run_until(20 * SECOND, has_stepped), "seed {seed}: the leader never changed the voter set");
+    let has_stepped = |w: &World| {
+        w.nodes[leader]
+            .lease
+            .as_ref()
+            .is_some_and(|l| l.voter_set().voters.len() != 3)
+    };
+    assert!(
+        world.run_until(20 * SECOND, has_stepped),
+        "seed {seed}: the leader never changed the voter set"
+    );
     let time_to_step = world.now - since;
 
     let (mut world, leader) = set_up();
@@ -528,7 +671,10 @@ fn crash_voter_before_reconfig_step(seed: u64, nodes: usize, lead_time: u64) {
     world.heal();
     world.run(8 * SECOND);
     world.assert_no_violation();
-    assert!(world.leader().is_some(), "seed {seed}, {nodes} nodes, crash {lead_time} us before the step: no leader");
+    assert!(
+        world.leader().is_some(),
+        "seed {seed}, {nodes} nodes, crash {lead_time} us before the step: no leader"
+    );
 }
 
 /// Regression test for a violation of L5 (simulator profile `swarm`, seed 34158, 600 s).
@@ -553,7 +699,11 @@ fn graceful_stop_hands_over_lease_immediately() {
         assert_ne!(new, old);
         world.run(20 * SECOND);
         world.assert_no_violation();
-        assert_ne!(world.leader(), Some(old), "a node that is shutting down must not lead again");
+        assert_ne!(
+            world.leader(),
+            Some(old),
+            "a node that is shutting down must not lead again"
+        );
         assert_eq!(world.checker.terms, 2);
     }
 }
@@ -585,7 +735,11 @@ fn previous_leader_skips_boot_wait_after_power_failure() {
     world.run(SECOND);
     (0..3).for_each(|node| world.start(node));
     world.run(1_500 * MS);
-    assert_eq!(expect_leader(&mut world, 0), old, "the other voters' last promise was to the old leader");
+    assert_eq!(
+        expect_leader(&mut world, 0),
+        old,
+        "the other voters' last promise was to the old leader"
+    );
 }
 
 #[test]
@@ -600,7 +754,10 @@ fn rolling_restart_of_followers_causes_no_election() {
             world.run(1_500 * MS);
         }
     }
-    assert_eq!(world.checker.terms, 1, "a restarted voter accepts renewals during the boot wait");
+    assert_eq!(
+        world.checker.terms, 1,
+        "a restarted voter accepts renewals during the boot wait"
+    );
 }
 
 #[test]
@@ -617,7 +774,11 @@ fn partitioned_voter_rejoins_without_election() {
         // The voter counts again, so the cluster survives a crash of the other follower.
         world.crash((leader + 2) % 3);
         world.run(6 * SECOND);
-        assert_eq!((world.checker.terms, world.leader()), (1, Some(leader)), "seed {seed}");
+        assert_eq!(
+            (world.checker.terms, world.leader()),
+            (1, Some(leader)),
+            "seed {seed}"
+        );
     }
 }
 
@@ -628,13 +789,22 @@ fn leader_raises_ballot_when_voters_promised_failed_candidate() {
     let isolated = [(leader + 1) % 5, (leader + 2) % 5];
     world.partition(&isolated);
     world.run(9 * SECOND);
-    let has_higher_promise =
-        |w: &World| isolated.iter().any(|s| w.nodes[*s].disk.promised > w.checker.last_leader.unwrap().1);
-    assert!(has_higher_promise(&world), "one partitioned voter must have promised the other's ballot");
+    let has_higher_promise = |w: &World| {
+        isolated
+            .iter()
+            .any(|s| w.nodes[*s].disk.promised > w.checker.last_leader.unwrap().1)
+    };
+    assert!(
+        has_higher_promise(&world),
+        "one partitioned voter must have promised the other's ballot"
+    );
     world.heal();
     world.run(6 * SECOND);
     assert_eq!(world.leader(), Some(leader));
-    assert!(!has_higher_promise(&world), "all voters must accept the leader's new term");
+    assert!(
+        !has_higher_promise(&world),
+        "all voters must accept the leader's new term"
+    );
     world.assert_no_violation();
 }
 
@@ -642,13 +812,21 @@ fn leader_raises_ballot_when_voters_promised_failed_candidate() {
 fn adding_voter_is_reverted_when_it_crashes() {
     for seed in 0..10 {
         let mut world = World::all_up(seed, 3, 1);
-        let stepping = |w: &World| w.nodes[0].lease.as_ref().is_some_and(|l| l.voter_set().voters.len() == 2);
+        let stepping = |w: &World| {
+            w.nodes[0]
+                .lease
+                .as_ref()
+                .is_some_and(|l| l.voter_set().voters.len() == 2)
+        };
         assert!(world.run_until(20 * SECOND, stepping));
         world.crash(1);
         world.crash(2);
         world.run(20 * SECOND);
         expect_voters(&mut world, 0, &[0]);
-        assert_eq!(world.checker.terms, 1, "the leader must keep its lease through the failed step");
+        assert_eq!(
+            world.checker.terms, 1,
+            "the leader must keep its lease through the failed step"
+        );
         world.start(1);
         world.start(2);
         expect_voters(&mut world, 30 * SECOND, &[0, 1, 2]);
@@ -662,14 +840,24 @@ fn forced_recovery_elects_leader_after_quorum_loss() {
     world.run(5 * SECOND);
     [0, 1, 2].into_iter().for_each(|node| world.crash(node));
     world.run(60 * SECOND);
-    assert_eq!(world.leader(), None, "automatic recovery without a quorum would be unsafe");
-    world.call(3, |lease, now| lease.force_recover([node_id(3), node_id(4)].into(), now));
+    assert_eq!(
+        world.leader(),
+        None,
+        "automatic recovery without a quorum would be unsafe"
+    );
+    world.call(3, |lease, now| {
+        lease.force_recover([node_id(3), node_id(4)].into(), now)
+    });
     let leader = expect_leader(&mut world, 5 * SECOND);
     assert!([3, 4].contains(&leader));
     // The old majority returns and adopts the voter set with the higher epoch.
     [0, 1, 2].into_iter().for_each(|node| world.start(node));
     expect_voters(&mut world, 60 * SECOND, &[0, 1, 2, 3, 4]);
-    let epochs: BTreeSet<u32> = world.nodes.iter().map(|n| n.disk.voter_set.id.epoch).collect();
+    let epochs: BTreeSet<u32> = world
+        .nodes
+        .iter()
+        .map(|n| n.disk.voter_set.id.epoch)
+        .collect();
     assert_eq!(epochs, [1].into());
     assert_eq!(world.leader(), Some(leader));
 }
@@ -680,7 +868,14 @@ fn forced_recovery_elects_leader_after_quorum_loss() {
 #[test]
 fn successor_of_removed_sole_voter_waits_for_lease_expiry() {
     let [me, removed] = [1, 2].map(NodeId::from_u128);
-    let mut lease = Lease::new(me, timing(), DurableState::new(VoterSet::initial(removed)), true, 1, MonoTime(0));
+    let mut lease = Lease::new(
+        me,
+        timing(),
+        DurableState::new(VoterSet::initial(removed)),
+        true,
+        1,
+        MonoTime(0),
+    );
     let started_at = MonoTime(SECOND);
     lease.replace_removed_voters(started_at);
     let mut now = started_at;
@@ -697,7 +892,10 @@ fn successor_of_removed_sole_voter_waits_for_lease_expiry() {
         }
     }
     assert!(now.since(started_at) >= timing().grant_duration, "{now:?}");
-    assert!(now.since(started_at) < 2 * timing().grant_duration, "{now:?}");
+    assert!(
+        now.since(started_at) < 2 * timing().grant_duration,
+        "{now:?}"
+    );
     assert_eq!(lease.voter_set().voters, BTreeSet::from([me]));
 }
 
@@ -705,14 +903,59 @@ fn successor_of_removed_sole_voter_waits_for_lease_expiry() {
 fn foreign_ballots_and_invalid_messages_are_ignored() {
     let me = NodeId::from_u128(1);
     let voter_set = VoterSet::initial(me);
-    let mut lease = Lease::new(me, timing(), DurableState::new(voter_set.clone()), true, 1, MonoTime(0));
+    let mut lease = Lease::new(
+        me,
+        timing(),
+        DurableState::new(voter_set.clone()),
+        true,
+        1,
+        MonoTime(0),
+    );
     let [other, third] = [2, 3].map(NodeId::from_u128);
-    let ballot = Term { round: 9, node: third };
-    lease.handle(other, LeaseMessage::Prepare { ballot, voter_set: voter_set.clone() }, MonoTime(1));
-    lease.handle(other, LeaseMessage::Propose { ballot, seq: 1, voter_set: voter_set.clone() }, MonoTime(1));
-    let ballot = Term { round: u64::MAX, node: other };
-    lease.handle(other, LeaseMessage::Prepare { ballot, voter_set }, MonoTime(1));
-    let empty_set = VoterSet { id: VoterSetId { epoch: 7, term: ballot, version: 0 }, voters: BTreeSet::new() };
-    lease.handle(other, LeaseMessage::StaleVoterSet { voter_set: empty_set }, MonoTime(1));
+    let ballot = Term {
+        round: 9,
+        node: third,
+    };
+    lease.handle(
+        other,
+        LeaseMessage::Prepare {
+            ballot,
+            voter_set: voter_set.clone(),
+        },
+        MonoTime(1),
+    );
+    lease.handle(
+        other,
+        LeaseMessage::Propose {
+            ballot,
+            seq: 1,
+            voter_set: voter_set.clone(),
+        },
+        MonoTime(1),
+    );
+    let ballot = Term {
+        round: u64::MAX,
+        node: other,
+    };
+    lease.handle(
+        other,
+        LeaseMessage::Prepare { ballot, voter_set },
+        MonoTime(1),
+    );
+    let empty_set = VoterSet {
+        id: VoterSetId {
+            epoch: 7,
+            term: ballot,
+            version: 0,
+        },
+        voters: BTreeSet::new(),
+    };
+    lease.handle(
+        other,
+        LeaseMessage::StaleVoterSet {
+            voter_set: empty_set,
+        },
+        MonoTime(1),
+    );
     assert_eq!(lease.poll_output(), None);
 }

@@ -91,7 +91,14 @@ pub enum ConnectionState {
 impl ConntrackEntry {
     /// Returns the protocol and the address to which the connection is forwarded.
     pub fn target(&self) -> Target {
-        (if self.state == ConnectionState::Udp { Protocol::Udp } else { Protocol::Tcp }, self.backend_addr)
+        (
+            if self.state == ConnectionState::Udp {
+                Protocol::Udp
+            } else {
+                Protocol::Tcp
+            },
+            self.backend_addr,
+        )
     }
 
     /// Returns bytes that distinguish this entry from all others that exist at the same time.
@@ -101,7 +108,10 @@ impl ConntrackEntry {
 
     /// Returns true if the connection has ended and only its entry remains.
     pub fn has_ended(&self) -> bool {
-        matches!(self.state, ConnectionState::Finished | ConnectionState::Reset)
+        matches!(
+            self.state,
+            ConnectionState::Finished | ConnectionState::Reset
+        )
     }
 }
 
@@ -142,7 +152,9 @@ pub fn list(netlink: &mut Netlink, selector: EntryFilter) -> io::Result<Vec<Conn
         EntryFilter::BackendIp(ip) => *entry.backend_addr.ip() == ip,
     };
     let mut entries = Vec::new();
-    netlink.dump(CT_GET, AF_INET, &filter, |attributes| entries.extend(decode(attributes).filter(is_selected)))?;
+    netlink.dump(CT_GET, AF_INET, &filter, |attributes| {
+        entries.extend(decode(attributes).filter(is_selected))
+    })?;
     Ok(entries)
 }
 
@@ -150,7 +162,9 @@ pub fn list(netlink: &mut Netlink, selector: EntryFilter) -> io::Result<Vec<Conn
 /// programs. Returns 0 if the count is unavailable.
 pub fn count() -> usize {
     let text = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
-    text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+    text.ok()
+        .and_then(|text| text.trim().parse().ok())
+        .unwrap_or(0)
 }
 
 /// Deletes `entry`, so that the kernel treats the connection's next packet as a new connection. A
@@ -163,12 +177,15 @@ pub fn delete(netlink: &mut Netlink, entry: &ConntrackEntry) -> io::Result<()> {
 }
 
 fn decode(attributes: &[u8]) -> Option<ConntrackEntry> {
-    let (mut backend_addr, mut status, mut remaining_s, mut tcp_state, mut mark) = (None, 0, 0, 0, 0);
+    let (mut backend_addr, mut status, mut remaining_s, mut tcp_state, mut mark) =
+        (None, 0, 0, 0, 0);
     let (mut destination, mut key) = (None, Vec::new());
     for (kind, value) in Attributes(attributes) {
         match kind {
             CTA_ID => put_attribute(&mut key, CTA_ID, value),
-            CTA_TUPLE_ORIG => destination = decode_address(value, CTA_IP_V4_DST, CTA_PROTO_DST_PORT),
+            CTA_TUPLE_ORIG => {
+                destination = decode_address(value, CTA_IP_V4_DST, CTA_PROTO_DST_PORT)
+            }
             CTA_TUPLE_REPLY => {
                 backend_addr = decode_address(value, CTA_IP_V4_SRC, CTA_PROTO_SRC_PORT);
                 put_attribute(&mut key, CTA_TUPLE_REPLY | NESTED, value);
@@ -178,9 +195,12 @@ fn decode(attributes: &[u8]) -> Option<ConntrackEntry> {
             CTA_MARK => mark = be32(value)?,
             CTA_PROTOINFO => {
                 let tcp = Attributes(value).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP);
-                let attribute =
-                    tcp.and_then(|(_, tcp)| Attributes(tcp).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP_STATE));
-                tcp_state = attribute.and_then(|(_, state)| state.first().copied()).unwrap_or(0);
+                let attribute = tcp.and_then(|(_, tcp)| {
+                    Attributes(tcp).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP_STATE)
+                });
+                tcp_state = attribute
+                    .and_then(|(_, state)| state.first().copied())
+                    .unwrap_or(0);
             }
             _ => {}
         }
@@ -222,16 +242,24 @@ fn nested(kind: u16, parts: &[(u16, &[u8])]) -> Vec<u8> {
 /// Decodes the source or the destination of `tuple`.
 fn decode_address(tuple: &[u8], ip_kind: u16, port_kind: u16) -> Option<(Protocol, SocketAddrV4)> {
     let find_attribute = |attributes: &'_ [u8], wanted_kind: u16| {
-        Attributes(attributes).find(|(kind, _)| *kind == wanted_kind).map(|(_, v)| v.to_vec())
+        Attributes(attributes)
+            .find(|(kind, _)| *kind == wanted_kind)
+            .map(|(_, v)| v.to_vec())
     };
-    let (ip, proto) = (find_attribute(tuple, CTA_TUPLE_IP)?, find_attribute(tuple, CTA_TUPLE_PROTO)?);
+    let (ip, proto) = (
+        find_attribute(tuple, CTA_TUPLE_IP)?,
+        find_attribute(tuple, CTA_TUPLE_PROTO)?,
+    );
     let protocol = match *find_attribute(&proto, CTA_PROTO_NUM)?.first()? {
         TCP => Protocol::Tcp,
         UDP => Protocol::Udp,
         _ => return None,
     };
     let address = Ipv4Addr::from(be32(&find_attribute(&ip, ip_kind)?)?);
-    Some((protocol, SocketAddrV4::new(address, be16(&find_attribute(&proto, port_kind)?)?)))
+    Some((
+        protocol,
+        SocketAddrV4::new(address, be16(&find_attribute(&proto, port_kind)?)?),
+    ))
 }
 
 /// How long a finished connection counts as recent, in seconds. Includes up to one second of kernel
@@ -261,8 +289,11 @@ impl Timeouts {
     /// be read.
     pub fn read() -> Self {
         let read_sysctl = |name: &str, default_s: u32| {
-            let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
-            text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(default_s)
+            let text =
+                std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
+            text.ok()
+                .and_then(|text| text.trim().parse().ok())
+                .unwrap_or(default_s)
         };
         Self {
             syn_sent: read_sysctl("tcp_timeout_syn_sent", 120),
@@ -308,14 +339,18 @@ impl Timeouts {
     /// unknown idle time counts as active.
     pub fn is_active(&self, entry: &ConntrackEntry) -> bool {
         // The kernel rounds the remaining time down.
-        !entry.has_ended() && self.idle_s(entry).is_none_or(|idle| u64::from(idle) <= DRAIN_IDLE_TIME.as_secs())
+        !entry.has_ended()
+            && self
+                .idle_s(entry)
+                .is_none_or(|idle| u64::from(idle) <= DRAIN_IDLE_TIME.as_secs())
     }
 
     /// Returns true if a UDP flow is idle. This becomes true one second before [`Self::is_active`]
     /// becomes false, so the forwarding node reroutes the flow before the replica's node stops the
     /// replica.
     pub fn is_idle(&self, entry: &ConntrackEntry) -> bool {
-        self.idle_s(entry).is_some_and(|idle| u64::from(idle) >= DRAIN_IDLE_TIME.as_secs())
+        self.idle_s(entry)
+            .is_some_and(|idle| u64::from(idle) >= DRAIN_IDLE_TIME.as_secs())
     }
 
     /// Returns the entry's idle time in seconds, rounded up, or `None` if it is unknown.
@@ -325,9 +360,13 @@ impl Timeouts {
             ConnectionState::Udp => (self.udp_stream, &[self.udp]),
             ConnectionState::SynSent => (self.syn_sent, &[]),
             ConnectionState::SynReceived => (self.syn_received, &[]),
-            ConnectionState::Established => (self.established, &[self.unacknowledged, self.retransmitted]),
+            ConnectionState::Established => {
+                (self.established, &[self.unacknowledged, self.retransmitted])
+            }
             ConnectionState::FinWait => (self.fin_wait, &[self.unacknowledged, self.retransmitted]),
-            ConnectionState::CloseWait => (self.close_wait, &[self.unacknowledged, self.retransmitted]),
+            ConnectionState::CloseWait => {
+                (self.close_wait, &[self.unacknowledged, self.retransmitted])
+            }
         };
         shorter_timeouts
             .iter()
@@ -342,10 +381,17 @@ mod tests {
     use super::*;
 
     fn tuple(kind: u16, from: [u8; 4], port: u16) -> Vec<u8> {
-        let ip = nested(CTA_TUPLE_IP, &[(CTA_IP_V4_SRC, &from), (CTA_IP_V4_DST, &[10, 0, 0, 9])]);
+        let ip = nested(
+            CTA_TUPLE_IP,
+            &[(CTA_IP_V4_SRC, &from), (CTA_IP_V4_DST, &[10, 0, 0, 9])],
+        );
         let proto = nested(
             CTA_TUPLE_PROTO,
-            &[(CTA_PROTO_NUM, &[TCP]), (CTA_PROTO_SRC_PORT, &port.to_be_bytes()), (CTA_PROTO_DST_PORT, &[0, 80])],
+            &[
+                (CTA_PROTO_NUM, &[TCP]),
+                (CTA_PROTO_SRC_PORT, &port.to_be_bytes()),
+                (CTA_PROTO_DST_PORT, &[0, 80]),
+            ],
         );
         let mut encoded = Vec::new();
         put_attribute(&mut encoded, kind | NESTED, &[ip, proto].concat());
@@ -370,17 +416,31 @@ mod tests {
         let entry = decode(&encoded).unwrap();
         assert_eq!(
             (entry.backend_addr, entry.state),
-            ("172.17.0.2:8080".parse().unwrap(), ConnectionState::Established)
+            (
+                "172.17.0.2:8080".parse().unwrap(),
+                ConnectionState::Established
+            )
         );
         assert_eq!(entry.destination, "10.0.0.9:80".parse().unwrap());
         assert_eq!((entry.replied, entry.remaining_s), (true, 431_999));
-        assert!(entry.key.starts_with(&tuple(CTA_TUPLE_REPLY, [172, 17, 0, 2], 8080)));
+        assert!(
+            entry
+                .key
+                .starts_with(&tuple(CTA_TUPLE_REPLY, [172, 17, 0, 2], 8080))
+        );
         assert!(entry.key.ends_with(&[1, 2, 3, 4]));
         for length in 0..encoded.len() {
-            assert!(decode(&encoded[..length]).is_none_or(|truncated| truncated.backend_addr == entry.backend_addr));
+            assert!(
+                decode(&encoded[..length])
+                    .is_none_or(|truncated| truncated.backend_addr == entry.backend_addr)
+            );
         }
         assert!(!decode(&encode_entry(1, 100, 0, MARK)).unwrap().replied);
-        assert_eq!(decode(&encode_entry(3, 100, 0, MARK >> 1)), None, "an entry without the mesh's mark is ignored");
+        assert_eq!(
+            decode(&encode_entry(3, 100, 0, MARK >> 1)),
+            None,
+            "an entry without the mesh's mark is ignored"
+        );
     }
 
     #[test]
@@ -398,29 +458,44 @@ mod tests {
             udp_stream: 120,
         };
         let active = |state, remaining_s| {
-            timeouts.is_active(&decode(&encode_entry(state, remaining_s, SEEN_REPLY, MARK)).unwrap())
+            timeouts
+                .is_active(&decode(&encode_entry(state, remaining_s, SEEN_REPLY, MARK)).unwrap())
         };
         assert!(active(3, 431_999) && active(3, 431_997) && !active(3, 431_996));
-        assert!(active(3, 299) && !active(3, 296), "unacknowledged data shortens the timeout");
+        assert!(
+            active(3, 299) && !active(3, 296),
+            "unacknowledged data shortens the timeout"
+        );
         assert!(active(2, 60) && active(5, 58) && !active(4, 90));
-        assert!(active(3, 500_000), "the timeout was lowered after the last packet");
+        assert!(
+            active(3, 500_000),
+            "the timeout was lowered after the last packet"
+        );
         assert!(!active(7, 120) && !active(8, 10), "closed");
         let stuck = |state, remaining_s| {
             timeouts.is_stuck(&decode(&encode_entry(state, remaining_s, SEEN_REPLY, MARK)).unwrap())
         };
-        assert!(stuck(3, 298) && !stuck(3, 299) && !stuck(3, 431_000), "an idle connection is not stuck");
+        assert!(
+            stuck(3, 298) && !stuck(3, 299) && !stuck(3, 431_000),
+            "an idle connection is not stuck"
+        );
         assert!(stuck(1, 120) && stuck(5, 40) && !stuck(5, 60));
         let udp_entry = |remaining_s| ConntrackEntry {
             state: ConnectionState::Udp,
             ..decode(&encode_entry(0, remaining_s, SEEN_REPLY, MARK)).unwrap()
         };
-        assert!(!timeouts.is_idle(&udp_entry(118)) && timeouts.is_idle(&udp_entry(117)), "an idle flow is rerouted");
+        assert!(
+            !timeouts.is_idle(&udp_entry(118)) && timeouts.is_idle(&udp_entry(117)),
+            "an idle flow is rerouted"
+        );
         assert!(
             timeouts.is_active(&udp_entry(117)) && !timeouts.is_active(&udp_entry(116)),
             "its replica is stopped a second later"
         );
         let ended = |state, remaining_s| {
-            timeouts.recently_finished(&decode(&encode_entry(state, remaining_s, SEEN_REPLY, MARK)).unwrap())
+            timeouts.recently_finished(
+                &decode(&encode_entry(state, remaining_s, SEEN_REPLY, MARK)).unwrap(),
+            )
         };
         assert!(ended(7, 119) && !ended(7, 116) && !ended(3, 119));
     }

@@ -36,13 +36,28 @@ impl Netlink {
     /// Opens a socket in the calling thread's network namespace.
     pub fn open() -> io::Result<Self> {
         use socket2::{Domain, Protocol, Socket, Type};
-        let socket = Socket::new(Domain::from(AF_NETLINK), Type::RAW, Some(Protocol::from(NETLINK_NETFILTER)))?;
+        let socket = Socket::new(
+            Domain::from(AF_NETLINK),
+            Type::RAW,
+            Some(Protocol::from(NETLINK_NETFILTER)),
+        )?;
         socket.set_read_timeout(Some(READ_TIMEOUT))?;
-        Ok(Self { socket, seq: 0, buffer: vec![0; BUFFER_BYTES], batches: 0 })
+        Ok(Self {
+            socket,
+            seq: 0,
+            buffer: vec![0; BUFFER_BYTES],
+            batches: 0,
+        })
     }
 
     /// Sends a dump request, and calls `on_message` with the attributes of each response message.
-    pub fn dump(&mut self, kind: u16, family: u8, attributes: &[u8], on_message: impl FnMut(&[u8])) -> io::Result<()> {
+    pub fn dump(
+        &mut self,
+        kind: u16,
+        family: u8,
+        attributes: &[u8],
+        on_message: impl FnMut(&[u8]),
+    ) -> io::Result<()> {
         self.request(kind, NLM_F_DUMP, family, attributes, on_message)
     }
 
@@ -64,9 +79,13 @@ impl Netlink {
         let mut generation = None;
         let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN;
         self.request(kind, NLM_F_ACK, 0, &[], |attributes| {
-            generation = Attributes(attributes).find(|(kind, _)| *kind == NFTA_GEN_ID).and_then(|(_, v)| be32(v));
+            generation = Attributes(attributes)
+                .find(|(kind, _)| *kind == NFTA_GEN_ID)
+                .and_then(|(_, v)| be32(v));
         })?;
-        generation.ok_or_else(|| io::Error::other("the kernel's response contains no nftables generation"))
+        generation.ok_or_else(|| {
+            io::Error::other("the kernel's response contains no nftables generation")
+        })
     }
 
     fn request(
@@ -99,8 +118,15 @@ impl Netlink {
                 match message.kind {
                     NLMSG_DONE => return Ok(()),
                     NLMSG_ERROR => {
-                        let code = message.body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
-                        return if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(-code)) };
+                        let code = message
+                            .body
+                            .first_chunk()
+                            .map_or(0, |code| i32::from_ne_bytes(*code));
+                        return if code == 0 {
+                            Ok(())
+                        } else {
+                            Err(io::Error::from_raw_os_error(-code))
+                        };
                     }
                     _ => on_message(message.body.get(NF_HEADER_BYTES..).unwrap_or_default()),
                 }
@@ -128,7 +154,11 @@ impl<'a> Iterator for Messages<'a> {
         self.0 = self.0.get(aligned(length)..).unwrap_or_default();
         let kind = u16::from_ne_bytes([message[4], message[5]]);
         let seq = u32::from_ne_bytes([message[8], message[9], message[10], message[11]]);
-        Some(Message { kind, seq, body: &message[HEADER_BYTES..] })
+        Some(Message {
+            kind,
+            seq,
+            body: &message[HEADER_BYTES..],
+        })
     }
 }
 
@@ -139,7 +169,9 @@ impl<'a> Iterator for Attributes<'a> {
     type Item = (u16, &'a [u8]);
 
     fn next(&mut self) -> Option<(u16, &'a [u8])> {
-        let [l0, l1, k0, k1, ..] = *self.0 else { return None };
+        let [l0, l1, k0, k1, ..] = *self.0 else {
+            return None;
+        };
         let length = usize::from(u16::from_ne_bytes([l0, l1]));
         let value = self.0.get(4..length)?;
         self.0 = self.0.get(aligned(length)..).unwrap_or_default();

@@ -18,16 +18,28 @@ const NFTA_COUNTER_PACKETS: u16 = 2;
 pub fn read(netlink: &mut Netlink, table: &str) -> io::Result<BTreeMap<String, u64>> {
     let mut filter = Vec::new();
     put_attribute(&mut filter, NFTA_OBJ_TABLE, format!("{table}\0").as_bytes());
-    put_attribute(&mut filter, NFTA_OBJ_TYPE, &NFT_OBJECT_COUNTER.to_be_bytes());
+    put_attribute(
+        &mut filter,
+        NFTA_OBJ_TYPE,
+        &NFT_OBJECT_COUNTER.to_be_bytes(),
+    );
     let mut counters = BTreeMap::new();
     let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETOBJ;
-    netlink.dump(kind, AF_INET, &filter, |attributes| counters.extend(decode(attributes)))?;
+    netlink.dump(kind, AF_INET, &filter, |attributes| {
+        counters.extend(decode(attributes))
+    })?;
     Ok(counters)
 }
 
 fn decode(object: &[u8]) -> Option<(String, u64)> {
-    let find = |attributes, wanted| Attributes(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value);
-    let name = std::str::from_utf8(find(object, NFTA_OBJ_NAME)?).ok()?.trim_end_matches('\0');
+    let find = |attributes, wanted| {
+        Attributes(attributes)
+            .find(|(kind, _)| *kind == wanted)
+            .map(|(_, value)| value)
+    };
+    let name = std::str::from_utf8(find(object, NFTA_OBJ_NAME)?)
+        .ok()?
+        .trim_end_matches('\0');
     let packets = find(find(object, NFTA_OBJ_DATA)?, NFTA_COUNTER_PACKETS)?;
     Some((name.to_owned(), u64::from_be_bytes(*packets.first_chunk()?)))
 }

@@ -8,7 +8,9 @@ use std::hash::{BuildHasher, RandomState};
 /// The pattern starts at a random position, because replacing a rule restarts it. A fixed start
 /// would distort the share of a rule that is often replaced after a few packets.
 pub fn match_share(percent: u8) -> String {
-    let positions: Vec<String> = positions(percent, RandomState::new().hash_one(())).map(|n| n.to_string()).collect();
+    let positions: Vec<String> = positions(percent, RandomState::new().hash_one(()))
+        .map(|n| n.to_string())
+        .collect();
     format!("numgen inc mod 100 {{ {} }}", positions.join(", "))
 }
 
@@ -23,10 +25,17 @@ mod tests {
 
     #[test]
     fn every_run_of_packets_is_within_one_of_the_share() {
-        for (percent, start) in (1..=100).flat_map(|percent| [(percent, 0), (percent, 37), (percent, u64::MAX)]) {
+        for (percent, start) in
+            (1..=100).flat_map(|percent| [(percent, 0), (percent, 37), (percent, u64::MAX)])
+        {
             for length in 1..=100 {
-                let matched = positions(percent, start).take_while(|position| *position < length).count() as u64;
-                assert!((matched * 100).abs_diff(length * u64::from(percent)) < 100, "{percent} % of {length}");
+                let matched = positions(percent, start)
+                    .take_while(|position| *position < length)
+                    .count() as u64;
+                assert!(
+                    (matched * 100).abs_diff(length * u64::from(percent)) < 100,
+                    "{percent} % of {length}"
+                );
             }
         }
     }

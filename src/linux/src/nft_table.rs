@@ -28,7 +28,12 @@ impl NftTable {
     /// # Errors
     /// Fails if the namespace or a netlink socket cannot be opened.
     pub fn open(name: &'static str) -> io::Result<Self> {
-        Ok(Self { name, namespace: Namespace::current()?, netlink: Netlink::open()?, installed: None })
+        Ok(Self {
+            name,
+            namespace: Namespace::current()?,
+            netlink: Netlink::open()?,
+            installed: None,
+        })
     }
 
     /// Replaces the table's content atomically, unless it is already `rules`. Returns true if it
@@ -37,7 +42,11 @@ impl NftTable {
     /// # Errors
     /// Fails if `nft` fails. The next call then installs the rules again.
     pub async fn install(&mut self, rules: String) -> io::Result<bool> {
-        if self.installed.as_ref().is_some_and(|table| table.rules == rules) {
+        if self
+            .installed
+            .as_ref()
+            .is_some_and(|table| table.rules == rules)
+        {
             return Ok(false);
         }
         self.installed = None;
@@ -47,22 +56,37 @@ impl NftTable {
             .await
             .map_err(|error| failed(name, &error))?;
         let generation = self.netlink.generation().ok();
-        let listing = list(&self.namespace, name).await.map_err(|error| failed(name, &error))?;
-        self.installed = Some(InstalledTable { rules, listing, generation });
+        let listing = list(&self.namespace, name)
+            .await
+            .map_err(|error| failed(name, &error))?;
+        self.installed = Some(InstalledTable {
+            rules,
+            listing,
+            generation,
+        });
         Ok(true)
     }
 
     /// Returns true if the table is intact. Otherwise the next [`Self::install`] replaces it. Runs
     /// `nft` only if some rule in the namespace has changed.
     pub async fn verify(&mut self) -> bool {
-        let Some(table) = &mut self.installed else { return false };
+        let Some(table) = &mut self.installed else {
+            return false;
+        };
         let generation = self.netlink.generation().ok();
         let is_unchanged = generation.is_some() && generation == table.generation;
-        if is_unchanged || list(&self.namespace, self.name).await.is_ok_and(|listing| listing == table.listing) {
+        if is_unchanged
+            || list(&self.namespace, self.name)
+                .await
+                .is_ok_and(|listing| listing == table.listing)
+        {
             table.generation = generation;
             return true;
         }
-        tracing::warn!("another program changed the nftables table {}; restoring it", self.name);
+        tracing::warn!(
+            "another program changed the nftables table {}; restoring it",
+            self.name
+        );
         self.installed = None;
         false
     }
@@ -72,7 +96,10 @@ impl NftTable {
     /// # Errors
     /// Fails if `nft` fails.
     pub async fn delete(name: &str) -> io::Result<()> {
-        tool::run("nft", &["-f", "-"], &delete_script(name)).await.map(drop).map_err(|error| failed(name, &error))
+        tool::run("nft", &["-f", "-"], &delete_script(name))
+            .await
+            .map(drop)
+            .map_err(|error| failed(name, &error))
     }
 }
 

@@ -48,8 +48,14 @@ pub async fn run_in(
     input: &str,
 ) -> Result<String, ToolError> {
     let mut command = Command::new(tool);
-    command.args(args).kill_on_drop(true).env("PATH", search_path());
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(args)
+        .kill_on_drop(true)
+        .env("PATH", search_path());
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let running = async {
         let mut child = match namespace {
             Some(namespace) => namespace.run(|| command.spawn())?,
@@ -62,19 +68,31 @@ pub async fn run_in(
         child.wait_with_output().await
     };
     match timeout(TOOL_TIMEOUT, running).await {
-        Ok(Ok(Output { status, stdout, .. })) if status.success() => Ok(String::from_utf8_lossy(&stdout).into_owned()),
+        Ok(Ok(Output { status, stdout, .. })) if status.success() => {
+            Ok(String::from_utf8_lossy(&stdout).into_owned())
+        }
         Ok(Ok(output)) => {
             let text = String::from_utf8_lossy(&output.stderr);
             let first_line = text.lines().find(|line| !line.trim().is_empty());
-            Err(ToolError::Failed { stderr: first_line.map(|line| line.chars().take(300).collect()) })
+            Err(ToolError::Failed {
+                stderr: first_line.map(|line| line.chars().take(300).collect()),
+            })
         }
-        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Err(ToolError::NotInstalled(tool)),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
+            Err(ToolError::NotInstalled(tool))
+        }
         Ok(Err(error)) => Err(ToolError::Io(error)),
-        Err(_) => Err(ToolError::TimedOut { tool, timeout: TOOL_TIMEOUT }),
+        Err(_) => Err(ToolError::TimedOut {
+            tool,
+            timeout: TOOL_TIMEOUT,
+        }),
     }
 }
 
 /// Returns `PATH` plus the `sbin` directories, which some unit files and shells omit.
 fn search_path() -> String {
-    format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default())
+    format!(
+        "{}:/usr/sbin:/sbin",
+        std::env::var("PATH").unwrap_or_default()
+    )
 }

@@ -42,7 +42,9 @@ pub(super) struct FocaEffects {
 impl foca::Runtime<Identity> for FocaEffects {
     fn notify(&mut self, notification: Notification<'_, Identity>) {
         match notification {
-            Notification::MemberUp(id) | Notification::MemberDown(id) | Notification::Rename(_, id) => {
+            Notification::MemberUp(id)
+            | Notification::MemberDown(id)
+            | Notification::Rename(_, id) => {
                 self.changed.push(id.node);
             }
             Notification::Idle => self.idle = true,
@@ -76,14 +78,31 @@ impl FocaAdapter {
     /// Creates a foca instance with no other members.
     pub fn new(me: Identity, seed: u64) -> Self {
         let size = round_up_size(1);
-        let foca = Foca::new(me, foca_config(size), ChaCha8Rng::seed_from_u64(seed), PacketCodec);
-        Self { foca, size, incarnation: 0, positions: BTreeMap::new() }
+        let foca = Foca::new(
+            me,
+            foca_config(size),
+            ChaCha8Rng::seed_from_u64(seed),
+            PacketCodec,
+        );
+        Self {
+            foca,
+            size,
+            incarnation: 0,
+            positions: BTreeMap::new(),
+        }
     }
 
-    fn call(&mut self, operation: impl FnOnce(&mut Inner, &mut FocaEffects) -> Result<(), foca::Error>) -> FocaEffects {
+    fn call(
+        &mut self,
+        operation: impl FnOnce(&mut Inner, &mut FocaEffects) -> Result<(), foca::Error>,
+    ) -> FocaEffects {
         let mut effects = FocaEffects::default();
         effects.failed = operation(&mut self.foca, &mut effects).is_err();
-        if let Some(incarnation) = effects.sends.last().and_then(|(_, packet)| peek_incarnation(packet)) {
+        if let Some(incarnation) = effects
+            .sends
+            .last()
+            .and_then(|(_, packet)| peek_incarnation(packet))
+        {
             self.incarnation = incarnation;
         }
         effects
@@ -117,7 +136,9 @@ impl FocaAdapter {
     /// Removes a down member from foca's list.
     pub fn forget_down(&mut self, node: NodeId) -> FocaEffects {
         match self.find(node).map(|member| member.id().clone()) {
-            Some(identity) => self.call(|foca, effects| foca.handle_timer(Timer::RemoveDown(identity), effects)),
+            Some(identity) => {
+                self.call(|foca, effects| foca.handle_timer(Timer::RemoveDown(identity), effects))
+            }
             None => FocaEffects::default(),
         }
     }
@@ -154,21 +175,28 @@ impl FocaAdapter {
         }
         positions.sort_unstable();
         positions.dedup();
-        positions.into_iter().filter_map(|position| self.foca.iter_membership_state().nth(position))
+        positions
+            .into_iter()
+            .filter_map(|position| self.foca.iter_membership_state().nth(position))
     }
 
     fn position(&self, node: NodeId) -> Option<usize> {
         let matches_node = |member: &Member| member.id().node == node;
         let cached = self.positions.get(&node).map(|position| *position as usize);
-        let verified =
-            cached.filter(|position| self.foca.iter_membership_state().nth(*position).is_some_and(matches_node));
+        let verified = cached.filter(|position| {
+            self.foca
+                .iter_membership_state()
+                .nth(*position)
+                .is_some_and(matches_node)
+        });
         verified.or_else(|| self.foca.iter_membership_state().position(matches_node))
     }
 
     /// Rebuilds the position cache, which becomes stale when foca moves members.
     pub fn rebuild_positions(&mut self) {
-        let positions =
-            (0..).zip(self.foca.iter_membership_state()).map(|(position, member)| (member.id().node, position));
+        let positions = (0..)
+            .zip(self.foca.iter_membership_state())
+            .map(|(position, member)| (member.id().node, position));
         self.positions = positions.collect();
     }
 
@@ -188,7 +216,10 @@ impl FocaAdapter {
 }
 
 fn round_up_size(size: usize) -> u32 {
-    u32::try_from(size).ok().and_then(u32::checked_next_power_of_two).unwrap_or(u32::MAX)
+    u32::try_from(size)
+        .ok()
+        .and_then(u32::checked_next_power_of_two)
+        .unwrap_or(u32::MAX)
 }
 
 fn foca_config(size: u32) -> foca::Config {

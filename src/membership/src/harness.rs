@@ -107,8 +107,13 @@ fn index(node: NodeId) -> usize {
 
 /// Returns entries for the first `count` nodes, all alive in generation 1.
 pub fn member_entries(count: usize) -> Vec<MemberEntry> {
-    let entry =
-        |i| MemberEntry { node: id(i), addr: addr(i), generation: 1, incarnation: 0, state: MemberState::Alive };
+    let entry = |i| MemberEntry {
+        node: id(i),
+        addr: addr(i),
+        generation: 1,
+        incarnation: 0,
+        state: MemberState::Alive,
+    };
     (0..count).map(entry).collect()
 }
 
@@ -141,10 +146,17 @@ impl Sim {
     /// Starts one more node with a list of the first `known_count` nodes. Returns its index.
     pub fn add(&mut self, known_count: usize) -> usize {
         let i = self.nodes.len();
-        let mut membership = Membership::new(id(i), addr(i), 1, timing(), self.rng.random(), self.now);
+        let mut membership =
+            Membership::new(id(i), addr(i), 1, timing(), self.rng.random(), self.now);
         membership.restore(member_entries(known_count), self.now);
-        let node =
-            Node { membership, up: true, stalled_until: MonoTime(0), next_wake: None, generation: 1, rejoins: 0 };
+        let node = Node {
+            membership,
+            up: true,
+            stalled_until: MonoTime(0),
+            next_wake: None,
+            generation: 1,
+            rejoins: 0,
+        };
         self.nodes.push(node);
         self.side.push(0);
         self.drain(i);
@@ -160,7 +172,10 @@ impl Sim {
             sim.run(pause);
             sim.add(sim.nodes.len());
         }
-        assert!(sim.run_until(10 * SEC, |sim| sim.all_alive()), "{count} nodes did not join");
+        assert!(
+            sim.run_until(10 * SEC, |sim| sim.all_alive()),
+            "{count} nodes did not join"
+        );
         sim.run(10 * SEC);
         assert!(sim.all_alive());
         sim.reports.clear();
@@ -171,11 +186,18 @@ impl Sim {
     pub fn set_hub(&mut self, hub: usize) {
         self.hub = Some(hub);
         for i in 0..self.nodes.len() {
-            let nodes =
-                if i == hub { (0..self.nodes.len()).filter(|n| *n != i).map(id).collect() } else { vec![id(hub)] };
+            let nodes = if i == hub {
+                (0..self.nodes.len()).filter(|n| *n != i).map(id).collect()
+            } else {
+                vec![id(hub)]
+            };
             self.with_node(i, |membership, now| {
                 membership.set_heartbeat_peers(
-                    HeartbeatPeers { nodes, interval: HEARTBEAT_INTERVAL, covers_all_members: true },
+                    HeartbeatPeers {
+                        nodes,
+                        interval: HEARTBEAT_INTERVAL,
+                        covers_all_members: true,
+                    },
                     now,
                 );
             });
@@ -187,19 +209,29 @@ impl Sim {
     pub fn set_workers(&mut self, first: usize) {
         self.workers = (first..self.nodes.len()).collect();
         for node in &mut self.nodes {
-            self.workers.iter().for_each(|worker| _ = node.membership.set_worker(id(*worker), true));
+            self.workers
+                .iter()
+                .for_each(|worker| _ = node.membership.set_worker(id(*worker), true));
         }
     }
 
     /// Returns the liveness of `target` as seen by `observer`.
     pub fn liveness(&self, observer: usize, target: usize) -> Option<Liveness> {
-        self.nodes[observer].membership.member(id(target)).map(|member| member.liveness)
+        self.nodes[observer]
+            .membership
+            .member(id(target))
+            .map(|member| member.liveness)
     }
 
     /// Returns true if all running nodes see each other as alive.
     pub fn all_alive(&self) -> bool {
-        let up: Vec<usize> = (0..self.nodes.len()).filter(|i| self.nodes[*i].up).collect();
-        up.iter().all(|a| up.iter().all(|b| a == b || self.liveness(*a, *b) == Some(Liveness::Alive)))
+        let up: Vec<usize> = (0..self.nodes.len())
+            .filter(|i| self.nodes[*i].up)
+            .collect();
+        up.iter().all(|a| {
+            up.iter()
+                .all(|b| a == b || self.liveness(*a, *b) == Some(Liveness::Alive))
+        })
     }
 
     /// Stops the node without a leave message.
@@ -211,11 +243,21 @@ impl Sim {
     pub fn restart(&mut self, i: usize) {
         let members = self.nodes[i].membership.snapshot();
         let generation = self.nodes[i].generation + 1;
-        let mut membership = Membership::new(id(i), addr(i), generation, timing(), self.rng.random(), self.now);
-        self.workers.iter().for_each(|worker| _ = membership.set_worker(id(*worker), true));
+        let mut membership = Membership::new(
+            id(i),
+            addr(i),
+            generation,
+            timing(),
+            self.rng.random(),
+            self.now,
+        );
+        self.workers
+            .iter()
+            .for_each(|worker| _ = membership.set_worker(id(*worker), true));
         membership.restore(members, self.now);
         let node = &mut self.nodes[i];
-        (node.membership, node.up, node.generation, node.next_wake) = (membership, true, generation, None);
+        (node.membership, node.up, node.generation, node.next_wake) =
+            (membership, true, generation, None);
         self.drain(i);
     }
 
@@ -251,7 +293,11 @@ impl Sim {
             }
             // Evaluate the condition every 10 ms.
             let next_check = (self.now + 10 * MS).min(end);
-            while self.events.first_key_value().is_some_and(|((at, _), _)| *at <= next_check) {
+            while self
+                .events
+                .first_key_value()
+                .is_some_and(|((at, _), _)| *at <= next_check)
+            {
                 self.step();
             }
             self.now = next_check;
@@ -260,7 +306,9 @@ impl Sim {
     }
 
     fn step(&mut self) {
-        let Some(((at, _), (i, event))) = self.events.pop_first() else { return };
+        let Some(((at, _), (i, event))) = self.events.pop_first() else {
+            return;
+        };
         self.now = at;
         let node = &mut self.nodes[i];
         if !node.up {
@@ -280,7 +328,11 @@ impl Sim {
                     return;
                 }
                 node.next_wake = None;
-                if node.membership.deadline().is_some_and(|deadline| deadline <= at) {
+                if node
+                    .membership
+                    .deadline()
+                    .is_some_and(|deadline| deadline <= at)
+                {
                     node.membership.handle_deadline(at);
                 }
             }
@@ -299,12 +351,27 @@ impl Sim {
                     }
                     Message::HashMatch { .. } => {}
                     Message::Gossip(packet) => node.membership.handle_gossip(id(from), &packet, at),
-                    Message::Members { members, reply_requested: reply } => {
+                    Message::Members {
+                        members,
+                        reply_requested: reply,
+                    } => {
                         node.membership.handle_members(id(from), members, reply, at);
                     }
-                    Message::MemberHashes { buckets } => node.membership.handle_members_hash(id(from), &buckets, at),
-                    Message::MemberBuckets { bucket_count, buckets, members, reply_requested: reply } => {
-                        let part = super::MembersPart { bucket_count, buckets, members, reply };
+                    Message::MemberHashes { buckets } => {
+                        node.membership.handle_members_hash(id(from), &buckets, at)
+                    }
+                    Message::MemberBuckets {
+                        bucket_count,
+                        buckets,
+                        members,
+                        reply_requested: reply,
+                    } => {
+                        let part = super::MembersPart {
+                            bucket_count,
+                            buckets,
+                            members,
+                            reply,
+                        };
                         node.membership.handle_members_part(id(from), part, at);
                     }
                     Message::Leaving => node.membership.handle_leaving(id(from), at),
@@ -323,16 +390,33 @@ impl Sim {
     fn drain(&mut self, i: usize) {
         while let Some(output) = self.nodes[i].membership.poll_output() {
             match output {
-                Output::Send { to, addr: to_addr, message, datagram } => {
-                    let current = self.moved.get(&index(to)).copied().unwrap_or(addr(index(to)));
-                    assert!([current, addr(index(to))].contains(&to_addr), "message sent to the wrong address");
+                Output::Send {
+                    to,
+                    addr: to_addr,
+                    message,
+                    datagram,
+                } => {
+                    let current = self
+                        .moved
+                        .get(&index(to))
+                        .copied()
+                        .unwrap_or(addr(index(to)));
+                    assert!(
+                        [current, addr(index(to))].contains(&to_addr),
+                        "message sent to the wrong address"
+                    );
                     if to_addr == current {
                         self.send(i, index(to), &message, datagram);
                     }
                 }
                 Output::Changed { node, from, to } => {
                     assert_ne!(from, Some(to));
-                    self.reports.push(LivenessReport { at: self.now, observer: i, target: index(node), to });
+                    self.reports.push(LivenessReport {
+                        at: self.now,
+                        observer: i,
+                        target: index(node),
+                        to,
+                    });
                 }
                 Output::NewGeneration(generation) => {
                     let node = &mut self.nodes[i];
@@ -357,7 +441,8 @@ impl Sim {
         let bytes = codec::encode(message);
         self.packets += 1;
         self.bytes += bytes.len() as u64;
-        let mut delay = self.extra_latency + Duration::from_micros(self.rng.random_range(200..1_500));
+        let mut delay =
+            self.extra_latency + Duration::from_micros(self.rng.random_range(200..1_500));
         if datagram {
             assert!(bytes.len() <= 1_160, "does not fit a datagram");
             if self.loss > 0.0 && self.rng.random_bool(self.loss) {
@@ -368,7 +453,10 @@ impl Sim {
                 delay += 100 * MS;
             }
         }
-        if self.side[from] == self.side[to] && to < self.nodes.len() && !self.cut.contains(&(from, to)) {
+        if self.side[from] == self.side[to]
+            && to < self.nodes.len()
+            && !self.cut.contains(&(from, to))
+        {
             let at = self.now + delay;
             self.push(at, to, Event::Deliver { from, bytes });
         }

@@ -51,7 +51,10 @@ impl Membership {
         }
         let clock = self.timers.detector_time(self.now);
         let waiting_since = peers.nodes.iter().map(|node| (*node, clock)).collect();
-        self.heartbeats = HeartbeatMonitor { peers, waiting_since };
+        self.heartbeats = HeartbeatMonitor {
+            peers,
+            waiting_since,
+        };
         self.schedule_probe();
     }
 
@@ -69,8 +72,13 @@ impl Membership {
     /// Returns when the heartbeat from `node` is overdue, in detector time. Returns `None` if the
     /// member is not alive or is already being checked.
     fn heartbeat_deadline(&self, node: NodeId, wait_start: MonoTime) -> Option<MonoTime> {
-        let info = self.table.get(node).filter(|info| info.liveness == Liveness::Alive)?;
-        let last = info.last_seen.map_or(wait_start, |last_seen| last_seen.max(wait_start));
+        let info = self
+            .table
+            .get(node)
+            .filter(|info| info.liveness == Liveness::Alive)?;
+        let last = info
+            .last_seen
+            .map_or(wait_start, |last_seen| last_seen.max(wait_start));
         (!self.suspicions.is_investigating(node))
             .then_some(last + self.heartbeats.peers.interval + self.timing().probe_rtt / 4)
     }
@@ -89,9 +97,16 @@ impl Membership {
     pub(super) fn check_late_heartbeats(&mut self) {
         let clock = self.timers.detector_time(self.now);
         let is_late = |(node, wait_start): (&NodeId, &MonoTime)| {
-            self.heartbeat_deadline(*node, *wait_start).filter(|at| *at <= clock).map(|_| *node)
+            self.heartbeat_deadline(*node, *wait_start)
+                .filter(|at| *at <= clock)
+                .map(|_| *node)
         };
-        let late: Vec<NodeId> = self.heartbeats.waiting_since.iter().filter_map(is_late).collect();
+        let late: Vec<NodeId> = self
+            .heartbeats
+            .waiting_since
+            .iter()
+            .filter_map(is_late)
+            .collect();
         for node in &late {
             self.heartbeats.waiting_since.insert(*node, clock);
             self.check_and_suspect(*node);
@@ -108,27 +123,41 @@ impl Membership {
     fn check_silent_members(&mut self, clock: MonoTime) {
         let is_recent = |at: MonoTime| clock.since(at) <= self.heartbeats.peers.interval;
         let silent = |(node, info): (NodeId, &MemberInfo)| {
-            (info.liveness == Liveness::Alive && !info.last_seen.is_some_and(is_recent)).then_some(node)
+            (info.liveness == Liveness::Alive && !info.last_seen.is_some_and(is_recent))
+                .then_some(node)
         };
         let silent: Vec<NodeId> = self.table.iter().filter_map(silent).collect();
-        silent.into_iter().for_each(|node| self.check_and_suspect(node));
+        silent
+            .into_iter()
+            .for_each(|node| self.check_and_suspect(node));
     }
 
     /// Returns true if heartbeats cover every member and there is no sign of a failure or of load.
     pub(super) fn can_probe_slowly(&self) -> bool {
-        self.heartbeats.peers.covers_all_members && self.suspicions.is_idle() && self.load.slowdown() == 1
+        self.heartbeats.peers.covers_all_members
+            && self.suspicions.is_idle()
+            && self.load.slowdown() == 1
     }
 
     /// Ensures that the next probe starts within the current probe period, which depends on
     /// heartbeats, the local health and the load.
     pub(super) fn schedule_probe(&mut self) {
         let multiplier = match self.can_probe_slowly() {
-            false => self.suspicions.local_health_multiplier().max(self.load.probe_slowdown()),
-            true if self.heartbeats.peers.nodes.len() >= self.swim.active_count() => HUB_PROBE_MULTIPLIER,
+            false => self
+                .suspicions
+                .local_health_multiplier()
+                .max(self.load.probe_slowdown()),
+            true if self.heartbeats.peers.nodes.len() >= self.swim.active_count() => {
+                HUB_PROBE_MULTIPLIER
+            }
             true => IDLE_PROBE_MULTIPLIER,
         };
         if self.table.live_count() > 0 {
-            self.timers.schedule_within(TimerEvent::Probe, self.config.probe_period * multiplier, self.now);
+            self.timers.schedule_within(
+                TimerEvent::Probe,
+                self.config.probe_period * multiplier,
+                self.now,
+            );
         }
     }
 }

@@ -45,12 +45,20 @@ impl Identity {
             SocketAddr::V6(v6) => SocketAddr::V6(SocketAddrV6::new(*v6.ip(), v6.port(), 0, 0)),
             v4 @ SocketAddr::V4(_) => v4,
         };
-        Self { node, addr, generation }
+        Self {
+            node,
+            addr,
+            generation,
+        }
     }
 
     /// Returns the identity that marks a removed node as down. No gossip can override it.
     pub fn tombstone(node: NodeId) -> Self {
-        Self { node, addr: SocketAddr::from(([0, 0, 0, 0], 0)), generation: TOMBSTONE_GENERATION }
+        Self {
+            node,
+            addr: SocketAddr::from(([0, 0, 0, 0], 0)),
+            generation: TOMBSTONE_GENERATION,
+        }
     }
 }
 
@@ -95,7 +103,11 @@ pub(super) fn from_entry(entry: &MemberEntry) -> Member {
         MemberState::Suspect => foca::State::Suspect,
         MemberState::Down => foca::State::Down,
     };
-    Member::new(Identity::new(entry.node, entry.addr, entry.generation), entry.incarnation, state)
+    Member::new(
+        Identity::new(entry.node, entry.addr, entry.generation),
+        entry.incarnation,
+        state,
+    )
 }
 
 /// An error in encoding or decoding a gossip packet.
@@ -129,7 +141,10 @@ fn write<T: Serialize>(item: &T, mut buf: impl BufMut) -> Result<(), PacketError
     Ok(())
 }
 
-fn read<T>(mut buf: impl Buf, take: impl FnOnce(&mut &[u8]) -> Option<T>) -> Result<T, PacketError> {
+fn read<T>(
+    mut buf: impl Buf,
+    take: impl FnOnce(&mut &[u8]) -> Option<T>,
+) -> Result<T, PacketError> {
     // foca reads from a single slice, so the first chunk is the whole buffer.
     let mut rest = buf.chunk();
     let item = take(&mut rest).ok_or(PacketError::Malformed)?;
@@ -142,17 +157,30 @@ fn read<T>(mut buf: impl Buf, take: impl FnOnce(&mut &[u8]) -> Option<T>) -> Res
 
 fn take_header(bytes: &mut &[u8]) -> Option<Header> {
     let (src, src_incarnation) = (take_identity(bytes)?, codec::take_primitive(bytes)?);
-    Some(Header { src, src_incarnation, dst: take_identity(bytes)?, message: take_variant(bytes)? })
+    Some(Header {
+        src,
+        src_incarnation,
+        dst: take_identity(bytes)?,
+        message: take_variant(bytes)?,
+    })
 }
 
 fn take_member(bytes: &mut &[u8]) -> Option<Member> {
-    Some(Member::new(take_identity(bytes)?, codec::take_primitive(bytes)?, take_variant(bytes)?))
+    Some(Member::new(
+        take_identity(bytes)?,
+        codec::take_primitive(bytes)?,
+        take_variant(bytes)?,
+    ))
 }
 
 #[inline(always)]
 fn take_identity(bytes: &mut &[u8]) -> Option<Identity> {
     let node = NodeId::from_u128(bytes.try_get_u128().ok()?);
-    Some(Identity { node, addr: codec::take_primitive(bytes)?, generation: codec::take_primitive(bytes)? })
+    Some(Identity {
+        node,
+        addr: codec::take_primitive(bytes)?,
+        generation: codec::take_primitive(bytes)?,
+    })
 }
 
 fn take_variant<T: DeserializeOwned>(bytes: &mut &[u8]) -> Option<T> {
@@ -162,7 +190,11 @@ fn take_variant<T: DeserializeOwned>(bytes: &mut &[u8]) -> Option<T> {
 }
 
 fn check_generation(identity: &Identity) -> Result<(), PacketError> {
-    if identity.generation > MAX_GENERATION { Err(PacketError::GenerationTooHigh(identity.generation)) } else { Ok(()) }
+    if identity.generation > MAX_GENERATION {
+        Err(PacketError::GenerationTooHigh(identity.generation))
+    } else {
+        Ok(())
+    }
 }
 
 impl foca::Codec<Identity> for PacketCodec {
@@ -180,9 +212,8 @@ impl foca::Codec<Identity> for PacketCodec {
             foca::Message::PingReq { target, .. } | foca::Message::IndirectAck { target, .. } => {
                 check_generation(target)?
             }
-            foca::Message::IndirectPing { origin, .. } | foca::Message::ForwardedAck { origin, .. } => {
-                check_generation(origin)?
-            }
+            foca::Message::IndirectPing { origin, .. }
+            | foca::Message::ForwardedAck { origin, .. } => check_generation(origin)?,
             _ => {}
         }
         Ok(header)
@@ -214,7 +245,12 @@ pub(super) fn peek(packet: &[u8]) -> Result<PacketView<'_>, PacketError> {
     let header = foca::Codec::decode_header(&mut PacketCodec, &mut rest)?;
     let header_bytes = packet.get(..packet.len() - rest.len()).unwrap_or_default();
     let update_count = if rest.len() >= 2 { rest.get_u16() } else { 0 };
-    Ok(PacketView { header, update_count, header_bytes, update_bytes: rest })
+    Ok(PacketView {
+        header,
+        update_count,
+        header_bytes,
+        update_bytes: rest,
+    })
 }
 
 /// Encodes a packet in foca's format, with as many of `updates` as fit.
@@ -223,7 +259,10 @@ pub(super) fn encode_packet(header: &Header, updates: &[Member]) -> Vec<u8> {
     // A vector has room for any header.
     let _ = write(header, &mut packet);
     let mut encoded = Vec::new().limit(MAX_GOSSIP_PACKET_BYTES - packet.len() - size_of::<u16>());
-    let count = updates.iter().take_while(|member| write(member, &mut encoded).is_ok()).count();
+    let count = updates
+        .iter()
+        .take_while(|member| write(member, &mut encoded).is_ok())
+        .count();
     packet.put_u16(count as u16);
     packet.extend(encoded.into_inner());
     packet
@@ -244,7 +283,9 @@ impl PacketView<'_> {
     /// Decodes the piggybacked updates. Stops without an error at the first invalid one.
     pub fn updates(&self) -> Vec<Member> {
         let mut rest = self.update_bytes;
-        (0..self.update_count).map_while(|_| foca::Codec::decode_member(&mut PacketCodec, &mut rest).ok()).collect()
+        (0..self.update_count)
+            .map_while(|_| foca::Codec::decode_member(&mut PacketCodec, &mut rest).ok())
+            .collect()
     }
 }
 
@@ -256,7 +297,11 @@ mod tests {
     use peer_model::wire::message::Message;
 
     fn id(n: u128, generation: u64) -> Identity {
-        Identity::new(NodeId::from_u128(n), "[fd00::1]:7946".parse().unwrap(), generation)
+        Identity::new(
+            NodeId::from_u128(n),
+            "[fd00::1]:7946".parse().unwrap(),
+            generation,
+        )
     }
 
     #[test]
@@ -264,14 +309,19 @@ mod tests {
         assert!(id(1, 2).win_addr_conflict(&id(1, 1)));
         assert!(!id(1, 1).win_addr_conflict(&id(1, 2)));
         assert!(!id(1, 1).win_addr_conflict(&id(1, 1)));
-        assert!(Identity::tombstone(NodeId::from_u128(1)).win_addr_conflict(&id(1, MAX_GENERATION)));
+        assert!(
+            Identity::tombstone(NodeId::from_u128(1)).win_addr_conflict(&id(1, MAX_GENERATION))
+        );
     }
 
     #[test]
     fn identity_ignores_ipv6_scope_and_flow_label() {
         let scoped = SocketAddr::V6(SocketAddrV6::new("fe80::1".parse().unwrap(), 1, 7, 3));
         let plain = SocketAddr::V6(SocketAddrV6::new("fe80::1".parse().unwrap(), 1, 0, 0));
-        assert_eq!(Identity::new(NodeId::from_u128(1), scoped, 1), Identity::new(NodeId::from_u128(1), plain, 1));
+        assert_eq!(
+            Identity::new(NodeId::from_u128(1), scoped, 1),
+            Identity::new(NodeId::from_u128(1), plain, 1)
+        );
     }
 
     #[test]
@@ -282,7 +332,10 @@ mod tests {
         let mut short = Vec::new().limit(encoded.len() - 1);
         assert!(PacketCodec.encode_member(&member, &mut short).is_err());
         assert!(short.get_ref().is_empty());
-        assert_eq!(PacketCodec.decode_member(&mut encoded.as_slice()).unwrap(), member);
+        assert_eq!(
+            PacketCodec.decode_member(&mut encoded.as_slice()).unwrap(),
+            member
+        );
     }
 
     #[test]
@@ -291,11 +344,17 @@ mod tests {
             src: id(u128::MAX, MAX_GENERATION),
             src_incarnation: u16::MAX,
             dst: id(u128::MAX, MAX_GENERATION),
-            message: foca::Message::PingReq { target: id(u128::MAX, MAX_GENERATION), probe_number: u8::MAX },
+            message: foca::Message::PingReq {
+                target: id(u128::MAX, MAX_GENERATION),
+                probe_number: u8::MAX,
+            },
         };
         let mut bytes = Vec::new();
         PacketCodec.encode_header(&header, &mut bytes).unwrap();
-        assert_eq!(PacketCodec.decode_header(&mut bytes.as_slice()).unwrap(), header);
+        assert_eq!(
+            PacketCodec.decode_header(&mut bytes.as_slice()).unwrap(),
+            header
+        );
 
         let message = Message::Gossip(vec![0xff; MAX_GOSSIP_PACKET_BYTES]);
         assert!(codec::encode(&message).len() <= 1_160);
@@ -304,7 +363,12 @@ mod tests {
     #[test]
     fn incarnation_is_read_from_packet_header() {
         let message = foca::Message::Ping(3);
-        let header = Header { src: id(1, 2), src_incarnation: 700, dst: id(3, 4), message };
+        let header = Header {
+            src: id(1, 2),
+            src_incarnation: 700,
+            dst: id(3, 4),
+            message,
+        };
         let mut bytes = Vec::new();
         PacketCodec.encode_header(&header, &mut bytes).unwrap();
         assert_eq!(peek_incarnation(&bytes), Some(700));
@@ -336,8 +400,13 @@ mod tests {
     #[test]
     fn decoder_rejects_generation_above_maximum() {
         let mut bytes = Vec::new();
-        PacketCodec.encode_member(&Member::alive(id(1, MAX_GENERATION + 1)), &mut bytes).unwrap();
-        assert!(matches!(PacketCodec.decode_member(&mut bytes.as_slice()), Err(PacketError::GenerationTooHigh(_))));
+        PacketCodec
+            .encode_member(&Member::alive(id(1, MAX_GENERATION + 1)), &mut bytes)
+            .unwrap();
+        assert!(matches!(
+            PacketCodec.decode_member(&mut bytes.as_slice()),
+            Err(PacketError::GenerationTooHigh(_))
+        ));
     }
 
     #[test]
@@ -346,10 +415,34 @@ mod tests {
         let messages = [
             ("Ping", Ping(251)),
             ("Ack", Ack(252)),
-            ("PingReq", PingReq { target: id(5, 6), probe_number: 253 }),
-            ("IndirectPing", IndirectPing { origin: id(5, 6), probe_number: 253 }),
-            ("IndirectAck", IndirectAck { target: id(5, 6), probe_number: 253 }),
-            ("ForwardedAck", ForwardedAck { origin: id(5, 6), probe_number: 253 }),
+            (
+                "PingReq",
+                PingReq {
+                    target: id(5, 6),
+                    probe_number: 253,
+                },
+            ),
+            (
+                "IndirectPing",
+                IndirectPing {
+                    origin: id(5, 6),
+                    probe_number: 253,
+                },
+            ),
+            (
+                "IndirectAck",
+                IndirectAck {
+                    target: id(5, 6),
+                    probe_number: 253,
+                },
+            ),
+            (
+                "ForwardedAck",
+                ForwardedAck {
+                    origin: id(5, 6),
+                    probe_number: 253,
+                },
+            ),
             ("Announce", Announce),
             ("Feed", Feed),
             ("Gossip", Gossip),
@@ -357,10 +450,18 @@ mod tests {
             ("TurnUndead", TurnUndead),
         ];
         let states = [foca::State::Alive, foca::State::Suspect, foca::State::Down];
-        peer_golden::assert_all_variants("foca::Message", messages.iter().map(|(_, message)| message));
+        peer_golden::assert_all_variants(
+            "foca::Message",
+            messages.iter().map(|(_, message)| message),
+        );
         peer_golden::assert_all_variants("foca::State", &states);
         let src = Identity::new(NodeId::from_u128(1), "192.0.2.1:7001".parse().unwrap(), 400);
-        let header = |message| Header { src: src.clone(), src_incarnation: 500, dst: id(3, 4), message };
+        let header = |message| Header {
+            src: src.clone(),
+            src_incarnation: 500,
+            dst: id(3, 4),
+            message,
+        };
         peer_golden::check("gossip.txt", |golden| {
             for (name, message) in messages {
                 let (header, mut bytes) = (header(message), Vec::new());

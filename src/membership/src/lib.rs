@@ -239,7 +239,14 @@ pub struct Membership {
 impl Membership {
     /// Creates the state machine with no other members. `generation` must be higher than any that
     /// this node has used before.
-    pub fn new(me: NodeId, addr: SocketAddr, generation: u64, config: Config, seed: u64, now: MonoTime) -> Self {
+    pub fn new(
+        me: NodeId,
+        addr: SocketAddr,
+        generation: u64,
+        config: Config,
+        seed: u64,
+        now: MonoTime,
+    ) -> Self {
         let me = Identity::new(me, addr, generation.min(identity::MAX_GENERATION));
         Self {
             swim: FocaAdapter::new(me.clone(), seed),
@@ -278,7 +285,9 @@ impl Membership {
     /// Returns Lifeguard's local health multiplier, by which this node slows its probes. It is 1 on
     /// a healthy node in a cluster that is not overloaded.
     pub fn local_health_multiplier(&self) -> u32 {
-        self.suspicions.local_health_multiplier().max(self.load.slowdown())
+        self.suspicions
+            .local_health_multiplier()
+            .max(self.load.slowdown())
     }
 
     /// Returns the failure detector's evidence about every other member.
@@ -305,7 +314,12 @@ impl Membership {
     /// Returns the member with this id, or `None` if it is unknown, removed or this node.
     pub fn member(&self, node: NodeId) -> Option<Member> {
         let info = self.table.get(node)?;
-        Some(Member { node, addr: info.addr, liveness: info.liveness, since: info.since })
+        Some(Member {
+            node,
+            addr: info.addr,
+            liveness: info.liveness,
+            since: info.since,
+        })
     }
 
     /// Returns the number of other members that are alive or suspect.
@@ -325,7 +339,9 @@ impl Membership {
 
     /// Returns the latest known generation of `node` and its liveness.
     pub fn member_generation(&self, node: NodeId) -> Option<(u64, Liveness)> {
-        self.table.get(node).map(|info| (info.generation, info.liveness))
+        self.table
+            .get(node)
+            .map(|info| (info.generation, info.liveness))
     }
 
     /// Returns the time of the next announcements to members that are down or away.
@@ -345,30 +361,57 @@ impl Membership {
     pub fn snapshot(&self) -> Vec<MemberEntry> {
         let mut entries = self.shared_entries();
         // A member that left gracefully is expected to return, even after this node restarts.
-        for entry in entries.iter_mut().filter(|e| self.table.liveness(e.node) == Some(Liveness::Away)) {
+        for entry in entries
+            .iter_mut()
+            .filter(|e| self.table.liveness(e.node) == Some(Liveness::Away))
+        {
             entry.state = MemberState::Suspect;
         }
         let listed: BTreeSet<NodeId> = entries.iter().map(|entry| entry.node).collect();
-        let unlisted = self.table.iter().filter(|(node, _)| !listed.contains(node)).map(|(node, info)| {
-            info.as_entry(node, if info.presumed_alive { MemberState::Suspect } else { MemberState::Down })
-        });
+        let unlisted = self
+            .table
+            .iter()
+            .filter(|(node, _)| !listed.contains(node))
+            .map(|(node, info)| {
+                info.as_entry(
+                    node,
+                    if info.presumed_alive {
+                        MemberState::Suspect
+                    } else {
+                        MemberState::Down
+                    },
+                )
+            });
         entries.extend(unlisted);
         entries.truncate(MAX_MEMBERS);
         // foca's list has a random order. Sort it, so that an unchanged table is not persisted again.
-        entries.get_mut(1..).unwrap_or_default().sort_by_key(|entry| entry.node);
+        entries
+            .get_mut(1..)
+            .unwrap_or_default()
+            .sort_by_key(|entry| entry.node);
         entries
     }
 
     /// Returns the entries that this node shares with other nodes: its own entry and the entries in
     /// foca's list.
     fn shared_entries(&self) -> Vec<MemberEntry> {
-        let others = self.swim.members().filter(|member| self.is_valid_peer(member.id().node));
-        std::iter::once(self.own_entry()).chain(others.map(identity::to_entry)).take(MAX_MEMBERS).collect()
+        let others = self
+            .swim
+            .members()
+            .filter(|member| self.is_valid_peer(member.id().node));
+        std::iter::once(self.own_entry())
+            .chain(others.map(identity::to_entry))
+            .take(MAX_MEMBERS)
+            .collect()
     }
 
     fn own_entry(&self) -> MemberEntry {
         let incarnation = self.swim.incarnation();
-        identity::to_entry(&FocaMember::new(self.me.clone(), incarnation, foca::State::Alive))
+        identity::to_entry(&FocaMember::new(
+            self.me.clone(),
+            incarnation,
+            foca::State::Alive,
+        ))
     }
 
     /// Returns true unless `node` is this node or was removed from the cluster.
@@ -389,7 +432,10 @@ impl Membership {
                 let identity = Identity::new(entry.node, entry.addr, entry.generation);
                 let presumed_alive = entry.state != MemberState::Down;
                 let is_known = self.table.get(entry.node).is_some();
-                if self.table.add_candidate(&identity, presumed_alive, now) && presumed_alive && !is_known {
+                if self.table.add_candidate(&identity, presumed_alive, now)
+                    && presumed_alive
+                    && !is_known
+                {
                     // After a cluster-wide power failure, the machines start at different times.
                     self.table.set_away(entry.node, now + RESTART_GRACE, now);
                 }
@@ -402,10 +448,15 @@ impl Membership {
 
     /// Handles a foca packet. The caller must have authenticated `from`.
     pub fn handle_gossip(&mut self, from: NodeId, packet: &[u8], now: MonoTime) {
-        if !self.begin_input(now) || !self.is_valid_peer(from) || self.handle_probe_packet(from, packet) {
+        if !self.begin_input(now)
+            || !self.is_valid_peer(from)
+            || self.handle_probe_packet(from, packet)
+        {
             return;
         }
-        let Ok(view) = identity::peek(packet) else { return self.reject() };
+        let Ok(view) = identity::peek(packet) else {
+            return self.reject();
+        };
         let header = &view.header;
         if header.src.node != from || header.dst.node != self.me.node {
             return self.reject();
@@ -424,13 +475,22 @@ impl Membership {
             // generation in one step.
             self.rejoin(header.dst.generation.saturating_add(1), Some(from));
         }
-        if self.table.get(from).is_some_and(|info| info.generation > header.src.generation) {
+        if self
+            .table
+            .get(from)
+            .is_some_and(|info| info.generation > header.src.generation)
+        {
             return self.notify_of_newer_generation(from);
         }
         let info = self.table.get(from);
-        let sender_unchanged =
-            info.is_some_and(|info| info.liveness == Liveness::Alive && info.generation == header.src.generation);
-        let mut scope = if sender_unchanged { Vec::new() } else { vec![from] };
+        let sender_unchanged = info.is_some_and(|info| {
+            info.liveness == Liveness::Alive && info.generation == header.src.generation
+        });
+        let mut scope = if sender_unchanged {
+            Vec::new()
+        } else {
+            vec![from]
+        };
         let updates = view.updates();
         let (accepted, all_accepted) = if is_from_worker {
             self.take_hints(updates.iter().map(identity::to_entry));
@@ -447,8 +507,16 @@ impl Membership {
             return self.reject();
         };
         self.apply_effects(effects, SyncScope::Members(scope), Some(from));
-        if !all_accepted && self.table.liveness(from).is_some_and(|liveness| liveness < Liveness::Away) {
-            let accepted: Vec<FocaMember> = accepted.into_iter().filter(|member| self.admit(member)).collect();
+        if !all_accepted
+            && self
+                .table
+                .liveness(from)
+                .is_some_and(|liveness| liveness < Liveness::Away)
+        {
+            let accepted: Vec<FocaMember> = accepted
+                .into_iter()
+                .filter(|member| self.admit(member))
+                .collect();
             let affected = accepted.iter().map(|member| member.id().node).collect();
             let effects = self.swim.apply(accepted, true);
             self.apply_effects(effects, SyncScope::Members(affected), None);
@@ -470,10 +538,17 @@ impl Membership {
         let mut accepted = Vec::new();
         for member in updates {
             let (id, state) = (member.id(), member.state());
-            if *id == self.me && state == foca::State::Suspect && member.incarnation() >= self.swim.incarnation() {
+            if *id == self.me
+                && state == foca::State::Suspect
+                && member.incarnation() >= self.swim.incarnation()
+            {
                 self.on_self_suspected();
             }
-            if self.table.get(id.node).is_some_and(|info| info.generation > id.generation) {
+            if self
+                .table
+                .get(id.node)
+                .is_some_and(|info| info.generation > id.generation)
+            {
                 continue;
             }
             let needs_no_check = state != foca::State::Down || id.node == self.me.node;
@@ -481,7 +556,8 @@ impl Membership {
                 accepted.push(member.clone());
             }
         }
-        let all_accepted = accepted.len() == updates.len() && self.table.len() + updates.len() < MAX_MEMBERS;
+        let all_accepted =
+            accepted.len() == updates.len() && self.table.len() + updates.len() < MAX_MEMBERS;
         (accepted, all_accepted)
     }
 
@@ -492,13 +568,18 @@ impl Membership {
         }
         self.suspicions.forget_member(from);
         let change = match self.table.liveness(from) {
-            Some(Liveness::Alive | Liveness::Suspect) => self.table.set_away(from, now + RESTART_GRACE, now),
+            Some(Liveness::Alive | Liveness::Suspect) => {
+                self.table.set_away(from, now + RESTART_GRACE, now)
+            }
             _ => return,
         };
         self.report_change(change, None);
         // Do not gossip the leave. A node that missed the leave message would mark the
         // member as down sooner than its failure detector would.
-        let down_update = self.swim.find(from).map(|member| FocaMember::down(member.id().clone()));
+        let down_update = self
+            .swim
+            .find(from)
+            .map(|member| FocaMember::down(member.id().clone()));
         let effects = self.swim.apply(down_update.into_iter().collect(), false);
         self.apply_effects(effects, SyncScope::Members(vec![from]), None);
     }
@@ -515,9 +596,15 @@ impl Membership {
         if let Some(info) = self.table.remove(node)
             && info.liveness != Liveness::Down
         {
-            self.outputs.push_back(Output::Changed { node, from: Some(info.liveness), to: Liveness::Down });
+            self.outputs.push_back(Output::Changed {
+                node,
+                from: Some(info.liveness),
+                to: Liveness::Down,
+            });
         }
-        let effects = self.swim.apply(vec![FocaMember::down(Identity::tombstone(node))], false);
+        let effects = self
+            .swim
+            .apply(vec![FocaMember::down(Identity::tombstone(node))], false);
         self.apply_effects(effects, SyncScope::Members(vec![node]), None);
     }
 
@@ -530,10 +617,19 @@ impl Membership {
         if !self.begin_input(now) {
             return;
         }
-        let mut live: Vec<Identity> = self.swim.active().map(|member| member.id().clone()).collect();
+        let mut live: Vec<Identity> = self
+            .swim
+            .active()
+            .map(|member| member.id().clone())
+            .collect();
         live.sort_by_key(|member| !first.contains(&member.node));
         for Identity { node, addr, .. } in live {
-            self.outputs.push_back(Output::Send { to: node, addr, message: Message::Leaving, datagram: false });
+            self.outputs.push_back(Output::Send {
+                to: node,
+                addr,
+                message: Message::Leaving,
+                datagram: false,
+            });
         }
         self.has_left = true;
         self.timers.clear();
@@ -551,7 +647,8 @@ impl Membership {
             );
             let gossip_at = earlier_deadline(self.gossip_at, self.workers.forward_at);
             let gossip_deadline = earlier_deadline(gossip_at, Some(self.schedule.deadline()));
-            self.deadline.set(earlier_deadline(detector_deadline, gossip_deadline));
+            self.deadline
+                .set(earlier_deadline(detector_deadline, gossip_deadline));
         }
         self.deadline.get()
     }
@@ -568,7 +665,9 @@ impl Membership {
                 TimerEvent::CheckTimeout(node) => self.finish_check(node),
                 TimerEvent::SuspicionTimeout(node) => self.handle_suspicion_timeout(node),
                 TimerEvent::RenotifySuspect(node) => self.renotify_suspect(node),
-                TimerEvent::UnresolvedSuspicionTimeout(node) => self.handle_unresolved_suspicion(node),
+                TimerEvent::UnresolvedSuspicionTimeout(node) => {
+                    self.handle_unresolved_suspicion(node)
+                }
             }
         }
         self.check_late_heartbeats();
@@ -605,7 +704,9 @@ impl Membership {
         let delay = deadline.map_or(Duration::ZERO, |at| now.since(at).min(since_last_input));
         let tolerance = self.config.probe_rtt;
         if since_last_input > tolerance
-            && let Some(stall) = self.timers.detect_stall(self.next_heartbeat_deadline(), now, tolerance)
+            && let Some(stall) =
+                self.timers
+                    .detect_stall(self.next_heartbeat_deadline(), now, tolerance)
             && stall > self.config.suspect_to_down
         {
             // Other members may have marked this node as down. Start a push-pull to find out.
@@ -641,7 +742,10 @@ impl Membership {
     /// Returns true if `node` has sent a direct message at or after `since`.
     pub fn was_seen_since(&self, node: NodeId, since: MonoTime) -> bool {
         let since = self.timers.detector_time(since);
-        self.table.get(node).and_then(|info| info.last_seen).is_some_and(|at| at >= since)
+        self.table
+            .get(node)
+            .and_then(|info| info.last_seen)
+            .is_some_and(|at| at >= since)
     }
 
     /// Adds `member` to the table if necessary, and returns false if that is not possible. If the
@@ -675,7 +779,12 @@ impl Membership {
             let (to, packet) = self.redirect_gossip(to, packet);
             if self.is_valid_peer(to.node) {
                 let message = Message::Gossip(packet);
-                self.outputs.push_back(Output::Send { to: to.node, addr: to.addr, message, datagram: true });
+                self.outputs.push_back(Output::Send {
+                    to: to.node,
+                    addr: to.addr,
+                    message,
+                    datagram: true,
+                });
             }
         }
         let mut changed = effects.changed;
@@ -697,7 +806,10 @@ impl Membership {
             self.table.presume_down_members_alive();
         }
         if effects.idle || effects.defunct {
-            self.rejoin(self.me.generation.saturating_add(1), sender.filter(|_| effects.defunct));
+            self.rejoin(
+                self.me.generation.saturating_add(1),
+                sender.filter(|_| effects.defunct),
+            );
         }
     }
 
@@ -726,7 +838,10 @@ impl Membership {
             let (change, addr_changed) = self.table.observe(member, self.now);
             changes.extend(change);
             if addr_changed {
-                self.outputs.push_back(Output::AddrChanged { node: identity.node, addr: identity.addr });
+                self.outputs.push_back(Output::AddrChanged {
+                    node: identity.node,
+                    addr: identity.addr,
+                });
             }
         }
         if !changes.is_empty() {
@@ -741,14 +856,18 @@ impl Membership {
     }
 
     fn report_change(&mut self, change: Option<LivenessChange>, sender: Option<NodeId>) {
-        let Some(LivenessChange { node, from, to }) = change else { return };
+        let Some(LivenessChange { node, from, to }) = change else {
+            return;
+        };
         self.outputs.push_back(Output::Changed { node, from, to });
         if to == Liveness::Alive {
             self.reset_heartbeat_wait(node);
             self.ping_if_unresponsive(node);
         }
         match to {
-            Liveness::Alive if from != Some(Liveness::Suspect) && sender == Some(node) => self.send_full_table(node),
+            Liveness::Alive if from != Some(Liveness::Suspect) && sender == Some(node) => {
+                self.send_full_table(node)
+            }
             Liveness::Away => self.refresh_dependents(),
             Liveness::Suspect => self.on_member_suspected(node),
             _ => {}
@@ -756,12 +875,26 @@ impl Membership {
     }
 
     fn send_entries(&mut self, to: NodeId, members: Vec<MemberEntry>, reply: bool) {
-        self.send_message(to, Message::Members { members, reply_requested: reply }, false);
+        self.send_message(
+            to,
+            Message::Members {
+                members,
+                reply_requested: reply,
+            },
+            false,
+        );
     }
 
     fn send_message(&mut self, to: NodeId, message: Message, datagram: bool) {
-        let Some(info) = self.table.get(to) else { return };
-        self.outputs.push_back(Output::Send { to, addr: info.addr, message, datagram });
+        let Some(info) = self.table.get(to) else {
+            return;
+        };
+        self.outputs.push_back(Output::Send {
+            to,
+            addr: info.addr,
+            message,
+            datagram,
+        });
     }
 
     /// Sends this node's entry for `node` to `node` itself, over a reliable stream.

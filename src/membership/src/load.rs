@@ -51,7 +51,12 @@ pub(super) struct LoadMonitor {
 impl LoadMonitor {
     /// Creates a monitor for a detector whose probes normally time out after `probe_rtt`.
     pub fn new(probe_rtt: Duration) -> Self {
-        Self { probe_rtt, now: MonoTime(0), samples: VecDeque::new(), slowdown: 1 }
+        Self {
+            probe_rtt,
+            now: MonoTime(0),
+            samples: VecDeque::new(),
+            slowdown: 1,
+        }
     }
 
     /// Returns the factor by which all timeouts are currently extended.
@@ -61,21 +66,38 @@ impl LoadMonitor {
 
     /// Returns the factor by which the timeouts for `member` must be extended.
     pub fn slowdown_of(&self, member: NodeId) -> u32 {
-        let own = self.samples.iter().filter(|sample| sample.member == Some(member));
-        own.map(|sample| sample.slowdown).fold(self.slowdown, u32::max)
+        let own = self
+            .samples
+            .iter()
+            .filter(|sample| sample.member == Some(member));
+        own.map(|sample| sample.slowdown)
+            .fold(self.slowdown, u32::max)
     }
 
     /// Returns the factor by which the interval between probes is extended. It follows the latest
     /// samples, so that the first timely probe after the load restores the normal rate.
     pub fn probe_slowdown(&self) -> u32 {
-        let latest = self.samples.iter().rev().take(2).map(|sample| sample.slowdown).max();
-        latest.unwrap_or(1).min(self.slowdown).min(MAX_PROBE_SLOWDOWN)
+        let latest = self
+            .samples
+            .iter()
+            .rev()
+            .take(2)
+            .map(|sample| sample.slowdown)
+            .max();
+        latest
+            .unwrap_or(1)
+            .min(self.slowdown)
+            .min(MAX_PROBE_SLOWDOWN)
     }
 
     /// Advances the time, and records that a timer is overdue by `delay`. Ignores a short delay.
     pub fn advance(&mut self, now: MonoTime, delay: Duration) {
         self.now = now;
-        while self.samples.pop_front_if(|sample| now.since(sample.at) >= MAX_SAMPLE_AGE).is_some() {
+        while self
+            .samples
+            .pop_front_if(|sample| now.since(sample.at) >= MAX_SAMPLE_AGE)
+            .is_some()
+        {
             self.update_slowdown();
         }
         let slowdown = self.required_slowdown(delay * WAKEUPS_PER_ROUND_TRIP);
@@ -98,14 +120,19 @@ impl LoadMonitor {
     }
 
     fn required_slowdown(&self, timeout: Duration) -> u32 {
-        (timeout.as_micros() / self.probe_rtt.as_micros().max(1)).clamp(1, MAX_SLOWDOWN.into()) as u32
+        (timeout.as_micros() / self.probe_rtt.as_micros().max(1)).clamp(1, MAX_SLOWDOWN.into())
+            as u32
     }
 
     fn push(&mut self, member: Option<NodeId>, slowdown: u32) {
         if self.samples.len() == WINDOW {
             self.samples.pop_front();
         }
-        self.samples.push_back(Sample { at: self.now, member, slowdown });
+        self.samples.push_back(Sample {
+            at: self.now,
+            member,
+            slowdown,
+        });
         self.update_slowdown();
     }
 
@@ -114,7 +141,8 @@ impl LoadMonitor {
         let highest = samples().max_by_key(|(_, sample)| sample.slowdown);
         let (index, member) = highest.map_or((0, None), |(index, sample)| (index, sample.member));
         // A member counts once, however often it has answered.
-        let others = samples().filter(|(n, sample)| *n != index && (member.is_none() || sample.member != member));
+        let others = samples()
+            .filter(|(n, sample)| *n != index && (member.is_none() || sample.member != member));
         self.slowdown = others.map(|(_, sample)| sample.slowdown).max().unwrap_or(1);
     }
 }
@@ -122,7 +150,14 @@ impl LoadMonitor {
 impl Membership {
     /// Returns the configured timing, extended by the current slowdown.
     pub(super) fn timing(&self) -> Config {
-        let (Config { probe_period, probe_rtt, suspect_to_down }, slowdown) = (self.config, self.load.slowdown());
+        let (
+            Config {
+                probe_period,
+                probe_rtt,
+                suspect_to_down,
+            },
+            slowdown,
+        ) = (self.config, self.load.slowdown());
         Config {
             probe_period: probe_period * slowdown,
             probe_rtt: probe_rtt * slowdown,

@@ -43,17 +43,27 @@ const TIMESTAMP_UNIT: Duration = Duration::from_millis(10);
 
 /// Returns the neighbors of `me` in a cluster whose other live members are `members`.
 pub fn select_neighbors(me: NodeId, members: &[NodeId]) -> BTreeSet<NodeId> {
-    if members.len() <= MAX_DIRECT_PUSH_NODES { members.iter().copied().collect() } else { ring_neighbors(me, members) }
+    if members.len() <= MAX_DIRECT_PUSH_NODES {
+        members.iter().copied().collect()
+    } else {
+        ring_neighbors(me, members)
+    }
 }
 
 fn ring_neighbors(me: NodeId, members: &[NodeId]) -> BTreeSet<NodeId> {
     let on_ring = |ring: u64| {
         let position = |node: NodeId| mix_wide(mix_wide(0, ring.into()), node.as_u128());
         let own_position = position(me);
-        let distances = members.iter().map(|node| (position(*node).wrapping_sub(own_position), *node));
+        let distances = members
+            .iter()
+            .map(|node| (position(*node).wrapping_sub(own_position), *node));
         [distances.clone().min(), distances.max()]
     };
-    (0..RINGS).flat_map(on_ring).flatten().map(|(_, node)| node).collect()
+    (0..RINGS)
+        .flat_map(on_ring)
+        .flatten()
+        .map(|(_, node)| node)
+        .collect()
 }
 
 /// The order in which the neighbors receive probes and gossip.
@@ -76,7 +86,13 @@ impl Membership {
         if !self.is_large_cluster() {
             return self.live_members();
         }
-        let mut neighbors: Vec<NodeId> = self.neighbors.queue.iter().copied().filter(|n| self.is_live(*n)).collect();
+        let mut neighbors: Vec<NodeId> = self
+            .neighbors
+            .queue
+            .iter()
+            .copied()
+            .filter(|n| self.is_live(*n))
+            .collect();
         neighbors.sort_unstable();
         neighbors
     }
@@ -87,11 +103,17 @@ impl Membership {
     }
 
     pub(super) fn is_live(&self, node: NodeId) -> bool {
-        self.table.liveness(node).is_some_and(|liveness| liveness < Liveness::Away)
+        self.table
+            .liveness(node)
+            .is_some_and(|liveness| liveness < Liveness::Away)
     }
 
     fn live_members(&self) -> Vec<NodeId> {
-        self.table.iter().filter(|(_, info)| info.liveness < Liveness::Away).map(|(node, _)| node).collect()
+        self.table
+            .iter()
+            .filter(|(_, info)| info.liveness < Liveness::Away)
+            .map(|(node, _)| node)
+            .collect()
     }
 
     /// Starts the probes after a change of the members. Selects the neighbors at once if this node
@@ -108,7 +130,11 @@ impl Membership {
     fn refresh_neighbors(&mut self) {
         let mut selected = if self.is_large_cluster() {
             // A suspect needs no more probes, and would probably not relay gossip.
-            let alive = self.table.iter().filter(|(_, info)| info.liveness == Liveness::Alive).map(|(node, _)| node);
+            let alive = self
+                .table
+                .iter()
+                .filter(|(_, info)| info.liveness == Liveness::Alive)
+                .map(|(node, _)| node);
             let mut selected = ring_neighbors(self.me.node, &alive.collect::<Vec<_>>());
             // Workers relay nothing, so the full nodes need their own rings.
             if self.is_worker(self.me.node) {
@@ -135,7 +161,11 @@ impl Membership {
         if self.is_large_cluster() && self.is_isolated() {
             // All neighbors may be on the other side of a partition. Without a message from another
             // member, this node would mark all members as down.
-            for node in self.live_members().into_iter().sample(&mut self.rng, MAX_EXTRA_PINGS) {
+            for node in self
+                .live_members()
+                .into_iter()
+                .sample(&mut self.rng, MAX_EXTRA_PINGS)
+            {
                 self.send_packet(node, vec![PING]);
             }
         }
@@ -143,11 +173,14 @@ impl Membership {
         self.refresh_neighbors();
         self.load.record_probe();
         self.schedule_probe();
-        let Some(node) = self.neighbors.queue.pop_front() else { return };
+        let Some(node) = self.neighbors.queue.pop_front() else {
+            return;
+        };
         self.neighbors.queue.push_back(node);
         self.send_probe(node);
         let timeout = self.config.probe_rtt * self.local_health_multiplier();
-        self.timers.schedule_within(TimerEvent::ProbeTimeout(node), timeout, self.now);
+        self.timers
+            .schedule_within(TimerEvent::ProbeTimeout(node), timeout, self.now);
     }
 
     /// Sends a ping whose answer yields a round-trip time.
@@ -158,23 +191,43 @@ impl Membership {
 
     /// Returns the detector time, so that a pause of this node does not count as a slow answer.
     fn timestamp(&self) -> u16 {
-        (self.timers.detector_time(self.now).since(MonoTime(0)).as_micros() / TIMESTAMP_UNIT.as_micros()) as u16
+        (self
+            .timers
+            .detector_time(self.now)
+            .since(MonoTime(0))
+            .as_micros()
+            / TIMESTAMP_UNIT.as_micros()) as u16
     }
 
     /// Probes `target` through other neighbors that are full nodes.
     pub(super) fn probe_indirectly(&mut self, target: &Identity) {
-        let others = self.full_neighbors().into_iter().filter(|node| *node != target.node);
+        let others = self
+            .full_neighbors()
+            .into_iter()
+            .filter(|node| *node != target.node);
         for node in others.sample(&mut self.rng, foca_adapter::INDIRECT_PROBES.get()) {
-            let Some(dst) = self.identity_of(node) else { continue };
-            let message = foca::Message::PingReq { target: target.clone(), probe_number: 0 };
-            let header = Header { src: self.me.clone(), src_incarnation: self.swim.incarnation(), dst, message };
+            let Some(dst) = self.identity_of(node) else {
+                continue;
+            };
+            let message = foca::Message::PingReq {
+                target: target.clone(),
+                probe_number: 0,
+            };
+            let header = Header {
+                src: self.me.clone(),
+                src_incarnation: self.swim.incarnation(),
+                dst,
+                message,
+            };
             self.send_packet(node, identity::encode_packet(&header, &[]));
         }
     }
 
     /// Handles `packet` if it belongs to a direct probe. Returns false for any other packet.
     pub(super) fn handle_probe_packet(&mut self, from: NodeId, packet: &[u8]) -> bool {
-        let [kind @ (PING | ACK), timestamp @ ..] = packet else { return false };
+        let [kind @ (PING | ACK), timestamp @ ..] = packet else {
+            return false;
+        };
         if !matches!(timestamp.len(), 0 | 2) {
             return false;
         }
@@ -184,11 +237,20 @@ impl Membership {
             self.notify_if_marked_down(from);
         } else if let Ok(sent_at) = timestamp.try_into().map(u16::from_be_bytes) {
             // The difference is negative if a stall has set the detector time back.
-            let rtt =
-                TIMESTAMP_UNIT * self.timestamp().wrapping_sub(sent_at).cast_signed().max(0).unsigned_abs().into();
+            let rtt = TIMESTAMP_UNIT
+                * self
+                    .timestamp()
+                    .wrapping_sub(sent_at)
+                    .cast_signed()
+                    .max(0)
+                    .unsigned_abs()
+                    .into();
             let slowdown = self.load.record_answer(from, rtt);
             // The timestamp is rounded, so the probe may have been sent up to one unit later.
-            self.suspicions.record_answer(self.timers.detector_time(self.now) - rtt + TIMESTAMP_UNIT, slowdown);
+            self.suspicions.record_answer(
+                self.timers.detector_time(self.now) - rtt + TIMESTAMP_UNIT,
+                slowdown,
+            );
             if self.load.slowdown() > 1 {
                 self.schedule_probe();
             }
@@ -203,15 +265,26 @@ impl Membership {
         if !self.is_large_cluster() {
             return (to, packet);
         }
-        let Some(view) = identity::peek(&packet).ok().filter(|view| view.header.message == foca::Message::Gossip)
+        let Some(view) = identity::peek(&packet)
+            .ok()
+            .filter(|view| view.header.message == foca::Message::Gossip)
         else {
             return (to, packet);
         };
         let neighbors = self.neighbors();
         self.neighbors.gossip_count = self.neighbors.gossip_count.wrapping_add(1);
-        let next = self.neighbors.gossip_count.checked_rem(neighbors.len()).and_then(|index| neighbors.get(index));
-        let Some(dst) = next.and_then(|node| self.identity_of(*node)) else { return (to, packet) };
-        let header = Header { dst, ..view.header.clone() };
+        let next = self
+            .neighbors
+            .gossip_count
+            .checked_rem(neighbors.len())
+            .and_then(|index| neighbors.get(index));
+        let Some(dst) = next.and_then(|node| self.identity_of(*node)) else {
+            return (to, packet);
+        };
+        let header = Header {
+            dst,
+            ..view.header.clone()
+        };
         let redirected = identity::encode_packet(&header, &view.updates());
         (header.dst, redirected)
     }
@@ -219,8 +292,14 @@ impl Membership {
     /// Pings some live members that failed a check. A member that is not a neighbor sends no regular
     /// messages, so it would otherwise count as unresponsive forever.
     pub(super) fn ping_unresponsive_members(&mut self) {
-        let unresponsive = self.table.iter().filter(|(_, info)| info.unresponsive && info.liveness == Liveness::Alive);
-        for node in unresponsive.map(|(node, _)| node).sample(&mut self.rng, MAX_EXTRA_PINGS) {
+        let unresponsive = self
+            .table
+            .iter()
+            .filter(|(_, info)| info.unresponsive && info.liveness == Liveness::Alive);
+        for node in unresponsive
+            .map(|(node, _)| node)
+            .sample(&mut self.rng, MAX_EXTRA_PINGS)
+        {
             self.send_packet(node, vec![PING]);
         }
     }
@@ -233,7 +312,9 @@ impl Membership {
     }
 
     pub(super) fn identity_of(&self, node: NodeId) -> Option<Identity> {
-        self.table.get(node).map(|info| Identity::new(node, info.addr, info.generation))
+        self.table
+            .get(node)
+            .map(|info| Identity::new(node, info.addr, info.generation))
     }
 
     fn send_packet(&mut self, to: NodeId, packet: Vec<u8>) {
@@ -249,7 +330,12 @@ mod tests {
     #[test]
     fn neighbors_are_bounded_mutual_and_connect_all_members() {
         for count in [34, 100, 500] {
-            let neighbors_of = |me| select_neighbors(me, &(0..count).map(id).filter(|n| *n != me).collect::<Vec<_>>());
+            let neighbors_of = |me| {
+                select_neighbors(
+                    me,
+                    &(0..count).map(id).filter(|n| *n != me).collect::<Vec<_>>(),
+                )
+            };
             let (mut reached, mut hops) = (BTreeSet::from([id(0)]), 0);
             while reached.len() < count {
                 reached.extend(reached.clone().into_iter().flat_map(neighbors_of));
@@ -259,14 +345,20 @@ mod tests {
             for node in reached {
                 let neighbors = neighbors_of(node);
                 assert!((2..=6).contains(&neighbors.len()));
-                assert!(neighbors.into_iter().all(|neighbor| neighbors_of(neighbor).contains(&node)));
+                assert!(
+                    neighbors
+                        .into_iter()
+                        .all(|neighbor| neighbors_of(neighbor).contains(&node))
+                );
             }
         }
     }
 
     fn neighbor_indexes(sim: &Sim, node: usize) -> Vec<usize> {
         let neighbors = sim.nodes[node].membership.neighbors();
-        (0..sim.nodes.len()).filter(|n| neighbors.contains(&id(*n))).collect()
+        (0..sim.nodes.len())
+            .filter(|n| neighbors.contains(&id(*n)))
+            .collect()
     }
 
     #[test]
@@ -276,9 +368,17 @@ mod tests {
         crashed.push(0);
         crashed.iter().for_each(|n| sim.crash(*n));
         let survivors: Vec<usize> = (0..60).filter(|n| !crashed.contains(n)).collect();
-        let is_known = |sim: &Sim, n: &usize| survivors.iter().all(|s| sim.liveness(*s, *n) == Some(Liveness::Down));
+        let is_known = |sim: &Sim, n: &usize| {
+            survivors
+                .iter()
+                .all(|s| sim.liveness(*s, *n) == Some(Liveness::Down))
+        };
         assert!(sim.run_until(10 * SEC, |sim| crashed.iter().all(|n| is_known(sim, n))));
-        assert!(sim.reports.iter().all(|report| crashed.contains(&report.target)));
+        assert!(
+            sim.reports
+                .iter()
+                .all(|report| crashed.contains(&report.target))
+        );
     }
 
     #[test]
@@ -289,7 +389,12 @@ mod tests {
             crashed.iter().for_each(|n| sim.crash(*n));
             sim.run(20 * SEC);
             assert!(sim.all_alive() && sim.nodes[0].rejoins == 0, "seed {seed}");
-            assert!(sim.reports.iter().all(|report| crashed.contains(&report.target)), "seed {seed}");
+            assert!(
+                sim.reports
+                    .iter()
+                    .all(|report| crashed.contains(&report.target)),
+                "seed {seed}"
+            );
         }
     }
 
@@ -298,12 +403,22 @@ mod tests {
         let mut sim = Sim::joined(50, 1);
         (35..50).for_each(|n| sim.side[n] = 1);
         sim.run(10 * SEC);
-        assert!((0..50).all(|n| sim.nodes[n].membership.live_count() == if n < 35 { 34 } else { 14 }));
-        assert!(sim.reports.iter().all(|r| r.to != Liveness::Down || sim.side[r.observer] != sim.side[r.target]));
+        assert!(
+            (0..50).all(|n| sim.nodes[n].membership.live_count() == if n < 35 { 34 } else { 14 })
+        );
+        assert!(
+            sim.reports
+                .iter()
+                .all(|r| r.to != Liveness::Down || sim.side[r.observer] != sim.side[r.target])
+        );
         sim.side.fill(0);
         sim.run(10 * SEC);
         assert!(sim.all_alive());
-        let is_responsive = |sim: &Sim| sim.nodes.iter().all(|n| n.membership.member_health().all(|m| !m.unresponsive));
+        let is_responsive = |sim: &Sim| {
+            sim.nodes
+                .iter()
+                .all(|n| n.membership.member_health().all(|m| !m.unresponsive))
+        };
         assert!(sim.run_until(10 * SEC, is_responsive));
     }
 

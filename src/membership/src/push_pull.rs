@@ -52,7 +52,10 @@ fn fingerprint(entry: &MemberEntry) -> u64 {
         MemberState::Down => (3, 0),
     };
     let state = mix_wide(mix_wide(state, entry.node.as_u128()), ip);
-    mix(mix(state, entry.generation), u64::from(entry.addr.port()) << 16 | u64::from(incarnation))
+    mix(
+        mix(state, entry.generation),
+        u64::from(entry.addr.port()) << 16 | u64::from(incarnation),
+    )
 }
 
 /// Returns one hash per bucket. The order of the entries does not matter.
@@ -63,7 +66,9 @@ fn bucket_hashes(entries: &[MemberEntry], buckets: usize) -> Vec<u32> {
             *sum = sum.wrapping_add(fingerprint(entry));
         }
     }
-    sums.into_iter().map(|sum| (sum ^ sum >> 32) as u32).collect()
+    sums.into_iter()
+        .map(|sum| (sum ^ sum >> 32) as u32)
+        .collect()
 }
 
 /// The maximum number of updates from one message that are also gossiped.
@@ -76,7 +81,13 @@ impl Membership {
     /// Starts a push-pull by sending the bucket hashes of the local table.
     pub(super) fn send_table_hashes(&mut self, to: NodeId) {
         let entries = self.shared_entries();
-        let buckets = bucket_hashes(&entries, entries.len().div_ceil(MEMBERS_PER_BUCKET).clamp(1, MAX_BUCKETS));
+        let buckets = bucket_hashes(
+            &entries,
+            entries
+                .len()
+                .div_ceil(MEMBERS_PER_BUCKET)
+                .clamp(1, MAX_BUCKETS),
+        );
         self.send_message(to, Message::MemberHashes { buckets }, true);
     }
 
@@ -93,7 +104,10 @@ impl Membership {
         self.notify_if_marked_down(from);
         let entries = self.shared_entries();
         let local_hashes = bucket_hashes(&entries, buckets.len());
-        let differing = (0u8..).zip(buckets.iter().zip(&local_hashes)).filter(|(_, (a, b))| a != b).map(|(n, _)| n);
+        let differing = (0u8..)
+            .zip(buckets.iter().zip(&local_hashes))
+            .filter(|(_, (a, b))| a != b)
+            .map(|(n, _)| n);
         let differing: BTreeSet<u8> = differing.collect();
         if !differing.is_empty() {
             self.send_buckets(from, buckets.len(), differing, entries, true);
@@ -103,7 +117,12 @@ impl Membership {
     /// Merges another node's entries for some buckets, and responds with the local entries if
     /// requested.
     pub fn handle_members_part(&mut self, from: NodeId, part: MembersPart, now: MonoTime) {
-        let MembersPart { bucket_count, buckets, members, reply } = part;
+        let MembersPart {
+            bucket_count,
+            buckets,
+            members,
+            reply,
+        } = part;
         if !self.begin_input(now) || !self.is_valid_peer(from) {
             return;
         }
@@ -139,7 +158,13 @@ impl Membership {
 
     /// Handles a list of member entries: a whole table, a direct check, or a request or response
     /// about a third member.
-    pub fn handle_members(&mut self, from: NodeId, members: Vec<MemberEntry>, reply: bool, now: MonoTime) {
+    pub fn handle_members(
+        &mut self,
+        from: NodeId,
+        members: Vec<MemberEntry>,
+        reply: bool,
+        now: MonoTime,
+    ) {
         if !self.begin_input(now) || !self.is_valid_peer(from) {
             return;
         }
@@ -155,7 +180,9 @@ impl Membership {
         }
         self.merge_members(from, &members);
         match (members.as_slice(), reply) {
-            ([local_entry, sender_entry], true) if local_entry.node == self.me.node && sender_entry.node == from => {
+            ([local_entry, sender_entry], true)
+                if local_entry.node == self.me.node && sender_entry.node == from =>
+            {
                 self.send_entries(from, vec![self.own_entry()], false);
             }
             ([entry], true) if entry.node != from && self.is_valid_peer(entry.node) => {
@@ -175,10 +202,18 @@ impl Membership {
     /// `to` may have detected that those members failed. A normal push-pull may not reveal the
     /// failures, because a node that was left alone rejoins and drops its down entries.
     pub(super) fn query_missing_members(&mut self, to: NodeId) {
-        let is_missing = |(_, info): &(NodeId, &MemberInfo)| info.presumed_alive && info.liveness == Liveness::Away;
-        let as_down_entry = |(node, info): (NodeId, &MemberInfo)| info.as_entry(node, MemberState::Down);
-        let missing: Vec<MemberEntry> =
-            self.table.iter().filter(is_missing).map(as_down_entry).take(MAX_MISSING_QUERIES).collect();
+        let is_missing = |(_, info): &(NodeId, &MemberInfo)| {
+            info.presumed_alive && info.liveness == Liveness::Away
+        };
+        let as_down_entry =
+            |(node, info): (NodeId, &MemberInfo)| info.as_entry(node, MemberState::Down);
+        let missing: Vec<MemberEntry> = self
+            .table
+            .iter()
+            .filter(is_missing)
+            .map(as_down_entry)
+            .take(MAX_MISSING_QUERIES)
+            .collect();
         for entry in missing {
             self.send_entries(to, vec![entry], true);
         }
@@ -188,7 +223,8 @@ impl Membership {
     /// since this agent started. A node that has just restarted has no better information than the
     /// requester.
     fn answer_missing_query(&mut self, node: NodeId, to: NodeId) {
-        let was_seen_failing = |info: &&MemberInfo| info.liveness == Liveness::Down && info.last_seen.is_some();
+        let was_seen_failing =
+            |info: &&MemberInfo| info.liveness == Liveness::Down && info.last_seen.is_some();
         if let Some(info) = self.table.get(node).filter(was_seen_failing) {
             let entry = info.as_entry(node, MemberState::Down);
             self.send_entries(to, vec![entry], false);
@@ -198,7 +234,11 @@ impl Membership {
     /// Notifies `node` if the local table lists `node` as down or away. Only `node` can correct
     /// that state, by rejoining.
     pub(super) fn notify_if_marked_down(&mut self, node: NodeId) {
-        if self.table.liveness(node).is_some_and(|liveness| liveness >= Liveness::Away) {
+        if self
+            .table
+            .liveness(node)
+            .is_some_and(|liveness| liveness >= Liveness::Away)
+        {
             self.send_member_its_entry(node, false);
         }
     }
@@ -217,7 +257,10 @@ impl Membership {
         let mut updates = self.handle_own_entries(members, from);
         let mut reported_down = Vec::new();
         for entry in members {
-            let stale = self.table.get(entry.node).is_some_and(|info| info.generation > entry.generation);
+            let stale = self
+                .table
+                .get(entry.node)
+                .is_some_and(|info| info.generation > entry.generation);
             if stale || !self.is_valid_peer(entry.node) || self.table.foca_has_entry(entry) {
                 continue;
             }
@@ -242,7 +285,10 @@ impl Membership {
         }
         // Many down entries suggest that the sender or this node was partitioned. Verifying all the
         // entries at once would overload the cluster. Later push-pulls cover the rest.
-        for node in reported_down.into_iter().sample(&mut self.rng, MAX_DOWN_ENTRIES_VERIFIED) {
+        for node in reported_down
+            .into_iter()
+            .sample(&mut self.rng, MAX_DOWN_ENTRIES_VERIFIED)
+        {
             self.verify_down_entry(node);
         }
     }
@@ -253,22 +299,30 @@ impl Membership {
         let mut suspected = None;
         let mut highest = self.me.generation;
         let mut must_rejoin = false;
-        for entry in
-            members.iter().filter(|entry| entry.node == self.me.node && entry.generation <= identity::MAX_GENERATION)
-        {
+        for entry in members.iter().filter(|entry| {
+            entry.node == self.me.node && entry.generation <= identity::MAX_GENERATION
+        }) {
             if entry.generation > highest {
                 (highest, must_rejoin) = (entry.generation, true);
             } else if entry.generation == self.me.generation && entry.state == MemberState::Down {
                 must_rejoin = true;
-            } else if entry.generation == self.me.generation && entry.state == MemberState::Suspect {
-                suspected = Some(FocaMember::new(self.me.clone(), entry.incarnation, foca::State::Suspect));
+            } else if entry.generation == self.me.generation && entry.state == MemberState::Suspect
+            {
+                suspected = Some(FocaMember::new(
+                    self.me.clone(),
+                    entry.incarnation,
+                    foca::State::Suspect,
+                ));
             }
         }
         if must_rejoin {
             self.rejoin(highest.saturating_add(1), Some(from));
             return Vec::new();
         }
-        if suspected.as_ref().is_some_and(|s| s.incarnation() >= self.swim.incarnation()) {
+        if suspected
+            .as_ref()
+            .is_some_and(|s| s.incarnation() >= self.swim.incarnation())
+        {
             self.on_self_suspected();
         }
         suspected.into_iter().collect()
@@ -280,7 +334,9 @@ impl Membership {
         self.table.get(entry.node).is_some_and(|info| {
             let is_live = match info.liveness {
                 Liveness::Alive => true,
-                Liveness::Suspect => self.now.since(info.since) < self.unresolved_suspicion_timeout(),
+                Liveness::Suspect => {
+                    self.now.since(info.since) < self.unresolved_suspicion_timeout()
+                }
                 Liveness::Away | Liveness::Down => false,
             };
             is_live && info.generation == entry.generation
@@ -315,6 +371,10 @@ mod tests {
         other[3].incarnation = 1;
         let (a, b) = (bucket_hashes(&table, 63), bucket_hashes(&other, 63));
         assert_eq!(a.iter().zip(&b).filter(|(a, b)| a != b).count(), 1);
-        assert!(table.iter().all(|entry| bucket_of(entry.node, MAX_BUCKETS) < 256));
+        assert!(
+            table
+                .iter()
+                .all(|entry| bucket_of(entry.node, MAX_BUCKETS) < 256)
+        );
     }
 }

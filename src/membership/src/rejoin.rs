@@ -85,7 +85,9 @@ impl Schedule {
     /// Returns the time of the next scheduled action.
     pub fn deadline(&self) -> MonoTime {
         let next = self.announce_at.min(self.push_pull_at);
-        self.pending_rejoin.as_ref().map_or(next, |(at, ..)| next.min(*at))
+        self.pending_rejoin
+            .as_ref()
+            .map_or(next, |(at, ..)| next.min(*at))
     }
 
     /// Returns the time of the next announcements.
@@ -119,7 +121,11 @@ fn jittered(period: Duration, rng: &mut ChaCha8Rng) -> Duration {
 
 impl Membership {
     pub(super) fn run_scheduled_work(&mut self) {
-        if let Some((_, generation, reported_by)) = self.schedule.pending_rejoin.take_if(|(at, ..)| *at <= self.now) {
+        if let Some((_, generation, reported_by)) = self
+            .schedule
+            .pending_rejoin
+            .take_if(|(at, ..)| *at <= self.now)
+        {
             self.rejoin(generation, reported_by);
         }
         if self.schedule.announce_at <= self.now {
@@ -133,10 +139,18 @@ impl Membership {
     fn announce_to_down_and_away(&mut self) {
         let presumed_alive_first = self.schedule.presumed_alive_first;
         self.schedule.presumed_alive_first = !presumed_alive_first;
-        let unreachable = self.table.iter().filter(|(_, info)| info.liveness >= Liveness::Away);
+        let unreachable = self
+            .table
+            .iter()
+            .filter(|(_, info)| info.liveness >= Liveness::Away);
         let unreachable = unreachable.filter(|_| !is_injected(Bug::NoReannounce));
         let mut unreachable: Vec<(bool, Identity)> = unreachable
-            .map(|(node, info)| (info.presumed_alive, Identity::new(node, info.addr, info.generation)))
+            .map(|(node, info)| {
+                (
+                    info.presumed_alive,
+                    Identity::new(node, info.addr, info.generation),
+                )
+            })
             .collect();
         unreachable.shuffle(&mut self.rng);
         if presumed_alive_first {
@@ -152,7 +166,11 @@ impl Membership {
             self.apply_effects(effects, SyncScope::NoMembers, None);
         }
         let alone = self.swim.active_count() == 0 && self.now < self.schedule.startup_until;
-        let period = if alone { ANNOUNCE_PERIOD_ALONE } else { ANNOUNCE_PERIOD };
+        let period = if alone {
+            ANNOUNCE_PERIOD_ALONE
+        } else {
+            ANNOUNCE_PERIOD
+        };
         self.schedule.announce_at = self.now + jittered(period, &mut self.rng);
     }
 
@@ -162,7 +180,8 @@ impl Membership {
             false if self.can_probe_slowly() => PUSH_PULL_PERIOD_IDLE,
             false => PUSH_PULL_PERIOD,
         };
-        self.schedule.push_pull_at = self.now + jittered(period * self.load.slowdown(), &mut self.rng);
+        self.schedule.push_pull_at =
+            self.now + jittered(period * self.load.slowdown(), &mut self.rng);
         // Also repair any difference between foca's list and the table that was missed.
         self.sync_table(None, None);
         self.take_over_stale_suspicions();
@@ -175,7 +194,11 @@ impl Membership {
 
     fn random_neighbor(&mut self) -> Option<NodeId> {
         let neighbors = self.preferred_neighbors();
-        self.swim.active().map(|member| member.id().node).filter(|node| neighbors.contains(node)).choose(&mut self.rng)
+        self.swim
+            .active()
+            .map(|member| member.id().node)
+            .filter(|node| neighbors.contains(node))
+            .choose(&mut self.rng)
     }
 
     /// Takes over stale suspicions by starting this node's own timeout for each suspect. Normally
@@ -183,8 +206,13 @@ impl Membership {
     /// was lost, the member would otherwise stay suspect forever.
     fn take_over_stale_suspicions(&mut self) {
         let max_age = STALE_SUSPICION_MULTIPLIER * self.timing().suspect_to_down;
-        let suspects = self.table.iter().filter(|(_, info)| info.liveness == Liveness::Suspect);
-        let stale = suspects.filter(|(_, info)| self.now.since(info.since) > max_age).map(|(node, _)| node);
+        let suspects = self
+            .table
+            .iter()
+            .filter(|(_, info)| info.liveness == Liveness::Suspect);
+        let stale = suspects
+            .filter(|(_, info)| self.now.since(info.since) > max_age)
+            .map(|(node, _)| node);
         let stale: Vec<NodeId> = stale.take(STALE_SUSPECTS_PER_TICK).collect();
         for node in stale {
             self.mark_suspect(node);
@@ -205,7 +233,9 @@ impl Membership {
     /// case the member rejoins with a generation above the lost generation. Until then this node
     /// ignores the member's gossip.
     pub(super) fn notify_of_newer_generation(&mut self, node: NodeId) {
-        let Some(info) = self.table.get(node) else { return };
+        let Some(info) = self.table.get(node) else {
+            return;
+        };
         // Report the newer generation as alive, so that a member which is running that generation
         // ignores the entry.
         let newer_entry = info.as_entry(node, MemberState::Alive);
@@ -220,7 +250,12 @@ impl Membership {
         }
         self.me = Identity::new(self.me.node, addr, self.me.generation);
         self.schedule.last_rejoin_at = None;
-        self.rejoin(self.schedule.pending_rejoin.map_or(0, |(_, generation, _)| generation), None);
+        self.rejoin(
+            self.schedule
+                .pending_rejoin
+                .map_or(0, |(_, generation, _)| generation),
+            None,
+        );
     }
 
     /// Restarts the protocol with at least `generation`, and always above the current generation.
@@ -230,14 +265,19 @@ impl Membership {
             self.rejected += 1;
             return;
         }
-        if let Some(allowed_at) =
-            self.schedule.last_rejoin_at.map(|at| at + MIN_REJOIN_INTERVAL).filter(|allowed_at| *allowed_at > self.now)
+        if let Some(allowed_at) = self
+            .schedule
+            .last_rejoin_at
+            .map(|at| at + MIN_REJOIN_INTERVAL)
+            .filter(|allowed_at| *allowed_at > self.now)
         {
             let generation = self
                 .schedule
                 .pending_rejoin
                 .as_ref()
-                .map_or(generation, |(_, pending_generation, _)| generation.max(*pending_generation));
+                .map_or(generation, |(_, pending_generation, _)| {
+                    generation.max(*pending_generation)
+                });
             self.schedule.pending_rejoin = Some((allowed_at, generation, reported_by));
             return;
         }
@@ -249,7 +289,9 @@ impl Membership {
         let retained = self.members_to_retain();
         self.suspicions.clear_suspicions();
         self.table.clear_foca_state();
-        let seed = self.seed.wrapping_add(generation.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let seed = self
+            .seed
+            .wrapping_add(generation.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         self.swim = FocaAdapter::new(self.me.clone(), seed);
         let effects = self.swim.apply(retained, false);
         self.apply_effects(effects, SyncScope::All, None);
@@ -258,16 +300,28 @@ impl Membership {
 
     /// Returns the members that a new foca instance starts with: live, away and removed members.
     fn members_to_retain(&self) -> Vec<FocaMember> {
-        let retained = self.swim.members().filter(|member| self.is_valid_peer(member.id().node));
-        let retained = retained.filter_map(|member| match self.table.liveness(member.id().node)? {
-            // This node's suspicions are as unreliable as its list of down members.
-            Liveness::Alive | Liveness::Suspect => {
-                Some(FocaMember::new(member.id().clone(), member.incarnation(), foca::State::Alive))
-            }
-            Liveness::Away => Some(FocaMember::down(member.id().clone())),
-            Liveness::Down => None,
-        });
-        retained.chain(self.removed.iter().map(|node| FocaMember::down(Identity::tombstone(*node)))).collect()
+        let retained = self
+            .swim
+            .members()
+            .filter(|member| self.is_valid_peer(member.id().node));
+        let retained =
+            retained.filter_map(|member| match self.table.liveness(member.id().node)? {
+                // This node's suspicions are as unreliable as its list of down members.
+                Liveness::Alive | Liveness::Suspect => Some(FocaMember::new(
+                    member.id().clone(),
+                    member.incarnation(),
+                    foca::State::Alive,
+                )),
+                Liveness::Away => Some(FocaMember::down(member.id().clone())),
+                Liveness::Down => None,
+            });
+        retained
+            .chain(
+                self.removed
+                    .iter()
+                    .map(|node| FocaMember::down(Identity::tombstone(*node))),
+            )
+            .collect()
     }
 
     fn announce_rejoin(&mut self, reported_by: Option<NodeId>) {
@@ -278,7 +332,10 @@ impl Membership {
             let effects = self.swim.gossip();
             self.apply_effects(effects, SyncScope::NoMembers, None);
         }
-        if let Some(node) = reported_by.filter(|node| self.is_valid_peer(*node)).or_else(|| self.random_neighbor()) {
+        if let Some(node) = reported_by
+            .filter(|node| self.is_valid_peer(*node))
+            .or_else(|| self.random_neighbor())
+        {
             self.send_entries(node, self.shared_entries(), true);
         }
     }

@@ -11,9 +11,15 @@ fn percentile(sorted: &[Duration], fraction: f64) -> Duration {
     sorted[((sorted.len() - 1) as f64 * fraction) as usize]
 }
 
-#[allow(clippy::disallowed_methods, reason = "the variable configures only these tests")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the variable configures only these tests"
+)]
 fn sample_scale() -> u64 {
-    std::env::var("PEER_SWEEP").ok().and_then(|n| n.parse().ok()).unwrap_or(1)
+    std::env::var("PEER_SWEEP")
+        .ok()
+        .and_then(|n| n.parse().ok())
+        .unwrap_or(1)
 }
 
 /// Returns the sorted times from each crash until each survivor marks the crashed node as down.
@@ -29,11 +35,15 @@ fn detection_times(count: usize, crashes: u64, loss: f64) -> Vec<Duration> {
         let start = sim.now;
         assert!(
             sim.run_until(30 * SEC, |sim| (0..count)
-                .all(|observer| observer == victim || sim.liveness(observer, victim) == Some(Liveness::Down))),
+                .all(|observer| observer == victim
+                    || sim.liveness(observer, victim) == Some(Liveness::Down))),
             "{count} nodes, crash {n}"
         );
         let downs = sim.reports.iter().filter(|r| r.to == Liveness::Down);
-        assert!(downs.clone().all(|r| r.target == victim), "a healthy node was marked down");
+        assert!(
+            downs.clone().all(|r| r.target == victim),
+            "a healthy node was marked down"
+        );
         latencies.extend(downs.map(|r| r.at.since(start)));
         sim.restart(victim);
         assert!(sim.run_until(10 * SEC, Sim::all_alive));
@@ -44,13 +54,24 @@ fn detection_times(count: usize, crashes: u64, loss: f64) -> Vec<Duration> {
 
 #[test]
 fn crash_detection_meets_p50_and_p99_targets() {
-    let all = [(5, 40), (30, 40), (50, 20), (3, 200), (10, 100), (100, 60), (300, 30)];
+    let all = [
+        (5, 40),
+        (30, 40),
+        (50, 20),
+        (3, 200),
+        (10, 100),
+        (100, 60),
+        (300, 30),
+    ];
     let sizes = if sample_scale() == 1 { &all[..3] } else { &all };
     for &(count, crashes) in sizes {
         for loss in [0.0, 0.05] {
             let latencies = detection_times(count, crashes, loss);
-            let (p50, p99, max) =
-                (percentile(&latencies, 0.5), percentile(&latencies, 0.99), percentile(&latencies, 1.0));
+            let (p50, p99, max) = (
+                percentile(&latencies, 0.5),
+                percentile(&latencies, 0.99),
+                percentile(&latencies, 1.0),
+            );
             println!("{count} nodes, loss {loss}: p50 {p50:?}, p99 {p99:?}, most {max:?}");
             assert!(p50 <= 2_500 * MS && p99 <= 5 * SEC);
         }
@@ -60,30 +81,53 @@ fn crash_detection_meets_p50_and_p99_targets() {
 /// Partitions `minority` of `count` nodes for `duration`, after running for `warmup`.
 ///
 /// Returns how often a node was marked as down by a node on its own side.
-fn count_false_positives(count: usize, minority: usize, warmup: Duration, duration: Duration, seed: u64) -> usize {
+fn count_false_positives(
+    count: usize,
+    minority: usize,
+    warmup: Duration,
+    duration: Duration,
+    seed: u64,
+) -> usize {
     let mut sim = Sim::joined(count, seed);
     sim.run(warmup);
     (0..minority).for_each(|i| sim.side[i] = 1);
     sim.run(duration);
     sim.side.fill(0);
     sim.run(15 * SEC);
-    assert!(sim.all_alive(), "{minority} of {count} partitioned for {duration:?} after {warmup:?}, seed {seed}");
-    let same_side = |r: &&super::harness::LivenessReport| (r.observer < minority) == (r.target < minority);
-    sim.reports.iter().filter(|r| r.to == Liveness::Down).filter(same_side).count()
+    assert!(
+        sim.all_alive(),
+        "{minority} of {count} partitioned for {duration:?} after {warmup:?}, seed {seed}"
+    );
+    let same_side =
+        |r: &&super::harness::LivenessReport| (r.observer < minority) == (r.target < minority);
+    sim.reports
+        .iter()
+        .filter(|r| r.to == Liveness::Down)
+        .filter(same_side)
+        .count()
 }
 
 #[test]
 fn partition_marks_no_node_down_on_same_side() {
     let (mut runs, mut failures) = (0, Vec::new());
     for (count, minority) in [(3, 1), (5, 1), (5, 2), (9, 1), (9, 3), (20, 1), (20, 4)] {
-        let seeds = if sample_scale() == 1 && count > 9 { 1 } else { 2 * sample_scale() };
+        let seeds = if sample_scale() == 1 && count > 9 {
+            1
+        } else {
+            2 * sample_scale()
+        };
         for n in 0..seeds {
             let step = if sample_scale() == 1 { 2 } else { 1 };
             for duration in (1..=24).step_by(step).map(|half| half * 500 * MS) {
                 let warmup = Duration::from_millis(331 * n % 3_000);
                 runs += 1;
-                let false_positives =
-                    count_false_positives(count, minority, warmup, duration, 1_000 * n + count as u64);
+                let false_positives = count_false_positives(
+                    count,
+                    minority,
+                    warmup,
+                    duration,
+                    1_000 * n + count as u64,
+                );
                 if false_positives > 0 {
                     failures.push((count, minority, warmup, duration, n, false_positives));
                 }
@@ -107,8 +151,17 @@ fn five_percent_loss_for_hours_marks_no_node_down() {
         sim.loss = 0.05;
         for _ in 0..6 {
             sim.run(100 * SEC);
-            suspicions += sim.reports.iter().filter(|r| r.to == Liveness::Suspect).count() / (count - 1);
-            downs += sim.reports.iter().filter(|r| r.to == Liveness::Down).count();
+            suspicions += sim
+                .reports
+                .iter()
+                .filter(|r| r.to == Liveness::Suspect)
+                .count()
+                / (count - 1);
+            downs += sim
+                .reports
+                .iter()
+                .filter(|r| r.to == Liveness::Down)
+                .count();
             sim.reports.clear();
             hours += count as f64 * 100.0 / 3_600.0;
         }

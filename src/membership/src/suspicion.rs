@@ -88,7 +88,10 @@ pub(super) struct Check {
 impl SuspicionTable {
     /// Creates an empty table for a healthy node.
     pub fn new(now: MonoTime) -> Self {
-        Self { last_message_at: now, ..Self::default() }
+        Self {
+            last_message_at: now,
+            ..Self::default()
+        }
     }
 
     /// Returns when this node's suspicion of `node` times out, or `None` without a suspicion.
@@ -142,8 +145,13 @@ impl SuspicionTable {
     /// Records the answer to a probe that was sent at `sent_at` and that requires `slowdown`.
     pub fn record_answer(&mut self, sent_at: MonoTime, slowdown: u32) {
         self.health_score = self.health_score.saturating_sub(1);
-        for suspicion in self.open.values_mut().filter(|suspicion| suspicion.since <= sent_at) {
-            suspicion.reference_slowdown = Some(slowdown.min(suspicion.reference_slowdown.unwrap_or(slowdown)));
+        for suspicion in self
+            .open
+            .values_mut()
+            .filter(|suspicion| suspicion.since <= sent_at)
+        {
+            suspicion.reference_slowdown =
+                Some(slowdown.min(suspicion.reference_slowdown.unwrap_or(slowdown)));
         }
     }
 
@@ -186,7 +194,10 @@ impl Membership {
     }
 
     pub(super) fn is_isolated(&self) -> bool {
-        self.timers.detector_time(self.now).since(self.suspicions.last_message_at) > self.isolation_threshold()
+        self.timers
+            .detector_time(self.now)
+            .since(self.suspicions.last_message_at)
+            > self.isolation_threshold()
     }
 
     /// Resends and extends all suspicions after isolation ends. The earlier notifications were
@@ -201,7 +212,11 @@ impl Membership {
             extended.push((*node, suspicion.expires_at));
         }
         for (node, expires_at) in extended {
-            self.timers.schedule(TimerEvent::SuspicionTimeout(node), expires_at.since(now), self.now);
+            self.timers.schedule(
+                TimerEvent::SuspicionTimeout(node),
+                expires_at.since(now),
+                self.now,
+            );
             self.send_member_its_entry(node, true);
             self.request_confirmations(node);
         }
@@ -210,7 +225,9 @@ impl Membership {
     /// Handles the checks and suspicions whose timers have fired, but whose timeouts the load has
     /// extended. They have no further timers, because the load may rise or fall at any time.
     pub(super) fn handle_extended_timeouts(&mut self) {
-        Vec::from_iter(self.suspicions.checks.keys().copied()).into_iter().for_each(|node| self.finish_check(node));
+        Vec::from_iter(self.suspicions.checks.keys().copied())
+            .into_iter()
+            .for_each(|node| self.finish_check(node));
         for node in Vec::from_iter(self.suspicions.open.keys().copied()) {
             self.handle_suspicion_timeout(node);
         }
@@ -251,7 +268,11 @@ impl Membership {
     pub(super) fn start_check(&mut self, node: NodeId) -> Option<&mut Check> {
         if !self.suspicions.checks.contains_key(&node) {
             let member_at_start = self.swim.find(node)?.clone();
-            self.timers.schedule(TimerEvent::CheckTimeout(node), 2 * self.config.probe_rtt, self.now);
+            self.timers.schedule(
+                TimerEvent::CheckTimeout(node),
+                2 * self.config.probe_rtt,
+                self.now,
+            );
             self.send_member_its_entry(node, true);
             let effects = self.swim.announce(member_at_start.id().clone());
             self.apply_effects(effects, SyncScope::NoMembers, None);
@@ -272,17 +293,34 @@ impl Membership {
     /// Ends the direct check of `node` if it has timed out. If the check failed, marks the member as
     /// unresponsive, and possibly as suspect or down. Sends the result to the requesters.
     pub(super) fn finish_check(&mut self, node: NodeId) {
-        let (now, timeout) = (self.timers.detector_time(self.now), 2 * self.timing().probe_rtt);
+        let (now, timeout) = (
+            self.timers.detector_time(self.now),
+            2 * self.timing().probe_rtt,
+        );
         let is_over = |_: &NodeId, check: &mut Check| now.since(check.started_at) >= timeout;
-        let Some((_, check)) = self.suspicions.checks.extract_if(node..=node, is_over).next() else { return };
-        let member =
-            self.swim.find(node).filter(|member| !check.responded && member.id() == check.member_at_start.id());
-        let (is_unresponsive, is_unrefuted) =
-            (member.is_some(), member.is_some_and(|m| m.incarnation() == check.member_at_start.incarnation()));
+        let Some((_, check)) = self
+            .suspicions
+            .checks
+            .extract_if(node..=node, is_over)
+            .next()
+        else {
+            return;
+        };
+        let member = self
+            .swim
+            .find(node)
+            .filter(|member| !check.responded && member.id() == check.member_at_start.id());
+        let (is_unresponsive, is_unrefuted) = (
+            member.is_some(),
+            member.is_some_and(|m| m.incarnation() == check.member_at_start.incarnation()),
+        );
         if is_unresponsive && self.table.mark_unresponsive(node) {
             self.outputs.push_back(Output::ReachabilityChanged(node));
         }
-        let is_live = self.table.liveness(node).is_some_and(|liveness| liveness < Liveness::Away);
+        let is_live = self
+            .table
+            .liveness(node)
+            .is_some_and(|liveness| liveness < Liveness::Away);
         if is_unrefuted && check.reported_down && is_live && !self.is_isolated() {
             self.mark_down(node);
         } else if is_unrefuted && check.suspect_on_failure {
@@ -301,7 +339,10 @@ impl Membership {
     /// Handles a request to confirm a suspicion: checks `suspect` and sends the result to
     /// `requester`.
     pub(super) fn handle_confirm_request(&mut self, requester: NodeId, suspect: NodeId) {
-        if self.table.liveness(suspect).is_some_and(|liveness| liveness < Liveness::Away)
+        if self
+            .table
+            .liveness(suspect)
+            .is_some_and(|liveness| liveness < Liveness::Away)
             && let Some(check) = self.start_check(suspect)
         {
             check.requesters.insert(requester);
@@ -328,9 +369,15 @@ impl Membership {
     /// Either the suspicion has not timed out yet, or the gossip that resolved the suspicion did
     /// not reach this node. Gossip can miss nodes, and the regular push-pull is infrequent.
     pub(super) fn handle_unresolved_suspicion(&mut self, node: NodeId) {
-        if self.table.liveness(node) == Some(Liveness::Suspect) && self.suspicions.expires_at(node).is_none() {
+        if self.table.liveness(node) == Some(Liveness::Suspect)
+            && self.suspicions.expires_at(node).is_none()
+        {
             self.schedule.push_pull_now(self.now);
-            self.timers.schedule(TimerEvent::UnresolvedSuspicionTimeout(node), self.timing().probe_period, self.now);
+            self.timers.schedule(
+                TimerEvent::UnresolvedSuspicionTimeout(node),
+                self.timing().probe_period,
+                self.now,
+            );
         }
     }
 
@@ -341,17 +388,23 @@ impl Membership {
     /// Returns true if a gossiped report that this generation of `node` is down can be accepted.
     /// Otherwise starts a direct check.
     pub(super) fn accept_down_report(&mut self, node: NodeId, generation: u64) -> bool {
-        let Some(info) = self.table.get(node) else { return true };
+        let Some(info) = self.table.get(node) else {
+            return true;
+        };
         if info.liveness >= Liveness::Away || info.generation != generation || info.unresponsive {
             return true;
         }
-        let (last_seen, recent_window) = (info.last_seen, self.timing().probe_period + self.timing().suspect_to_down);
-        let seen_recently = last_seen
-            .is_some_and(|at| self.timers.detector_time(self.now).since(at) + self.timing().probe_rtt < recent_window);
+        let (last_seen, recent_window) = (
+            info.last_seen,
+            self.timing().probe_period + self.timing().suspect_to_down,
+        );
+        let seen_recently = last_seen.is_some_and(|at| {
+            self.timers.detector_time(self.now).since(at) + self.timing().probe_rtt < recent_window
+        });
         // A crashed member is suspect for a while first. Any other report may be an old one from the
         // other side of a partition.
-        let could_refute =
-            info.liveness == Liveness::Suspect && self.now.since(info.since) >= self.timing().suspect_to_down / 2;
+        let could_refute = info.liveness == Liveness::Suspect
+            && self.now.since(info.since) >= self.timing().suspect_to_down / 2;
         if could_refute && !seen_recently && !self.is_neighbor(node) {
             return true;
         }
@@ -384,7 +437,10 @@ impl Membership {
 
     /// Marks a member as down and gossips the change.
     fn mark_down(&mut self, node: NodeId) {
-        let down = self.swim.find(node).map(|m| FocaMember::new(m.id().clone(), m.incarnation(), foca::State::Down));
+        let down = self
+            .swim
+            .find(node)
+            .map(|m| FocaMember::new(m.id().clone(), m.incarnation(), foca::State::Down));
         let effects = self.swim.apply(down.into_iter().collect(), true);
         self.apply_effects(effects, SyncScope::Members(vec![node]), None);
     }
@@ -395,19 +451,39 @@ impl Membership {
     /// Marks a live member as suspect, starts the timeout of the suspicion, and notifies the suspect
     /// and the confirmers.
     pub(super) fn mark_suspect(&mut self, node: NodeId) {
-        let Some(member) = self.swim.find(node).filter(|member| member.state() != foca::State::Down) else { return };
-        let suspect = FocaMember::new(member.id().clone(), member.incarnation(), foca::State::Suspect);
+        let Some(member) = self
+            .swim
+            .find(node)
+            .filter(|member| member.state() != foca::State::Down)
+        else {
+            return;
+        };
+        let suspect = FocaMember::new(
+            member.id().clone(),
+            member.incarnation(),
+            foca::State::Suspect,
+        );
         let effects = self.swim.apply(vec![suspect.clone()], true);
         self.apply_effects(effects, SyncScope::Members(vec![node]), None);
-        if self.suspicions.open.get(&node).is_some_and(|suspicion| suspicion.member == suspect) {
+        if self
+            .suspicions
+            .open
+            .get(&node)
+            .is_some_and(|suspicion| suspicion.member == suspect)
+        {
             return;
         }
         // A member that has not yet responded to a check by this node is not used as a confirmer.
         let can_confirm = |n: &NodeId| {
-            *n != node && self.table.liveness(*n) == Some(Liveness::Alive) && !self.suspicions.awaits_response(*n)
+            *n != node
+                && self.table.liveness(*n) == Some(Liveness::Alive)
+                && !self.suspicions.awaits_response(*n)
         };
         let others = self.full_neighbors().into_iter().filter(can_confirm);
-        let confirmers: BTreeSet<NodeId> = others.sample(&mut self.rng, CONFIRMERS).into_iter().collect();
+        let confirmers: BTreeSet<NodeId> = others
+            .sample(&mut self.rng, CONFIRMERS)
+            .into_iter()
+            .collect();
         let now = self.timers.detector_time(self.now);
         let wait = suspicion_timeout(self.config.suspect_to_down, 0, confirmers.len());
         let suspicion = Suspicion {
@@ -420,16 +496,29 @@ impl Membership {
         };
         self.suspicions.open.insert(node, suspicion);
         self.schedule_probe();
-        self.timers.schedule(TimerEvent::SuspicionTimeout(node), wait, self.now);
-        self.timers.schedule(TimerEvent::RenotifySuspect(node), self.timing().probe_period, self.now);
+        self.timers
+            .schedule(TimerEvent::SuspicionTimeout(node), wait, self.now);
+        self.timers.schedule(
+            TimerEvent::RenotifySuspect(node),
+            self.timing().probe_period,
+            self.now,
+        );
         self.send_member_its_entry(node, true);
         self.request_confirmations(node);
     }
 
     fn request_confirmations(&mut self, node: NodeId) {
-        let Some(entry) = self.swim.find(node).map(identity::to_entry) else { return };
-        let Some(suspicion) = self.suspicions.open.get(&node) else { return };
-        let unconfirmed: Vec<NodeId> = suspicion.confirmers.difference(&suspicion.confirmed).copied().collect();
+        let Some(entry) = self.swim.find(node).map(identity::to_entry) else {
+            return;
+        };
+        let Some(suspicion) = self.suspicions.open.get(&node) else {
+            return;
+        };
+        let unconfirmed: Vec<NodeId> = suspicion
+            .confirmers
+            .difference(&suspicion.confirmed)
+            .copied()
+            .collect();
         for confirmer in unconfirmed {
             self.send_probe(confirmer);
             self.send_entries(confirmer, vec![entry.clone()], true);
@@ -440,28 +529,45 @@ impl Membership {
     pub(super) fn record_confirmation(&mut self, node: NodeId, confirmer: NodeId) {
         let now = self.timers.detector_time(self.now);
         let min_timeout = self.config.suspect_to_down;
-        let Some(suspicion) =
-            self.suspicions.open.get_mut(&node).filter(|suspicion| suspicion.confirmers.contains(&confirmer))
+        let Some(suspicion) = self
+            .suspicions
+            .open
+            .get_mut(&node)
+            .filter(|suspicion| suspicion.confirmers.contains(&confirmer))
         else {
             return;
         };
         suspicion.confirmed.insert(confirmer);
-        let expires_at =
-            suspicion.since + suspicion_timeout(min_timeout, suspicion.confirmed.len(), suspicion.confirmers.len());
+        let expires_at = suspicion.since
+            + suspicion_timeout(
+                min_timeout,
+                suspicion.confirmed.len(),
+                suspicion.confirmers.len(),
+            );
         if expires_at < suspicion.expires_at {
             suspicion.expires_at = expires_at;
-            self.timers.schedule(TimerEvent::SuspicionTimeout(node), expires_at.since(now), self.now);
+            self.timers.schedule(
+                TimerEvent::SuspicionTimeout(node),
+                expires_at.since(now),
+                self.now,
+            );
         }
     }
 
     /// Notifies the suspect again, once per probe period until the suspicion ends.
     pub(super) fn renotify_suspect(&mut self, node: NodeId) {
-        let Some(suspicion) = self.suspicions.open.get(&node) else { return };
+        let Some(suspicion) = self.suspicions.open.get(&node) else {
+            return;
+        };
         if self.swim.find(node) != Some(&suspicion.member) {
             self.suspicions.open.remove(&node);
             return;
         }
-        self.timers.schedule(TimerEvent::RenotifySuspect(node), self.timing().probe_period, self.now);
+        self.timers.schedule(
+            TimerEvent::RenotifySuspect(node),
+            self.timing().probe_period,
+            self.now,
+        );
         self.send_member_its_entry(node, true);
     }
 
@@ -469,7 +575,11 @@ impl Membership {
     /// or this node is isolated.
     pub(super) fn handle_suspicion_timeout(&mut self, node: NodeId) {
         let now = self.timers.detector_time(self.now);
-        let Some(suspicion) = self.suspicions.open.get_mut(&node).filter(|suspicion| suspicion.expires_at <= now)
+        let Some(suspicion) = self
+            .suspicions
+            .open
+            .get_mut(&node)
+            .filter(|suspicion| suspicion.expires_at <= now)
         else {
             return;
         };
@@ -477,19 +587,35 @@ impl Membership {
             self.suspicions.open.remove(&node);
             return;
         }
-        if self.table.get(node).and_then(|info| info.last_seen).is_some_and(|at| at > suspicion.since) {
+        if self
+            .table
+            .get(node)
+            .and_then(|info| info.last_seen)
+            .is_some_and(|at| at > suspicion.since)
+        {
             suspicion.since = now;
             suspicion.expires_at = now + self.config.suspect_to_down;
             suspicion.confirmed.clear();
             suspicion.reference_slowdown = None;
-            self.timers.schedule(TimerEvent::SuspicionTimeout(node), self.config.suspect_to_down, self.now);
+            self.timers.schedule(
+                TimerEvent::SuspicionTimeout(node),
+                self.config.suspect_to_down,
+                self.now,
+            );
             self.request_confirmations(node);
             return;
         }
         let reference_slowdown = suspicion.reference_slowdown;
-        let slowdown = self.load.slowdown_of(node).max(reference_slowdown.unwrap_or(1));
+        let slowdown = self
+            .load
+            .slowdown_of(node)
+            .max(reference_slowdown.unwrap_or(1));
         let min_timeout = self.config.suspect_to_down * slowdown;
-        let timeout = suspicion_timeout(min_timeout, suspicion.confirmed.len(), suspicion.confirmers.len());
+        let timeout = suspicion_timeout(
+            min_timeout,
+            suspicion.confirmed.len(),
+            suspicion.confirmers.len(),
+        );
         if slowdown > 1 && now < suspicion.since + timeout {
             return;
         }
@@ -500,20 +626,34 @@ impl Membership {
         } else if self.all_suspicions_expired(now) {
             let all: Vec<NodeId> = self.suspicions.open.keys().copied().collect();
             all.into_iter().for_each(|node| self.expire_suspicion(node));
-        } else if now.since(self.suspicions.last_message_at) > MAX_ISOLATION * self.load.slowdown() {
+        } else if now.since(self.suspicions.last_message_at) > MAX_ISOLATION * self.load.slowdown()
+        {
             self.mark_all_down();
         } else {
-            self.timers.schedule_within(TimerEvent::SuspicionTimeout(node), self.timing().probe_period, self.now);
+            self.timers.schedule_within(
+                TimerEvent::SuspicionTimeout(node),
+                self.timing().probe_period,
+                self.now,
+            );
         }
     }
 
     fn all_suspicions_expired(&self, now: MonoTime) -> bool {
-        let is_expired = |node| self.suspicions.open.get(&node).is_some_and(|suspicion| suspicion.expires_at <= now);
-        self.swim.active().all(|member| is_expired(member.id().node))
+        let is_expired = |node| {
+            self.suspicions
+                .open
+                .get(&node)
+                .is_some_and(|suspicion| suspicion.expires_at <= now)
+        };
+        self.swim
+            .active()
+            .all(|member| is_expired(member.id().node))
     }
 
     fn expire_suspicion(&mut self, node: NodeId) {
-        let Some(suspicion) = self.suspicions.open.remove(&node) else { return };
+        let Some(suspicion) = self.suspicions.open.remove(&node) else {
+            return;
+        };
         if self.swim.find(node) == Some(&suspicion.member) {
             self.mark_down(node);
             // A member that is running rejoins when it receives this entry.
@@ -524,8 +664,10 @@ impl Membership {
     /// Marks all members as down after a long isolation. foca then reports that it is idle, which
     /// triggers a rejoin.
     fn mark_all_down(&mut self) {
-        let down_updates =
-            self.swim.active().map(|m| FocaMember::new(m.id().clone(), m.incarnation(), foca::State::Down));
+        let down_updates = self
+            .swim
+            .active()
+            .map(|m| FocaMember::new(m.id().clone(), m.incarnation(), foca::State::Down));
         let down_updates = down_updates.collect();
         let effects = self.swim.apply(down_updates, false);
         self.apply_effects(effects, SyncScope::All, None);
@@ -541,9 +683,18 @@ mod tests {
         let min_timeout = Duration::from_secs(1);
         assert_eq!(suspicion_timeout(min_timeout, 0, 3), 3 * min_timeout);
         assert_eq!(suspicion_timeout(min_timeout, 3, 3), min_timeout);
-        assert_eq!(suspicion_timeout(min_timeout, 0, 0), min_timeout, "no other member is available to confirm");
-        let steps: Vec<Duration> = (0..=3).map(|n| suspicion_timeout(min_timeout, n, 3)).collect();
+        assert_eq!(
+            suspicion_timeout(min_timeout, 0, 0),
+            min_timeout,
+            "no other member is available to confirm"
+        );
+        let steps: Vec<Duration> = (0..=3)
+            .map(|n| suspicion_timeout(min_timeout, n, 3))
+            .collect();
         assert!(steps.is_sorted_by(|a, b| a > b));
-        assert!(steps[0] - steps[1] > steps[1] - steps[2], "the first confirmation has the largest effect");
+        assert!(
+            steps[0] - steps[1] > steps[1] - steps[2],
+            "the first confirmation has the largest effect"
+        );
     }
 }

@@ -39,7 +39,13 @@ impl MemberInfo {
     /// Returns an entry to send to other nodes. Its incarnation is zero, because only foca tracks
     /// incarnations.
     pub fn as_entry(&self, node: NodeId, state: MemberState) -> MemberEntry {
-        MemberEntry { node, addr: self.addr, generation: self.generation, incarnation: 0, state }
+        MemberEntry {
+            node,
+            addr: self.addr,
+            generation: self.generation,
+            incarnation: 0,
+            state,
+        }
     }
 }
 
@@ -101,7 +107,12 @@ impl MemberTable {
 
     /// Adds a member as a recipient of announcements. The member counts as down until it is seen.
     /// Returns false if the table is full.
-    pub fn add_candidate(&mut self, identity: &Identity, presumed_alive: bool, now: MonoTime) -> bool {
+    pub fn add_candidate(
+        &mut self,
+        identity: &Identity,
+        presumed_alive: bool,
+        now: MonoTime,
+    ) -> bool {
         if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&identity.node) {
             return false;
         }
@@ -121,7 +132,8 @@ impl MemberTable {
             }
         });
         if identity.generation > info.generation && !is_live(info.liveness) {
-            (info.addr, info.generation, info.foca_state) = (identity.addr, identity.generation, None);
+            (info.addr, info.generation, info.foca_state) =
+                (identity.addr, identity.generation, None);
         }
         true
     }
@@ -129,36 +141,49 @@ impl MemberTable {
     /// Returns true if foca already has exactly this entry, so that applying it would change
     /// nothing.
     pub fn foca_has_entry(&self, entry: &MemberEntry) -> bool {
-        let Some(info) = self.members.get(&entry.node) else { return false };
+        let Some(info) = self.members.get(&entry.node) else {
+            return false;
+        };
         info.generation == entry.generation
             && info.addr == entry.addr
             && info.foca_state.is_some_and(|(incarnation, state)| {
-                state == entry.state && (incarnation == entry.incarnation || state == MemberState::Down)
+                state == entry.state
+                    && (incarnation == entry.incarnation || state == MemberState::Down)
             })
     }
 
     /// Clears the cached foca state when a new foca instance starts.
     pub fn clear_foca_state(&mut self) {
-        self.members.values_mut().for_each(|info| info.foca_state = None);
+        self.members
+            .values_mut()
+            .for_each(|info| info.foca_state = None);
     }
 
     /// Records a direct message from `node`. Returns true if `node` was marked unresponsive.
     pub fn record_message(&mut self, node: NodeId, now: MonoTime) -> bool {
-        let Some(info) = self.members.get_mut(&node) else { return false };
+        let Some(info) = self.members.get_mut(&node) else {
+            return false;
+        };
         info.last_seen = Some(now);
         std::mem::take(&mut info.unresponsive)
     }
 
     /// Marks `node` as unresponsive. Returns true if this is a change.
     pub fn mark_unresponsive(&mut self, node: NodeId) -> bool {
-        self.members.get_mut(&node).is_some_and(|info| !std::mem::replace(&mut info.unresponsive, true))
+        self.members
+            .get_mut(&node)
+            .is_some_and(|info| !std::mem::replace(&mut info.unresponsive, true))
     }
 
     /// Returns the member to evict from a full table: of the members that are down or presumed
     /// alive, the member whose liveness changed the longest ago.
     pub fn longest_down(&self) -> Option<NodeId> {
-        let down = self.members.iter().filter(|(_, info)| info.liveness == Liveness::Down || info.presumed_alive);
-        down.min_by_key(|(node, info)| (info.since, **node)).map(|(node, _)| *node)
+        let down = self
+            .members
+            .iter()
+            .filter(|(_, info)| info.liveness == Liveness::Down || info.presumed_alive);
+        down.min_by_key(|(node, info)| (info.since, **node))
+            .map(|(node, _)| *node)
     }
 
     /// Updates a member from foca's entry. Returns the liveness change and whether the address
@@ -169,11 +194,15 @@ impl MemberTable {
         if before.is_none() && !self.add_candidate(identity, false, now) {
             return (None, false);
         }
-        let Some(info) = self.members.get_mut(&identity.node) else { return (None, false) };
+        let Some(info) = self.members.get_mut(&identity.node) else {
+            return (None, false);
+        };
         let to = match member.state() {
             foca::State::Alive => Liveness::Alive,
             foca::State::Suspect => Liveness::Suspect,
-            foca::State::Down if info.away_until.is_some() && !info.presumed_alive => Liveness::Away,
+            foca::State::Down if info.away_until.is_some() && !info.presumed_alive => {
+                Liveness::Away
+            }
             foca::State::Down => Liveness::Down,
         };
         let mut addr_changed = false;
@@ -189,7 +218,10 @@ impl MemberTable {
         if to == Liveness::Down {
             info.presumed_alive = false;
         }
-        (self.transition(identity.node, before, to, now), addr_changed)
+        (
+            self.transition(identity.node, before, to, now),
+            addr_changed,
+        )
     }
 
     fn transition(
@@ -216,16 +248,26 @@ impl MemberTable {
         if is_live(to) {
             info.presumed_alive = false;
         }
-        self.live_count = self.live_count + usize::from(is_live(to)) - usize::from(is_live(previous));
+        self.live_count =
+            self.live_count + usize::from(is_live(to)) - usize::from(is_live(previous));
         // Do not report a new member that is already down.
-        if from.is_none() && to == Liveness::Down { None } else { Some(LivenessChange { node, from, to }) }
+        if from.is_none() && to == Liveness::Down {
+            None
+        } else {
+            Some(LivenessChange { node, from, to })
+        }
     }
 
     /// Marks a member as away with a grace period that ends at `until`.
     ///
     /// The member either left gracefully or was alive before this node restarted. In the second
     /// case, a down report from any node ends the grace period early.
-    pub fn set_away(&mut self, node: NodeId, until: MonoTime, now: MonoTime) -> Option<LivenessChange> {
+    pub fn set_away(
+        &mut self,
+        node: NodeId,
+        until: MonoTime,
+        now: MonoTime,
+    ) -> Option<LivenessChange> {
         let info = self.members.get_mut(&node)?;
         if let Some(old) = info.away_until.replace(until) {
             self.away.remove(&(old, node));
@@ -253,12 +295,19 @@ impl MemberTable {
 
     /// Returns a member whose grace period has ended, if any.
     pub fn overdue(&self, now: MonoTime) -> Option<NodeId> {
-        self.away.first().filter(|(until, _)| *until <= now).map(|(_, node)| *node)
+        self.away
+            .first()
+            .filter(|(until, _)| *until <= now)
+            .map(|(_, node)| *node)
     }
 
     /// Marks all down members as presumed alive, after this node concludes that it was partitioned.
     pub fn presume_down_members_alive(&mut self) {
-        for info in self.members.values_mut().filter(|info| info.liveness == Liveness::Down) {
+        for info in self
+            .members
+            .values_mut()
+            .filter(|info| info.liveness == Liveness::Down)
+        {
             info.presumed_alive = true;
         }
     }
@@ -281,7 +330,11 @@ mod tests {
     use std::time::Duration;
 
     fn member(n: u128, generation: u64, state: foca::State) -> Member {
-        Member::new(Identity::new(NodeId::from_u128(n), ([10, 0, 0, 1], 1).into(), generation), 0, state)
+        Member::new(
+            Identity::new(NodeId::from_u128(n), ([10, 0, 0, 1], 1).into(), generation),
+            0,
+            state,
+        )
     }
 
     #[test]
@@ -289,21 +342,51 @@ mod tests {
         let node = NodeId::from_u128(1);
         let mut table = MemberTable::default();
         let (up, _) = table.observe(&member(1, 1, foca::State::Alive), MonoTime(1));
-        assert_eq!(up, Some(LivenessChange { node, from: None, to: Liveness::Alive }));
+        assert_eq!(
+            up,
+            Some(LivenessChange {
+                node,
+                from: None,
+                to: Liveness::Alive
+            })
+        );
         let until = MonoTime(1) + Duration::from_secs(30);
         assert!(table.set_away(node, until, MonoTime(2)).is_some());
-        assert_eq!(table.observe(&member(1, 1, foca::State::Down), MonoTime(3)), (None, false));
-        assert_eq!((table.liveness(node), table.live_count()), (Some(Liveness::Away), 0));
-        assert_eq!((table.next_grace_end(), table.overdue(MonoTime(3))), (Some(until), None));
+        assert_eq!(
+            table.observe(&member(1, 1, foca::State::Down), MonoTime(3)),
+            (None, false)
+        );
+        assert_eq!(
+            (table.liveness(node), table.live_count()),
+            (Some(Liveness::Away), 0)
+        );
+        assert_eq!(
+            (table.next_grace_end(), table.overdue(MonoTime(3))),
+            (Some(until), None)
+        );
 
         let (back, _) = table.observe(&member(1, 2, foca::State::Alive), MonoTime(4));
-        assert_eq!(back, Some(LivenessChange { node, from: Some(Liveness::Away), to: Liveness::Alive }));
+        assert_eq!(
+            back,
+            Some(LivenessChange {
+                node,
+                from: Some(Liveness::Away),
+                to: Liveness::Alive
+            })
+        );
         assert_eq!((table.next_grace_end(), table.live_count()), (None, 1));
 
         table.set_away(node, until, MonoTime(5));
         assert_eq!(table.overdue(until), Some(node));
         let down = table.set_down(node, until);
-        assert_eq!(down, Some(LivenessChange { node, from: Some(Liveness::Away), to: Liveness::Down }));
+        assert_eq!(
+            down,
+            Some(LivenessChange {
+                node,
+                from: Some(Liveness::Away),
+                to: Liveness::Down
+            })
+        );
         assert_eq!(table.overdue(until), None);
     }
 
@@ -312,24 +395,46 @@ mod tests {
         let mut table = MemberTable::default();
         table.add_candidate(member(1, 1, foca::State::Alive).id(), true, MonoTime(1));
         table.observe(&member(2, 1, foca::State::Alive), MonoTime(1));
-        assert_eq!(table.take_added_or_removed(), BTreeSet::from([1, 2].map(NodeId::from_u128)));
+        assert_eq!(
+            table.take_added_or_removed(),
+            BTreeSet::from([1, 2].map(NodeId::from_u128))
+        );
         table.observe(&member(2, 1, foca::State::Suspect), MonoTime(2));
         assert_eq!(table.take_added_or_removed(), BTreeSet::new());
         table.observe(&member(3, 1, foca::State::Alive), MonoTime(3));
         table.remove(NodeId::from_u128(2));
-        assert_eq!(table.take_added_or_removed(), BTreeSet::from([2, 3].map(NodeId::from_u128)));
+        assert_eq!(
+            table.take_added_or_removed(),
+            BTreeSet::from([2, 3].map(NodeId::from_u128))
+        );
     }
 
     #[test]
     fn full_table_rejects_members_and_selects_longest_down() {
         let mut table = MemberTable::default();
         for n in 0..MAX_MEMBERS as u128 {
-            assert!(table.add_candidate(member(n, 1, foca::State::Alive).id(), true, MonoTime(100 + n as u64)));
+            assert!(table.add_candidate(
+                member(n, 1, foca::State::Alive).id(),
+                true,
+                MonoTime(100 + n as u64)
+            ));
         }
-        assert!(!table.add_candidate(member(u128::MAX, 1, foca::State::Alive).id(), true, MonoTime(0)));
-        assert_eq!(table.observe(&member(u128::MAX, 1, foca::State::Alive), MonoTime(0)), (None, false));
+        assert!(!table.add_candidate(
+            member(u128::MAX, 1, foca::State::Alive).id(),
+            true,
+            MonoTime(0)
+        ));
+        assert_eq!(
+            table.observe(&member(u128::MAX, 1, foca::State::Alive), MonoTime(0)),
+            (None, false)
+        );
         assert_eq!(table.longest_down(), Some(NodeId::from_u128(0)));
         table.remove(NodeId::from_u128(0));
-        assert!(table.observe(&member(u128::MAX, 1, foca::State::Alive), MonoTime(0)).0.is_some());
+        assert!(
+            table
+                .observe(&member(u128::MAX, 1, foca::State::Alive), MonoTime(0))
+                .0
+                .is_some()
+        );
     }
 }

@@ -11,7 +11,10 @@ fn median(mut values: Vec<Duration>) -> Duration {
 }
 
 fn down_reports(sim: &Sim) -> usize {
-    sim.reports.iter().filter(|report| report.to == Liveness::Down).count()
+    sim.reports
+        .iter()
+        .filter(|report| report.to == Liveness::Down)
+        .count()
 }
 
 fn rejoins(sim: &Sim, nodes: impl Iterator<Item = usize>) -> u32 {
@@ -24,7 +27,11 @@ fn nodes_started_with_full_list_converge_in_two_seconds() {
         let mut sim = Sim::new(count, 7 + count as u64);
         let start = sim.now;
         assert!(sim.run_until(2 * SEC, Sim::all_alive), "{count} nodes");
-        println!("{count} nodes joined in {:?}, {} messages", sim.now.since(start), sim.packets);
+        println!(
+            "{count} nodes joined in {:?}, {} messages",
+            sim.now.since(start),
+            sim.packets
+        );
     }
 }
 
@@ -51,8 +58,13 @@ fn new_address_reaches_all_members_with_or_without_outage() {
             membership.rejoin(0, None);
             membership.set_address(new_addr, now);
         });
-        let is_known = |sim: &Sim| (1..5).all(|i| sim.nodes[i].membership.member(id(0)).unwrap().addr == new_addr);
-        assert!(sim.run_until(2 * SEC, |sim| is_known(sim) && sim.all_alive()), "after {outage:?}");
+        let is_known = |sim: &Sim| {
+            (1..5).all(|i| sim.nodes[i].membership.member(id(0)).unwrap().addr == new_addr)
+        };
+        assert!(
+            sim.run_until(2 * SEC, |sim| is_known(sim) && sim.all_alive()),
+            "after {outage:?}"
+        );
         let before = down_reports(&sim);
         sim.run(20 * SEC);
         assert_eq!(down_reports(&sim), before);
@@ -72,13 +84,25 @@ fn crash_is_detected_by_all_nodes_within_seconds() {
                 (1..count).all(|observer| sim.liveness(observer, 0) == Some(Liveness::Down))
             });
             assert!(done, "{count} nodes, seed {seed}");
-            assert!(sim.reports.iter().all(|report| report.target == 0), "only the crashed node may be reported");
-            first.push(sim.reports.iter().find(|report| report.to == Liveness::Down).unwrap().at.since(start));
+            assert!(
+                sim.reports.iter().all(|report| report.target == 0),
+                "only the crashed node may be reported"
+            );
+            first.push(
+                sim.reports
+                    .iter()
+                    .find(|report| report.to == Liveness::Down)
+                    .unwrap()
+                    .at
+                    .since(start),
+            );
             last.push(sim.now.since(start));
         }
         let worst = last.iter().max().copied().unwrap();
         let (first, last) = (median(first), median(last));
-        println!("{count} nodes: crash seen first after {first:?} (p50), by all {last:?} (p50), {worst:?} (worst)");
+        println!(
+            "{count} nodes: crash seen first after {first:?} (p50), by all {last:?} (p50), {worst:?} (worst)"
+        );
         assert!(first <= 4 * SEC && last <= 5 * SEC && worst <= 10 * SEC);
     }
 }
@@ -95,7 +119,9 @@ fn heartbeats_reduce_probes_without_slowing_detection() {
         (sim.packets - before).saturating_sub(heartbeats)
     };
     let (without_hub, with_hub) = (cost(None), cost(Some(2)));
-    println!("{without_hub} messages per minute without a hub, {with_hub} plus heartbeats with one");
+    println!(
+        "{without_hub} messages per minute without a hub, {with_hub} plus heartbeats with one"
+    );
     assert!(with_hub * 3 < without_hub);
     let mut elapsed = Vec::new();
     for seed in 0..40 {
@@ -111,11 +137,17 @@ fn heartbeats_reduce_probes_without_slowing_detection() {
         let done = sim.run_until(20 * SEC, |sim| {
             survivors().all(|observer| sim.liveness(observer, victim) == Some(Liveness::Down))
         });
-        assert!(done && sim.reports.iter().all(|report| report.target == victim), "seed {seed}");
+        assert!(
+            done && sim.reports.iter().all(|report| report.target == victim),
+            "seed {seed}"
+        );
         elapsed.push(sim.now.since(start));
     }
     let max = elapsed.iter().max().copied().unwrap();
-    println!("a crash is seen by all after {:?} (p50), {max:?} at most", median(elapsed.clone()));
+    println!(
+        "a crash is seen by all after {:?} (p50), {max:?} at most",
+        median(elapsed.clone())
+    );
     // Half a heartbeat interval, its tolerance, a check and a suspicion add up to 2.48 s.
     assert!(median(elapsed) <= 2_600 * MS && max <= 3_500 * MS);
 }
@@ -131,21 +163,33 @@ fn node_partitioned_with_hub_is_detected_as_fast_as_hub() {
         sim.reports.clear();
         (sim.side[2], sim.side[4]) = (1, 1);
         let start = sim.now;
-        let sees_both_down =
-            |sim: &Sim, observer| [2, 4].iter().all(|target| sim.liveness(observer, *target) == Some(Liveness::Down));
+        let sees_both_down = |sim: &Sim, observer| {
+            [2, 4]
+                .iter()
+                .all(|target| sim.liveness(observer, *target) == Some(Liveness::Down))
+        };
         assert!(
-            sim.run_until(20 * SEC, |sim| [0, 1, 3].iter().all(|observer| sees_both_down(sim, *observer))),
+            sim.run_until(20 * SEC, |sim| [0, 1, 3]
+                .iter()
+                .all(|observer| sees_both_down(sim, *observer))),
             "seed {seed}"
         );
-        let is_about_partitioned = |report: &LivenessReport| report.target == 2 || report.target == 4;
+        let is_about_partitioned =
+            |report: &LivenessReport| report.target == 2 || report.target == 4;
         assert!(
-            sim.reports.iter().filter(|report| [0, 1, 3].contains(&report.observer)).all(is_about_partitioned),
+            sim.reports
+                .iter()
+                .filter(|report| [0, 1, 3].contains(&report.observer))
+                .all(is_about_partitioned),
             "seed {seed}"
         );
         elapsed.push(sim.now.since(start));
     }
     let max = elapsed.iter().max().copied().unwrap();
-    println!("the others marked both as down after {:?} (p50), {max:?} (max)", median(elapsed.clone()));
+    println!(
+        "the others marked both as down after {:?} (p50), {max:?} (max)",
+        median(elapsed.clone())
+    );
     assert!(median(elapsed) <= 2_600 * MS && max <= 3_500 * MS);
 }
 
@@ -165,7 +209,9 @@ fn broken_connection_hint_speeds_up_detection() {
 fn false_hint_marks_no_node_down() {
     let mut sim = Sim::joined(10, 4);
     for observer in 1..10 {
-        sim.with_node(observer, |membership, now| membership.hint_unreachable(id(0), now));
+        sim.with_node(observer, |membership, now| {
+            membership.hint_unreachable(id(0), now)
+        });
     }
     sim.run(10 * SEC);
     assert!(sim.reports.is_empty());
@@ -182,7 +228,10 @@ fn two_nodes_reconnect_after_partition() {
         let mut sim = Sim::joined(2, seed);
         sim.side[1] = 1;
         sim.run(90 * SEC);
-        assert_eq!((sim.liveness(0, 1), sim.liveness(1, 0)), (Some(Liveness::Down), Some(Liveness::Down)));
+        assert_eq!(
+            (sim.liveness(0, 1), sim.liveness(1, 0)),
+            (Some(Liveness::Down), Some(Liveness::Down))
+        );
         sim.side[1] = 0;
         assert!(sim.run_until(7 * SEC, Sim::all_alive), "seed {seed}");
     }
@@ -202,13 +251,19 @@ fn partition_halves_merge_without_false_positives() {
         let elapsed = sim.now.since(start);
         sim.run(20 * SEC);
         let rejoin_count = rejoins(&sim, 0..20);
-        println!("10|10 healed in {elapsed:?}, {rejoin_count} rejoins, {} downs", down_reports(&sim));
+        println!(
+            "10|10 healed in {elapsed:?}, {rejoin_count} rejoins, {} downs",
+            down_reports(&sim)
+        );
         assert!(sim.all_alive());
         assert!(rejoin_count <= 40);
         // No node marked a member of its own side as down.
         let side_of = |i: usize| i / 10;
-        let false_positives =
-            sim.reports.iter().filter(|r| r.to == Liveness::Down && side_of(r.observer) == side_of(r.target)).count();
+        let false_positives = sim
+            .reports
+            .iter()
+            .filter(|r| r.to == Liveness::Down && side_of(r.observer) == side_of(r.target))
+            .count();
         assert_eq!(false_positives, 0, "seed {seed}");
     }
 }
@@ -220,7 +275,9 @@ fn only_isolated_node_rejoins_after_partition() {
         sim.side[4] = 1;
         sim.run(40 * SEC);
         assert!(
-            (0..20).filter(|observer| *observer != 4).all(|observer| sim.liveness(observer, 4) == Some(Liveness::Down))
+            (0..20)
+                .filter(|observer| *observer != 4)
+                .all(|observer| sim.liveness(observer, 4) == Some(Liveness::Down))
         );
         sim.side[4] = 0;
         let start = sim.now;
@@ -242,8 +299,11 @@ fn briefly_isolated_node_causes_no_false_positives() {
         sim.side[4] = 0;
         sim.run(20 * SEC);
         assert!(sim.all_alive(), "partitioned for {duration} s");
-        let false_positives =
-            sim.reports.iter().filter(|r| r.to == Liveness::Down && r.observer != 4 && r.target != 4).count();
+        let false_positives = sim
+            .reports
+            .iter()
+            .filter(|r| r.to == Liveness::Down && r.observer != 4 && r.target != 4)
+            .count();
         assert_eq!(false_positives, 0, "partitioned for {duration} s");
     }
 }
@@ -254,8 +314,18 @@ fn isolated_node_defers_suspicion_timeouts_then_rejoins() {
         let mut sim = Sim::joined(20, seed);
         sim.side[4] = 1;
         sim.run(5_500 * MS);
-        assert_eq!(sim.reports.iter().filter(|r| r.observer == 4 && r.to == Liveness::Down).count(), 0, "seed {seed}");
-        assert!(sim.run_until(3 * SEC, |sim| sim.nodes[4].membership.live_count() == 0), "seed {seed}");
+        assert_eq!(
+            sim.reports
+                .iter()
+                .filter(|r| r.observer == 4 && r.to == Liveness::Down)
+                .count(),
+            0,
+            "seed {seed}"
+        );
+        assert!(
+            sim.run_until(3 * SEC, |sim| sim.nodes[4].membership.live_count() == 0),
+            "seed {seed}"
+        );
         assert_eq!(sim.nodes[4].rejoins, 1);
     }
 }
@@ -299,8 +369,14 @@ fn confirmations_shorten_suspicion_timeout() {
         sim.now.since(start)
     };
     let (unconfirmed, confirmed) = (time_to_down(true), time_to_down(false));
-    assert!(confirmed < timing().suspect_to_down + 200 * MS, "{confirmed:?}");
-    assert!(unconfirmed > timing().suspect_to_down * 2, "{unconfirmed:?}");
+    assert!(
+        confirmed < timing().suspect_to_down + 200 * MS,
+        "{confirmed:?}"
+    );
+    assert!(
+        unconfirmed > timing().suspect_to_down * 2,
+        "{unconfirmed:?}"
+    );
 }
 
 #[test]
@@ -311,7 +387,11 @@ fn node_whose_probes_are_all_unanswered_marks_no_node_down() {
         sim.run(100 * MS);
         sim.with_node(1, |membership, now| membership.record_message(id(5), now));
     }
-    assert!(!sim.reports.iter().any(|report| report.observer == 1 && report.to == Liveness::Down));
+    assert!(
+        !sim.reports
+            .iter()
+            .any(|report| report.observer == 1 && report.to == Liveness::Down)
+    );
 }
 
 #[test]
@@ -326,10 +406,21 @@ fn push_pull_sends_only_differing_buckets() {
     let update = FocaMember::new(Identity::new(id(7), addr(7), 1), 3, foca::State::Alive);
     drop(sim.nodes[3].membership.swim.apply(vec![update], false));
     let before = sim.bytes;
-    let has_update =
-        |sim: &Sim, n: usize| n == 7 || sim.nodes[n].membership.swim.find(id(7)).unwrap().incarnation() == 3;
+    let has_update = |sim: &Sim, n: usize| {
+        n == 7
+            || sim.nodes[n]
+                .membership
+                .swim
+                .find(id(7))
+                .unwrap()
+                .incarnation()
+                == 3
+    };
     assert!(sim.run_until(60 * SEC, |sim| (0..60).all(|n| has_update(sim, n))));
-    println!("the update reached all nodes in {} bytes", sim.bytes - before);
+    println!(
+        "the update reached all nodes in {} bytes",
+        sim.bytes - before
+    );
 }
 
 /// Regression test: after a large partition healed, every table exchange raised hundreds of
@@ -341,10 +432,21 @@ fn table_with_many_down_entries_raises_few_suspicions() {
     membership.handle_members(id(1), member_entries(100), false, now);
     assert_eq!(membership.live_count(), 99);
     let down_entries = |count| {
-        member_entries(100).into_iter().skip(2).take(count).map(|e| MemberEntry { state: MemberState::Down, ..e })
+        member_entries(100)
+            .into_iter()
+            .skip(2)
+            .take(count)
+            .map(|e| MemberEntry {
+                state: MemberState::Down,
+                ..e
+            })
     };
     let suspects = |membership: &Membership| {
-        membership.members().filter(|member| member.liveness == Liveness::Suspect).map(|member| member.node).collect()
+        membership
+            .members()
+            .filter(|member| member.liveness == Liveness::Suspect)
+            .map(|member| member.node)
+            .collect()
     };
     membership.handle_members(id(1), down_entries(60).collect(), false, now);
     let first: BTreeSet<NodeId> = suspects(&membership);
@@ -352,7 +454,12 @@ fn table_with_many_down_entries_raises_few_suspicions() {
     // The next message selects other members, so that none is skipped forever.
     membership.handle_members(id(1), down_entries(60).collect(), false, now);
     let both: BTreeSet<NodeId> = suspects(&membership);
-    assert!(both.len() > first.len() && both.is_superset(&first), "{} and then {}", first.len(), both.len());
+    assert!(
+        both.len() > first.len() && both.is_superset(&first),
+        "{} and then {}",
+        first.len(),
+        both.len()
+    );
 }
 
 #[test]
@@ -360,7 +467,10 @@ fn member_lookup_works_after_foca_shuffles_list() {
     let me = Identity::new(id(0), addr(0), 1);
     let mut swim = FocaAdapter::new(me, 1);
     for n in 1..200 {
-        drop(swim.apply(vec![FocaMember::alive(Identity::new(id(n), addr(n), 1))], false));
+        drop(swim.apply(
+            vec![FocaMember::alive(Identity::new(id(n), addr(n), 1))],
+            false,
+        ));
         if n == 50 {
             // foca swaps each later member with a random one, which makes the cache stale.
             swim.rebuild_positions();
@@ -369,10 +479,20 @@ fn member_lookup_works_after_foca_shuffles_list() {
     assert!((1..200).all(|n| swim.find(id(n)).unwrap().id().node == id(n)));
     assert!(swim.find(id(200)).is_none());
     let requested: Vec<NodeId> = (150..260).map(id).collect();
-    let found: Vec<NodeId> = swim.find_all(&requested).map(|member| member.id().node).collect();
-    let listed: Vec<NodeId> =
-        swim.members().map(|member| member.id().node).filter(|node| requested.contains(node)).collect();
-    assert_eq!((found.len(), &found), (50, &listed), "in the order of foca's list");
+    let found: Vec<NodeId> = swim
+        .find_all(&requested)
+        .map(|member| member.id().node)
+        .collect();
+    let listed: Vec<NodeId> = swim
+        .members()
+        .map(|member| member.id().node)
+        .filter(|node| requested.contains(node))
+        .collect();
+    assert_eq!(
+        (found.len(), &found),
+        (50, &listed),
+        "in the order of foca's list"
+    );
 }
 
 #[test]
@@ -383,8 +503,21 @@ fn quick_restart_does_not_mark_node_down() {
     sim.restart(2);
     sim.run(20 * SEC);
     assert!(sim.all_alive());
-    assert!(sim.reports.iter().all(|report| report.observer == 2 || report.to != Liveness::Down));
-    assert_eq!(sim.nodes[0].membership.swim.find(id(2)).unwrap().id().generation, 2);
+    assert!(
+        sim.reports
+            .iter()
+            .all(|report| report.observer == 2 || report.to != Liveness::Down)
+    );
+    assert_eq!(
+        sim.nodes[0]
+            .membership
+            .swim
+            .find(id(2))
+            .unwrap()
+            .id()
+            .generation,
+        2
+    );
 }
 
 #[test]
@@ -393,7 +526,10 @@ fn cluster_reconnects_from_persisted_tables_after_full_restart() {
     (0..10).for_each(|i| sim.crash(i));
     sim.run(60 * SEC);
     (0..10).for_each(|i| sim.restart(i));
-    assert!((0..10).all(|i| sim.nodes[i].membership.live_count() == 0), "members are not alive until they are seen");
+    assert!(
+        (0..10).all(|i| sim.nodes[i].membership.live_count() == 0),
+        "members are not alive until they are seen"
+    );
     assert!(sim.run_until(3 * SEC, Sim::all_alive));
 }
 
@@ -403,7 +539,11 @@ fn leaving_node_is_away_immediately_and_down_after_grace() {
     sim.with_node(2, |membership, now| membership.leave(&BTreeSet::new(), now));
     sim.crash(2);
     sim.run(10 * MS);
-    assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Away)));
+    assert!(
+        [0, 1, 3, 4]
+            .iter()
+            .all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Away))
+    );
     sim.run(10 * SEC);
     sim.restart(2);
     assert!(sim.run_until(2 * SEC, Sim::all_alive));
@@ -412,9 +552,17 @@ fn leaving_node_is_away_immediately_and_down_after_grace() {
     sim.with_node(2, |membership, now| membership.leave(&BTreeSet::new(), now));
     sim.crash(2);
     sim.run(RESTART_GRACE - SEC);
-    assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Away)));
+    assert!(
+        [0, 1, 3, 4]
+            .iter()
+            .all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Away))
+    );
     sim.run(2 * SEC);
-    assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Down)));
+    assert!(
+        [0, 1, 3, 4]
+            .iter()
+            .all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Down))
+    );
 }
 
 #[test]
@@ -437,7 +585,10 @@ fn restarted_node_learns_of_failures_from_survivor() {
     sim.crash(1);
     sim.crash(2);
     sim.run(20 * SEC);
-    assert_eq!([1, 2].map(|n| sim.liveness(0, n)), [Some(Liveness::Down); 2]);
+    assert_eq!(
+        [1, 2].map(|n| sim.liveness(0, n)),
+        [Some(Liveness::Down); 2]
+    );
     sim.restart(1);
     assert!(sim.run_until(5 * SEC, |sim| sim.liveness(1, 2) == Some(Liveness::Down)));
     assert_eq!(sim.liveness(1, 0), Some(Liveness::Alive));
@@ -454,7 +605,10 @@ fn slow_node_keeps_grace_period_after_full_restart() {
     sim.restart(0);
     sim.restart(1);
     sim.run(RESTART_GRACE - 5 * SEC);
-    assert_eq!([0, 1].map(|n| sim.liveness(n, 2)), [Some(Liveness::Away); 2]);
+    assert_eq!(
+        [0, 1].map(|n| sim.liveness(n, 2)),
+        [Some(Liveness::Away); 2]
+    );
     sim.restart(2);
     assert!(sim.run_until(6 * SEC, Sim::all_alive));
 }
@@ -465,8 +619,15 @@ fn five_percent_loss_marks_no_node_down() {
         let mut sim = Sim::joined(10, seed);
         sim.loss = 0.05;
         sim.run(600 * SEC);
-        let suspicions = sim.reports.iter().filter(|report| report.to == Liveness::Suspect).count();
-        println!("5 % loss for 10 minutes: {suspicions} suspicions, {} downs", down_reports(&sim));
+        let suspicions = sim
+            .reports
+            .iter()
+            .filter(|report| report.to == Liveness::Suspect)
+            .count();
+        println!(
+            "5 % loss for 10 minutes: {suspicions} suspicions, {} downs",
+            down_reports(&sim)
+        );
         assert_eq!(down_reports(&sim), 0, "seed {seed}");
         assert_eq!(rejoins(&sim, 0..10), 0);
     }
@@ -481,10 +642,19 @@ fn stalled_node_recovers_in_one_second_and_suspects_no_others() {
         sim.run(duration);
         let start = sim.now;
         assert!(sim.run_until(SEC, Sim::all_alive), "seed {seed}");
-        println!("back {:?} after the stall, {} downs", sim.now.since(start), down_reports(&sim));
+        println!(
+            "back {:?} after the stall, {} downs",
+            sim.now.since(start),
+            down_reports(&sim)
+        );
         sim.run(20 * SEC);
         assert!(sim.all_alive());
-        assert!(sim.reports.iter().all(|report| report.observer != 6 && report.target == 6), "seed {seed}");
+        assert!(
+            sim.reports
+                .iter()
+                .all(|report| report.observer != 6 && report.target == 6),
+            "seed {seed}"
+        );
         assert_eq!(rejoins(&sim, (0..10).filter(|i| *i != 6)), 0);
     }
 }
@@ -500,7 +670,9 @@ fn crash_after_short_overload_is_detected_within_seconds() {
         assert_eq!(down_reports(&sim), 0, "seed {seed}");
         sim.crash(3);
         let start = sim.now;
-        assert!(sim.run_until(20 * SEC, |sim| (0..7).all(|n| n == 3 || sim.liveness(n, 3) == Some(Liveness::Down))));
+        assert!(sim.run_until(20 * SEC, |sim| {
+            (0..7).all(|n| n == 3 || sim.liveness(n, 3) == Some(Liveness::Down))
+        }));
         println!("detected after {:?}", sim.now.since(start));
         assert!(sim.now.since(start) <= 7 * SEC, "seed {seed}");
     }
@@ -573,7 +745,11 @@ fn node_with_restored_disk_jumps_above_lost_generations() {
     sim.restart(2);
     assert!(sim.run_until(3 * SEC, Sim::all_alive));
     assert!(sim.nodes[2].generation > 5_000);
-    assert!(sim.nodes[2].rejoins - rejoins <= 3 && sim.packets - before < 500, "{}", sim.packets - before);
+    assert!(
+        sim.nodes[2].rejoins - rejoins <= 3 && sim.packets - before < 500,
+        "{}",
+        sim.packets - before
+    );
 }
 
 #[test]
@@ -599,19 +775,30 @@ fn node_that_missed_down_gossip_catches_up_quickly() {
     for seed in 0..5 {
         let mut sim = Sim::joined(40, seed);
         sim.crash(0);
-        let seen_down = |sim: &Sim| (1..40).any(|observer| sim.liveness(observer, 0) == Some(Liveness::Down));
+        let seen_down =
+            |sim: &Sim| (1..40).any(|observer| sim.liveness(observer, 0) == Some(Liveness::Down));
         assert!(sim.run_until(10 * SEC, seen_down));
-        let has_no_timer = |observer: &usize| sim.nodes[*observer].membership.suspicions.expires_at(id(0)).is_none();
-        let Some(isolated) =
-            (1..40).find(|observer| sim.liveness(*observer, 0) == Some(Liveness::Suspect) && has_no_timer(observer))
-        else {
+        let has_no_timer = |observer: &usize| {
+            sim.nodes[*observer]
+                .membership
+                .suspicions
+                .expires_at(id(0))
+                .is_none()
+        };
+        let Some(isolated) = (1..40).find(|observer| {
+            sim.liveness(*observer, 0) == Some(Liveness::Suspect) && has_no_timer(observer)
+        }) else {
             continue;
         };
         sim.side[isolated] = 1;
         sim.run(SEC);
         sim.side[isolated] = 0;
         let start = sim.now;
-        assert!(sim.run_until(20 * SEC, |sim| sim.liveness(isolated, 0) == Some(Liveness::Down)), "seed {seed}");
+        assert!(
+            sim.run_until(20 * SEC, |sim| sim.liveness(isolated, 0)
+                == Some(Liveness::Down)),
+            "seed {seed}"
+        );
         elapsed.push(sim.now.since(start));
     }
     let max = elapsed.iter().max().copied().unwrap();
@@ -630,11 +817,18 @@ fn failed_check_of_old_generation_does_not_affect_new_one() {
     // A down report starts a check. The next generation appears before that check fails.
     sim.with_node(1, |membership, now| {
         assert!(!membership.accept_down_report(id(0), 1));
-        let next_generation = MemberEntry { generation: 2, ..member_entries(1)[0] };
+        let next_generation = MemberEntry {
+            generation: 2,
+            ..member_entries(1)[0]
+        };
         membership.handle_members(id(2), vec![next_generation], false, now);
     });
     sim.run(3 * timing().probe_rtt);
-    assert!(sim.liveness(1, 0) < Some(Liveness::Away), "{:?}", sim.liveness(1, 0));
+    assert!(
+        sim.liveness(1, 0) < Some(Liveness::Away),
+        "{:?}",
+        sim.liveness(1, 0)
+    );
 }
 
 #[test]
@@ -642,7 +836,12 @@ fn spoofed_and_malformed_packets_are_rejected() {
     let mut sim = Sim::joined(3, 1);
     let packet = {
         let membership = &mut sim.nodes[1].membership;
-        membership.swim.announce(Identity::new(id(0), addr(0), 1)).sends.remove(0).1
+        membership
+            .swim
+            .announce(Identity::new(id(0), addr(0), 1))
+            .sends
+            .remove(0)
+            .1
     };
     let now = sim.now;
     let victim = &mut sim.nodes[0].membership;
@@ -663,7 +862,15 @@ fn full_table_evicts_down_members_for_live_ones() {
     assert_eq!(membership.members().count(), MAX_MEMBERS - 1);
     let first_new_index = 3 * MAX_MEMBERS;
     let new_members = |range: std::ops::Range<usize>, state| -> Vec<MemberEntry> {
-        range.map(|i| MemberEntry { node: id(i), addr: addr(i), generation: 1, incarnation: 0, state }).collect()
+        range
+            .map(|i| MemberEntry {
+                node: id(i),
+                addr: addr(i),
+                generation: 1,
+                incarnation: 0,
+                state,
+            })
+            .collect()
     };
     membership.handle_members(
         id(1),
@@ -671,14 +878,23 @@ fn full_table_evicts_down_members_for_live_ones() {
         false,
         now,
     );
-    assert!(membership.member(id(first_new_index)).is_some() && membership.member(id(first_new_index + 99)).is_none());
+    assert!(
+        membership.member(id(first_new_index)).is_some()
+            && membership.member(id(first_new_index + 99)).is_none()
+    );
     membership.handle_members(
         id(1),
-        new_members(first_new_index + 100..first_new_index + 150, MemberState::Alive),
+        new_members(
+            first_new_index + 100..first_new_index + 150,
+            MemberState::Alive,
+        ),
         false,
         now,
     );
-    assert_eq!((membership.members().count(), membership.live_count()), (MAX_MEMBERS, 50));
+    assert_eq!(
+        (membership.members().count(), membership.live_count()),
+        (MAX_MEMBERS, 50)
+    );
     assert!(membership.snapshot().len() <= MAX_MEMBERS);
     assert!(membership.rejected() > 0);
 }
@@ -699,7 +915,9 @@ fn cluster_converges_after_random_faults_stop() {
                 5 => sim.loss = [0.0, 0.1, 0.4][rng.random_range(0..3)],
                 _ => {
                     let target = id(rng.random_range(0..8));
-                    sim.with_node(victim, |membership, now| membership.hint_unreachable(target, now));
+                    sim.with_node(victim, |membership, now| {
+                        membership.hint_unreachable(target, now)
+                    });
                 }
             }
             sim.run(rng.random_range(50..4_000) * MS);
@@ -710,7 +928,11 @@ fn cluster_converges_after_random_faults_stop() {
         let start = sim.now;
         // A stall may continue for up to 8 s.
         assert!(sim.run_until(20 * SEC, Sim::all_alive), "seed {seed}");
-        println!("seed {seed}: converged after {:?}, {} rejoins", sim.now.since(start), rejoins(&sim, 0..8));
+        println!(
+            "seed {seed}: converged after {:?}, {} rejoins",
+            sim.now.since(start),
+            rejoins(&sim, 0..8)
+        );
         sim.run(15 * SEC);
         assert!(sim.all_alive(), "seed {seed}");
     }
@@ -728,7 +950,8 @@ fn node_with_outdated_generation_is_notified_and_rejoins() {
     let mut restored = Membership::new(id(1), addr(1), 2, timing(), 2, now);
     restored.restore(member_entries(1), now);
     // Gossip about the old generation does not apply to the newer one.
-    let old_generation_down = FocaMember::new(Identity::new(id(1), addr(1), 2), 0, foca::State::Down);
+    let old_generation_down =
+        FocaMember::new(Identity::new(id(1), addr(1), 2), 0, foca::State::Down);
     assert!(observer.filter_updates(&[old_generation_down]).0.is_empty());
 
     let mut observed = Vec::new();
@@ -736,8 +959,18 @@ fn node_with_outdated_generation_is_notified_and_rejoins() {
         restored.handle_deadline(now);
         while let Some(output) = restored.poll_output() {
             match output {
-                Output::Send { message: Message::Gossip(packet), .. } => observer.handle_gossip(id(1), &packet, now),
-                Output::Send { message: Message::Members { members, reply_requested: reply }, .. } => {
+                Output::Send {
+                    message: Message::Gossip(packet),
+                    ..
+                } => observer.handle_gossip(id(1), &packet, now),
+                Output::Send {
+                    message:
+                        Message::Members {
+                            members,
+                            reply_requested: reply,
+                        },
+                    ..
+                } => {
                     observer.handle_members(id(1), members, reply, now);
                 }
                 _ => {}
@@ -745,7 +978,16 @@ fn node_with_outdated_generation_is_notified_and_rejoins() {
             observed.push(observer.member_generation(id(1)).unwrap());
         }
         while let Some(output) = observer.poll_output() {
-            if let Output::Send { to, message: Message::Members { members, reply_requested: reply }, .. } = output {
+            if let Output::Send {
+                to,
+                message:
+                    Message::Members {
+                        members,
+                        reply_requested: reply,
+                    },
+                ..
+            } = output
+            {
                 assert_eq!(to, id(1));
                 restored.handle_members(id(0), members, reply, now);
             }
@@ -753,7 +995,9 @@ fn node_with_outdated_generation_is_notified_and_rejoins() {
     }
     assert_eq!(restored.generation(), 4);
     assert!(
-        observed.iter().all(|(generation, liveness)| *generation == 4 || *liveness >= Liveness::Away),
+        observed
+            .iter()
+            .all(|(generation, liveness)| *generation == 4 || *liveness >= Liveness::Away),
         "{observed:?}"
     );
     assert_eq!(observed.last(), Some(&(4, Liveness::Alive)));
@@ -766,7 +1010,11 @@ fn same_seed_gives_same_run() {
         sim.loss = 0.1;
         sim.crash(3);
         sim.run(30 * SEC);
-        let reports: Vec<_> = sim.reports.iter().map(|r| (r.at, r.observer, r.target, r.to)).collect();
+        let reports: Vec<_> = sim
+            .reports
+            .iter()
+            .map(|r| (r.at, r.observer, r.target, r.to))
+            .collect();
         (sim.packets, reports)
     };
     assert_eq!(run(5), run(5));
@@ -779,21 +1027,37 @@ fn benchmark_large_clusters() {
     let mut sim = Sim::new(300, 1);
     let start = sim.now;
     assert!(sim.run_until(5 * SEC, Sim::all_alive));
-    println!("300 nodes joined in {:?}, {} messages", sim.now.since(start), sim.packets);
+    println!(
+        "300 nodes joined in {:?}, {} messages",
+        sim.now.since(start),
+        sim.packets
+    );
     let mut sim = Sim::joined(100, 1);
     (50..100).for_each(|i| sim.side[i] = 1);
     sim.run(60 * SEC);
     sim.side.fill(0);
     let start = sim.now;
     assert!(sim.run_until(30 * SEC, Sim::all_alive));
-    println!("50|50 healed in {:?}, {} rejoins", sim.now.since(start), rejoins(&sim, 0..100));
+    println!(
+        "50|50 healed in {:?}, {} rejoins",
+        sim.now.since(start),
+        rejoins(&sim, 0..100)
+    );
     let before = sim.packets;
     sim.run(10 * SEC);
-    println!("idle: {} messages per node per second", (sim.packets - before) as f64 / 1_000.0);
+    println!(
+        "idle: {} messages per node per second",
+        (sim.packets - before) as f64 / 1_000.0
+    );
     sim.crash(0);
     let start = sim.now;
-    assert!(sim.run_until(30 * SEC, |sim| (1..100).all(|observer| sim.liveness(observer, 0) == Some(Liveness::Down))));
-    println!("a crash of one of 100 seen by all in {:?}", sim.now.since(start));
+    assert!(sim.run_until(30 * SEC, |sim| {
+        (1..100).all(|observer| sim.liveness(observer, 0) == Some(Liveness::Down))
+    }));
+    println!(
+        "a crash of one of 100 seen by all in {:?}",
+        sim.now.since(start)
+    );
 }
 
 #[test]

@@ -84,7 +84,11 @@ impl Timers {
 
     /// Like [`Timers::schedule`], but keeps an existing timer that fires earlier.
     pub fn schedule_within(&mut self, event: TimerEvent, wait: Duration, now: MonoTime) {
-        if self.deadlines.get(&event).is_none_or(|at| *at > self.detector_time(now) + wait) {
+        if self
+            .deadlines
+            .get(&event)
+            .is_none_or(|at| *at > self.detector_time(now) + wait)
+        {
             self.schedule(event, wait, now);
         }
     }
@@ -103,7 +107,11 @@ impl Timers {
         if late <= tolerance {
             return None;
         }
-        self.paused_for += if self.tolerance_added { late } else { late + tolerance };
+        self.paused_for += if self.tolerance_added {
+            late
+        } else {
+            late + tolerance
+        };
         self.tolerance_added = true;
         Some(late)
     }
@@ -142,7 +150,10 @@ mod tests {
         timers.schedule(check(1), 100 * MS, at(0));
         timers.schedule(check(2), 400 * MS, at(0));
         assert_eq!(timers.detect_stall(None, at(250), 300 * MS), None);
-        assert_eq!(timers.detect_stall(None, at(5_100), 300 * MS), Some(5_000 * MS));
+        assert_eq!(
+            timers.detect_stall(None, at(5_100), 300 * MS),
+            Some(5_000 * MS)
+        );
         // The first timer is delayed by the tolerance of 300 ms. The interval between the two
         // timers is unchanged.
         assert_eq!(timers.deadline(), Some(at(5_400)));
@@ -161,7 +172,9 @@ mod tests {
         }
         let (mut fired, mut now) = (0, at(0));
         for _ in 0..20 {
-            let Some(deadline) = timers.deadline() else { break };
+            let Some(deadline) = timers.deadline() else {
+                break;
+            };
             now = now.max(deadline + 500 * MS);
             timers.detect_stall(None, now, 300 * MS);
             while timers.pop_due(now).is_some() {

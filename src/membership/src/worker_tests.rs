@@ -15,7 +15,11 @@ fn cluster(count: usize, full: usize, seed: u64) -> Sim {
 
 fn is_down_everywhere(sim: &Sim, failed: &[usize]) -> bool {
     let mut observers = (0..sim.nodes.len()).filter(|i| !failed.contains(i));
-    observers.all(|i| failed.iter().all(|target| sim.liveness(i, *target) == Some(Liveness::Down)))
+    observers.all(|i| {
+        failed
+            .iter()
+            .all(|target| sim.liveness(i, *target) == Some(Liveness::Down))
+    })
 }
 
 fn identity_of(sim: &Sim, i: usize) -> Identity {
@@ -23,8 +27,19 @@ fn identity_of(sim: &Sim, i: usize) -> Identity {
 }
 
 /// Delivers `lies` from the node `from` to the node `to`, as a table and as gossip with `message`.
-fn send_lies(sim: &mut Sim, from: usize, to: usize, message: foca::Message<Identity>, lies: &[MemberEntry]) {
-    let header = Header { src: identity_of(sim, from), src_incarnation: 0, dst: identity_of(sim, to), message };
+fn send_lies(
+    sim: &mut Sim,
+    from: usize,
+    to: usize,
+    message: foca::Message<Identity>,
+    lies: &[MemberEntry],
+) {
+    let header = Header {
+        src: identity_of(sim, from),
+        src_incarnation: 0,
+        dst: identity_of(sim, to),
+        message,
+    };
     let updates: Vec<FocaMember> = lies.iter().map(identity::from_entry).collect();
     sim.with_node(to, |membership, now| {
         membership.handle_gossip(id(from), &identity::encode_packet(&header, &updates), now);
@@ -33,7 +48,13 @@ fn send_lies(sim: &mut Sim, from: usize, to: usize, message: foca::Message<Ident
 }
 
 fn entry(i: usize, generation: u64, incarnation: u16, state: MemberState) -> MemberEntry {
-    MemberEntry { node: id(i), addr: addr(i), generation, incarnation, state }
+    MemberEntry {
+        node: id(i),
+        addr: addr(i),
+        generation,
+        incarnation,
+        state,
+    }
 }
 
 #[test]
@@ -47,7 +68,10 @@ fn lies_of_worker_change_no_member() {
             entry(victim, generation, 0, MemberState::Down),
             entry(victim, generation, u16::MAX, MemberState::Suspect),
             entry(victim, generation + 5, 0, MemberState::Down),
-            MemberEntry { addr: addr(5), ..entry(victim, generation + 9, 0, MemberState::Alive) },
+            MemberEntry {
+                addr: addr(5),
+                ..entry(victim, generation + 9, 0, MemberState::Alive)
+            },
             entry(77, 1, 0, MemberState::Alive),
         ] {
             send_lies(&mut sim, 5, to, foca::Message::Gossip, &[lie]);
@@ -60,7 +84,11 @@ fn lies_of_worker_change_no_member() {
     assert_eq!(generations(&sim), before);
     for node in &sim.nodes {
         assert_eq!(node.membership.members().count(), 5);
-        assert!((0..6).all(|i| node.membership.member(id(i)).is_none_or(|member| member.addr == addr(i))));
+        assert!((0..6).all(|i| {
+            node.membership
+                .member(id(i))
+                .is_none_or(|member| member.addr == addr(i))
+        }));
     }
 }
 
@@ -71,9 +99,18 @@ fn worker_cannot_keep_failed_member_alive() {
     let (origin, generation) = (identity_of(&sim, 3), sim.nodes[3].generation);
     for round in 1..=60 {
         for to in [0, 1, 2] {
-            let answer = foca::Message::ForwardedAck { origin: origin.clone(), probe_number: 0 };
+            let answer = foca::Message::ForwardedAck {
+                origin: origin.clone(),
+                probe_number: 0,
+            };
             send_lies(&mut sim, 4, to, answer, &[]);
-            send_lies(&mut sim, 4, to, foca::Message::Gossip, &[entry(3, generation, round, MemberState::Alive)]);
+            send_lies(
+                &mut sim,
+                4,
+                to,
+                foca::Message::Gossip,
+                &[entry(3, generation, round, MemberState::Alive)],
+            );
         }
         sim.run(100 * MS);
     }
@@ -82,13 +119,27 @@ fn worker_cannot_keep_failed_member_alive() {
 
 #[test]
 fn failure_is_detected_everywhere_within_seconds() {
-    for (count, full, failed) in [(3, 1, 2), (12, 1, 7), (30, 3, 9), (30, 3, 1), (60, 1, 40), (60, 3, 41), (60, 3, 0)] {
+    for (count, full, failed) in [
+        (3, 1, 2),
+        (12, 1, 7),
+        (30, 3, 9),
+        (30, 3, 1),
+        (60, 1, 40),
+        (60, 3, 41),
+        (60, 3, 0),
+    ] {
         let mut sim = cluster(count, full, 3);
         sim.crash(failed);
-        assert!(sim.run_until(7 * SEC, |sim| is_down_everywhere(sim, &[failed])), "{count} {full} {failed}");
+        assert!(
+            sim.run_until(7 * SEC, |sim| is_down_everywhere(sim, &[failed])),
+            "{count} {full} {failed}"
+        );
         assert!(sim.reports.iter().all(|report| report.target == failed));
         sim.restart(failed);
-        assert!(sim.run_until(10 * SEC, Sim::all_alive), "{count} {full} {failed} did not return");
+        assert!(
+            sim.run_until(10 * SEC, Sim::all_alive),
+            "{count} {full} {failed} did not return"
+        );
     }
 }
 
@@ -96,9 +147,15 @@ fn failure_is_detected_everywhere_within_seconds() {
 fn every_worker_is_a_dependent_of_two_full_neighbors() {
     let sim = cluster(50, 4, 4);
     for worker in 4..50 {
-        let uplinks = Vec::from_iter((0..4).filter(|i| sim.nodes[*i].membership.dependents().contains(&id(worker))));
+        let uplinks = Vec::from_iter(
+            (0..4).filter(|i| sim.nodes[*i].membership.dependents().contains(&id(worker))),
+        );
         assert_eq!(uplinks.len(), 2);
-        assert!(uplinks.iter().all(|uplink| sim.nodes[worker].membership.is_neighbor(id(*uplink))));
+        assert!(
+            uplinks
+                .iter()
+                .all(|uplink| sim.nodes[worker].membership.is_neighbor(id(*uplink)))
+        );
     }
     assert!((0..4).all(|i| sim.nodes[i].membership.full_neighbors().len() >= 2));
 }
@@ -109,12 +166,21 @@ fn cluster_recovers_after_partition_or_restart_of_only_full_node() {
         let mut sim = cluster(count, 1, 5);
         sim.side[count / 2..].fill(1);
         sim.run(40 * SEC);
-        assert!((count / 2..count).all(|i| sim.liveness(0, i) == Some(Liveness::Down)), "{count}");
+        assert!(
+            (count / 2..count).all(|i| sim.liveness(0, i) == Some(Liveness::Down)),
+            "{count}"
+        );
         sim.side.fill(0);
-        assert!(sim.run_until(30 * SEC, Sim::all_alive), "{count} nodes after the partition");
+        assert!(
+            sim.run_until(30 * SEC, Sim::all_alive),
+            "{count} nodes after the partition"
+        );
         sim.reports.clear();
         sim.restart(0);
-        assert!(sim.run_until(20 * SEC, Sim::all_alive), "{count} nodes after the restart");
+        assert!(
+            sim.run_until(20 * SEC, Sim::all_alive),
+            "{count} nodes after the restart"
+        );
         assert!(sim.reports.iter().all(|report| report.to != Liveness::Down));
     }
 }

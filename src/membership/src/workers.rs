@@ -50,9 +50,15 @@ pub(super) struct Workers {
 }
 
 /// Returns the uplinks of `worker` among `full_nodes`.
-pub(super) fn uplinks(worker: NodeId, full_nodes: &[NodeId]) -> impl Iterator<Item = NodeId> + use<> {
+pub(super) fn uplinks(
+    worker: NodeId,
+    full_nodes: &[NodeId],
+) -> impl Iterator<Item = NodeId> + use<> {
     let seed = mix_wide(0, worker.as_u128());
-    let mut scored: Vec<_> = full_nodes.iter().map(|node| (mix_wide(seed, node.as_u128()), *node)).collect();
+    let mut scored: Vec<_> = full_nodes
+        .iter()
+        .map(|node| (mix_wide(seed, node.as_u128()), *node))
+        .collect();
     if scored.len() > UPLINKS {
         scored.select_nth_unstable(UPLINKS);
     }
@@ -63,7 +69,11 @@ impl Membership {
     /// Sets whether `node`, which may be this node, is a worker. Returns true if that is a change.
     pub fn set_worker(&mut self, node: NodeId, is_worker: bool) -> bool {
         let ids = &mut self.workers.ids;
-        let changed = if is_worker && !self.removed.contains(&node) { ids.insert(node) } else { ids.remove(&node) };
+        let changed = if is_worker && !self.removed.contains(&node) {
+            ids.insert(node)
+        } else {
+            ids.remove(&node)
+        };
         if changed {
             self.refresh_dependents();
         }
@@ -94,13 +104,21 @@ impl Membership {
 
     /// Returns the neighbors that are full nodes, or all neighbors if there is none.
     pub fn preferred_neighbors(&self) -> Vec<NodeId> {
-        Some(self.full_neighbors()).filter(|full| !full.is_empty()).unwrap_or_else(|| self.neighbors())
+        Some(self.full_neighbors())
+            .filter(|full| !full.is_empty())
+            .unwrap_or_else(|| self.neighbors())
     }
 
     /// Returns the other full nodes that are alive.
     pub(super) fn alive_full_nodes(&self) -> Vec<NodeId> {
-        let alive = self.table.iter().filter(|(_, info)| info.liveness == Liveness::Alive);
-        alive.map(|(node, _)| node).filter(|node| !self.is_worker(*node)).collect()
+        let alive = self
+            .table
+            .iter()
+            .filter(|(_, info)| info.liveness == Liveness::Alive);
+        alive
+            .map(|(node, _)| node)
+            .filter(|node| !self.is_worker(*node))
+            .collect()
     }
 
     /// Selects the dependents again, after a change of the members or their roles.
@@ -111,8 +129,16 @@ impl Membership {
         }
         let mut full_nodes = self.alive_full_nodes();
         full_nodes.push(me);
-        let is_dependent = |worker: &NodeId| self.is_live(*worker) && uplinks(*worker, &full_nodes).any(|n| n == me);
-        self.workers.dependents = self.workers.ids.iter().copied().filter(is_dependent).collect();
+        let is_dependent = |worker: &NodeId| {
+            self.is_live(*worker) && uplinks(*worker, &full_nodes).any(|n| n == me)
+        };
+        self.workers.dependents = self
+            .workers
+            .ids
+            .iter()
+            .copied()
+            .filter(is_dependent)
+            .collect();
     }
 
     /// Queues `member` for the dependents if the table does not have this state yet.
@@ -122,25 +148,55 @@ impl Membership {
             && !self.table.foca_has_entry(&identity::to_entry(member))
         {
             self.workers.changed.insert(member.id().node);
-            self.workers.forward_at.get_or_insert(self.now + FORWARD_DELAY);
+            self.workers
+                .forward_at
+                .get_or_insert(self.now + FORWARD_DELAY);
         }
     }
 
     /// Sends the queued changes to the dependents if they are due.
     pub(super) fn forward_to_dependents(&mut self) {
-        if self.workers.forward_at.take_if(|at| *at <= self.now).is_none() {
+        if self
+            .workers
+            .forward_at
+            .take_if(|at| *at <= self.now)
+            .is_none()
+        {
             return;
         }
         // A graceful leave is not gossiped, because it would look like a failure.
-        let is_shared = |node: &NodeId| self.table.liveness(*node).is_some_and(|state| state != Liveness::Away);
-        let changed = std::mem::take(&mut self.workers.changed).into_iter().filter(is_shared);
-        let updates: Vec<FocaMember> = changed.filter_map(|node| self.swim.find(node).cloned()).collect();
-        for dst in Vec::from_iter(self.workers.dependents.iter().filter_map(|node| self.identity_of(*node))) {
+        let is_shared = |node: &NodeId| {
+            self.table
+                .liveness(*node)
+                .is_some_and(|state| state != Liveness::Away)
+        };
+        let changed = std::mem::take(&mut self.workers.changed)
+            .into_iter()
+            .filter(is_shared);
+        let updates: Vec<FocaMember> = changed
+            .filter_map(|node| self.swim.find(node).cloned())
+            .collect();
+        for dst in Vec::from_iter(
+            self.workers
+                .dependents
+                .iter()
+                .filter_map(|node| self.identity_of(*node)),
+        ) {
             let (to, addr, src_incarnation) = (dst.node, dst.addr, self.swim.incarnation());
-            let header = Header { src: self.me.clone(), src_incarnation, dst, message: foca::Message::Gossip };
+            let header = Header {
+                src: self.me.clone(),
+                src_incarnation,
+                dst,
+                message: foca::Message::Gossip,
+            };
             for updates in updates.chunks(UPDATES_PER_PACKET) {
                 let message = Message::Gossip(identity::encode_packet(&header, updates));
-                self.outputs.push_back(Output::Send { to, addr, message, datagram: false });
+                self.outputs.push_back(Output::Send {
+                    to,
+                    addr,
+                    message,
+                    datagram: false,
+                });
             }
         }
     }
@@ -167,7 +223,9 @@ impl Membership {
         let is_news = |entry: &MemberEntry| {
             let info = self.table.get(entry.node);
             entry.state != MemberState::Alive
-                && info.is_some_and(|info| info.liveness == Liveness::Alive && info.generation == entry.generation)
+                && info.is_some_and(|info| {
+                    info.liveness == Liveness::Alive && info.generation == entry.generation
+                })
         };
         let nodes: Vec<NodeId> = reports.filter(is_news).map(|entry| entry.node).collect();
         let room = MAX_CHECKS.saturating_sub(self.suspicions.check_count());
@@ -187,20 +245,34 @@ impl Membership {
             Some(Liveness::Suspect) => self.suspicions.expires_at(node).is_some(),
             // The leave of an earlier process has arrived late. Soon after a real leave, a message
             // may have been overtaken instead.
-            Some(Liveness::Away) => {
-                self.table.get(node).is_some_and(|info| self.now.since(info.since) > self.config.suspect_to_down)
-            }
+            Some(Liveness::Away) => self
+                .table
+                .get(node)
+                .is_some_and(|info| self.now.since(info.since) > self.config.suspect_to_down),
             _ => false,
         };
-        if !has_verdict || self.swim.find(node).is_none_or(|member| member.id() != sender) {
+        if !has_verdict
+            || self
+                .swim
+                .find(node)
+                .is_none_or(|member| member.id() != sender)
+        {
             return;
         }
         self.suspicions.forget_member(node);
         // foca accepts a lower state only for a member that it has forgotten. The effects of these
         // intermediate steps must not be applied.
-        self.swim.apply(vec![FocaMember::down(sender.clone())], false);
+        self.swim
+            .apply(vec![FocaMember::down(sender.clone())], false);
         self.swim.forget_down(node);
-        let effects = self.swim.apply(vec![FocaMember::new(sender.clone(), incarnation, foca::State::Alive)], false);
+        let effects = self.swim.apply(
+            vec![FocaMember::new(
+                sender.clone(),
+                incarnation,
+                foca::State::Alive,
+            )],
+            false,
+        );
         self.apply_effects(effects, SyncScope::Members(vec![node]), None);
     }
 }

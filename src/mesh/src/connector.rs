@@ -39,10 +39,19 @@ impl Connector {
     /// the caller will write immediately.
     ///
     /// For UDP to a local replica, use [`super::udp_framing::connect`] instead.
-    pub async fn connect(&self, backend: &Backend, kind: TunnelKind, has_data: bool) -> io::Result<ReplicaStream> {
+    pub async fn connect(
+        &self,
+        backend: &Backend,
+        kind: TunnelKind,
+        has_data: bool,
+    ) -> io::Result<ReplicaStream> {
         let agent = match backend.address {
             BackendAddress::Local(ip) => {
-                let socket = if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+                let socket = if ip.is_ipv4() {
+                    TcpSocket::new_v4()
+                } else {
+                    TcpSocket::new_v6()
+                }?;
                 configure_socket(&socket);
                 if has_data {
                     // Delay the handshake's final ACK, so that it shares a packet with the first
@@ -51,7 +60,9 @@ impl Connector {
                     let _ = socket2::SockRef::from(&socket).set_tcp_quickack(false);
                 }
                 let connect = socket.connect(SocketAddr::new(ip, backend.target));
-                let stream = timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| io::ErrorKind::TimedOut)??;
+                let stream = timeout(CONNECT_TIMEOUT, connect)
+                    .await
+                    .map_err(|_| io::ErrorKind::TimedOut)??;
                 return Ok(ReplicaStream::Tcp(stream));
             }
             BackendAddress::Remote { agent, .. } => agent,
@@ -62,7 +73,9 @@ impl Connector {
             tunnel::handshake(&mut replica, kind, backend.task, backend.target).await?;
             Ok(replica)
         };
-        timeout(TUNNEL_TIMEOUT, open).await.map_err(|_| io::ErrorKind::TimedOut)?
+        timeout(TUNNEL_TIMEOUT, open)
+            .await
+            .map_err(|_| io::ErrorKind::TimedOut)?
     }
 }
 
@@ -78,7 +91,11 @@ impl ReplicaStream {
 }
 
 impl AsyncRead for ReplicaStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
             Self::Quic(stream) => Pin::new(stream).poll_read(cx, buf),
@@ -87,7 +104,11 @@ impl AsyncRead for ReplicaStream {
 }
 
 impl AsyncWrite for ReplicaStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_write(cx, bytes),
             Self::Quic(stream) => Pin::new(stream).poll_write(cx, bytes),

@@ -67,7 +67,9 @@ thread_local! {
 }
 
 fn take_buffer() -> Buffer {
-    SPARE_BUFFERS.with(|spare| spare.borrow_mut().pop()).unwrap_or_else(|| vec![0; BUFFER_BYTES].into())
+    SPARE_BUFFERS
+        .with(|spare| spare.borrow_mut().pop())
+        .unwrap_or_else(|| vec![0; BUFFER_BYTES].into())
 }
 
 fn recycle_buffer(buffer: Buffer) {
@@ -111,7 +113,10 @@ impl HalfCopy {
         }
         for _ in 0..MAX_READS_PER_POLL {
             while let Some((bytes, start, end)) = &mut self.pending {
-                let count = ready!(Pin::new(&mut *writer).poll_write(cx, bytes.get(*start..*end).unwrap_or_default()))?;
+                let count = ready!(
+                    Pin::new(&mut *writer)
+                        .poll_write(cx, bytes.get(*start..*end).unwrap_or_default())
+                )?;
                 if count == 0 {
                     return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
                 }
@@ -221,13 +226,15 @@ where
             connection.touch();
             connection.record_received(count);
         };
-        let to_client_poll = to_client.poll(cx, replica, client, &mut on_received, &before_last_write)?;
+        let to_client_poll =
+            to_client.poll(cx, replica, client, &mut on_received, &before_last_write)?;
         if to_replica_poll.is_ready() && to_client_poll.is_ready() {
             return Poll::Ready(Ok(()));
         }
         while timer.as_mut().poll(cx).is_ready() {
-            let Some(remaining) =
-                idle_timeout.checked_sub(connection.idle_time()).filter(|remaining| !remaining.is_zero())
+            let Some(remaining) = idle_timeout
+                .checked_sub(connection.idle_time())
+                .filter(|remaining| !remaining.is_zero())
             else {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             };

@@ -20,23 +20,34 @@ pub const TARGET: u16 = 80;
 /// Sends `bytes` as a tunnel from a malicious member. Asserts that the tunnel connects only if its
 /// header names the published target.
 pub async fn tunnel(bytes: &[u8]) {
-    let Some((&first, rest)) = bytes.split_first() else { return };
-    let Some(kind) = TunnelKind::from_byte(first) else { return };
+    let Some((&first, rest)) = bytes.split_first() else {
+        return;
+    };
+    let Some(kind) = TunnelKind::from_byte(first) else {
+        return;
+    };
     let bind_addr = (Ipv4Addr::LOCALHOST, 0);
     let (tcp, udp) = (
-        TcpListener::bind(bind_addr).await.expect("failed to bind a loopback port"),
-        UdpSocket::bind(bind_addr).await.expect("failed to bind a loopback port"),
+        TcpListener::bind(bind_addr)
+            .await
+            .expect("failed to bind a loopback port"),
+        UdpSocket::bind(bind_addr)
+            .await
+            .expect("failed to bind a loopback port"),
     );
-    let (task, addr) =
-        (TaskId::from_u128(TASK), |addr: std::io::Result<SocketAddr>| addr.expect("a bound socket has an address"));
+    let (task, addr) = (
+        TaskId::from_u128(TASK),
+        |addr: std::io::Result<SocketAddr>| addr.expect("a bound socket has an address"),
+    );
     let local = BTreeMap::from([
         ((task, (Protocol::Tcp, TARGET)), addr(tcp.local_addr())),
         ((task, (Protocol::Udp, TARGET)), addr(udp.local_addr())),
     ]);
     let routing = RoutingState::new();
-    drop(
-        routing.replace_table(std::sync::Arc::new(RouteTable { local_targets: local.into(), ..RouteTable::default() })),
-    );
+    drop(routing.replace_table(std::sync::Arc::new(RouteTable {
+        local_targets: local.into(),
+        ..RouteTable::default()
+    })));
     let (mut peer, server_side) = tokio::io::duplex(1 << 17);
     let (recv, send) = tokio::io::split(server_side);
     let client = async {
@@ -51,20 +62,27 @@ pub async fn tunnel(bytes: &[u8]) {
         }
         std::future::pending::<()>().await;
     };
-    let server = async { drop(tunnel::serve(routing, CancellationToken::new(), kind, send, recv).await) };
+    let server =
+        async { drop(tunnel::serve(routing, CancellationToken::new(), kind, send, recv).await) };
     let status = tokio::select! {
         (status, ()) = async { tokio::join!(client, server) } => status,
         () = replica_task => None,
     };
     let valid_header = tunnel::encode_header(kind, task, TARGET);
-    assert_eq!(status == Some(0), bytes.starts_with(&valid_header), "connected: {status:?}");
+    assert_eq!(
+        status == Some(0),
+        bytes.starts_with(&valid_header),
+        "connected: {status:?}"
+    );
 }
 
 /// Asserts that decoding framed datagrams and encoding them again reproduces the input.
 pub async fn framing(bytes: &[u8]) {
     let (mut reader, mut datagram, mut encoded) = (bytes, Vec::new(), Vec::new());
     while let Ok(true) = udp_framing::read_frame(&mut reader, &mut datagram).await {
-        udp_framing::write_frame(&mut encoded, &datagram).await.expect("writing to a Vec cannot fail");
+        udp_framing::write_frame(&mut encoded, &datagram)
+            .await
+            .expect("writing to a Vec cannot fail");
     }
     assert!(bytes.starts_with(&encoded));
 }
@@ -72,7 +90,9 @@ pub async fn framing(bytes: &[u8]) {
 /// Asserts that a decoded PROXY protocol header yields the same addresses after it is encoded and
 /// decoded again.
 pub fn proxy_header(bytes: &[u8]) {
-    let Some((from, to, length)) = proxy_protocol::decode(bytes) else { return };
+    let Some((from, to, length)) = proxy_protocol::decode(bytes) else {
+        return;
+    };
     assert!(length <= bytes.len());
     for version in [ProxyProtocol::V1, ProxyProtocol::V2] {
         let header = proxy_protocol::encode(version, from, to);

@@ -22,7 +22,11 @@
 //!
 //! Both report their state with the types in `view`.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 mod connector;
 mod copy;

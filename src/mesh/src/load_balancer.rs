@@ -28,17 +28,25 @@ impl LoadBalancer {
         tried: &[TaskId],
     ) -> Option<&'a Backend> {
         let select_in = |(backends, previous): (&'a Backends, &mut Option<TaskId>)| {
-            select_backend(backends, options, *previous, client, tried).inspect(|b| *previous = Some(b.task))
+            select_backend(backends, options, *previous, client, tried)
+                .inspect(|b| *previous = Some(b.task))
         };
-        let Some(split) = split else { return select_in((backends, &mut self.previous_stable)) };
+        let Some(split) = split else {
+            return select_in((backends, &mut self.previous_stable));
+        };
         let is_canary = tried.is_empty()
             && match options.sticky_source {
                 // The hash is the same on every node and in every step, so a client that has reached
                 // the canary stays there as the share grows.
-                true => rendezvous_hash(client, TaskId::from_u128(0)) % 100 < u64::from(split.percent),
+                true => {
+                    rendezvous_hash(client, TaskId::from_u128(0)) % 100 < u64::from(split.percent)
+                }
                 false => self.split_cursor.next_is_canary(split.percent),
             };
-        let mut groups = [(&split.stable, &mut self.previous_stable), (&split.canary, &mut self.previous_canary)];
+        let mut groups = [
+            (&split.stable, &mut self.previous_stable),
+            (&split.canary, &mut self.previous_canary),
+        ];
         if is_canary {
             groups.reverse();
         }
@@ -62,7 +70,10 @@ fn select_backend<'a>(
     if options.sticky_source {
         // Rendezvous hashing gives the same result on every node. Adding or removing a replica
         // moves only that replica's clients.
-        return backends.iter().filter(is_eligible).max_by_key(|b| rendezvous_hash(client, b.task));
+        return backends
+            .iter()
+            .filter(is_eligible)
+            .max_by_key(|b| rendezvous_hash(client, b.task));
     }
     backends.iter_after(previous).find(is_eligible)
 }
@@ -79,8 +90,12 @@ fn rendezvous_hash(client: IpAddr, task: TaskId) -> u64 {
         IpAddr::V4(ip) => ip.to_bits().into(),
         IpAddr::V6(ip) => ip.to_bits(),
     };
-    let halves = [bits, task.as_u128()].into_iter().flat_map(|x| [x as u64, (x >> 64) as u64]);
-    halves.fold(0x9e37_79b9_7f4a_7c15, |seed, half| mix(seed.wrapping_mul(31) ^ mix(half.wrapping_add(seed))))
+    let halves = [bits, task.as_u128()]
+        .into_iter()
+        .flat_map(|x| [x as u64, (x >> 64) as u64]);
+    halves.fold(0x9e37_79b9_7f4a_7c15, |seed, half| {
+        mix(seed.wrapping_mul(31) ^ mix(half.wrapping_add(seed)))
+    })
 }
 
 #[cfg(test)]
@@ -95,9 +110,17 @@ mod tests {
         let address = if local {
             BackendAddress::Local(localhost)
         } else {
-            BackendAddress::Remote { agent: SocketAddr::new(localhost, 1), ingress_ip: None }
+            BackendAddress::Remote {
+                agent: SocketAddr::new(localhost, 1),
+                ingress_ip: None,
+            }
         };
-        Backend { task: TaskId::from_u128(task), node: NodeId::from_u128(1), target: 80, address }
+        Backend {
+            task: TaskId::from_u128(task),
+            node: NodeId::from_u128(1),
+            target: 80,
+            address,
+        }
     }
 
     fn client(n: u32) -> IpAddr {
@@ -106,8 +129,16 @@ mod tests {
 
     #[test]
     fn prefer_local_rotates_local_replicas_and_falls_back_to_remote() {
-        let backends = Backends::from([backend(1, false), backend(2, true), backend(3, false), backend(4, true)]);
-        let options = PortOptions { prefer_local: true, ..PortOptions::default() };
+        let backends = Backends::from([
+            backend(1, false),
+            backend(2, true),
+            backend(3, false),
+            backend(4, true),
+        ]);
+        let options = PortOptions {
+            prefer_local: true,
+            ..PortOptions::default()
+        };
         let mut counts = BTreeMap::<u128, usize>::new();
         let mut previous = None;
         for _ in 0..100 {
@@ -117,39 +148,81 @@ mod tests {
         }
         assert_eq!(counts, BTreeMap::from([(2, 50), (4, 50)]));
         let local_tasks = [TaskId::from_u128(2), TaskId::from_u128(4)];
-        assert_eq!(select_backend(&backends, &options, None, client(1), &local_tasks[..1]).unwrap().task.as_u128(), 4);
+        assert_eq!(
+            select_backend(&backends, &options, None, client(1), &local_tasks[..1])
+                .unwrap()
+                .task
+                .as_u128(),
+            4
+        );
         assert!(
-            [1, 3]
-                .contains(&select_backend(&backends, &options, None, client(1), &local_tasks).unwrap().task.as_u128())
+            [1, 3].contains(
+                &select_backend(&backends, &options, None, client(1), &local_tasks)
+                    .unwrap()
+                    .task
+                    .as_u128()
+            )
         );
     }
 
     /// With 10,000 clients and ten replicas, each replica gets 1,000 clients, within 10%.
     #[test]
     fn sticky_source_spreads_evenly_and_moves_only_clients_of_removed_replica() {
-        let options = PortOptions { sticky_source: true, ..PortOptions::default() };
+        let options = PortOptions {
+            sticky_source: true,
+            ..PortOptions::default()
+        };
         let ten: Backends = (1..=10).map(|n| backend(n, false)).collect();
-        let nine: Backends = ten.iter().filter(|b| b.task.as_u128() != 4).cloned().collect();
+        let nine: Backends = ten
+            .iter()
+            .filter(|b| b.task.as_u128() != 4)
+            .cloned()
+            .collect();
         let mut counts = BTreeMap::<u128, usize>::new();
         for n in 0..10_000 {
             let task_for = |backends: &Backends, previous| {
-                select_backend(backends, &options, Some(TaskId::from_u128(previous)), client(n), &[])
-                    .unwrap()
-                    .task
-                    .as_u128()
+                select_backend(
+                    backends,
+                    &options,
+                    Some(TaskId::from_u128(previous)),
+                    client(n),
+                    &[],
+                )
+                .unwrap()
+                .task
+                .as_u128()
             };
             let (before, after) = (task_for(&ten, 0), task_for(&nine, 7));
-            assert_eq!(before, task_for(&ten, 5), "the previous selection must not affect sticky selection");
-            assert!(before == after || before == 4, "client {n} moved from {before} to {after}");
+            assert_eq!(
+                before,
+                task_for(&ten, 5),
+                "the previous selection must not affect sticky selection"
+            );
+            assert!(
+                before == after || before == 4,
+                "client {n} moved from {before} to {after}"
+            );
             *counts.entry(before).or_default() += 1;
         }
-        assert!(counts.values().all(|count| (900..1_100).contains(count)), "{counts:?}");
+        assert!(
+            counts.values().all(|count| (900..1_100).contains(count)),
+            "{counts:?}"
+        );
     }
 
     /// Tasks 1 to 3 are stable, and 4 and 5 are canaries. The odd ones are local.
     fn split(percent: u8) -> Split {
-        let group = |tasks: &[u128]| tasks.iter().map(|task| backend(*task, task % 2 == 1)).collect();
-        Split { percent, stable: group(&[1, 2, 3]), canary: group(&[4, 5]) }
+        let group = |tasks: &[u128]| {
+            tasks
+                .iter()
+                .map(|task| backend(*task, task % 2 == 1))
+                .collect()
+        };
+        Split {
+            percent,
+            stable: group(&[1, 2, 3]),
+            canary: group(&[4, 5]),
+        }
     }
 
     /// Selects a task for each of `count` different clients.
@@ -157,24 +230,68 @@ mod tests {
         let (mut balancer, all) = (LoadBalancer::default(), split.stable.union(&split.canary));
         let tried: Vec<TaskId> = tried.iter().copied().map(TaskId::from_u128).collect();
         let select = |n| balancer.select((&all, Some(split)), &options, client(n), &tried);
-        (0..count).filter_map(select).map(|backend| backend.task.as_u128()).collect()
+        (0..count)
+            .filter_map(select)
+            .map(|backend| backend.task.as_u128())
+            .collect()
     }
 
     #[test]
     fn split_interleaves_groups_and_rotates_within_each() {
-        assert_eq!(selections(&split(25), PortOptions::default(), 12, &[]), [1, 2, 3, 4, 1, 2, 3, 5, 1, 2, 3, 4]);
-        assert_eq!(selections(&split(100), PortOptions::default(), 3, &[]), [4, 5, 4]);
-        let prefer_local = PortOptions { prefer_local: true, ..PortOptions::default() };
-        assert_eq!(selections(&split(50), prefer_local, 6, &[]), [1, 5, 3, 5, 1, 5]);
-        let remote_canary = Split { canary: [backend(4, false)].into(), ..split(50) };
-        assert_eq!(selections(&remote_canary, prefer_local, 4, &[]), [1, 4, 3, 4], "the weight comes first");
+        assert_eq!(
+            selections(&split(25), PortOptions::default(), 12, &[]),
+            [1, 2, 3, 4, 1, 2, 3, 5, 1, 2, 3, 4]
+        );
+        assert_eq!(
+            selections(&split(100), PortOptions::default(), 3, &[]),
+            [4, 5, 4]
+        );
+        let prefer_local = PortOptions {
+            prefer_local: true,
+            ..PortOptions::default()
+        };
+        assert_eq!(
+            selections(&split(50), prefer_local, 6, &[]),
+            [1, 5, 3, 5, 1, 5]
+        );
+        let remote_canary = Split {
+            canary: [backend(4, false)].into(),
+            ..split(50)
+        };
+        assert_eq!(
+            selections(&remote_canary, prefer_local, 4, &[]),
+            [1, 4, 3, 4],
+            "the weight comes first"
+        );
     }
 
     #[test]
     fn empty_group_yields_its_share_and_retry_prefers_stable_group() {
         let options = PortOptions::default();
-        assert_eq!(selections(&Split { canary: Backends::default(), ..split(90) }, options, 3, &[]), [1, 2, 3]);
-        assert_eq!(selections(&Split { stable: Backends::default(), ..split(10) }, options, 3, &[]), [4, 5, 4]);
+        assert_eq!(
+            selections(
+                &Split {
+                    canary: Backends::default(),
+                    ..split(90)
+                },
+                options,
+                3,
+                &[]
+            ),
+            [1, 2, 3]
+        );
+        assert_eq!(
+            selections(
+                &Split {
+                    stable: Backends::default(),
+                    ..split(10)
+                },
+                options,
+                3,
+                &[]
+            ),
+            [4, 5, 4]
+        );
         assert_eq!(selections(&split(100), options, 2, &[4]), [1, 2]);
         assert_eq!(selections(&split(50), options, 2, &[1]), [2, 3]);
         assert_eq!(selections(&split(50), options, 2, &[1, 2, 3]), [4, 5]);
@@ -182,11 +299,28 @@ mod tests {
 
     #[test]
     fn sticky_clients_are_split_by_weight_and_move_only_towards_a_growing_canary() {
-        let sticky = PortOptions { sticky_source: true, ..PortOptions::default() };
-        let [before, after] = [10, 50].map(|percent| selections(&split(percent), sticky, 10_000, &[]));
+        let sticky = PortOptions {
+            sticky_source: true,
+            ..PortOptions::default()
+        };
+        let [before, after] =
+            [10, 50].map(|percent| selections(&split(percent), sticky, 10_000, &[]));
         let canary_clients = |tasks: &[u128]| tasks.iter().filter(|task| **task >= 4).count();
-        assert!((900..1_100).contains(&canary_clients(&before)), "{}", canary_clients(&before));
-        assert!((4_800..5_200).contains(&canary_clients(&after)), "{}", canary_clients(&after));
-        assert!(before.iter().zip(&after).all(|(before, after)| before == after || (*before < 4 && *after >= 4)));
+        assert!(
+            (900..1_100).contains(&canary_clients(&before)),
+            "{}",
+            canary_clients(&before)
+        );
+        assert!(
+            (4_800..5_200).contains(&canary_clients(&after)),
+            "{}",
+            canary_clients(&after)
+        );
+        assert!(
+            before
+                .iter()
+                .zip(&after)
+                .all(|(before, after)| before == after || (*before < 4 && *after >= 4))
+        );
     }
 }

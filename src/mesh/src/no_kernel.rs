@@ -60,7 +60,13 @@ impl DataPlane for KernelDataPlane {
         match *self {}
     }
 
-    fn accept_tunnel(&self, _: TunnelKind, _: NodeId, _: peer_transport::SendStream, _: peer_transport::RecvStream) {
+    fn accept_tunnel(
+        &self,
+        _: TunnelKind,
+        _: NodeId,
+        _: peer_transport::SendStream,
+        _: peer_transport::RecvStream,
+    ) {
         match *self {}
     }
 }

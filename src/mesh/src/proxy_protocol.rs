@@ -19,7 +19,12 @@ pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u
     match version {
         ProxyProtocol::V1 => {
             let family = if source.is_ipv4() { "TCP4" } else { "TCP6" };
-            format!("PROXY {family} {source} {destination} {} {}\r\n", from.port(), to.port()).into_bytes()
+            format!(
+                "PROXY {family} {source} {destination} {} {}\r\n",
+                from.port(),
+                to.port()
+            )
+            .into_bytes()
         }
         ProxyProtocol::V2 => {
             let mut header = V2_SIGNATURE.to_vec();
@@ -35,7 +40,11 @@ pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u
             addresses.extend(to.port().to_be_bytes());
             header.push(if source.is_ipv4() { V2_TCP4 } else { V2_TCP6 });
             // The address block has 12 bytes for IPv4 and 36 bytes for IPv6.
-            header.extend(u16::try_from(addresses.len()).unwrap_or_default().to_be_bytes());
+            header.extend(
+                u16::try_from(addresses.len())
+                    .unwrap_or_default()
+                    .to_be_bytes(),
+            );
             header.extend(addresses);
             header
         }
@@ -63,29 +72,45 @@ pub fn decode(bytes: &[u8]) -> Option<(SocketAddr, SocketAddr, usize)> {
         let (&[version, family, high, low], rest) = rest.split_first_chunk::<4>()?;
         let length = usize::from(u16::from_be_bytes([high, low]));
         let addresses = rest.get(..length).filter(|_| version == V2_PROXY)?;
-        let port = |offset: usize| Some(u16::from_be_bytes(*addresses.get(offset..offset + 2)?.first_chunk()?));
+        let port = |offset: usize| {
+            Some(u16::from_be_bytes(
+                *addresses.get(offset..offset + 2)?.first_chunk()?,
+            ))
+        };
         let (from, to, ports): (IpAddr, IpAddr, usize) = match family {
             V2_TCP4 => {
                 let ip = |offset: usize| {
-                    Some(std::net::Ipv4Addr::from(*addresses.get(offset..offset + 4)?.first_chunk::<4>()?))
+                    Some(std::net::Ipv4Addr::from(
+                        *addresses.get(offset..offset + 4)?.first_chunk::<4>()?,
+                    ))
                 };
                 (ip(0)?.into(), ip(4)?.into(), 8)
             }
             V2_TCP6 => {
                 let ip = |offset: usize| {
-                    Some(std::net::Ipv6Addr::from(*addresses.get(offset..offset + 16)?.first_chunk::<16>()?))
+                    Some(std::net::Ipv6Addr::from(
+                        *addresses.get(offset..offset + 16)?.first_chunk::<16>()?,
+                    ))
                 };
                 (ip(0)?.into(), ip(16)?.into(), 32)
             }
             _ => return None,
         };
-        return Some((SocketAddr::new(from, port(ports)?), SocketAddr::new(to, port(ports + 2)?), 16 + length));
+        return Some((
+            SocketAddr::new(from, port(ports)?),
+            SocketAddr::new(to, port(ports + 2)?),
+            16 + length,
+        ));
     }
     // A version 1 header has at most 107 bytes, including the CRLF.
     let end = bytes.iter().take(107).position(|b| *b == b'\n')?;
-    let line = std::str::from_utf8(bytes.get(..end)?).ok()?.strip_suffix('\r')?;
+    let line = std::str::from_utf8(bytes.get(..end)?)
+        .ok()?
+        .strip_suffix('\r')?;
     let fields: Vec<&str> = line.split(' ').collect();
-    let &["PROXY", family, from, to, from_port, to_port] = fields.as_slice() else { return None };
+    let &["PROXY", family, from, to, from_port, to_port] = fields.as_slice() else {
+        return None;
+    };
     let (from, to): (IpAddr, IpAddr) = (from.parse().ok()?, to.parse().ok()?);
     let family_matches = match family {
         "TCP4" => from.is_ipv4() && to.is_ipv4(),
@@ -93,7 +118,12 @@ pub fn decode(bytes: &[u8]) -> Option<(SocketAddr, SocketAddr, usize)> {
         _ => false,
     };
     let socket_addr = |ip, port: &str| Some(SocketAddr::new(ip, port.parse().ok()?));
-    Some((socket_addr(from, from_port)?, socket_addr(to, to_port)?, end + 1)).filter(|_| family_matches)
+    Some((
+        socket_addr(from, from_port)?,
+        socket_addr(to, to_port)?,
+        end + 1,
+    ))
+    .filter(|_| family_matches)
 }
 
 #[cfg(test)]
@@ -104,11 +134,23 @@ mod tests {
     #[test]
     fn encoding_matches_specification() {
         let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let v1 = encode(ProxyProtocol::V1, addr("192.168.0.1:56324"), addr("192.168.0.11:443"));
+        let v1 = encode(
+            ProxyProtocol::V1,
+            addr("192.168.0.1:56324"),
+            addr("192.168.0.11:443"),
+        );
         assert_eq!(v1, b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\n");
-        let mapped = encode(ProxyProtocol::V1, addr("[::ffff:192.168.0.1]:56324"), addr("192.168.0.11:443"));
+        let mapped = encode(
+            ProxyProtocol::V1,
+            addr("[::ffff:192.168.0.1]:56324"),
+            addr("192.168.0.11:443"),
+        );
         assert_eq!(mapped, v1, "an IPv4-mapped address must be encoded as IPv4");
-        let v2 = encode(ProxyProtocol::V2, addr("[2001:db8::1]:1"), addr("[2001:db8::2]:2"));
+        let v2 = encode(
+            ProxyProtocol::V2,
+            addr("[2001:db8::1]:1"),
+            addr("[2001:db8::2]:2"),
+        );
         assert_eq!(
             (&v2[..12], v2[12], v2[13], &v2[14..16], v2.len()),
             (&V2_SIGNATURE[..], 0x21, 0x21, &[0, 36][..], 52)

@@ -28,7 +28,10 @@ pub struct Attempts {
 impl Attempts {
     /// Starts a wait of at most [`REPLICA_WAIT_TIMEOUT`].
     pub fn new() -> Self {
-        Self { deadline: Instant::now() + REPLICA_WAIT_TIMEOUT, failed: Vec::new() }
+        Self {
+            deadline: Instant::now() + REPLICA_WAIT_TIMEOUT,
+            failed: Vec::new(),
+        }
     }
 
     /// Excludes `task` from selection until the next pause.
@@ -40,7 +43,12 @@ impl Attempts {
     ///
     /// If no replica is left, waits for a new route table or for [`RETRY_DELAY`], and then tries
     /// all replicas again. A new table may contain a replica that has just become ready.
-    pub async fn next(&mut self, routing: &Arc<RoutingState>, port: Port, client: IpAddr) -> Option<Selection> {
+    pub async fn next(
+        &mut self,
+        routing: &Arc<RoutingState>,
+        port: Port,
+        client: IpAddr,
+    ) -> Option<Selection> {
         loop {
             // Subscribe before reading the table, so that no update is missed.
             let table_changed = routing.next_table_change();

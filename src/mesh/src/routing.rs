@@ -109,12 +109,16 @@ impl TrackedConnection {
     /// Sets whether this connection delays its replica's stop until it is dropped, as an HTTP
     /// request does. Otherwise, it delays the stop only while it has traffic.
     pub fn set_blocks_drain(&self, blocks_drain: bool) {
-        self.activity.blocks_drain.store(blocks_drain, Ordering::Relaxed);
+        self.activity
+            .blocks_drain
+            .store(blocks_drain, Ordering::Relaxed);
     }
 
     /// Records traffic at the current time.
     pub fn touch(&self) {
-        self.activity.last_active_ms.store(self.routing.now_ms(), Ordering::Relaxed);
+        self.activity
+            .last_active_ms
+            .store(self.routing.now_ms(), Ordering::Relaxed);
     }
 
     /// Returns the time since the last traffic.
@@ -164,7 +168,11 @@ impl RoutingState {
             replicas: BTreeMap::new(),
             blocked: BTreeMap::new(),
         };
-        Arc::new(Self { started: Instant::now(), inner: Mutex::new(inner), table_changed: Notify::new() })
+        Arc::new(Self {
+            started: Instant::now(),
+            inner: Mutex::new(inner),
+            table_changed: Notify::new(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -181,11 +189,21 @@ impl RoutingState {
     pub fn replace_table(&self, table: Arc<RouteTable>) -> mpsc::Receiver<()> {
         let mut inner = self.lock();
         inner.table = table.clone();
-        let is_routable =
-            |port: &Port, task: TaskId| table.ports.get(port).is_some_and(|backends| backends.contains(task));
-        inner.replicas.retain(|(port, task), replica| replica.open > 0 || is_routable(port, *task));
-        inner.totals.retain(|port, _| table.ports.contains_key(port));
-        inner.balancers.retain(|port, _| table.ports.contains_key(port));
+        let is_routable = |port: &Port, task: TaskId| {
+            table
+                .ports
+                .get(port)
+                .is_some_and(|backends| backends.contains(task))
+        };
+        inner
+            .replicas
+            .retain(|(port, task), replica| replica.open > 0 || is_routable(port, *task));
+        inner
+            .totals
+            .retain(|port, _| table.ports.contains_key(port));
+        inner
+            .balancers
+            .retain(|port, _| table.ports.contains_key(port));
         let (_, earlier_connects) = std::mem::replace(&mut inner.connect_guard, mpsc::channel(1));
         drop(inner);
         self.table_changed.notify_waiters();
@@ -215,7 +233,12 @@ impl RoutingState {
     pub async fn wait_for_local_removal(&self, task: TaskId, target: Port) {
         loop {
             let table_changed = self.next_table_change();
-            if !self.lock().table.local_targets.contains_key(&(task, target)) {
+            if !self
+                .lock()
+                .table
+                .local_targets
+                .contains_key(&(task, target))
+            {
                 return;
             }
             table_changed.await;
@@ -224,25 +247,47 @@ impl RoutingState {
 
     /// Selects a replica for a connection from `client` to `port`, and starts tracking the
     /// connection. Returns `None` if every replica is in `tried`.
-    pub fn select(self: &Arc<Self>, port: Port, client: IpAddr, tried: &[TaskId]) -> Option<Selection> {
+    pub fn select(
+        self: &Arc<Self>,
+        port: Port,
+        client: IpAddr,
+        tried: &[TaskId],
+    ) -> Option<Selection> {
         let mut inner = self.lock();
         let table = inner.table.clone();
         let backends = table.ports.get(&port)?;
         let options = table.options(port);
         let split = table.splits.get(&port);
         let balancer = inner.balancers.entry(port).or_default();
-        let backend = balancer.select((backends, split), &options, client, tried)?.clone();
+        let backend = balancer
+            .select((backends, split), &options, client, tried)?
+            .clone();
         let new_counters = || Arc::new(TaskCounters::new(&backend));
-        let traffic = split.map(|_| inner.traffic.entry((port, backend.task)).or_insert_with(new_counters).clone());
+        let traffic = split.map(|_| {
+            inner
+                .traffic
+                .entry((port, backend.task))
+                .or_insert_with(new_counters)
+                .clone()
+        });
         let connect_guard = inner.connect_guard.0.clone();
         let counters = inner.totals.entry(port).or_default().clone();
-        let replica = inner.replicas.entry((port, backend.task)).or_insert_with(|| ReplicaStats::new(&backend));
+        let replica = inner
+            .replicas
+            .entry((port, backend.task))
+            .or_insert_with(|| ReplicaStats::new(&backend));
         replica.open += 1;
         replica.total += 1;
         counters.open.fetch_add(1, Ordering::Relaxed);
         counters.connections.fetch_add(1, Ordering::Relaxed);
         let connection = self.track(&mut inner, backend.task, Some((port, counters)));
-        Some(Selection { backend, options, connection, connect_guard, traffic })
+        Some(Selection {
+            backend,
+            options,
+            connection,
+            connect_guard,
+            traffic,
+        })
     }
 
     /// Returns all traffic counters. Those that can no longer change are returned for the last time.
@@ -252,7 +297,11 @@ impl RoutingState {
         traffic.retain(|(port, task), counters| {
             let is_in_use = Arc::strong_count(counters) > 1;
             all.push(((*port, *task), counters.clone()));
-            is_in_use || table.splits.get(port).is_some_and(|s| s.stable.contains(*task) || s.canary.contains(*task))
+            is_in_use
+                || table
+                    .splits
+                    .get(port)
+                    .is_some_and(|s| s.stable.contains(*task) || s.canary.contains(*task))
         });
         all
     }
@@ -265,7 +314,11 @@ impl RoutingState {
 
     /// Looks up a local replica for an incoming tunnel, and starts tracking the connection under
     /// the same lock. Returns `None` if `target` is not a published target of `task`.
-    pub fn admit_tunnel(self: &Arc<Self>, task: TaskId, target: Port) -> Option<(SocketAddr, TrackedConnection)> {
+    pub fn admit_tunnel(
+        self: &Arc<Self>,
+        task: TaskId,
+        target: Port,
+    ) -> Option<(SocketAddr, TrackedConnection)> {
         let mut inner = self.lock();
         let address = *inner.table.local_targets.get(&(task, target))?;
         Some((address, self.track(&mut inner, task, None)))
@@ -283,8 +336,18 @@ impl RoutingState {
             last_active_ms: AtomicU64::new(self.now_ms()),
             blocks_drain: AtomicBool::new(false),
         });
-        inner.open.entry(task).or_default().insert(id, activity.clone());
-        TrackedConnection { routing: self.clone(), task, id, activity, port }
+        inner
+            .open
+            .entry(task)
+            .or_default()
+            .insert(id, activity.clone());
+        TrackedConnection {
+            routing: self.clone(),
+            task,
+            id,
+            activity,
+            port,
+        }
     }
 
     /// Records that a replica refused a connection or did not respond, which causes a retry.
@@ -293,12 +356,22 @@ impl RoutingState {
         if let Some(replica) = inner.replicas.get_mut(&(port, task)) {
             replica.failures += 1;
         }
-        inner.totals.entry(port).or_default().retries.fetch_add(1, Ordering::Relaxed);
+        inner
+            .totals
+            .entry(port)
+            .or_default()
+            .retries
+            .fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that a client could not be served.
     pub fn record_client_failure(&self, port: Port) {
-        self.lock().totals.entry(port).or_default().failures.fetch_add(1, Ordering::Relaxed);
+        self.lock()
+            .totals
+            .entry(port)
+            .or_default()
+            .failures
+            .fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns true if every connection to `task` is closed or has been idle for
@@ -335,7 +408,11 @@ impl RoutingState {
 
     /// Returns true if new connections on `port` may go to `task`.
     pub fn is_routable(&self, port: Port, task: TaskId) -> bool {
-        self.lock().table.ports.get(&port).is_some_and(|backends| backends.contains(task))
+        self.lock()
+            .table
+            .ports
+            .get(&port)
+            .is_some_and(|backends| backends.contains(task))
     }
 
     /// Returns true if a pooled connection to this target of `task` may be kept for `port`.
@@ -351,7 +428,13 @@ impl RoutingState {
     /// Returns the published ports, except those that could not be bound.
     pub fn open_ports(&self) -> BTreeSet<Port> {
         let inner = self.lock();
-        inner.table.ports.keys().filter(|port| !inner.blocked.contains_key(port)).copied().collect()
+        inner
+            .table
+            .ports
+            .keys()
+            .filter(|port| !inner.blocked.contains_key(port))
+            .copied()
+            .collect()
     }
 
     /// Returns the current ports, replicas and counters.
@@ -360,11 +443,14 @@ impl RoutingState {
         let port_view = |(port, backends): (&Port, &Backends)| {
             let routable = backends.iter().map(|b| {
                 let replica = inner.replicas.get(&(*port, b.task));
-                replica.map_or_else(|| ReplicaStats::new(b), ReplicaStats::copy).view(b.task, ReplicaState::Routable)
+                replica
+                    .map_or_else(|| ReplicaStats::new(b), ReplicaStats::copy)
+                    .view(b.task, ReplicaState::Routable)
             });
             let is_routable = |task: TaskId| backends.contains(task);
-            let port_replicas =
-                inner.replicas.range((*port, TaskId::from_u128(0))..=(*port, TaskId::from_u128(u128::MAX)));
+            let port_replicas = inner
+                .replicas
+                .range((*port, TaskId::from_u128(0))..=(*port, TaskId::from_u128(u128::MAX)));
             let draining = port_replicas
                 .filter(|((_, task), replica)| replica.open > 0 && !is_routable(*task))
                 .map(|((_, task), replica)| replica.view(*task, ReplicaState::Draining));
@@ -375,11 +461,18 @@ impl RoutingState {
                 options: inner.table.options(*port),
                 path: "userspace",
                 blocked: inner.blocked.get(port).cloned(),
-                totals: inner.totals.get(port).map(|counters| counters.totals()).unwrap_or_default(),
+                totals: inner
+                    .totals
+                    .get(port)
+                    .map(|counters| counters.totals())
+                    .unwrap_or_default(),
                 replicas: routable.chain(draining).collect(),
             }
         };
-        MeshView { plane: "userspace", ports: inner.table.ports.iter().map(port_view).collect() }
+        MeshView {
+            plane: "userspace",
+            ports: inner.table.ports.iter().map(port_view).collect(),
+        }
     }
 }
 
@@ -400,7 +493,14 @@ impl PortCounters {
 impl ReplicaStats {
     fn new(backend: &Backend) -> Self {
         let local = matches!(backend.address, BackendAddress::Local(_));
-        Self { node: backend.node, target: backend.target, local, open: 0, total: 0, failures: 0 }
+        Self {
+            node: backend.node,
+            target: backend.target,
+            local,
+            open: 0,
+            total: 0,
+            failures: 0,
+        }
     }
 
     fn copy(&self) -> Self {
@@ -430,14 +530,22 @@ impl Drop for TrackedConnection {
                 inner.open.remove(&self.task);
             }
         }
-        let Some((port, counters)) = &self.port else { return };
+        let Some((port, counters)) = &self.port else {
+            return;
+        };
         counters.open.fetch_sub(1, Ordering::Relaxed);
         let key = (*port, self.task);
         let was_last = inner.replicas.get_mut(&key).is_some_and(|replica| {
             replica.open = replica.open.saturating_sub(1);
             replica.open == 0
         });
-        let routable = || inner.table.ports.get(port).is_some_and(|backends| backends.contains(self.task));
+        let routable = || {
+            inner
+                .table
+                .ports
+                .get(port)
+                .is_some_and(|backends| backends.contains(self.task))
+        };
         if was_last && !routable() {
             inner.replicas.remove(&key);
         }

@@ -4,7 +4,9 @@
 use super::copy::{IDLE_TIMEOUT, copy_with_timeout};
 use super::routing::RoutingState;
 use super::tunnel::TunnelKind;
-use super::{DataPlane, ReplicaState, TunnelFuture, TunnelOpener, UserspaceDataPlane, tunnel, udp_framing};
+use super::{
+    DataPlane, ReplicaState, TunnelFuture, TunnelOpener, UserspaceDataPlane, tunnel, udp_framing,
+};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol, ProxyProtocol};
 use peer_model::traffic::TrafficCounts;
@@ -25,7 +27,9 @@ pub const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const DEADLINE: Duration = Duration::from_secs(30);
 
 pub async fn within<T>(description: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
+    tokio::time::timeout(DEADLINE, future)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting for {description}"))
 }
 
 struct NoTunnels;
@@ -50,12 +54,19 @@ impl Mesh {
     fn start_on(bind: IpAddr) -> Self {
         let (event_sender, events) = mpsc::channel(16);
         let stop = CancellationToken::new();
-        let plane = UserspaceDataPlane::start(bind, Arc::new(NoTunnels), event_sender, stop.clone());
-        Self { plane, events, _stop: stop.drop_guard() }
+        let plane =
+            UserspaceDataPlane::start(bind, Arc::new(NoTunnels), event_sender, stop.clone());
+        Self {
+            plane,
+            events,
+            _stop: stop.drop_guard(),
+        }
     }
 
     pub async fn event(&mut self) -> MeshEvent {
-        within("a mesh event", self.events.recv()).await.expect("the mesh is running")
+        within("a mesh event", self.events.recv())
+            .await
+            .expect("the mesh is running")
     }
 
     /// Applies `table` and waits until it is active. Discards other events.
@@ -67,9 +78,16 @@ impl Mesh {
     /// Sums the traffic reports by task until they contain `total` requests and connections.
     pub async fn traffic(&mut self, total: u64) -> Vec<TrafficCounts> {
         let mut by_task = BTreeMap::<TaskId, TrafficCounts>::new();
-        while by_task.values().map(|counts| counts.requests + counts.connections).sum::<u64>() < total {
+        while by_task
+            .values()
+            .map(|counts| counts.requests + counts.connections)
+            .sum::<u64>()
+            < total
+        {
             if let MeshEvent::Traffic(report) = self.event().await {
-                report.iter().for_each(|(task, counts)| by_task.entry(*task).or_default().add(counts));
+                report
+                    .iter()
+                    .for_each(|(task, counts)| by_task.entry(*task).or_default().add(counts));
             }
         }
         by_task.into_values().collect()
@@ -78,7 +96,12 @@ impl Mesh {
 
 /// Returns a TCP port that has no listener.
 pub async fn free_port() -> u16 {
-    TcpListener::bind((LOCALHOST, 0)).await.unwrap().local_addr().unwrap().port()
+    TcpListener::bind((LOCALHOST, 0))
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
 }
 
 pub fn table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
@@ -90,17 +113,36 @@ pub fn table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
     };
     let backends: Backends = targets.iter().enumerate().map(backend).collect();
     let ports = BTreeMap::from([((Protocol::Tcp, published), backends)]).into();
-    Arc::new(RouteTable { ports, ..RouteTable::default() })
+    Arc::new(RouteTable {
+        ports,
+        ..RouteTable::default()
+    })
 }
 
 /// Splits each port of `table`. Its last `canaries` backends are the canary group.
 pub fn with_split(table: Arc<RouteTable>, canaries: usize, percent: u8) -> Arc<RouteTable> {
     let mut routes = RouteTable::clone(&table);
     for (port, backends) in &table.ports {
-        let stable: Backends = backends.iter().take(backends.len() - canaries).cloned().collect();
-        let canary = backends.iter().skip(stable.len()).filter(|_| percent > 0).cloned().collect();
+        let stable: Backends = backends
+            .iter()
+            .take(backends.len() - canaries)
+            .cloned()
+            .collect();
+        let canary = backends
+            .iter()
+            .skip(stable.len())
+            .filter(|_| percent > 0)
+            .cloned()
+            .collect();
         routes.ports.insert(*port, stable.union(&canary));
-        routes.splits.insert(*port, Split { percent, stable, canary });
+        routes.splits.insert(
+            *port,
+            Split {
+                percent,
+                stable,
+                canary,
+            },
+        );
     }
     Arc::new(routes)
 }
@@ -114,7 +156,10 @@ async fn replica(name: &'static str) -> u16 {
         while let Ok((mut client, _)) = listener.accept().await {
             let mut request = String::new();
             client.read_to_string(&mut request).await.unwrap();
-            client.write_all(format!("{name}:{request}").as_bytes()).await.unwrap();
+            client
+                .write_all(format!("{name}:{request}").as_bytes())
+                .await
+                .unwrap();
         }
     });
     port
@@ -141,22 +186,35 @@ async fn connections_are_balanced_retried_and_forward_half_close() {
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     let mut responses = BTreeMap::<String, usize>::new();
     for _ in 0..6 {
-        *responses.entry(round_trip(port, "hello").await).or_default() += 1;
+        *responses
+            .entry(round_trip(port, "hello").await)
+            .or_default() += 1;
     }
     // A refused attempt advances the round robin, so the next replica does not get extra load.
-    assert_eq!(responses, BTreeMap::from([("a:hello".to_owned(), 3), ("b:hello".to_owned(), 3)]));
+    assert_eq!(
+        responses,
+        BTreeMap::from([("a:hello".to_owned(), 3), ("b:hello".to_owned(), 3)])
+    );
 }
 
 #[tokio::test]
 async fn refused_canary_connections_are_counted_and_retried_on_stable_replica() {
-    let (stable, closed_port, port) = (replica("stable").await, free_port().await, free_port().await);
+    let (stable, closed_port, port) = (
+        replica("stable").await,
+        free_port().await,
+        free_port().await,
+    );
     let mut mesh = Mesh::start();
-    mesh.activate(1, with_split(table(port, &[stable, closed_port]), 1, 25)).await;
+    mesh.activate(1, with_split(table(port, &[stable, closed_port]), 1, 25))
+        .await;
     for _ in 0..8 {
         assert_eq!(round_trip(port, "hello").await, "stable:hello");
     }
-    let counts =
-        |connections, failed_connections| TrafficCounts { connections, failed_connections, ..Default::default() };
+    let counts = |connections, failed_connections| TrafficCounts {
+        connections,
+        failed_connections,
+        ..Default::default()
+    };
     assert_eq!(mesh.traffic(10).await, [counts(8, 0), counts(2, 2)]);
 }
 
@@ -169,7 +227,14 @@ async fn only_replica_is_retried_while_client_waits() {
     mesh.plane.apply(1, table(port, &[target]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     let client_task = tokio::spawn(async move { round_trip(port, "hello").await });
-    let refused = || mesh.plane.view().ports.iter().flat_map(|port| &port.replicas).any(|replica| replica.failures > 0);
+    let refused = || {
+        mesh.plane
+            .view()
+            .ports
+            .iter()
+            .flat_map(|port| &port.replicas)
+            .any(|replica| replica.failures > 0)
+    };
     within("the first attempt", async {
         while !refused() {
             tokio::task::yield_now().await
@@ -211,7 +276,10 @@ async fn proxy_protocol_sends_client_address_to_replica() {
     for bind in [LOCALHOST, Ipv4Addr::UNSPECIFIED.into()] {
         let port = free_port().await;
         let mut routes = (*table(port, &[replica("a").await])).clone();
-        let options = PortOptions { proxy_protocol: Some(ProxyProtocol::V1), ..PortOptions::default() };
+        let options = PortOptions {
+            proxy_protocol: Some(ProxyProtocol::V1),
+            ..PortOptions::default()
+        };
         routes.options = BTreeMap::from([((Protocol::Tcp, port), options)]).into();
         let mut mesh = Mesh::start_on(bind);
         mesh.plane.apply(1, Arc::new(routes));
@@ -221,8 +289,13 @@ async fn proxy_protocol_sends_client_address_to_replica() {
         client.write_all(b"hello").await.unwrap();
         client.shutdown().await.unwrap();
         let mut response = String::new();
-        within("a response", client.read_to_string(&mut response)).await.unwrap();
-        assert_eq!(response, format!("a:PROXY TCP4 127.0.0.1 127.0.0.1 {client_port} {port}\r\nhello"));
+        within("a response", client.read_to_string(&mut response))
+            .await
+            .unwrap();
+        assert_eq!(
+            response,
+            format!("a:PROXY TCP4 127.0.0.1 127.0.0.1 {client_port} {port}\r\nhello")
+        );
     }
 }
 
@@ -234,24 +307,42 @@ async fn reset_is_forwarded_in_both_directions() {
     mesh.plane.apply(1, table(port, &[target]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     let mut client = TcpStream::connect((LOCALHOST, port)).await.unwrap();
-    let (mut server, _) = within("the connection at the replica", listener.accept()).await.unwrap();
+    let (mut server, _) = within("the connection at the replica", listener.accept())
+        .await
+        .unwrap();
     server.write_all(b"half an ans").await.unwrap();
     let mut partial = [0; 11];
-    within("a partial response", client.read_exact(&mut partial)).await.unwrap();
-    socket2::SockRef::from(&server).set_linger(Some(Duration::ZERO)).unwrap();
+    within("a partial response", client.read_exact(&mut partial))
+        .await
+        .unwrap();
+    socket2::SockRef::from(&server)
+        .set_linger(Some(Duration::ZERO))
+        .unwrap();
     drop(server);
-    let result = within("the connection to close", client.read_to_end(&mut Vec::new())).await;
+    let result = within(
+        "the connection to close",
+        client.read_to_end(&mut Vec::new()),
+    )
+    .await;
     assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 
     // A reset by the client must reach the replica in the same way.
     let mut client = TcpStream::connect((LOCALHOST, port)).await.unwrap();
-    let (mut server, _) = within("the connection at the replica", listener.accept()).await.unwrap();
+    let (mut server, _) = within("the connection at the replica", listener.accept())
+        .await
+        .unwrap();
     client.write_all(b"half a quest").await.unwrap();
     let mut partial = [0; 12];
-    within("a partial request", server.read_exact(&mut partial)).await.unwrap();
+    within("a partial request", server.read_exact(&mut partial))
+        .await
+        .unwrap();
     super::copy::reset_on_close(&client);
     drop(client);
-    let result = within("the connection to close", server.read_to_end(&mut Vec::new())).await;
+    let result = within(
+        "the connection to close",
+        server.read_to_end(&mut Vec::new()),
+    )
+    .await;
     assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
@@ -260,19 +351,31 @@ async fn view_lists_draining_replica_until_its_connections_close() {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let (port, target) = (free_port().await, listener.local_addr().unwrap().port());
     let mut mesh = Mesh::start();
-    mesh.plane.apply(1, table(port, &[target, free_port().await]));
+    mesh.plane
+        .apply(1, table(port, &[target, free_port().await]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     let client = TcpStream::connect((LOCALHOST, port)).await.unwrap();
-    let (server, _) = within("the connection at the replica", listener.accept()).await.unwrap();
+    let (server, _) = within("the connection at the replica", listener.accept())
+        .await
+        .unwrap();
     mesh.plane.apply(2, table(port, &[]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     let view = mesh.plane.view();
     let port_view = &view.ports[0];
     assert_eq!(
-        (view.plane, port_view.port, port_view.totals.open, port_view.totals.connections),
+        (
+            view.plane,
+            port_view.port,
+            port_view.totals.open,
+            port_view.totals.connections
+        ),
         ("userspace", port, 1, 1)
     );
-    let replicas: Vec<_> = port_view.replicas.iter().map(|r| (r.task.as_u128(), r.state, r.open, r.total)).collect();
+    let replicas: Vec<_> = port_view
+        .replicas
+        .iter()
+        .map(|r| (r.task.as_u128(), r.state, r.open, r.total))
+        .collect();
     assert_eq!(replicas, [(1, ReplicaState::Draining, 1, 1)]);
     drop((client, server));
     within("the connection to close", async {
@@ -281,7 +384,10 @@ async fn view_lists_draining_replica_until_its_connections_close() {
         }
     })
     .await;
-    assert!(mesh.plane.view().ports[0].replicas.is_empty(), "a fully drained replica must not be listed");
+    assert!(
+        mesh.plane.view().ports[0].replicas.is_empty(),
+        "a fully drained replica must not be listed"
+    );
 }
 
 /// Uses tokio's paused clock, so that hours pass instantly.
@@ -289,13 +395,15 @@ async fn view_lists_draining_replica_until_its_connections_close() {
 async fn connection_closes_only_after_idle_timeout() {
     let routing = RoutingState::new();
     drop(routing.replace_table(table(80, &[1])));
-    let connection = routing.select((Protocol::Tcp, 80), LOCALHOST, &[]).unwrap().connection;
+    let connection = routing
+        .select((Protocol::Tcp, 80), LOCALHOST, &[])
+        .unwrap()
+        .connection;
     let (mut client, client_side) = tokio::io::duplex(64);
     let (mut server, replica_side) = tokio::io::duplex(64);
-    let copying =
-        tokio::spawn(
-            async move { copy_with_timeout(&connection, client_side, replica_side, IDLE_TIMEOUT, |_| ()).await },
-        );
+    let copying = tokio::spawn(async move {
+        copy_with_timeout(&connection, client_side, replica_side, IDLE_TIMEOUT, |_| ()).await
+    });
     let started = tokio::time::Instant::now();
     for _ in 0..3 {
         tokio::time::sleep(IDLE_TIMEOUT / 2).await;
@@ -304,7 +412,11 @@ async fn connection_closes_only_after_idle_timeout() {
     }
     let error = copying.await.unwrap().unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-    assert!(started.elapsed() >= IDLE_TIMEOUT * 5 / 2 - Duration::from_secs(1), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() >= IDLE_TIMEOUT * 5 / 2 - Duration::from_secs(1),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 /// Starts a replica that responds to each datagram with its name and the payload.
@@ -329,14 +441,21 @@ async fn udp_client(to: &str, port: u16) -> UdpSocket {
 
 async fn udp_round_trip(client: &UdpSocket, payload: &str) -> String {
     client.send(payload.as_bytes()).await.unwrap();
-    let response = udp_framing::receive(client, |response| String::from_utf8(response.to_vec()).unwrap());
+    let response = udp_framing::receive(client, |response| {
+        String::from_utf8(response.to_vec()).unwrap()
+    });
     within("a reply to a datagram", response).await.unwrap()
 }
 
 fn udp_table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
     let mut table = (*table(published, targets)).clone();
     let backends = table.ports.remove(&(Protocol::Tcp, published)).unwrap();
-    let local = |b: &Backend| ((b.task, (Protocol::Udp, b.target)), SocketAddr::new(LOCALHOST, b.target));
+    let local = |b: &Backend| {
+        (
+            (b.task, (Protocol::Udp, b.target)),
+            SocketAddr::new(LOCALHOST, b.target),
+        )
+    };
     table.local_targets = backends.iter().map(local).collect();
     table.ports.insert((Protocol::Udp, published), backends);
     Arc::new(table)
@@ -345,11 +464,19 @@ fn udp_table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
 #[tokio::test]
 async fn udp_flow_keeps_its_replica_and_replies_from_requested_address() {
     let (a, b) = (udp_replica("a").await, udp_replica("b").await);
-    let port = UdpSocket::bind((LOCALHOST, 0)).await.unwrap().local_addr().unwrap().port();
+    let port = UdpSocket::bind((LOCALHOST, 0))
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
     let mut mesh = Mesh::start_on(Ipv4Addr::UNSPECIFIED.into());
     mesh.plane.apply(1, udp_table(port, &[a, b]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
-    let (one, two) = (udp_client("127.0.0.1", port).await, udp_client("127.0.0.9", port).await);
+    let (one, two) = (
+        udp_client("127.0.0.1", port).await,
+        udp_client("127.0.0.9", port).await,
+    );
     for payload in ["hello", "", "again"] {
         assert_eq!(udp_round_trip(&one, payload).await, format!("a:{payload}"));
         assert_eq!(udp_round_trip(&two, payload).await, format!("b:{payload}"));
@@ -357,18 +484,40 @@ async fn udp_flow_keeps_its_replica_and_replies_from_requested_address() {
     let long = "x".repeat(9_000);
     assert_eq!(udp_round_trip(&two, &long).await, format!("b:{long}"));
     if UdpSocket::bind("[::1]:0").await.is_ok() {
-        assert_eq!(udp_round_trip(&udp_client("::1", port).await, "over IPv6").await, "a:over IPv6");
+        assert_eq!(
+            udp_round_trip(&udp_client("::1", port).await, "over IPv6").await,
+            "a:over IPv6"
+        );
     }
-    assert!(!mesh.plane.is_idle(TaskId::from_u128(1)), "the replica had recent traffic");
+    assert!(
+        !mesh.plane.is_idle(TaskId::from_u128(1)),
+        "the replica had recent traffic"
+    );
     let port_view = &mesh.plane.view().ports[0];
-    assert_eq!((port_view.protocol, port_view.port, port_view.blocked.as_ref()), (Protocol::Udp, port, None));
+    assert_eq!(
+        (
+            port_view.protocol,
+            port_view.port,
+            port_view.blocked.as_ref()
+        ),
+        (Protocol::Udp, port, None)
+    );
     // A deregistered replica keeps its flow until the flow is idle.
     let table = |routed: &[u16], stopped_task: Option<u128>| {
-        let (mut table, all) = ((*udp_table(port, &[a, b])).clone(), udp_table(port, &[a, b]));
-        let routed = all.ports[&(Protocol::Udp, port)].iter().filter(|backend| routed.contains(&backend.target));
-        table.ports.insert((Protocol::Udp, port), routed.cloned().collect());
+        let (mut table, all) = (
+            (*udp_table(port, &[a, b])).clone(),
+            udp_table(port, &[a, b]),
+        );
+        let routed = all.ports[&(Protocol::Udp, port)]
+            .iter()
+            .filter(|backend| routed.contains(&backend.target));
+        table
+            .ports
+            .insert((Protocol::Udp, port), routed.cloned().collect());
         let targets = table.local_targets.into_iter();
-        table.local_targets = targets.filter(|((task, _), _)| Some(task.as_u128()) != stopped_task).collect();
+        table.local_targets = targets
+            .filter(|((task, _), _)| Some(task.as_u128()) != stopped_task)
+            .collect();
         Arc::new(table)
     };
     mesh.plane.apply(2, table(&[b], None));
@@ -394,11 +543,19 @@ async fn udp_flow_keeps_its_replica_and_replies_from_requested_address() {
 #[tokio::test]
 async fn refused_datagram_is_retried_on_another_replica() {
     let (closed_port, b) = (free_port().await, udp_replica("b").await);
-    let port = UdpSocket::bind((LOCALHOST, 0)).await.unwrap().local_addr().unwrap().port();
+    let port = UdpSocket::bind((LOCALHOST, 0))
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, udp_table(port, &[closed_port, b]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
-    assert_eq!(udp_round_trip(&udp_client("127.0.0.1", port).await, "hello").await, "b:hello");
+    assert_eq!(
+        udp_round_trip(&udp_client("127.0.0.1", port).await, "hello").await,
+        "b:hello"
+    );
     assert_eq!(mesh.plane.view().ports[0].totals.retries, 1);
 }
 
@@ -408,7 +565,11 @@ async fn tunnel_response(routing: &Arc<RoutingState>, header: &[u8]) -> Vec<u8> 
     tunnel_response_for_kind(routing, TunnelKind::Connection, header).await
 }
 
-async fn tunnel_response_for_kind(routing: &Arc<RoutingState>, kind: TunnelKind, header: &[u8]) -> Vec<u8> {
+async fn tunnel_response_for_kind(
+    routing: &Arc<RoutingState>,
+    kind: TunnelKind,
+    header: &[u8],
+) -> Vec<u8> {
     let (mut peer, server_side) = tokio::io::duplex(1024);
     let (recv, send) = tokio::io::split(server_side);
     let exchange = async {
@@ -418,8 +579,13 @@ async fn tunnel_response_for_kind(routing: &Arc<RoutingState>, kind: TunnelKind,
         peer.read_to_end(&mut response).await.unwrap();
         response
     };
-    let serving = async { drop(tunnel::serve(routing.clone(), CancellationToken::new(), kind, send, recv).await) };
-    within("the tunnel to close", async { tokio::join!(serving, exchange).1 }).await
+    let serving = async {
+        drop(tunnel::serve(routing.clone(), CancellationToken::new(), kind, send, recv).await)
+    };
+    within("the tunnel to close", async {
+        tokio::join!(serving, exchange).1
+    })
+    .await
 }
 
 #[tokio::test]
@@ -429,18 +595,35 @@ async fn tunnel_connects_only_to_published_targets() {
     let private_port = private.local_addr().unwrap().port();
     let task = TaskId::from_u128(u128::from_be_bytes(*b"a published task"));
     let routing = RoutingState::new();
-    let local = BTreeMap::from([((task, (Protocol::Tcp, published)), SocketAddr::new(LOCALHOST, published))]);
-    drop(routing.replace_table(Arc::new(RouteTable { local_targets: local.into(), ..RouteTable::default() })));
+    let local = BTreeMap::from([(
+        (task, (Protocol::Tcp, published)),
+        SocketAddr::new(LOCALHOST, published),
+    )]);
+    drop(routing.replace_table(Arc::new(RouteTable {
+        local_targets: local.into(),
+        ..RouteTable::default()
+    })));
 
     let valid_header = tunnel::encode_header(TunnelKind::Connection, task, published);
-    assert_eq!(tunnel_response(&routing, &valid_header[1..]).await, b"\0published:", "a valid request");
+    assert_eq!(
+        tunnel_response(&routing, &valid_header[1..]).await,
+        b"\0published:",
+        "a valid request"
+    );
     // The task is correct, but the port is not published.
     assert_eq!(
-        tunnel_response(&routing, &tunnel::encode_header(TunnelKind::Connection, task, private_port)[1..]).await,
+        tunnel_response(
+            &routing,
+            &tunnel::encode_header(TunnelKind::Connection, task, private_port)[1..]
+        )
+        .await,
         [1]
     );
     // A target that is published for TCP is not reachable over UDP.
-    assert_eq!(tunnel_response_for_kind(&routing, TunnelKind::Datagrams, &valid_header[1..]).await, [1]);
+    assert_eq!(
+        tunnel_response_for_kind(&routing, TunnelKind::Datagrams, &valid_header[1..]).await,
+        [1]
+    );
     // Flipping any bit of the task or the port makes the request invalid.
     for bit in 0..(valid_header.len() - 1) * 8 {
         let mut header = valid_header[1..].to_vec();
@@ -449,11 +632,17 @@ async fn tunnel_connects_only_to_published_targets() {
     }
     // A truncated header gets no response and opens no connection.
     for length in 0..valid_header.len() - 1 {
-        assert_eq!(tunnel_response(&routing, &valid_header[1..=length]).await, b"", "{length} bytes");
+        assert_eq!(
+            tunnel_response(&routing, &valid_header[1..=length]).await,
+            b"",
+            "{length} bytes"
+        );
     }
     // The unpublished port received no connection: the first one in its backlog is the test's own.
     let own_connection = TcpStream::connect((LOCALHOST, private_port)).await.unwrap();
-    let (_first, from) = within("the test's own connection", private.accept()).await.unwrap();
+    let (_first, from) = within("the test's own connection", private.accept())
+        .await
+        .unwrap();
     assert_eq!(from, own_connection.local_addr().unwrap());
 }
 
@@ -464,8 +653,13 @@ async fn range_is_reported_with_the_limit_and_opens_no_socket() {
     routes.ranges.insert((Protocol::Tcp, first), u16::MAX);
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, Arc::new(routes));
-    let MeshEvent::PortsBlocked(blocked) = mesh.event().await else { panic!("the range must be reported first") };
-    assert!(blocked.len() == 1 && blocked[&first].contains("at most 256 ports"), "{blocked:?}");
+    let MeshEvent::PortsBlocked(blocked) = mesh.event().await else {
+        panic!("the range must be reported first")
+    };
+    assert!(
+        blocked.len() == 1 && blocked[&first].contains("at most 256 ports"),
+        "{blocked:?}"
+    );
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     TcpListener::bind((LOCALHOST, first)).await.unwrap();
 }

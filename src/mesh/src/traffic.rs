@@ -47,32 +47,50 @@ struct RequestCounters {
 
 impl RequestCounters {
     fn add(&self, latency: Duration, is_error: bool) {
-        let buckets = if is_error { &self.failed } else { &self.succeeded };
+        let buckets = if is_error {
+            &self.failed
+        } else {
+            &self.succeeded
+        };
         buckets[LatencyHistogram::bucket(latency)].fetch_add(1, Ordering::Relaxed);
     }
 
     fn take(&self) -> TrafficCounts {
         let mut counts = TrafficCounts::default();
-        for ((total, succeeded), failed) in counts.latency.0.iter_mut().zip(&self.succeeded).zip(&self.failed) {
+        for ((total, succeeded), failed) in counts
+            .latency
+            .0
+            .iter_mut()
+            .zip(&self.succeeded)
+            .zip(&self.failed)
+        {
             let failed = failed.swap(0, Ordering::Relaxed);
             *total = succeeded.swap(0, Ordering::Relaxed) + failed;
             counts.errors += failed;
         }
-        TrafficCounts { requests: counts.latency.count(), ..counts }
+        TrafficCounts {
+            requests: counts.latency.count(),
+            ..counts
+        }
     }
 }
 
 impl TaskCounters {
     /// Creates the counters of `backend`.
     pub fn new(backend: &Backend) -> Self {
-        Self { is_remote: matches!(backend.address, BackendAddress::Remote { .. }), ..Self::default() }
+        Self {
+            is_remote: matches!(backend.address, BackendAddress::Remote { .. }),
+            ..Self::default()
+        }
     }
 
     /// Counts an attempt to connect on a plain TCP port.
     pub fn record_connection(&self, error: Option<&io::Error>) {
         match error {
             None => _ = self.accepted_connections.fetch_add(1, Ordering::Relaxed),
-            Some(error) if self.is_caused_by_task(error) => _ = self.failed_connections.fetch_add(1, Ordering::Relaxed),
+            Some(error) if self.is_caused_by_task(error) => {
+                _ = self.failed_connections.fetch_add(1, Ordering::Relaxed)
+            }
             Some(_) => {}
         }
     }
@@ -89,13 +107,21 @@ impl TaskCounters {
 
     /// Returns the counters for requests that got no response.
     fn unanswered(&self) -> &RequestCounters {
-        if self.is_remote { &self.unconfirmed } else { &self.requests }
+        if self.is_remote {
+            &self.unconfirmed
+        } else {
+            &self.requests
+        }
     }
 
     fn take_confirmed(&self) -> TrafficCounts {
         let failed_connections = self.failed_connections.swap(0, Ordering::Relaxed);
         let connections = self.accepted_connections.swap(0, Ordering::Relaxed) + failed_connections;
-        TrafficCounts { connections, failed_connections, ..self.requests.take() }
+        TrafficCounts {
+            connections,
+            failed_connections,
+            ..self.requests.take()
+        }
     }
 }
 
@@ -117,7 +143,11 @@ struct PendingAttempt {
 impl Attempt {
     /// Starts the measurement, if there are `counters`.
     pub fn start(counters: Option<Arc<TaskCounters>>) -> Self {
-        Self(counters.map(|counters| PendingAttempt { counters, started: Instant::now(), latency: None }))
+        Self(counters.map(|counters| PendingAttempt {
+            counters,
+            started: Instant::now(),
+            latency: None,
+        }))
     }
 
     /// Returns true if the attempt has yet to be counted.
@@ -149,7 +179,8 @@ impl Attempt {
 
     /// Counts a failure to connect as an error, if the task caused it.
     pub fn fail_to_connect(&mut self, error: &io::Error) {
-        self.0.take_if(|pending| !pending.counters.is_caused_by_task(error));
+        self.0
+            .take_if(|pending| !pending.counters.is_caused_by_task(error));
         self.finish(true);
     }
 
@@ -168,7 +199,9 @@ impl PendingAttempt {
 impl Drop for Attempt {
     fn drop(&mut self) {
         match &self.0 {
-            Some(PendingAttempt { latency: Some(_), .. }) => self.finish(false),
+            Some(PendingAttempt {
+                latency: Some(_), ..
+            }) => self.finish(false),
             _ => self.finish_unanswered(),
         }
     }
@@ -186,9 +219,17 @@ impl Reporter {
     fn collect(&mut self, routing: &RoutingState, now: Instant) -> Vec<(TaskId, TrafficCounts)> {
         let mut by_task = BTreeMap::<TaskId, TrafficCounts>::new();
         for (key, counters) in routing.traffic_counters() {
-            by_task.entry(key.1).or_default().add(&counters.take_confirmed());
+            by_task
+                .entry(key.1)
+                .or_default()
+                .add(&counters.take_confirmed());
             let unconfirmed = counters.unconfirmed.take();
-            self.unconfirmed.extend((unconfirmed.requests > 0).then_some((now + CONFIRMATION_DELAY, key, unconfirmed)));
+            self.unconfirmed
+                .extend((unconfirmed.requests > 0).then_some((
+                    now + CONFIRMATION_DELAY,
+                    key,
+                    unconfirmed,
+                )));
         }
         self.unconfirmed.retain(|(due, (port, task), counts)| {
             let is_routable = routing.is_routable(*port, *task);
@@ -197,7 +238,10 @@ impl Reporter {
             }
             is_routable && *due > now
         });
-        by_task.into_iter().filter(|(_, counts)| *counts != TrafficCounts::default()).collect()
+        by_task
+            .into_iter()
+            .filter(|(_, counts)| *counts != TrafficCounts::default())
+            .collect()
     }
 }
 
@@ -232,8 +276,14 @@ mod tests {
     /// Returns a routing state in which [`PORT`] has a split, and its only task is remote.
     fn remote_routing() -> Arc<RoutingState> {
         let mut routes = Arc::unwrap_or_clone(table(PORT.1, &[80]));
-        let address = BackendAddress::Remote { agent: SocketAddr::new(LOCALHOST, 1), ingress_ip: None };
-        let backend = Backend { address, ..routes.ports[&PORT].get(TASK).unwrap().clone() };
+        let address = BackendAddress::Remote {
+            agent: SocketAddr::new(LOCALHOST, 1),
+            ingress_ip: None,
+        };
+        let backend = Backend {
+            address,
+            ..routes.ports[&PORT].get(TASK).unwrap().clone()
+        };
         routes.ports.insert(PORT, [backend].into());
         let routing = RoutingState::new();
         drop(routing.replace_table(with_split(routes.into(), 1, 100)));
@@ -245,33 +295,52 @@ mod tests {
     }
 
     fn requests_and_errors(report: &[(TaskId, TrafficCounts)]) -> Vec<(u64, u64)> {
-        report.iter().map(|(_, counts)| (counts.requests, counts.errors)).collect()
+        report
+            .iter()
+            .map(|(_, counts)| (counts.requests, counts.errors))
+            .collect()
     }
 
     #[test]
     fn remote_task_is_charged_for_a_refusal_but_not_for_a_failed_tunnel() {
         let routing = remote_routing();
-        for kind in [io::ErrorKind::ConnectionRefused, io::ErrorKind::TimedOut, io::ErrorKind::Other] {
+        for kind in [
+            io::ErrorKind::ConnectionRefused,
+            io::ErrorKind::TimedOut,
+            io::ErrorKind::Other,
+        ] {
             start_attempt(&routing).fail_to_connect(&kind.into());
-            routing.select(PORT, LOCALHOST, &[]).unwrap().traffic.unwrap().record_connection(Some(&kind.into()));
+            routing
+                .select(PORT, LOCALHOST, &[])
+                .unwrap()
+                .traffic
+                .unwrap()
+                .record_connection(Some(&kind.into()));
         }
         let (mut reporter, now) = (Reporter::default(), Instant::now());
         let report = reporter.collect(&routing, now);
         assert_eq!(requests_and_errors(&report), [(1, 1)]);
-        assert_eq!((report[0].1.connections, report[0].1.failed_connections), (1, 1));
+        assert_eq!(
+            (report[0].1.connections, report[0].1.failed_connections),
+            (1, 1)
+        );
         assert_eq!(reporter.collect(&routing, now + CONFIRMATION_DELAY), []);
     }
 
     #[test]
     fn unanswered_remote_request_counts_only_if_its_task_stays_routable() {
         for (stays_routable, expected) in [(true, vec![(1, 1)]), (false, vec![])] {
-            let (routing, mut reporter, now) = (remote_routing(), Reporter::default(), Instant::now());
+            let (routing, mut reporter, now) =
+                (remote_routing(), Reporter::default(), Instant::now());
             drop(start_attempt(&routing));
             assert_eq!(reporter.collect(&routing, now), []);
             if !stays_routable {
                 drop(routing.replace_table(with_split(table(PORT.1, &[]), 0, 100)));
             }
-            assert_eq!(requests_and_errors(&reporter.collect(&routing, now + CONFIRMATION_DELAY)), expected);
+            assert_eq!(
+                requests_and_errors(&reporter.collect(&routing, now + CONFIRMATION_DELAY)),
+                expected
+            );
             assert!(reporter.unconfirmed.is_empty());
         }
     }
@@ -281,10 +350,16 @@ mod tests {
         let (routing, mut reporter) = (remote_routing(), Reporter::default());
         let mut in_flight = start_attempt(&routing);
         drop(routing.replace_table(table(PORT.1, &[80])));
-        assert!(!start_attempt(&routing).is_pending(), "a port without a split is not counted");
+        assert!(
+            !start_attempt(&routing).is_pending(),
+            "a port without a split is not counted"
+        );
         assert_eq!(reporter.collect(&routing, Instant::now()), []);
         in_flight.finish(false);
-        assert_eq!(requests_and_errors(&reporter.collect(&routing, Instant::now())), [(1, 0)]);
+        assert_eq!(
+            requests_and_errors(&reporter.collect(&routing, Instant::now())),
+            [(1, 0)]
+        );
         assert!(!routing.is_counting());
     }
 }

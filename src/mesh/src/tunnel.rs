@@ -37,11 +37,17 @@ pub enum TunnelKind {
 impl TunnelKind {
     /// Decodes the first byte of a stream. Returns `None` if the stream is not a tunnel.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Connection, Self::Requests, Self::Datagrams].into_iter().find(|kind| *kind as u8 == byte)
+        [Self::Connection, Self::Requests, Self::Datagrams]
+            .into_iter()
+            .find(|kind| *kind as u8 == byte)
     }
 
     fn protocol(self) -> Protocol {
-        if self == Self::Datagrams { Protocol::Udp } else { Protocol::Tcp }
+        if self == Self::Datagrams {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        }
     }
 }
 
@@ -68,7 +74,12 @@ pub trait TunnelOpener: Send + Sync + 'static {
 
 /// Performs the client side of the tunnel handshake. On success, `stream` is connected to the
 /// replica.
-pub async fn handshake<S>(stream: &mut S, kind: TunnelKind, task: TaskId, target: u16) -> io::Result<()>
+pub async fn handshake<S>(
+    stream: &mut S,
+    kind: TunnelKind,
+    task: TaskId,
+    target: u16,
+) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -98,7 +109,10 @@ fn decode_header(header: [u8; TUNNEL_HEADER_BYTES - 1]) -> (TaskId, u16) {
     let (mut task, mut target) = ([0; 16], [0; 2]);
     task.copy_from_slice(&header[..16]);
     target.copy_from_slice(&header[16..]);
-    (TaskId::from_u128(u128::from_be_bytes(task)), u16::from_be_bytes(target))
+    (
+        TaskId::from_u128(u128::from_be_bytes(task)),
+        u16::from_be_bytes(target),
+    )
 }
 
 /// Serves one tunnel until the connection ends or `stop` is cancelled. The caller has already read
@@ -178,11 +192,22 @@ mod tests {
 
     /// Sends `bytes` after the first byte of a tunnel. Returns the response, and whether the
     /// published target received a connection.
-    async fn send_tunnel_request(bytes: &[u8], task: TaskId, target: u16, kind: TunnelKind) -> (Vec<u8>, bool) {
+    async fn send_tunnel_request(
+        bytes: &[u8],
+        task: TaskId,
+        target: u16,
+        kind: TunnelKind,
+    ) -> (Vec<u8>, bool) {
         let published = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
         let routing = RoutingState::new();
-        let local = BTreeMap::from([((task, (Protocol::Tcp, target)), published.local_addr().unwrap())]);
-        drop(routing.replace_table(Arc::new(RouteTable { local_targets: local.into(), ..RouteTable::default() })));
+        let local = BTreeMap::from([(
+            (task, (Protocol::Tcp, target)),
+            published.local_addr().unwrap(),
+        )]);
+        drop(routing.replace_table(Arc::new(RouteTable {
+            local_targets: local.into(),
+            ..RouteTable::default()
+        })));
         let (mut peer, server_side) = tokio::io::duplex(1024);
         let (recv, send) = tokio::io::split(server_side);
         let client = async {
@@ -194,7 +219,11 @@ mod tests {
             response
         };
         let exchange = async {
-            tokio::join!(async { drop(serve(routing, CancellationToken::new(), kind, send, recv).await) }, client).1
+            tokio::join!(
+                async { drop(serve(routing, CancellationToken::new(), kind, send, recv).await) },
+                client
+            )
+            .1
         };
         let mut exchange = std::pin::pin!(exchange);
         tokio::select! {
@@ -211,18 +240,37 @@ mod tests {
     #[tokio::test]
     async fn serve_returns_stream_for_reset_when_agent_stops() {
         let published = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-        let (routing, task, stop) = (RoutingState::new(), TaskId::from_u128(7), CancellationToken::new());
-        let local = BTreeMap::from([((task, (Protocol::Tcp, 80)), published.local_addr().unwrap())]);
-        drop(routing.replace_table(Arc::new(RouteTable { local_targets: local.into(), ..RouteTable::default() })));
+        let (routing, task, stop) = (
+            RoutingState::new(),
+            TaskId::from_u128(7),
+            CancellationToken::new(),
+        );
+        let local =
+            BTreeMap::from([((task, (Protocol::Tcp, 80)), published.local_addr().unwrap())]);
+        drop(routing.replace_table(Arc::new(RouteTable {
+            local_targets: local.into(),
+            ..RouteTable::default()
+        })));
         let (mut peer, server_side) = tokio::io::duplex(1024);
         let (recv, send) = tokio::io::split(server_side);
-        let served = tokio::spawn(serve(routing, stop.clone(), TunnelKind::Connection, send, recv));
-        peer.write_all(&encode_header(TunnelKind::Connection, task, 80)[1..]).await.unwrap();
+        let served = tokio::spawn(serve(
+            routing,
+            stop.clone(),
+            TunnelKind::Connection,
+            send,
+            recv,
+        ));
+        peer.write_all(&encode_header(TunnelKind::Connection, task, 80)[1..])
+            .await
+            .unwrap();
         assert_eq!(peer.read_u8().await.unwrap(), STATUS_CONNECTED);
         let (mut replica, _) = published.accept().await.unwrap();
         stop.cancel();
         assert!(served.await.unwrap().is_err());
-        assert_eq!(replica.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        assert_eq!(
+            replica.read_u8().await.unwrap_err().kind(),
+            io::ErrorKind::ConnectionReset
+        );
     }
 
     proptest! {
@@ -261,7 +309,10 @@ mod tests {
     fn handshake_matches_golden_bytes() {
         peer_golden::check("tunnel-stream.txt", |golden| {
             for kind in (0..=u8::MAX).filter_map(TunnelKind::from_byte) {
-                golden.bytes(&format!("header-{kind:?}"), &encode_header(kind, TaskId::from_u128(0x0102), 8_080));
+                golden.bytes(
+                    &format!("header-{kind:?}"),
+                    &encode_header(kind, TaskId::from_u128(0x0102), 8_080),
+                );
             }
             golden.bytes("STATUS_CONNECTED", &[STATUS_CONNECTED]);
             golden.bytes("STATUS_NOT_FOUND", &[STATUS_NOT_FOUND]);

@@ -77,11 +77,17 @@ struct FlowSlot {
 
 impl FlowSlot {
     fn touch(&self) {
-        *self.last_active.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self
+            .last_active
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
     fn idle_time(&self) -> Duration {
-        self.last_active.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+        self.last_active
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .elapsed()
     }
 }
 
@@ -95,7 +101,10 @@ struct QueuedDatagram {
 impl FlowLimits {
     /// Creates the limits with no flows and no queued bytes.
     pub fn new() -> Self {
-        Self { flows: Arc::default(), queued_bytes: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)) }
+        Self {
+            flows: Arc::default(),
+            queued_bytes: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+        }
     }
 
     /// Allocates a slot for a new flow, and evicts idle flows if necessary. Returns `None` if no
@@ -103,7 +112,10 @@ impl FlowLimits {
     fn allocate_slot(&self) -> Option<Arc<FlowSlot>> {
         let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
         if flows.slots.len() >= MAX_FLOWS {
-            if flows.full_at.is_some_and(|at| at.elapsed() < EVICTION_RETRY_DELAY) {
+            if flows
+                .full_at
+                .is_some_and(|at| at.elapsed() < EVICTION_RETRY_DELAY)
+            {
                 return None;
             }
             flows.evict_idle();
@@ -113,21 +125,35 @@ impl FlowLimits {
             }
         }
         flows.flows_started += 1;
-        let (id, last_active, evicted) = (flows.flows_started, Mutex::new(Instant::now()), CancellationToken::new());
-        let slot = Arc::new(FlowSlot { id, last_active, replied: AtomicBool::new(false), evicted });
+        let (id, last_active, evicted) = (
+            flows.flows_started,
+            Mutex::new(Instant::now()),
+            CancellationToken::new(),
+        );
+        let slot = Arc::new(FlowSlot {
+            id,
+            last_active,
+            replied: AtomicBool::new(false),
+            evicted,
+        });
         flows.slots.insert(id, slot.clone());
         Some(slot)
     }
 
     fn release_slot(&self, slot: &FlowSlot) {
-        self.flows.lock().unwrap_or_else(PoisonError::into_inner).slots.remove(&slot.id);
+        self.flows
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .slots
+            .remove(&slot.id);
     }
 
     /// Copies `datagram` for queueing. Returns `None` if it would exceed the port's or the node's
     /// byte limit.
     fn reserve(&self, datagram: &[u8], port_bytes: &Arc<Semaphore>) -> Option<QueuedDatagram> {
         let length = u32::try_from(datagram.len()).ok()?;
-        let acquire = |semaphore: &Arc<Semaphore>| semaphore.clone().try_acquire_many_owned(length).ok();
+        let acquire =
+            |semaphore: &Arc<Semaphore>| semaphore.clone().try_acquire_many_owned(length).ok();
         Some(QueuedDatagram {
             _permits: [acquire(port_bytes)?, acquire(&self.queued_bytes)?],
             datagram: datagram.to_vec(),
@@ -139,9 +165,11 @@ impl FlowTable {
     fn evict_idle(&mut self) {
         let evictable = |slot: &Arc<FlowSlot>| {
             let idle_time = slot.idle_time();
-            (slot.replied.load(Ordering::Relaxed) && idle_time >= EVICTABLE_AFTER).then_some((idle_time, slot.id))
+            (slot.replied.load(Ordering::Relaxed) && idle_time >= EVICTABLE_AFTER)
+                .then_some((idle_time, slot.id))
         };
-        let mut candidates: Vec<(Duration, u64)> = self.slots.values().filter_map(evictable).collect();
+        let mut candidates: Vec<(Duration, u64)> =
+            self.slots.values().filter_map(evictable).collect();
         candidates.sort_unstable_by(|a, b| b.cmp(a));
         for (_, id) in candidates.into_iter().take(EVICTION_BATCH) {
             if let Some(slot) = self.slots.remove(&id) {
@@ -166,7 +194,8 @@ impl Listener {
     /// also served.
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
         if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED)
-            && let Ok(listener) = Self::bind_to(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port()))
+            && let Ok(listener) =
+                Self::bind_to(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port()))
         {
             return Ok(listener);
         }
@@ -182,23 +211,40 @@ impl Listener {
         socket.bind(&addr.into())?;
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
         allow_fragmentation(&socket, addr.is_ipv6());
-        Ok(Self { socket: UdpSocket::from_std(socket.into())?, state })
+        Ok(Self {
+            socket: UdpSocket::from_std(socket.into())?,
+            state,
+        })
     }
 
     /// Receives one datagram, or a batch from one client (GRO). In a batch, all datagrams except
     /// the last have the same length.
     async fn receive(&self, buffer: &mut [u8]) -> io::Result<RecvMeta> {
         let mut meta = [RecvMeta::default()];
-        let receive = || self.state.recv(UdpSockRef::from(&self.socket), &mut [IoSliceMut::new(buffer)], &mut meta);
+        let receive = || {
+            self.state.recv(
+                UdpSockRef::from(&self.socket),
+                &mut [IoSliceMut::new(buffer)],
+                &mut meta,
+            )
+        };
         self.socket.async_io(Interest::READABLE, receive).await?;
         Ok(meta[0])
     }
 
     /// Sends a reply to a client. Drops it if the socket buffer is full.
     fn send_reply(&self, (to, from): FlowKey, datagram: &[u8]) {
-        let transmit = Transmit { destination: to, ecn: None, contents: datagram, segment_size: None, src_ip: from };
-        let _ =
-            self.socket.try_io(Interest::WRITABLE, || self.state.try_send(UdpSockRef::from(&self.socket), &transmit));
+        let transmit = Transmit {
+            destination: to,
+            ecn: None,
+            contents: datagram,
+            segment_size: None,
+            src_ip: from,
+        };
+        let _ = self.socket.try_io(Interest::WRITABLE, || {
+            self.state
+                .try_send(UdpSockRef::from(&self.socket), &transmit)
+        });
     }
 }
 
@@ -259,7 +305,9 @@ pub async fn serve(
             }
             if let Some(queued) = undelivered {
                 let Some(slot) = limits.allocate_slot() else {
-                    if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= LIMIT_WARNING_INTERVAL) {
+                    if last_warning
+                        .is_none_or(|last_warning| last_warning.elapsed() >= LIMIT_WARNING_INTERVAL)
+                    {
                         last_warning = Some(Instant::now());
                         tracing::warn!(
                             port = port.1,
@@ -275,7 +323,8 @@ pub async fn serve(
                 let (flow, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
                 let _ = flow.try_send(queued);
                 flows.insert(client, flow);
-                let (context, listener, limits) = (context.clone(), listener.clone(), limits.clone());
+                let (context, listener, limits) =
+                    (context.clone(), listener.clone(), limits.clone());
                 tokio::spawn(async move {
                     tokio::select! {
                         () = proxy_flow(&listener, client, queue, port, &context, &slot) => {}
@@ -303,12 +352,23 @@ async fn proxy_flow(
 ) {
     let routing = &context.routing;
     let deadline = Instant::now() + REPLICA_WAIT_TIMEOUT;
-    let mut flow = Flow { listener, client, queue, slot, last_sent: Mutex::default() };
+    let mut flow = Flow {
+        listener,
+        client,
+        queue,
+        slot,
+        last_sent: Mutex::default(),
+    };
     let (mut tried, mut attempts) = (Vec::new(), 0);
     while attempts < MAX_ATTEMPTS {
         // Subscribe before reading the table, so that no update is missed.
         let table_changed = routing.next_table_change();
-        let Some(Selection { backend, connection, connect_guard, .. }) = routing.select(port, client.0.ip(), &tried)
+        let Some(Selection {
+            backend,
+            connection,
+            connect_guard,
+            ..
+        }) = routing.select(port, client.0.ip(), &tried)
         else {
             if timeout_at(deadline, table_changed).await.is_err() {
                 break;
@@ -381,19 +441,31 @@ enum Upstream {
 impl Flow<'_> {
     async fn connect(&self, backend: &Backend, context: &ProxyContext) -> io::Result<Upstream> {
         match backend.address {
-            BackendAddress::Local(ip) => {
-                udp_framing::connect(SocketAddr::new(ip, backend.target)).await.map(Upstream::Local)
-            }
-            BackendAddress::Remote { .. } => {
-                context.connector.connect(backend, TunnelKind::Datagrams, true).await.map(Upstream::Remote)
-            }
+            BackendAddress::Local(ip) => udp_framing::connect(SocketAddr::new(ip, backend.target))
+                .await
+                .map(Upstream::Local),
+            BackendAddress::Remote { .. } => context
+                .connector
+                .connect(backend, TunnelKind::Datagrams, true)
+                .await
+                .map(Upstream::Remote),
         }
     }
 
     /// Relays datagrams until the flow times out or the port is closed. An error means that the
     /// replica or its tunnel failed.
-    async fn relay(&mut self, connection: &TrackedConnection, upstream: Upstream) -> io::Result<()> {
-        let Self { listener, client, queue, slot, last_sent } = self;
+    async fn relay(
+        &mut self,
+        connection: &TrackedConnection,
+        upstream: Upstream,
+    ) -> io::Result<()> {
+        let Self {
+            listener,
+            client,
+            queue,
+            slot,
+            last_sent,
+        } = self;
         let (replied, last_sent) = (&slot.replied, &*last_sent);
         connection.touch();
         let on_send = |datagram: &[u8]| {
@@ -401,7 +473,8 @@ impl Flow<'_> {
             connection.touch();
             connection.record_sent(datagram.len());
             let unreplied = !replied.load(Ordering::Relaxed);
-            *last_sent.lock().unwrap_or_else(PoisonError::into_inner) = unreplied.then(|| datagram.to_vec());
+            *last_sent.lock().unwrap_or_else(PoisonError::into_inner) =
+                unreplied.then(|| datagram.to_vec());
         };
         let on_reply = |datagram: &[u8]| {
             replied.store(true, Ordering::Relaxed);
@@ -410,8 +483,17 @@ impl Flow<'_> {
             connection.record_received(datagram.len());
             listener.send_reply(*client, datagram);
         };
-        let mut resend = last_sent.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let limit = || if replied.load(Ordering::Relaxed) { REPLIED_TIMEOUT } else { UNREPLIED_TIMEOUT };
+        let mut resend = last_sent
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        let limit = || {
+            if replied.load(Ordering::Relaxed) {
+                REPLIED_TIMEOUT
+            } else {
+                UNREPLIED_TIMEOUT
+            }
+        };
         let idle_timeout = udp_framing::wait_until_idle(connection, limit);
         match upstream {
             Upstream::Local(socket) => {
@@ -452,7 +534,10 @@ impl Flow<'_> {
 }
 
 /// Returns the next datagram to forward. A datagram that another replica refused comes first.
-async fn next_datagram(resend: &mut Option<Vec<u8>>, queue: &mut mpsc::Receiver<QueuedDatagram>) -> Option<Vec<u8>> {
+async fn next_datagram(
+    resend: &mut Option<Vec<u8>>,
+    queue: &mut mpsc::Receiver<QueuedDatagram>,
+) -> Option<Vec<u8>> {
     match resend.take() {
         Some(resend) => Some(resend),
         None => queue.recv().await.map(|queued| queued.datagram),
@@ -467,9 +552,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_replied_flow_is_evicted_at_limit() {
         let limits = FlowLimits::new();
-        let slots: Vec<Arc<FlowSlot>> = (0..MAX_FLOWS).map(|_| limits.allocate_slot().unwrap()).collect();
+        let slots: Vec<Arc<FlowSlot>> = (0..MAX_FLOWS)
+            .map(|_| limits.allocate_slot().unwrap())
+            .collect();
         slots[7].replied.store(true, Ordering::Relaxed);
-        assert!(limits.allocate_slot().is_none(), "a flow with a recent reply must not be evicted");
+        assert!(
+            limits.allocate_slot().is_none(),
+            "a flow with a recent reply must not be evicted"
+        );
         tokio::time::advance(EVICTABLE_AFTER).await;
         slots[8].replied.store(true, Ordering::Relaxed);
         slots[8].touch();

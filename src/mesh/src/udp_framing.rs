@@ -24,7 +24,11 @@ thread_local! {
 
 /// Creates the socket for one flow and connects it to a replica's `target` address.
 pub async fn connect(target: SocketAddr) -> io::Result<UdpSocket> {
-    let bind_ip: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let bind_ip: IpAddr = if target.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((bind_ip, 0)).await?;
     socket.connect(target).await?;
     Ok(socket)
@@ -34,8 +38,16 @@ pub async fn connect(target: SocketAddr) -> io::Result<UdpSocket> {
 /// listens on the remote port.
 pub async fn receive<T>(socket: &UdpSocket, mut handle: impl FnMut(&[u8]) -> T) -> io::Result<T> {
     loop {
-        if socket.ready(Interest::READABLE | Interest::ERROR).await?.is_error() {
-            let take_error = || socket.take_error()?.map_or(Err(io::ErrorKind::WouldBlock.into()), Err);
+        if socket
+            .ready(Interest::READABLE | Interest::ERROR)
+            .await?
+            .is_error()
+        {
+            let take_error = || {
+                socket
+                    .take_error()?
+                    .map_or(Err(io::ErrorKind::WouldBlock.into()), Err)
+            };
             match socket.try_io::<()>(Interest::ERROR, take_error) {
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                 _ => {}
@@ -53,7 +65,10 @@ pub async fn receive<T>(socket: &UdpSocket, mut handle: impl FnMut(&[u8]) -> T) 
 }
 
 /// Reads one framed datagram into `datagram`. Returns false at the end of the tunnel.
-pub async fn read_frame<R: AsyncRead + Unpin>(reader: &mut R, datagram: &mut Vec<u8>) -> io::Result<bool> {
+pub async fn read_frame<R: AsyncRead + Unpin>(
+    reader: &mut R,
+    datagram: &mut Vec<u8>,
+) -> io::Result<bool> {
     let mut length = [0; 2];
     if reader.read(&mut length[..1]).await? == 0 {
         return Ok(false);
@@ -62,7 +77,12 @@ pub async fn read_frame<R: AsyncRead + Unpin>(reader: &mut R, datagram: &mut Vec
     datagram.clear();
     // Grow the buffer as bytes arrive. Do not allocate the announced length in advance.
     let length = u16::from_be_bytes(length);
-    if (&mut *reader).take(length.into()).read_to_end(datagram).await? < length.into() {
+    if (&mut *reader)
+        .take(length.into())
+        .read_to_end(datagram)
+        .await?
+        < length.into()
+    {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(true)
@@ -116,7 +136,10 @@ where
 
 /// Completes when `connection` has been idle for the duration that `limit` returns.
 pub async fn wait_until_idle(connection: &TrackedConnection, limit: impl Fn() -> Duration) {
-    while let Some(remaining) = limit().checked_sub(connection.idle_time()).filter(|remaining| !remaining.is_zero()) {
+    while let Some(remaining) = limit()
+        .checked_sub(connection.idle_time())
+        .filter(|remaining| !remaining.is_zero())
+    {
         tokio::time::sleep(remaining).await;
     }
 }
@@ -127,7 +150,10 @@ mod tests {
     use proptest::prelude::*;
 
     fn run<T>(future: impl Future<Output = T>) -> T {
-        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
+        tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap()
+            .block_on(future)
     }
 
     proptest! {

@@ -6,7 +6,8 @@
 
 use super::connector::Connector;
 use super::copy::{
-    IDLE_TIMEOUT, close_gracefully, configure_socket, copy_with_timeout, cork_until_close, reset_on_close,
+    IDLE_TIMEOUT, close_gracefully, configure_socket, copy_with_timeout, cork_until_close,
+    reset_on_close,
 };
 use super::http::{self, ClientInfo, Pool, ProxyContext};
 use super::retry::Attempts;
@@ -111,9 +112,25 @@ impl UserspaceDataPlane {
             blocked: BTreeMap::new(),
         };
         tokio::spawn(listeners.run(latest_table));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(traffic::report(routing.clone(), events.clone())));
-        tokio::spawn(watch_drains(routing.clone(), drain_queue, events, stop.clone()));
-        Self { routing, http_clients, closing, tables, drains, connection_permits, stop }
+        tokio::spawn(
+            stop.clone()
+                .run_until_cancelled_owned(traffic::report(routing.clone(), events.clone())),
+        );
+        tokio::spawn(watch_drains(
+            routing.clone(),
+            drain_queue,
+            events,
+            stop.clone(),
+        ));
+        Self {
+            routing,
+            http_clients,
+            closing,
+            tables,
+            drains,
+            connection_permits,
+            stop,
+        }
     }
 
     /// Returns a sender for the queue behind [`DataPlane::await_drained`].
@@ -138,7 +155,9 @@ impl DataPlane for UserspaceDataPlane {
         send: peer_transport::SendStream,
         recv: peer_transport::RecvStream,
     ) {
-        let Ok(permit) = self.connection_permits.clone().try_acquire_owned() else { return };
+        let Ok(permit) = self.connection_permits.clone().try_acquire_owned() else {
+            return;
+        };
         let (routing, stop) = (self.routing.clone(), self.stop.clone());
         tokio::spawn(async move {
             if let Err(mut send) = tunnel::serve(routing, stop, kind, send, recv).await {
@@ -200,7 +219,11 @@ async fn watch_drains(
             },
             () = tokio::time::sleep(DRAIN_POLL_INTERVAL), if !waiting.is_empty() => {}
         }
-        let drained: Vec<TaskId> = waiting.iter().copied().filter(|task| routing.is_idle(*task)).collect();
+        let drained: Vec<TaskId> = waiting
+            .iter()
+            .copied()
+            .filter(|task| routing.is_idle(*task))
+            .collect();
         for task in drained {
             waiting.remove(&task);
             if events.send(MeshEvent::Drained { task }).await.is_err() {
@@ -237,7 +260,9 @@ struct PendingTable {
 /// Completes when `oldest` can be reported as applied. Never completes for `None`.
 async fn wait_until_applied(oldest: Option<&mut PendingTable>) {
     match oldest {
-        Some(pending) => drop(tokio::time::timeout_at(pending.deadline, pending.earlier_connects.recv()).await),
+        Some(pending) => {
+            drop(tokio::time::timeout_at(pending.deadline, pending.earlier_connects.recv()).await)
+        }
         None => std::future::pending().await,
     }
 }
@@ -281,8 +306,12 @@ impl Listeners {
     /// Opens a listener for each single port in the route table and closes all others.
     async fn reconcile_listeners(&mut self) {
         let table = self.context.routing.table();
-        let desired: BTreeSet<Port> =
-            table.ports.keys().filter(|port| !table.ranges.contains_key(port)).copied().collect();
+        let desired: BTreeSet<Port> = table
+            .ports
+            .keys()
+            .filter(|port| !table.ranges.contains_key(port))
+            .copied()
+            .collect();
         self.open.retain(|port, listener| {
             let keep = desired.contains(port);
             if !keep {
@@ -312,8 +341,14 @@ impl Listeners {
         if blocked != self.blocked {
             self.blocked.clone_from(&blocked);
             self.context.routing.set_blocked(blocked.clone());
-            let errors_by_port = blocked.into_iter().map(|((_, number), reason)| (number, reason)).collect();
-            let _ = self.events.send(MeshEvent::PortsBlocked(errors_by_port)).await;
+            let errors_by_port = blocked
+                .into_iter()
+                .map(|((_, number), reason)| (number, reason))
+                .collect();
+            let _ = self
+                .events
+                .send(MeshEvent::PortsBlocked(errors_by_port))
+                .await;
         }
     }
 
@@ -321,7 +356,13 @@ impl Listeners {
         let (addr, context) = (SocketAddr::new(self.bind, port.1), self.context.clone());
         if port.0 == Protocol::Udp {
             let listener = udp::Listener::bind(addr)?;
-            tokio::spawn(udp::serve(listener, port, context, self.udp_limits.clone(), stop));
+            tokio::spawn(udp::serve(
+                listener,
+                port,
+                context,
+                self.udp_limits.clone(),
+                stop,
+            ));
             return Ok(());
         }
         let listener = listen(addr)?;
@@ -332,7 +373,14 @@ impl Listeners {
             node_permits: self.connection_permits.clone(),
             last_warning: None,
         };
-        tokio::spawn(accept_loop(listener, port, context, limits, self.http_clients.clone(), stop));
+        tokio::spawn(accept_loop(
+            listener,
+            port,
+            context,
+            limits,
+            self.http_clients.clone(),
+            stop,
+        ));
         Ok(())
     }
 }
@@ -373,17 +421,31 @@ struct ConnectionLimits {
 impl ConnectionLimits {
     /// Waits for a permit from both limits. Meanwhile, new clients wait in the listener's backlog.
     async fn acquire(&mut self) -> Option<(OwnedSemaphorePermit, OwnedSemaphorePermit)> {
-        let free = self.port_permits.available_permits().min(self.node_permits.available_permits());
-        if free == 0 && self.last_warning.is_none_or(|last_warning| last_warning.elapsed() >= LIMIT_WARNING_INTERVAL) {
+        let free = self
+            .port_permits
+            .available_permits()
+            .min(self.node_permits.available_permits());
+        if free == 0
+            && self
+                .last_warning
+                .is_none_or(|last_warning| last_warning.elapsed() >= LIMIT_WARNING_INTERVAL)
+        {
             self.last_warning = Some(Instant::now());
-            let scope = if self.port_permits.available_permits() == 0 { "this port" } else { "this node's mesh" };
+            let scope = if self.port_permits.available_permits() == 0 {
+                "this port"
+            } else {
+                "this node's mesh"
+            };
             tracing::warn!(
                 port = self.port,
                 "{scope} has reached its connection limit ({MAX_PORT_CONNECTIONS} per port, {MAX_CONNECTIONS} per node); new connections must wait"
             );
         }
         let port_permit = self.port_permits.clone().acquire_owned().await.ok()?;
-        Some((port_permit, self.node_permits.clone().acquire_owned().await.ok()?))
+        Some((
+            port_permit,
+            self.node_permits.clone().acquire_owned().await.ok()?,
+        ))
     }
 }
 
@@ -414,14 +476,22 @@ async fn accept_loop(
             () = stop.cancelled() => return,
             permits = limits.acquire() => permits,
         };
-        let Some((port_permit, permit)) = permits else { return };
+        let Some((port_permit, permit)) = permits else {
+            return;
+        };
         let from = canonical(from);
         if context.routing.options(port).is_http() {
             // This fails if the client has already disconnected.
-            let Ok(to) = client.local_addr().map(canonical) else { continue };
+            let Ok(to) = client.local_addr().map(canonical) else {
+                continue;
+            };
             let (context, stop) = (context.clone(), stop.clone());
-            let client_info =
-                ClientInfo { port, remote_addr: from, local_addr: to, _permits: Arc::new((port_permit, permit)) };
+            let client_info = ClientInfo {
+                port,
+                remote_addr: from,
+                local_addr: to,
+                _permits: Arc::new((port_permit, permit)),
+            };
             http_clients.spawn(http::serve(client, context, client_info, stop));
         } else {
             let context = context.clone();
@@ -435,7 +505,9 @@ async fn accept_loop(
 
 /// Returns true if the client has already sent data.
 fn has_pending_data(client: &TcpStream) -> bool {
-    socket2::SockRef::from(client).peek(&mut [std::mem::MaybeUninit::uninit()]).is_ok_and(|count| count > 0)
+    socket2::SockRef::from(client)
+        .peek(&mut [std::mem::MaybeUninit::uninit()])
+        .is_ok_and(|count| count > 0)
 }
 
 /// Converts an IPv4-mapped IPv6 address, as a dual-stack listener reports it, to the IPv4 address
@@ -447,17 +519,32 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
 /// Proxies one client connection to a replica, and tries others if it is unreachable. If the
 /// transfer fails or the replica's node goes down, both sides are reset so that truncated data does
 /// not look complete.
-async fn proxy_connection(mut client: TcpStream, port: Port, from: SocketAddr, context: &ProxyContext) {
+async fn proxy_connection(
+    mut client: TcpStream,
+    port: Port,
+    from: SocketAddr,
+    context: &ProxyContext,
+) {
     let routing = &context.routing;
     let mut attempts = Attempts::new();
-    while let Some(Selection { backend, options, connection, connect_guard, traffic }) =
-        attempts.next(routing, port, from.ip()).await
+    while let Some(Selection {
+        backend,
+        options,
+        connection,
+        connect_guard,
+        traffic,
+    }) = attempts.next(routing, port, from.ip()).await
     {
         let connected = async {
             // The futures are boxed because they are large. An idle connection should not keep
             // their memory.
             let has_data = options.proxy_protocol.is_some() || has_pending_data(&client);
-            let mut replica = Box::pin(context.connector.connect(&backend, TunnelKind::Connection, has_data)).await?;
+            let mut replica = Box::pin(context.connector.connect(
+                &backend,
+                TunnelKind::Connection,
+                has_data,
+            ))
+            .await?;
             if let Some(version) = options.proxy_protocol {
                 let header = proxy_protocol::encode(version, from, canonical(client.local_addr()?));
                 timeout(tunnel::CONNECT_TIMEOUT, replica.write_all(&header)).await??;

@@ -36,7 +36,9 @@ impl ClientRole {
 
     /// Parses the result of [`Self::as_str`].
     pub fn parse(text: &str) -> Option<Self> {
-        [Self::Read, Self::Admin].into_iter().find(|role| role.as_str() == text)
+        [Self::Read, Self::Admin]
+            .into_iter()
+            .find(|role| role.as_str() == text)
     }
 }
 
@@ -67,7 +69,8 @@ pub struct ApiClient {
 /// Returns whether `name` has 1 to 40 lowercase letters, digits or hyphens, with no hyphen at either
 /// end.
 pub fn is_valid_client_name(name: &str) -> bool {
-    name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
+    name.chars()
+        .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
         && (1..=MAX_CLIENT_NAME_LEN).contains(&name.len())
         && !name.starts_with('-')
         && !name.ends_with('-')
@@ -103,7 +106,9 @@ pub struct UnsealedApiCa {
 
 impl fmt::Debug for UnsealedApiCa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("UnsealedApiCa").field("cert_pem", &self.cert_pem).finish_non_exhaustive()
+        f.debug_struct("UnsealedApiCa")
+            .field("cert_pem", &self.cert_pem)
+            .finish_non_exhaustive()
     }
 }
 

@@ -20,7 +20,10 @@ pub struct Actor {
 impl Actor {
     /// Returns the actor of the requests that an agent makes by itself.
     pub fn agent() -> Self {
-        Self { client: "agent".to_owned(), source: "internal".to_owned() }
+        Self {
+            client: "agent".to_owned(),
+            source: "internal".to_owned(),
+        }
     }
 }
 

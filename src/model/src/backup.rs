@@ -46,16 +46,26 @@ pub struct Backup {
 impl Backup {
     /// Returns the number of objects of each type, such as "2 services, 1 secret".
     pub fn summary(&self) -> String {
-        let of_kind = |kind: ObjectKind| (self.objects.iter().filter(|o| o.kind == kind).count(), kind.as_str());
+        let of_kind = |kind: ObjectKind| {
+            (
+                self.objects.iter().filter(|o| o.kind == kind).count(),
+                kind.as_str(),
+            )
+        };
         let counts = [
             (self.services.len(), "service"),
             of_kind(ObjectKind::Secret),
             of_kind(ObjectKind::Config),
             of_kind(ObjectKind::Network),
-            (self.nodes.values().filter(|node| !node.is_settled).count(), "node"),
+            (
+                self.nodes.values().filter(|node| !node.is_settled).count(),
+                "node",
+            ),
             (self.volumes.len(), "volume binding"),
         ];
-        counts.map(|(count, noun)| format!("{count} {noun}{}", if count == 1 { "" } else { "s" })).join(", ")
+        counts
+            .map(|(count, noun)| format!("{count} {noun}{}", if count == 1 { "" } else { "s" }))
+            .join(", ")
     }
 }
 
@@ -144,6 +154,8 @@ mod base64_text {
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-        STANDARD.decode(String::deserialize(deserializer)?).map_err(|_| de::Error::custom("invalid base64"))
+        STANDARD
+            .decode(String::deserialize(deserializer)?)
+            .map_err(|_| de::Error::custom("invalid base64"))
     }
 }

@@ -18,7 +18,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The feature that all members must support before a service can have a canary policy.
-pub const FEATURE: Feature = Feature { name: "a canary release", since: 2 };
+pub const FEATURE: Feature = Feature {
+    name: "a canary release",
+    since: 2,
+};
 
 /// The maximum number of [`CanaryReport::samples`].
 pub const MAX_SAMPLES: usize = 120;
@@ -76,7 +79,11 @@ impl Canary {
     /// Returns the percentage of the traffic for the additional slots, or `None` if there are none.
     /// An abort takes effect at once, even without a leader.
     pub fn traffic_share(&self, command: Option<&CanaryCommand>) -> Option<u8> {
-        (!self.slots.is_empty()).then_some(if self.is_aborted_by(command) { 0 } else { self.percent })
+        (!self.slots.is_empty()).then_some(if self.is_aborted_by(command) {
+            0
+        } else {
+            self.percent
+        })
     }
 
     /// Returns true if `command` requests the rollback of this release.
@@ -90,7 +97,13 @@ impl Canary {
         if !self.phase.is_active() {
             return self;
         }
-        Self { phase: CanaryPhase::Aborted, percent: 0, since: now, outcome: Some(outcome), ..self }
+        Self {
+            phase: CanaryPhase::Aborted,
+            percent: 0,
+            since: now,
+            outcome: Some(outcome),
+            ..self
+        }
     }
 }
 
@@ -163,7 +176,12 @@ pub enum CanaryOutcome {
 
 impl CanaryOutcome {
     /// All outcomes.
-    pub const ALL: [Self; 4] = [Self::Promoted, Self::RolledBack, Self::Aborted, Self::Superseded];
+    pub const ALL: [Self; 4] = [
+        Self::Promoted,
+        Self::RolledBack,
+        Self::Aborted,
+        Self::Superseded,
+    ];
 
     /// Returns the name of the event and of the log line for this outcome.
     pub fn action(self) -> &'static str {

@@ -11,7 +11,10 @@ const GIB: u64 = 1 << 30;
 
 /// The record with which a node reports disk pressure. No operator writes it, so it never raises the
 /// cluster's minimum protocol version.
-pub const DISK_PRESSURE: Feature = Feature { name: "disk pressure", since: 2 };
+pub const DISK_PRESSURE: Feature = Feature {
+    name: "disk pressure",
+    since: 2,
+};
 
 /// One measurement of the file system that holds the engine's images and containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +34,12 @@ impl DiskSpace {
     /// Returns whether the node is under disk pressure. Pressure starts when less than 10% and less
     /// than 1 GiB are free. It ends at [`Self::required_bytes`], so that it does not flap.
     pub fn is_under_pressure(self, was_under_pressure: bool) -> bool {
-        self.available_bytes < if was_under_pressure { self.required_bytes() } else { self.pressure_threshold() }
+        self.available_bytes
+            < if was_under_pressure {
+                self.required_bytes()
+            } else {
+                self.pressure_threshold()
+            }
     }
 
     /// Returns the free space at which disk pressure ends.
@@ -42,7 +50,9 @@ impl DiskSpace {
     /// Describes the effect and the end of disk pressure, as a clause whose subject is the node.
     pub fn describe_pressure(self) -> String {
         let required = format_size(self.required_bytes());
-        format!("short of disk space: it gets no new tasks until its engine's file system has {required} free")
+        format!(
+            "short of disk space: it gets no new tasks until its engine's file system has {required} free"
+        )
     }
 
     fn pressure_threshold(self) -> u64 {
@@ -68,8 +78,15 @@ mod tests {
             (100, 9, (true, true, true)),
             (0, 0, (false, false, false)),
         ] {
-            let space = DiskSpace { available_bytes: available << 20, total_bytes: total << 20 };
-            let actual = (space.needs_cleanup(), space.is_under_pressure(false), space.is_under_pressure(true));
+            let space = DiskSpace {
+                available_bytes: available << 20,
+                total_bytes: total << 20,
+            };
+            let actual = (
+                space.needs_cleanup(),
+                space.is_under_pressure(false),
+                space.is_under_pressure(true),
+            );
             assert_eq!(actual, expected, "{available} of {total} MiB");
         }
     }

@@ -177,7 +177,10 @@ pub type ContainersByTask = BTreeMap<TaskId, Vec<ObservedContainer>>;
 pub fn group_by_task(containers: impl IntoIterator<Item = ObservedContainer>) -> ContainersByTask {
     let mut groups = ContainersByTask::new();
     for container in containers {
-        groups.entry(container.task).or_insert_with(|| Vec::with_capacity(1)).push(container);
+        groups
+            .entry(container.task)
+            .or_insert_with(|| Vec::with_capacity(1))
+            .push(container);
     }
     groups
 }
@@ -189,14 +192,22 @@ pub struct LastListing(ContainersByTask);
 
 impl LastListing {
     /// Stores a new list, and returns its difference from the previous one.
-    pub fn replace(&mut self, containers: impl IntoIterator<Item = ObservedContainer>) -> ContainersByTask {
-        let mut old = std::mem::replace(&mut self.0, group_by_task(containers)).into_iter().peekable();
+    pub fn replace(
+        &mut self,
+        containers: impl IntoIterator<Item = ObservedContainer>,
+    ) -> ContainersByTask {
+        let mut old = std::mem::replace(&mut self.0, group_by_task(containers))
+            .into_iter()
+            .peekable();
         let mut changes = ContainersByTask::new();
         for (task, new) in &self.0 {
             while let Some((gone, _)) = old.next_if(|(other, _)| other < task) {
                 changes.insert(gone, Vec::new());
             }
-            if old.next_if(|(other, _)| other == task).is_none_or(|(_, old)| old != *new) {
+            if old
+                .next_if(|(other, _)| other == task)
+                .is_none_or(|(_, old)| old != *new)
+            {
                 changes.insert(*task, new.clone());
             }
         }

@@ -46,7 +46,9 @@ pub enum GenericResourceError {
         kind: String,
     },
     /// This kind is empty, too long or contains an invalid character.
-    #[error("{0:?} is not a valid resource kind: expected 1 to {MAX_KIND_CHARS} letters, digits, - _ or .")]
+    #[error(
+        "{0:?} is not a valid resource kind: expected 1 to {MAX_KIND_CHARS} letters, digits, - _ or ."
+    )]
     InvalidKind(String),
     /// This kind appears twice.
     #[error("{0} is given twice")]
@@ -59,7 +61,11 @@ pub enum GenericResourceError {
 /// Parses `gpu=UUID1,gpu=UUID2`. Skips duplicate names and invalid entries.
 pub fn parse_names(text: &str) -> ResourceNames {
     let mut out = ResourceNames::new();
-    for (kind, name) in text.split(',').take(MAX_NAMES).filter_map(|entry| entry.split_once('=')) {
+    for (kind, name) in text
+        .split(',')
+        .take(MAX_NAMES)
+        .filter_map(|entry| entry.split_once('='))
+    {
         let names: &mut Vec<String> = out.entry(kind.to_owned()).or_default();
         if !name.is_empty() && !names.iter().any(|known| known == name) {
             names.push(name.to_owned());
@@ -70,17 +76,28 @@ pub fn parse_names(text: &str) -> ResourceNames {
 
 /// Formats unit names in the form that [`parse_names`] reads.
 pub fn format_names(names: &ResourceNames) -> String {
-    let entries = names.iter().flat_map(|(kind, names)| names.iter().map(move |name| format!("{kind}={name}")));
+    let entries = names
+        .iter()
+        .flat_map(|(kind, names)| names.iter().map(move |name| format!("{kind}={name}")));
     entries.collect::<Vec<_>>().join(",")
 }
 
 /// Parses `gpu=2,ssd=3`. Fails if an entry is invalid or a kind appears twice.
 pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
     let mut out = GenericResources::new();
-    for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-        let (kind, count) =
-            entry.split_once('=').ok_or_else(|| GenericResourceError::MissingCount(entry.to_owned()))?;
-        let count = count.trim().parse::<u64>().ok().filter(|count| i64::try_from(*count).is_ok());
+    for entry in text
+        .split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
+    {
+        let (kind, count) = entry
+            .split_once('=')
+            .ok_or_else(|| GenericResourceError::MissingCount(entry.to_owned()))?;
+        let count = count
+            .trim()
+            .parse::<u64>()
+            .ok()
+            .filter(|count| i64::try_from(*count).is_ok());
         let count = count.ok_or_else(|| GenericResourceError::InvalidCount {
             entry: entry.to_owned(),
             kind: kind.trim().to_owned(),
@@ -92,9 +109,14 @@ pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
 
 /// Adds `count` units of `kind`. A count of 0 adds nothing. Fails if the kind is invalid or already
 /// present, or if there are too many kinds.
-pub fn add(resources: &mut GenericResources, kind: &str, count: u64) -> Result<(), GenericResourceError> {
+pub fn add(
+    resources: &mut GenericResources,
+    kind: &str,
+    count: u64,
+) -> Result<(), GenericResourceError> {
     let is_valid_char = |c: char| c.is_alphanumeric() || "-_.".contains(c);
-    if kind.is_empty() || kind.chars().count() > MAX_KIND_CHARS || !kind.chars().all(is_valid_char) {
+    if kind.is_empty() || kind.chars().count() > MAX_KIND_CHARS || !kind.chars().all(is_valid_char)
+    {
         return Err(GenericResourceError::InvalidKind(kind.to_owned()));
     }
     if count > 0 && resources.insert(kind.to_owned(), count).is_some() {
@@ -108,13 +130,20 @@ pub fn add(resources: &mut GenericResources, kind: &str, count: u64) -> Result<(
 
 /// Formats resource counts in the form that [`parse`] reads.
 pub fn format_counts(resources: &GenericResources) -> String {
-    resources.iter().map(|(kind, count)| format!("{kind}={count}")).collect::<Vec<_>>().join(",")
+    resources
+        .iter()
+        .map(|(kind, count)| format!("{kind}={count}"))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Returns the resources that a node's engine labels advertise. An invalid label counts as no
 /// resources.
 pub fn from_engine_labels(engine_labels: &BTreeMap<String, String>) -> GenericResources {
-    engine_labels.get(RESOURCE_COUNTS_LABEL).and_then(|text| parse(text).ok()).unwrap_or_default()
+    engine_labels
+        .get(RESOURCE_COUNTS_LABEL)
+        .and_then(|text| parse(text).ok())
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -135,7 +164,10 @@ mod tests {
             ("=1", "not a valid resource kind"),
             ("a b=1", "not a valid resource kind"),
         ] {
-            assert!(parse(bad).unwrap_err().to_string().contains(expected), "{bad}");
+            assert!(
+                parse(bad).unwrap_err().to_string().contains(expected),
+                "{bad}"
+            );
         }
         let names = parse_names("gpu=UUID2,ssd=a,gpu=UUID1,gpu=UUID2,odd,x=");
         assert_eq!(format_names(&names), "gpu=UUID2,gpu=UUID1,ssd=a");

@@ -46,8 +46,14 @@ fn read_base36(text: &str) -> Result<u128, InvalidId> {
         return Err(invalid());
     }
     text.chars().try_fold(0u128, |value, c| {
-        let digit = c.to_digit(36).filter(|_| !c.is_ascii_uppercase()).ok_or_else(invalid)?;
-        value.checked_mul(36).and_then(|v| v.checked_add(u128::from(digit))).ok_or_else(invalid)
+        let digit = c
+            .to_digit(36)
+            .filter(|_| !c.is_ascii_uppercase())
+            .ok_or_else(invalid)?;
+        value
+            .checked_mul(36)
+            .and_then(|v| v.checked_add(u128::from(digit)))
+            .ok_or_else(invalid)
     })
 }
 
@@ -175,7 +181,8 @@ impl PublicId {
         // Multiplying by an odd number is a bijection, so two creation times give the same bits only
         // if they are a multiple of 2^32 ms apart.
         const GOLDEN_RATIO: u32 = 0x9e37_79b9;
-        let hash = (created.0 as u32 ^ (id >> 64) as u32 ^ (id >> 32) as u32 ^ id as u32).wrapping_mul(GOLDEN_RATIO);
+        let hash = (created.0 as u32 ^ (id >> 64) as u32 ^ (id >> 32) as u32 ^ id as u32)
+            .wrapping_mul(GOLDEN_RATIO);
         Self(u128::from(hash) << NAME_BITS | id & NAME_MASK)
     }
 
@@ -217,7 +224,10 @@ fn hash_name(cluster: ClusterId, text: &str) -> u128 {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
     let bytes = cluster.0.to_be_bytes();
-    let hash = bytes.iter().chain(text.as_bytes()).fold(OFFSET, |h, b| (h ^ u128::from(*b)).wrapping_mul(PRIME));
+    let hash = bytes
+        .iter()
+        .chain(text.as_bytes())
+        .fold(OFFSET, |h, b| (h ^ u128::from(*b)).wrapping_mul(PRIME));
     (hash ^ hash >> NAME_BITS) & NAME_MASK
 }
 
@@ -228,7 +238,10 @@ mod tests {
     #[test]
     fn id_text_round_trips_and_preserves_order() {
         let values = [0u128, 1, 35, 36, u128::MAX / 3, u128::MAX];
-        let texts: Vec<String> = values.iter().map(|v| TaskId::from_u128(*v).to_string()).collect();
+        let texts: Vec<String> = values
+            .iter()
+            .map(|v| TaskId::from_u128(*v).to_string())
+            .collect();
         for (value, text) in values.iter().zip(&texts) {
             assert_eq!(text.len(), ID_TEXT_LEN);
             assert_eq!(text.parse::<TaskId>().unwrap().as_u128(), *value);
@@ -240,8 +253,18 @@ mod tests {
     fn id_encodes_like_a_16_byte_array() {
         use crate::wire::codec::{decode, encode};
         // These include quiet NaNs, signalling NaNs and signed zeros.
-        let special_patterns = [0x7ff0_0000_0000_0001, 0xfff8_0000_0000_0000, 0x0100_0000_0000_f07f, 0x80, u64::MAX, 0];
-        for (high, low) in special_patterns.iter().flat_map(|high| special_patterns.map(|low| (*high, low))) {
+        let special_patterns = [
+            0x7ff0_0000_0000_0001,
+            0xfff8_0000_0000_0000,
+            0x0100_0000_0000_f07f,
+            0x80,
+            u64::MAX,
+            0,
+        ];
+        for (high, low) in special_patterns
+            .iter()
+            .flat_map(|high| special_patterns.map(|low| (*high, low)))
+        {
             let id = TaskId::from_u128(u128::from(high) << 64 | u128::from(low));
             assert_eq!(encode(&id), encode(&id.as_u128().to_be_bytes()));
             assert_eq!(decode(&encode(&id), 18), Ok(id));
@@ -258,7 +281,13 @@ mod tests {
 
     #[test]
     fn id_parse_rejects_invalid_text() {
-        for text in ["", "abc", "ABCDEFGHIJKLMNOPQRSTUVWXY", "zzzzzzzzzzzzzzzzzzzzzzzzz", "-000000000000000000000000"] {
+        for text in [
+            "",
+            "abc",
+            "ABCDEFGHIJKLMNOPQRSTUVWXY",
+            "zzzzzzzzzzzzzzzzzzzzzzzzz",
+            "-000000000000000000000000",
+        ] {
             assert!(text.parse::<NodeId>().is_err(), "{text}");
         }
     }

@@ -49,30 +49,47 @@ pub enum ImageRefError {
 impl<'a> ImageRef<'a> {
     /// Splits a reference into its parts without validating them.
     pub fn parse(text: &'a str) -> Self {
-        let (rest, digest) = text.split_once('@').map_or((text, None), |(rest, digest)| (rest, Some(digest)));
+        let (rest, digest) = text
+            .split_once('@')
+            .map_or((text, None), |(rest, digest)| (rest, Some(digest)));
         // A colon after the last slash starts the tag. A colon before it starts the registry's
         // port.
         let last_component = rest.rfind('/').map_or(0, |slash| slash + 1);
-        match rest[last_component..].find(':').map(|colon| last_component + colon) {
-            Some(colon) => Self { name: &rest[..colon], tag: Some(&rest[colon + 1..]), digest },
-            None => Self { name: rest, tag: None, digest },
+        match rest[last_component..]
+            .find(':')
+            .map(|colon| last_component + colon)
+        {
+            Some(colon) => Self {
+                name: &rest[..colon],
+                tag: Some(&rest[colon + 1..]),
+                digest,
+            },
+            None => Self {
+                name: rest,
+                tag: None,
+                digest,
+            },
         }
     }
 
     /// Returns the registry's host and port, or [`DOCKER_HUB`].
     pub fn registry(self) -> &'a str {
-        self.split_registry().map_or(DOCKER_HUB, |(registry, _)| registry)
+        self.split_registry()
+            .map_or(DOCKER_HUB, |(registry, _)| registry)
     }
 
     /// Returns the name without the registry.
     pub fn repository(self) -> &'a str {
-        self.split_registry().map_or(self.name, |(_, repository)| repository)
+        self.split_registry()
+            .map_or(self.name, |(_, repository)| repository)
     }
 
     /// Splits the name into registry and repository. The first component is a registry only if it
     /// is `localhost` or contains a dot or a colon.
     fn split_registry(self) -> Option<(&'a str, &'a str)> {
-        self.name.split_once('/').filter(|(first, _)| *first == "localhost" || first.contains(['.', ':']))
+        self.name
+            .split_once('/')
+            .filter(|(first, _)| *first == "localhost" || first.contains(['.', ':']))
     }
 
     /// Returns the image's version within its repository: the digest, or else the tag, or else
@@ -83,22 +100,40 @@ impl<'a> ImageRef<'a> {
 
     /// Adds the tag `latest` if the reference has neither a tag nor a digest.
     pub fn with_default_tag(self) -> Self {
-        if self.digest.is_some() { self } else { Self { tag: Some(self.version()), ..self } }
+        if self.digest.is_some() {
+            self
+        } else {
+            Self {
+                tag: Some(self.version()),
+                ..self
+            }
+        }
     }
 
     /// Returns the short form that tables show. It omits Docker Hub's prefix, and the digest if
     /// there is a tag.
     pub fn familiar(self) -> Self {
-        let on_hub = self.split_registry().filter(|(registry, _)| *registry == DOCKER_HUB);
-        let name = on_hub.map_or(self.name, |(_, path)| path.strip_prefix("library/").unwrap_or(path));
-        Self { name, tag: self.tag, digest: self.digest.filter(|_| self.tag.is_none()) }
+        let on_hub = self
+            .split_registry()
+            .filter(|(registry, _)| *registry == DOCKER_HUB);
+        let name = on_hub.map_or(self.name, |(_, path)| {
+            path.strip_prefix("library/").unwrap_or(path)
+        });
+        Self {
+            name,
+            tag: self.tag,
+            digest: self.digest.filter(|_| self.tag.is_none()),
+        }
     }
 
     /// Returns the tag under which an engine stores this image if it did not come from a registry.
     /// Such an image cannot be looked up by digest. Returns `None` unless there is a SHA-256 digest.
     pub fn local_tag(self) -> Option<String> {
         let hex = self.digest?.strip_prefix("sha256:")?;
-        Some(format!("{LOCAL_REGISTRY}/{}:{hex}", self.familiar().repository()))
+        Some(format!(
+            "{LOCAL_REGISTRY}/{}:{hex}",
+            self.familiar().repository()
+        ))
     }
 
     /// Checks the syntax of every part.
@@ -106,13 +141,26 @@ impl<'a> ImageRef<'a> {
         let require = |is_valid: bool, error| if is_valid { Ok(()) } else { Err(error) };
         require(self.digest.is_none_or(is_digest), ImageRefError::Digest)?;
         require(self.tag.is_none_or(is_tag), ImageRefError::Tag)?;
-        require(self.name.len() <= MAX_NAME_CHARS, ImageRefError::NameTooLong)?;
+        require(
+            self.name.len() <= MAX_NAME_CHARS,
+            ImageRefError::NameTooLong,
+        )?;
         // The grammar also allows a host such as `HOST`, which cannot be part of a repository.
-        let cannot_be_path = |(first, _): &(&str, &str)| first.contains(|c: char| c == '[' || c.is_ascii_uppercase());
-        let split = self.split_registry().or_else(|| self.name.split_once('/').filter(cannot_be_path));
-        require(split.is_none_or(|(host, _)| is_host(host)), ImageRefError::Registry)?;
+        let cannot_be_path = |(first, _): &(&str, &str)| {
+            first.contains(|c: char| c == '[' || c.is_ascii_uppercase())
+        };
+        let split = self
+            .split_registry()
+            .or_else(|| self.name.split_once('/').filter(cannot_be_path));
+        require(
+            split.is_none_or(|(host, _)| is_host(host)),
+            ImageRefError::Registry,
+        )?;
         let path = split.map_or(self.name, |(_, path)| path);
-        require(!path.contains(|c: char| c.is_ascii_uppercase()), ImageRefError::Uppercase)?;
+        require(
+            !path.contains(|c: char| c.is_ascii_uppercase()),
+            ImageRefError::Uppercase,
+        )?;
         require(path.split('/').all(is_component), ImageRefError::Repository)
     }
 }
@@ -130,9 +178,11 @@ impl std::fmt::Display for ImageRef<'_> {
 fn is_host(text: &str) -> bool {
     let (host, port) = match text.strip_prefix('[') {
         Some(inner) => match inner.split_once(']') {
-            Some((v6, rest)) if v6.parse::<std::net::Ipv6Addr>().is_ok() => {
-                (None, rest.strip_prefix(':').or(if rest.is_empty() { None } else { Some("") }))
-            }
+            Some((v6, rest)) if v6.parse::<std::net::Ipv6Addr>().is_ok() => (
+                None,
+                rest.strip_prefix(':')
+                    .or(if rest.is_empty() { None } else { Some("") }),
+            ),
             _ => return false,
         },
         None => match text.split_once(':') {
@@ -146,14 +196,17 @@ fn is_host(text: &str) -> bool {
             && !l.starts_with('-')
             && !l.ends_with('-')
     };
-    host.is_none_or(|h| h.split('.').all(is_dns_label)) && port.is_none_or(|p| p.parse::<u16>().is_ok())
+    host.is_none_or(|h| h.split('.').all(is_dns_label))
+        && port.is_none_or(|p| p.parse::<u16>().is_ok())
 }
 
 /// Returns true if `text` consists of lowercase letters and digits, separated by `.`, `_`, `__` or
 /// dashes.
 fn is_component(text: &str) -> bool {
     let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_separator = |run: &str| run.is_empty() || matches!(run, "." | "_" | "__") || run.chars().all(|c| c == '-');
+    let is_separator = |run: &str| {
+        run.is_empty() || matches!(run, "." | "_" | "__") || run.chars().all(|c| c == '-')
+    };
     text.starts_with(is_alphanumeric)
         && text.ends_with(is_alphanumeric)
         && text.split(is_alphanumeric).all(is_separator)
@@ -163,13 +216,19 @@ fn is_tag(text: &str) -> bool {
     let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     text.len() <= MAX_TAG_CHARS
         && text.starts_with(is_word_char)
-        && text.chars().all(|c| is_word_char(c) || c == '.' || c == '-')
+        && text
+            .chars()
+            .all(|c| is_word_char(c) || c == '.' || c == '-')
 }
 
 fn is_digest(text: &str) -> bool {
-    let Some((algorithm, hex)) = text.split_once(':') else { return false };
+    let Some((algorithm, hex)) = text.split_once(':') else {
+        return false;
+    };
     algorithm.starts_with(|c: char| c.is_ascii_alphabetic())
-        && algorithm.chars().all(|c| c.is_ascii_alphanumeric() || "+._-".contains(c))
+        && algorithm
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "+._-".contains(c))
         && hex.len() >= 32
         && hex.len() <= 256
         && hex.chars().all(|c| c.is_ascii_hexdigit())
@@ -187,13 +246,27 @@ mod tests {
     fn reference_splits_into_its_parts() {
         for (text, expected) in [
             ("nginx", ("docker.io", "nginx", None, None)),
-            ("acme/web:1.25", ("docker.io", "acme/web", Some("1.25"), None)),
+            (
+                "acme/web:1.25",
+                ("docker.io", "acme/web", Some("1.25"), None),
+            ),
             ("host:5000/team/app", ("host:5000", "team/app", None, None)),
             ("localhost/app:v2", ("localhost", "app", Some("v2"), None)),
-            ("app:v2@sha256:ab", ("docker.io", "app", Some("v2"), Some("sha256:ab"))),
+            (
+                "app:v2@sha256:ab",
+                ("docker.io", "app", Some("v2"), Some("sha256:ab")),
+            ),
         ] {
             let image = ImageRef::parse(text);
-            assert_eq!((image.registry(), image.repository(), image.tag, image.digest), expected);
+            assert_eq!(
+                (
+                    image.registry(),
+                    image.repository(),
+                    image.tag,
+                    image.digest
+                ),
+                expected
+            );
             assert_eq!(image.to_string(), text);
         }
     }
@@ -206,7 +279,10 @@ mod tests {
         assert_eq!(tagged("a:1"), "a:1");
         assert_eq!(tagged("a@sha256:0"), "a@sha256:0");
         let familiar = |text| ImageRef::parse(text).familiar().to_string();
-        assert_eq!(familiar("localhost:5000/a:1@sha256:0"), "localhost:5000/a:1");
+        assert_eq!(
+            familiar("localhost:5000/a:1@sha256:0"),
+            "localhost:5000/a:1"
+        );
         assert_eq!(familiar("a@sha256:0"), "a@sha256:0");
         assert_eq!(familiar("docker.io/library/nginx:1"), "nginx:1");
         assert_eq!(familiar("library/nginx:1"), "library/nginx:1");
@@ -214,8 +290,16 @@ mod tests {
 
     #[test]
     fn local_tag_depends_only_on_repository_and_digest() {
-        for text in ["app@sha256:ab", "docker.io/library/app:1@sha256:ab", "host:5000/app:2@sha256:ab"] {
-            assert_eq!(ImageRef::parse(text).local_tag().as_deref(), Some("peer.internal/app:ab"), "{text}");
+        for text in [
+            "app@sha256:ab",
+            "docker.io/library/app:1@sha256:ab",
+            "host:5000/app:2@sha256:ab",
+        ] {
+            assert_eq!(
+                ImageRef::parse(text).local_tag().as_deref(),
+                Some("peer.internal/app:ab"),
+                "{text}"
+            );
         }
         assert_eq!(ImageRef::parse("app:1").local_tag(), None);
     }

@@ -32,7 +32,10 @@ pub fn is_terminal(phase: TaskPhase) -> bool {
 /// Checks P2 and P3 for a leader's update of a task. The id, service, slot and revision do not
 /// change. An assigned node does not change. The desired state never moves backward.
 pub fn task_moves_forward(old: &Task, new: &Task) -> bool {
-    let same = old.id == new.id && old.service == new.service && old.slot == new.slot && old.revision == new.revision;
+    let same = old.id == new.id
+        && old.service == new.service
+        && old.slot == new.slot
+        && old.revision == new.revision;
     same && (old.node.is_none() || old.node == new.node) && old.desired <= new.desired
 }
 
@@ -45,8 +48,14 @@ pub fn task_moves_forward(old: &Task, new: &Task) -> bool {
 /// - A canary release never returns to an earlier step, and never changes its outcome. That also
 ///   holds when scaling carries it into another rollout.
 pub fn rollout_moves_forward(old: &Rollout, new: &Rollout) -> bool {
-    use RolloutState::{Completed, Paused, RollbackCompleted, RollbackPaused, RollbackStarted, Updating};
-    let same_release = old.canary.as_ref().zip(new.canary.as_ref()).filter(|(old, new)| old.id == new.id);
+    use RolloutState::{
+        Completed, Paused, RollbackCompleted, RollbackPaused, RollbackStarted, Updating,
+    };
+    let same_release = old
+        .canary
+        .as_ref()
+        .zip(new.canary.as_ref())
+        .filter(|(old, new)| old.id == new.id);
     if (old.to, old.started) != (new.to, new.started) {
         return same_release.is_none_or(|(old, new)| canary_moves_forward(old, new));
     }
@@ -54,10 +63,15 @@ pub fn rollout_moves_forward(old: &Rollout, new: &Rollout) -> bool {
     let transition_allowed = match old.state {
         // Any state may follow: a rollback that has nothing to replace completes immediately.
         Updating => true,
-        RollbackStarted => matches!(new.state, RollbackStarted | RollbackPaused | RollbackCompleted),
+        RollbackStarted => matches!(
+            new.state,
+            RollbackStarted | RollbackPaused | RollbackCompleted
+        ),
         Paused | Completed | RollbackPaused | RollbackCompleted => new.state == old.state,
     };
-    let canary_advances = same_release.map_or(old.canary == new.canary, |(old, new)| canary_moves_forward(old, new));
+    let canary_advances = same_release.map_or(old.canary == new.canary, |(old, new)| {
+        canary_moves_forward(old, new)
+    });
     let keeps_failures = rollback_began || new.failed.is_superset(&old.failed);
     transition_allowed && canary_advances && keeps_failures && old.from == new.from
 }
@@ -74,14 +88,20 @@ mod tests {
     use crate::task::{DesiredState, Slot};
     use crate::time::WallTime;
 
-    const REVISION: RevisionId = RevisionId { hlc: Hlc(1), author: NodeId::from_u128(1) };
+    const REVISION: RevisionId = RevisionId {
+        hlc: Hlc(1),
+        author: NodeId::from_u128(1),
+    };
 
     #[test]
     fn majorities_intersect_only_for_single_voter_changes() {
         let set = |nodes: &[u128]| nodes.iter().map(|n| NodeId::from_u128(*n)).collect();
         assert!(majorities_intersect(&set(&[1, 2, 3]), &set(&[1, 2, 3, 4])));
         assert!(majorities_intersect(&set(&[1]), &set(&[1, 2])));
-        assert!(!majorities_intersect(&set(&[1, 2, 3]), &set(&[2, 3, 4])), "swapping a voter in one step is unsafe");
+        assert!(
+            !majorities_intersect(&set(&[1, 2, 3]), &set(&[2, 3, 4])),
+            "swapping a voter in one step is unsafe"
+        );
         assert!(!majorities_intersect(&set(&[1]), &set(&[1, 2, 3])));
     }
 
@@ -102,17 +122,40 @@ mod tests {
             message: String::new(),
             addresses: Default::default(),
         };
-        let placed = Task { node: Some(NodeId::from_u128(2)), desired: DesiredState::Running, ..old.clone() };
-        let moved = Task { node: Some(NodeId::from_u128(3)), ..placed.clone() };
+        let placed = Task {
+            node: Some(NodeId::from_u128(2)),
+            desired: DesiredState::Running,
+            ..old.clone()
+        };
+        let moved = Task {
+            node: Some(NodeId::from_u128(3)),
+            ..placed.clone()
+        };
         assert!(task_moves_forward(&old, &placed));
         assert!(!task_moves_forward(&placed, &moved));
-        assert!(!task_moves_forward(&placed, &Task { desired: DesiredState::Ready, ..placed.clone() }));
-        assert!(!task_moves_forward(&placed, &Task { slot: Slot::Replica(2), ..placed.clone() }));
+        assert!(!task_moves_forward(
+            &placed,
+            &Task {
+                desired: DesiredState::Ready,
+                ..placed.clone()
+            }
+        ));
+        assert!(!task_moves_forward(
+            &placed,
+            &Task {
+                slot: Slot::Replica(2),
+                ..placed.clone()
+            }
+        ));
     }
 
     #[test]
     fn rollout_update_keeps_failures_and_final_states() {
-        let failed = |ids: &[u128]| ids.iter().map(|id| TaskId::from_u128(*id)).collect::<BTreeSet<_>>();
+        let failed = |ids: &[u128]| {
+            ids.iter()
+                .map(|id| TaskId::from_u128(*id))
+                .collect::<BTreeSet<_>>()
+        };
         let rollout = |state, ids: &[u128]| Rollout {
             service: ServiceId::from_u128(1),
             from: None,
@@ -130,11 +173,23 @@ mod tests {
         };
         use RolloutState::*;
         assert!(allowed(Updating, &[1], Updating, &[1, 2]));
-        assert!(!allowed(Updating, &[1], Updating, &[]), "a new leader must keep the failure count");
-        assert!(allowed(Updating, &[1], RollbackStarted, &[]), "a rollback has its own failure count");
+        assert!(
+            !allowed(Updating, &[1], Updating, &[]),
+            "a new leader must keep the failure count"
+        );
+        assert!(
+            allowed(Updating, &[1], RollbackStarted, &[]),
+            "a rollback has its own failure count"
+        );
         assert!(!allowed(Paused, &[1], Updating, &[1]));
         assert!(!allowed(Completed, &[], RollbackStarted, &[]));
-        let later = Rollout { started: WallTime(9), ..rollout(Updating, &[]) };
-        assert!(rollout_moves_forward(&rollout(Paused, &[1]), &later), "an operator started a new rollout");
+        let later = Rollout {
+            started: WallTime(9),
+            ..rollout(Updating, &[])
+        };
+        assert!(
+            rollout_moves_forward(&rollout(Paused, &[1]), &later),
+            "an operator started a new rollout"
+        );
     }
 }

@@ -176,7 +176,9 @@ pub const FENCING_MARGIN: Duration = Duration::from_secs(5);
 pub const TOMBSTONE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
 const _: () = assert!(MAX_RECORD_BYTES > MAX_SPEC_BYTES);
-const _: () = assert!(MAX_RECORD_BYTES > MAX_CONFIG_BYTES + 64 * 1024 && MAX_CONFIG_BYTES >= MAX_SECRET_BYTES);
+const _: () = assert!(
+    MAX_RECORD_BYTES > MAX_CONFIG_BYTES + 64 * 1024 && MAX_CONFIG_BYTES >= MAX_SECRET_BYTES
+);
 const _: () = assert!(MAX_API_BODY_BYTES > MAX_CONFIG_BYTES / 3 * 4 + 64 * 1024);
 const _: () = assert!(MAX_MESSAGE_BYTES > MAX_RECORD_BYTES + MAX_KEY_BYTES + MAX_DELTA_BYTES);
 const _: () = assert!(MAX_API_BODY_BYTES > MAX_SPEC_BYTES);

@@ -21,7 +21,10 @@ pub struct WriteId {
 impl WriteId {
     /// Returns the id of a release at this time. See [`crate::record::Record::is_release`].
     pub fn release(hlc: Hlc) -> Self {
-        Self { hlc, author: NodeId::from_u128(0) }
+        Self {
+            hlc,
+            author: NodeId::from_u128(0),
+        }
     }
 
     /// Returns true if this is the id of a release, which no operator wrote.
@@ -38,7 +41,14 @@ pub struct Lineage(Box<[WriteId]>);
 impl Lineage {
     /// Creates the lineage of `write`. `ancestors` are the writes that it is based on, newest first.
     pub fn new(write: WriteId, ancestors: &[WriteId]) -> Self {
-        Self([write].iter().chain(ancestors).copied().take(MAX_LINEAGE).collect())
+        Self(
+            [write]
+                .iter()
+                .chain(ancestors)
+                .copied()
+                .take(MAX_LINEAGE)
+                .collect(),
+        )
     }
 
     /// Returns the writes, newest first.
@@ -64,7 +74,10 @@ impl Lineage {
     /// Returns true if the version is known not to be based on `write`. For a write that is older
     /// than all writes of a full lineage, both this method and [`Lineage::includes`] return false.
     pub fn excludes(&self, write: WriteId) -> bool {
-        let may_be_truncated = self.0.get(MAX_LINEAGE - 1).is_some_and(|oldest| write.hlc < oldest.hlc);
+        let may_be_truncated = self
+            .0
+            .get(MAX_LINEAGE - 1)
+            .is_some_and(|oldest| write.hlc < oldest.hlc);
         !may_be_truncated && !self.includes(write)
     }
 
@@ -80,10 +93,15 @@ mod tests {
 
     #[test]
     fn full_lineage_neither_includes_nor_excludes_older_write() {
-        let write = |hlc, author| WriteId { hlc: Hlc(hlc), author: NodeId::from_u128(author) };
+        let write = |hlc, author| WriteId {
+            hlc: Hlc(hlc),
+            author: NodeId::from_u128(author),
+        };
         let first = Lineage::new(write(1, 1), &[]);
         assert!(first.includes(write(1, 1)) && first.excludes(write(0, 1)));
-        let full = (2..=MAX_LINEAGE as u64 + 1).fold(first, |base, hlc| Lineage::new(write(hlc, 1), base.writes()));
+        let full = (2..=MAX_LINEAGE as u64 + 1).fold(first, |base, hlc| {
+            Lineage::new(write(hlc, 1), base.writes())
+        });
         assert!(!full.includes(write(1, 1)) && !full.excludes(write(1, 1)));
         assert!(full.includes(write(2, 1)) && full.excludes(write(3, 2)));
     }

@@ -70,7 +70,9 @@ pub fn is_node_local(spec_json: &str) -> bool {
     struct SpecFields {
         driver: Option<String>,
     }
-    let driver = serde_json::from_str(spec_json).ok().and_then(|fields: SpecFields| fields.driver);
+    let driver = serde_json::from_str(spec_json)
+        .ok()
+        .and_then(|fields: SpecFields| fields.driver);
     driver.is_some_and(|driver| !["", OVERLAY].contains(&driver.as_str()))
 }
 
@@ -96,15 +98,28 @@ pub struct NetworkSettings {
 impl Default for NetworkSettings {
     /// The second pool is for machines that have a route to all of `10.0.0.0/8`.
     fn default() -> Self {
-        let address_pools = vec![PREFERRED_POOL, Ipv4Net::new_assert(Ipv4Addr::new(172, 24, 0, 0), 13)];
-        Self { address_pools, subnet_prefix_len: 20, encrypted: true, direct_ports: false }
+        let address_pools = vec![
+            PREFERRED_POOL,
+            Ipv4Net::new_assert(Ipv4Addr::new(172, 24, 0, 0), 13),
+        ];
+        Self {
+            address_pools,
+            subnet_prefix_len: 20,
+            encrypted: true,
+            direct_ports: false,
+        }
     }
 }
 
 impl NetworkSettings {
     /// Returns the ranges in which the allocator searches for a free subnet, in order.
     pub fn search_ranges(&self) -> impl Iterator<Item = Ipv4Net> {
-        let ranges = |pool: &Ipv4Net| (*pool == SWARM_POOL).then_some(PREFERRED_POOL).into_iter().chain([*pool]);
+        let ranges = |pool: &Ipv4Net| {
+            (*pool == SWARM_POOL)
+                .then_some(PREFERRED_POOL)
+                .into_iter()
+                .chain([*pool])
+        };
         self.address_pools.iter().flat_map(ranges)
     }
 
@@ -116,11 +131,19 @@ impl NetworkSettings {
     /// Returns the first invalid setting, under its name in Docker's API.
     pub fn validate(&self) -> Result<(), NetworkSpecError> {
         if self.direct_ports && self.encrypted {
-            let reason = "direct ports are not encrypted: turn off either encryption or direct ports".to_owned();
-            return Err(NetworkSpecError { field: "DirectPorts", reason });
+            let reason =
+                "direct ports are not encrypted: turn off either encryption or direct ports"
+                    .to_owned();
+            return Err(NetworkSpecError {
+                field: "DirectPorts",
+                reason,
+            });
         }
         check_subnet_size(self.subnet_prefix_len.into())?;
-        let invalid = |reason| NetworkSpecError { field: "DefaultAddrPool", reason };
+        let invalid = |reason| NetworkSpecError {
+            field: "DefaultAddrPool",
+            reason,
+        };
         if !(1..=MAX_ADDRESS_POOLS).contains(&self.address_pools.len()) {
             return Err(invalid(format!(
                 "expected 1 to {MAX_ADDRESS_POOLS} pools, found {}",
@@ -161,8 +184,12 @@ impl NetworkSettingsChange {
     /// Fails if a pool is not an IPv4 prefix, or if the mask length is out of range.
     pub fn parse(settings: &ClusterNetworkSettings) -> Result<Self, NetworkSpecError> {
         let pool = |text: &String| {
-            let reason = format!("invalid pool {text}: expected an IPv4 prefix, such as 10.20.0.0/16");
-            text.parse().map_err(|_| NetworkSpecError { field: "DefaultAddrPool", reason })
+            let reason =
+                format!("invalid pool {text}: expected an IPv4 prefix, such as 10.20.0.0/16");
+            text.parse().map_err(|_| NetworkSpecError {
+                field: "DefaultAddrPool",
+                reason,
+            })
         };
         Ok(Self {
             address_pools: settings
@@ -194,11 +221,18 @@ impl NetworkSettingsChange {
 }
 
 fn check_subnet_size(size: u32) -> Result<u8, NetworkSpecError> {
-    u8::try_from(size).ok().filter(|size| SUBNET_PREFIX_LENGTHS.contains(size)).ok_or_else(|| {
-        let (shortest, longest) = SUBNET_PREFIX_LENGTHS.into_inner();
-        let reason = format!("expected a mask length from {shortest} to {longest}, found {size}");
-        NetworkSpecError { field: "SubnetSize", reason }
-    })
+    u8::try_from(size)
+        .ok()
+        .filter(|size| SUBNET_PREFIX_LENGTHS.contains(size))
+        .ok_or_else(|| {
+            let (shortest, longest) = SUBNET_PREFIX_LENGTHS.into_inner();
+            let reason =
+                format!("expected a mask length from {shortest} to {longest}, found {size}");
+            NetworkSpecError {
+                field: "SubnetSize",
+                reason,
+            }
+        })
 }
 
 /// An invalid field in a network's spec or in the [`NetworkSettings`].
@@ -215,14 +249,21 @@ pub struct NetworkSpecError {
 fn check_prefix(prefix: Ipv4Net) -> Result<(), String> {
     let (shortest, longest) = SUBNET_PREFIX_LENGTHS.into_inner();
     if !SUBNET_PREFIX_LENGTHS.contains(&prefix.prefix_len()) {
-        return Err(format!("{prefix} is not supported: expected a mask length from {shortest} to {longest}"));
+        return Err(format!(
+            "{prefix} is not supported: expected a mask length from {shortest} to {longest}"
+        ));
     }
     if prefix != prefix.trunc() {
-        return Err(format!("invalid subnet {prefix}: it should be {}", prefix.trunc()));
+        return Err(format!(
+            "invalid subnet {prefix}: it should be {}",
+            prefix.trunc()
+        ));
     }
     let link_local = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16);
     if matches!(prefix.addr().octets()[0], 0 | 127 | 224..) || overlaps(prefix, link_local) {
-        return Err(format!("{prefix} contains reserved addresses: use a private range such as 10.9.0.0/24"));
+        return Err(format!(
+            "{prefix} contains reserved addresses: use a private range such as 10.9.0.0/24"
+        ));
     }
     Ok(())
 }
@@ -255,11 +296,26 @@ impl NetworkSpec {
     ///
     /// Fails if an address is malformed or outside its subnet.
     pub fn parse(spec_json: &str) -> Result<Self, NetworkSpecError> {
-        let invalid = |reason| NetworkSpecError { field: "IPAM.Config", reason };
-        let request: NetworkCreateRequest = serde_json::from_str(spec_json).map_err(|e| invalid(e.to_string()))?;
-        let (internal, attachable) = (request.internal == Some(true), request.attachable == Some(true));
-        let mut spec = Self { internal, attachable, ..Self::default() };
-        for config in request.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten()) {
+        let invalid = |reason| NetworkSpecError {
+            field: "IPAM.Config",
+            reason,
+        };
+        let request: NetworkCreateRequest =
+            serde_json::from_str(spec_json).map_err(|e| invalid(e.to_string()))?;
+        let (internal, attachable) = (
+            request.internal == Some(true),
+            request.attachable == Some(true),
+        );
+        let mut spec = Self {
+            internal,
+            attachable,
+            ..Self::default()
+        };
+        for config in request
+            .ipam
+            .iter()
+            .flat_map(|ipam| ipam.config.iter().flatten())
+        {
             spec.add_subnet(config).map_err(invalid)?;
         }
         Ok(spec)
@@ -269,31 +325,59 @@ impl NetworkSpec {
         let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
         let (range, gateway) = (given(&config.ip_range), given(&config.gateway));
         let Some(text) = given(&config.subnet) else {
-            return range.or(gateway).map_or(Ok(()), |text| Err(format!("{text} needs a subnet: set --subnet too")));
+            return range.or(gateway).map_or(Ok(()), |text| {
+                Err(format!("{text} needs a subnet: set --subnet too"))
+            });
         };
         let subnet = match text.parse() {
             Ok(IpNet::V4(subnet)) if self.subnet.is_none() => subnet,
             Ok(_) => return Ok(()),
-            Err(_) => return Err(format!("invalid subnet {text}: expected ADDRESS/BITS, such as 10.9.0.0/24")),
+            Err(_) => {
+                return Err(format!(
+                    "invalid subnet {text}: expected ADDRESS/BITS, such as 10.9.0.0/24"
+                ));
+            }
         };
         check_prefix(subnet)?;
         self.subnet = Some(subnet);
         let host = |role: &str, text: &str| {
-            let address = text.parse().ok().filter(|address| is_host_address(subnet, *address));
-            address.ok_or_else(|| format!("invalid {role} {text}: expected a host address in {subnet}"))
+            let address = text
+                .parse()
+                .ok()
+                .filter(|address| is_host_address(subnet, *address));
+            address.ok_or_else(|| {
+                format!("invalid {role} {text}: expected a host address in {subnet}")
+            })
         };
         self.gateway = gateway.map(|text| host("gateway", &text)).transpose()?;
         if let Some(text) = range {
-            let range = text.parse::<Ipv4Net>().ok().map(|range| range.trunc()).filter(|range| subnet.contains(range));
-            self.range = Some(range.ok_or_else(|| format!("invalid IP range {text}: expected a part of {subnet}"))?);
+            let range = text
+                .parse::<Ipv4Net>()
+                .ok()
+                .map(|range| range.trunc())
+                .filter(|range| subnet.contains(range));
+            self.range =
+                Some(range.ok_or_else(|| {
+                    format!("invalid IP range {text}: expected a part of {subnet}")
+                })?);
         }
-        for address in config.auxiliary_addresses.iter().flat_map(|by_name| by_name.values()) {
+        for address in config
+            .auxiliary_addresses
+            .iter()
+            .flat_map(|by_name| by_name.values())
+        {
             self.reserved.insert(host("auxiliary address", address)?);
         }
         // The gateway and the router need an address each.
-        let room = subnet.hosts().count().saturating_sub(3).min(Self::MAX_RESERVED);
+        let room = subnet
+            .hosts()
+            .count()
+            .saturating_sub(3)
+            .min(Self::MAX_RESERVED);
         if self.reserved.len() > room {
-            return Err(format!("{subnet} allows at most {room} auxiliary addresses"));
+            return Err(format!(
+                "{subnet} allows at most {room} auxiliary addresses"
+            ));
         }
         Ok(())
     }
@@ -334,7 +418,9 @@ impl Subnet {
     pub fn is_valid(&self) -> bool {
         check_prefix(self.prefix).is_ok()
             && self.prefix.contains(&self.range)
-            && [self.gateway, self.router].iter().all(|address| is_host_address(self.prefix, *address))
+            && [self.gateway, self.router]
+                .iter()
+                .all(|address| is_host_address(self.prefix, *address))
     }
 }
 
@@ -394,7 +480,10 @@ pub struct NodeNetwork {
 impl NodeNetwork {
     /// Returns a route of the node that overlaps `prefix`, if there is one.
     pub fn overlapping_route(&self, prefix: Ipv4Net) -> Option<Ipv4Net> {
-        self.routes.iter().copied().find(|route| overlaps(*route, prefix))
+        self.routes
+            .iter()
+            .copied()
+            .find(|route| overlaps(*route, prefix))
     }
 }
 
@@ -435,7 +524,9 @@ mod tests {
     use super::*;
 
     fn parse(config: &str) -> Result<NetworkSpec, NetworkSpecError> {
-        NetworkSpec::parse(&format!(r#"{{"Name": "n", "Attachable": true, "IPAM": {{"Config": [{config}]}}}}"#))
+        NetworkSpec::parse(&format!(
+            r#"{{"Name": "n", "Attachable": true, "IPAM": {{"Config": [{config}]}}}}"#
+        ))
     }
 
     #[test]
@@ -450,7 +541,12 @@ mod tests {
             gateway: "10.9.0.9".parse().ok(),
             reserved: BTreeSet::from([Ipv4Addr::new(10, 9, 4, 7)]),
         };
-        assert_eq!(parse(&format!(r#"{{"Subnet": "fd00::/64"}}, {ipv4}, {{"Subnet": "10.8.0.0/24"}}"#)), Ok(expected));
+        assert_eq!(
+            parse(&format!(
+                r#"{{"Subnet": "fd00::/64"}}, {ipv4}, {{"Subnet": "10.8.0.0/24"}}"#
+            )),
+            Ok(expected)
+        );
     }
 
     #[test]
@@ -461,10 +557,19 @@ mod tests {
             (r#"{"Subnet": "10.9.0.0/30"}"#, "from 8 to 29"),
             (r#"{"Subnet": "127.1.0.0/24"}"#, "reserved addresses"),
             (r#"{"Subnet": "169.0.0.0/8"}"#, "reserved addresses"),
-            (r#"{"Subnet": "10.9.0.0/24", "Gateway": "10.9.0.255"}"#, "invalid gateway"),
-            (r#"{"Subnet": "10.9.0.0/24", "IPRange": "10.9.0.0/16"}"#, "invalid IP range"),
+            (
+                r#"{"Subnet": "10.9.0.0/24", "Gateway": "10.9.0.255"}"#,
+                "invalid gateway",
+            ),
+            (
+                r#"{"Subnet": "10.9.0.0/24", "IPRange": "10.9.0.0/16"}"#,
+                "invalid IP range",
+            ),
             (r#"{"Gateway": "10.9.0.1"}"#, "needs a subnet"),
-            (r#"{"Subnet": "10.9.0.0/24"}, {"Subnet": "10.8.0.0"}"#, "expected ADDRESS/BITS"),
+            (
+                r#"{"Subnet": "10.9.0.0/24"}, {"Subnet": "10.8.0.0"}"#,
+                "expected ADDRESS/BITS",
+            ),
         ] {
             let error = parse(config).unwrap_err().to_string();
             assert!(error.contains(expected), "{config}: {error}");
@@ -480,7 +585,13 @@ mod tests {
         };
         assert_eq!(NetworkSettings::default().validate(), Ok(()));
         assert_eq!(settings("10.20.0.0/16", 24).validate(), Ok(()));
-        assert_eq!(settings("10.20.0.0/24", 24).validate().unwrap_err().field, "DefaultAddrPool");
-        assert_eq!(settings("10.20.0.0/16", 30).validate().unwrap_err().field, "SubnetSize");
+        assert_eq!(
+            settings("10.20.0.0/24", 24).validate().unwrap_err().field,
+            "DefaultAddrPool"
+        );
+        assert_eq!(
+            settings("10.20.0.0/16", 30).validate().unwrap_err().field,
+            "SubnetSize"
+        );
     }
 }

@@ -78,7 +78,12 @@ pub struct NodeSpec {
 impl NodeSpec {
     /// Returns the default spec: active, with no labels.
     pub fn new(id: NodeId) -> Self {
-        Self { id, availability: Availability::Active, labels: BTreeMap::new(), removed: false }
+        Self {
+            id,
+            availability: Availability::Active,
+            labels: BTreeMap::new(),
+            removed: false,
+        }
     }
 }
 

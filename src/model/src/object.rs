@@ -80,7 +80,14 @@ pub struct Object {
 
 impl fmt::Debug for Object {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Object({} {:?} {}, {} bytes)", self.kind.as_str(), self.id, self.name, self.data.len())
+        write!(
+            f,
+            "Object({} {:?} {}, {} bytes)",
+            self.kind.as_str(),
+            self.id,
+            self.name,
+            self.data.len()
+        )
     }
 }
 
@@ -116,17 +123,25 @@ pub fn parse_object_meta(spec_json: &str) -> Result<ObjectMeta, ObjectMetaError>
         labels: Option<BTreeMap<String, String>>,
     }
     let fields: SpecFields =
-        serde_json::from_str(spec_json).map_err(|error| ObjectMetaError::Json { reason: error.to_string() })?;
+        serde_json::from_str(spec_json).map_err(|error| ObjectMetaError::Json {
+            reason: error.to_string(),
+        })?;
     let name = fields.name.unwrap_or_default();
     let is_edge_char = |c: char| c.is_ascii_alphanumeric();
     let is_inner_char = |c: char| is_edge_char(c) || "-_.".contains(c);
     if name.is_empty() || name.len() > MAX_NAME_CHARS {
         return Err(ObjectMetaError::NameLength { length: name.len() });
     }
-    if !name.starts_with(is_edge_char) || !name.ends_with(is_edge_char) || !name.chars().all(is_inner_char) {
+    if !name.starts_with(is_edge_char)
+        || !name.ends_with(is_edge_char)
+        || !name.chars().all(is_inner_char)
+    {
         return Err(ObjectMetaError::NameSyntax { name });
     }
-    Ok(ObjectMeta { name, labels: fields.labels.unwrap_or_default() })
+    Ok(ObjectMeta {
+        name,
+        labels: fields.labels.unwrap_or_default(),
+    })
 }
 
 /// The reason why [`parse_object_meta`] failed.
@@ -145,7 +160,9 @@ pub enum ObjectMetaError {
         length: usize,
     },
     /// The name contains a character that is not allowed at its position.
-    #[error("Name: {name:?} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends")]
+    #[error(
+        "Name: {name:?} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends"
+    )]
     NameSyntax {
         /// The rejected name.
         name: String,
@@ -198,7 +215,10 @@ pub fn template_driver(spec_json: &str) -> Option<String> {
         return None;
     }
     let fields: SpecFields = serde_json::from_str(spec_json).ok()?;
-    fields.templating.map(|driver| driver.name).filter(|name| !name.is_empty())
+    fields
+        .templating
+        .map(|driver| driver.name)
+        .filter(|name| !name.is_empty())
 }
 
 /// Returns the name of the plugin that provides a secret's content, if its spec names one.
@@ -207,7 +227,11 @@ pub fn secret_driver(spec_json: &str) -> Option<String> {
     if !spec_json.contains("Driver") {
         return None;
     }
-    serde_json::from_str::<ObjectSpec>(spec_json).ok()?.driver?.name.filter(|name| !name.is_empty())
+    serde_json::from_str::<ObjectSpec>(spec_json)
+        .ok()?
+        .driver?
+        .name
+        .filter(|name| !name.is_empty())
 }
 
 /// A service's reference to a secret or config, and the file that holds it in the container.
@@ -299,10 +323,15 @@ impl ResolvedFile {
         match &self.content {
             FileContent::Plain(bytes) => Ok(bytes),
             FileContent::Removed => Err(FileContentError::Removed { kind, name }),
-            FileContent::TemplateError(reason) => {
-                Err(FileContentError::Template { kind, name, reason: reason.clone() })
-            }
-            FileContent::FromDriver(driver) => Err(FileContentError::Driver { name, driver: driver.clone() }),
+            FileContent::TemplateError(reason) => Err(FileContentError::Template {
+                kind,
+                name,
+                reason: reason.clone(),
+            }),
+            FileContent::FromDriver(driver) => Err(FileContentError::Driver {
+                name,
+                driver: driver.clone(),
+            }),
             FileContent::Encrypted(_) => Err(FileContentError::Encrypted { kind, name }),
         }
     }
@@ -360,19 +389,48 @@ mod tests {
 
     #[test]
     fn object_meta_parses_name_and_labels_and_rejects_invalid_names() {
-        let meta = parse_object_meta(r#"{"Name":"token","Labels":{"a":"b"},"Data":"eA=="}"#).unwrap();
-        assert_eq!((meta.name.as_str(), meta.labels["a"].as_str()), ("token", "b"));
-        assert!(parse_object_meta(r#"{"Name":"x","Labels":null}"#).unwrap().labels.is_empty());
-        for bad in [r#"{}"#, r#"{"Name":""}"#, r#"{"Name":"a b"}"#, r#"{"Name":"-a"}"#, r#"{"Name":"a/b"}"#] {
-            assert!(parse_object_meta(bad).unwrap_err().to_string().starts_with("Name:"), "{bad}");
+        let meta =
+            parse_object_meta(r#"{"Name":"token","Labels":{"a":"b"},"Data":"eA=="}"#).unwrap();
+        assert_eq!(
+            (meta.name.as_str(), meta.labels["a"].as_str()),
+            ("token", "b")
+        );
+        assert!(
+            parse_object_meta(r#"{"Name":"x","Labels":null}"#)
+                .unwrap()
+                .labels
+                .is_empty()
+        );
+        for bad in [
+            r#"{}"#,
+            r#"{"Name":""}"#,
+            r#"{"Name":"a b"}"#,
+            r#"{"Name":"-a"}"#,
+            r#"{"Name":"a/b"}"#,
+        ] {
+            assert!(
+                parse_object_meta(bad)
+                    .unwrap_err()
+                    .to_string()
+                    .starts_with("Name:"),
+                "{bad}"
+            );
         }
         assert!(parse_object_meta(&format!(r#"{{"Name":"{}"}}"#, "x".repeat(65))).is_err());
     }
 
     #[test]
     fn template_driver_is_read_from_templating_field() {
-        assert_eq!(template_driver(r#"{"Name":"x","Templating":{"Name":"golang"}}"#).as_deref(), Some("golang"));
-        for spec_json in [r#"{"Name":"Templating"}"#, r#"{"Templating":null}"#, r#"{"Templating":{}}"#, "Templating"] {
+        assert_eq!(
+            template_driver(r#"{"Name":"x","Templating":{"Name":"golang"}}"#).as_deref(),
+            Some("golang")
+        );
+        for spec_json in [
+            r#"{"Name":"Templating"}"#,
+            r#"{"Templating":null}"#,
+            r#"{"Templating":{}}"#,
+            "Templating",
+        ] {
             assert_eq!(template_driver(spec_json), None, "{spec_json}");
         }
     }
@@ -387,8 +445,11 @@ mod tests {
 
     #[test]
     fn debug_output_hides_file_content() {
-        let text =
-            format!("{:?} {:?}", FileContent::Plain(b"hunter2".to_vec()), FileContent::Encrypted(b"hunter2".to_vec()));
+        let text = format!(
+            "{:?} {:?}",
+            FileContent::Plain(b"hunter2".to_vec()),
+            FileContent::Encrypted(b"hunter2".to_vec())
+        );
         assert_eq!(text, "Plain(7 bytes) Encrypted(7 bytes)");
     }
 }

@@ -10,7 +10,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The feature that a push needs.
-pub const FEATURE: Feature = Feature { name: "pushing an image", since: 2 };
+pub const FEATURE: Feature = Feature {
+    name: "pushing an image",
+    since: 2,
+};
 
 /// An image name that the cluster resolves without a registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +56,9 @@ impl PushedImage {
             return None;
         }
         match image.digest {
-            Some(digest) => std::iter::once(&self.current).chain(&self.previous).find(|version| version.id == digest),
+            Some(digest) => std::iter::once(&self.current)
+                .chain(&self.previous)
+                .find(|version| version.id == digest),
             None => (own.version() == image.version()).then_some(&self.current),
         }
     }
@@ -62,7 +67,13 @@ impl PushedImage {
 /// Returns the one spelling of an image's name and tag: with a tag, and without a digest or Docker
 /// Hub's prefix.
 pub fn normalize_name(image: &str) -> String {
-    ImageRef { digest: None, ..ImageRef::parse(image) }.familiar().with_default_tag().to_string()
+    ImageRef {
+        digest: None,
+        ..ImageRef::parse(image)
+    }
+    .familiar()
+    .with_default_tag()
+    .to_string()
 }
 
 #[cfg(test)]
@@ -80,7 +91,11 @@ mod tests {
             nodes: BTreeSet::new(),
         };
         let name = normalize_name("docker.io/library/app");
-        let image = PushedImage { name, current: version("sha256:new"), previous: vec![version("sha256:old")] };
+        let image = PushedImage {
+            name,
+            current: version("sha256:new"),
+            previous: vec![version("sha256:old")],
+        };
         for (reference, expected) in [
             ("app", Some("sha256:new")),
             ("docker.io/library/app:latest", Some("sha256:new")),
@@ -92,7 +107,11 @@ mod tests {
             ("web@sha256:new", None),
         ] {
             let found = image.version_of(ImageRef::parse(reference));
-            assert_eq!(found.map(|version| version.id.as_str()), expected, "{reference}");
+            assert_eq!(
+                found.map(|version| version.id.as_str()),
+                expected,
+                "{reference}"
+            );
         }
     }
 }

@@ -50,7 +50,9 @@ impl std::str::FromStr for RebalancePolicy {
     type Err = ParseRebalancePolicyError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let policy = [Self::Off, Self::Spread, Self::Even].into_iter().find(|policy| policy.as_str() == text);
+        let policy = [Self::Off, Self::Spread, Self::Even]
+            .into_iter()
+            .find(|policy| policy.as_str() == text);
         policy.ok_or_else(|| ParseRebalancePolicyError(text.chars().take(64).collect()))
     }
 }

@@ -28,7 +28,9 @@ use std::collections::BTreeSet;
 ///
 /// The upper 48 bits are wall-clock milliseconds. The lower 16 bits are a counter within one
 /// millisecond. The API reports it as Docker's `Version.Index` for objects that operators write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct Hlc(pub u64);
 
 impl Hlc {
@@ -60,7 +62,10 @@ pub struct Term {
 
 impl Term {
     /// The term of records that no leader has written. It is lower than all other terms.
-    pub const ZERO: Term = Term { round: 0, node: NodeId::from_u128(0) };
+    pub const ZERO: Term = Term {
+        round: 0,
+        node: NodeId::from_u128(0),
+    };
 }
 
 /// Orders the versions of one key: by term, then by timestamp, then by author.
@@ -311,7 +316,13 @@ pub struct LogId {
 impl LogId {
     /// Splits a record's author and `seq` into the log and the record's number in that log.
     pub fn from_seq(author: NodeId, seq: u64) -> (Self, u32) {
-        (Self { author, generation: (seq >> 32) as u32 }, seq as u32)
+        (
+            Self {
+                author,
+                generation: (seq >> 32) as u32,
+            },
+            seq as u32,
+        )
     }
 
     /// Returns the `seq` of the record with this number in the log.
@@ -328,12 +339,16 @@ impl Record {
 
     /// Returns the write that produced this value. It stays the same when the leader confirms it.
     pub fn write_id(&self) -> WriteId {
-        self.lineage.head().unwrap_or(WriteId { hlc: self.stamp.hlc, author: self.stamp.author })
+        self.lineage.head().unwrap_or(WriteId {
+            hlc: self.stamp.hlc,
+            author: self.stamp.author,
+        })
     }
 
     /// Returns the encoded size of the value, including the fields that this build cannot read.
     pub fn value_len(&self) -> usize {
-        self.value.as_ref().map_or(0, Value::encoded_len) + self.extension.as_ref().map_or(0, |raw| raw.bytes.len())
+        self.value.as_ref().map_or(0, Value::encoded_len)
+            + self.extension.as_ref().map_or(0, |raw| raw.bytes.len())
     }
 
     /// Returns the latest time in the record.
@@ -344,7 +359,10 @@ impl Record {
     /// Returns true if this is an operator's write that a leader has confirmed. The leader stamps
     /// it with its term and with a timestamp whose counter is zero.
     pub fn is_confirmed(&self) -> bool {
-        !self.lineage.is_empty() && self.stamp.term != Term::ZERO && self.stamp.hlc.counter() == 0 && !self.is_release()
+        !self.lineage.is_empty()
+            && self.stamp.term != Term::ZERO
+            && self.stamp.hlc.counter() == 0
+            && !self.is_release()
     }
 
     /// Returns true if this record replaces a confirmed tombstone that every member has. It has that
@@ -373,7 +391,8 @@ impl Record {
     /// term, so every write of a leader replaces it.
     pub fn is_provisional_task(&self) -> bool {
         let is_own = |task: &Task| task.is_provisional && task.node == Some(self.stamp.author);
-        self.stamp.term == Term::ZERO && matches!(&self.value, Some(Value::Task(task)) if is_own(task))
+        self.stamp.term == Term::ZERO
+            && matches!(&self.value, Some(Value::Task(task)) if is_own(task))
     }
 
     /// Returns true if the leader made this version of an ordered key without an operator's request.
@@ -397,35 +416,51 @@ impl Key {
             (Key::JoinToken(id), Value::JoinToken(token)) => token.id() == *id,
             (Key::TaskHistoryLimit, Value::TaskHistoryLimit(_)) => true,
             (Key::MetricsToken, Value::MetricsToken(_)) => true,
-            (Key::KeyRotation, Value::KeyRotation(_)) | (Key::CurrentKey, Value::CurrentKey(_)) => true,
+            (Key::KeyRotation, Value::KeyRotation(_)) | (Key::CurrentKey, Value::CurrentKey(_)) => {
+                true
+            }
             (Key::ClusterKey(id), Value::ClusterKey(key)) => key.id == *id,
             (Key::KeyGrant(..), Value::KeyGrant(_)) => true,
-            (Key::NodeDescription(id), Value::NodeDescription(description)) => description.id == *id,
+            (Key::NodeDescription(id), Value::NodeDescription(description)) => {
+                description.id == *id
+            }
             (Key::NodeSpec(id), Value::NodeSpec(spec)) => spec.id == *id,
             (Key::Service(id), Value::Service(service)) => service.id == *id,
-            (Key::Revision(service, id), Value::Revision(r)) => r.service == *service && r.id == *id,
+            (Key::Revision(service, id), Value::Revision(r)) => {
+                r.service == *service && r.id == *id
+            }
             (Key::Rollout(id), Value::Rollout(rollout)) => rollout.service == *id,
             (Key::Task(id), Value::Task(task)) => task.id == *id,
             (Key::TaskStatus(id), Value::TaskStatus(status)) => status.task == *id,
             (Key::Audit(id), Value::Audit(entry)) => entry.id == *id,
             (Key::FormerNode(_), Value::FormerNode(_)) => true,
-            (Key::Object(kind, id), Value::Object(object)) => object.kind == *kind && object.id == *id,
+            (Key::Object(kind, id), Value::Object(object)) => {
+                object.kind == *kind && object.id == *id
+            }
             (Key::NetworkSettings, Value::NetworkSettings(settings)) => settings.validate().is_ok(),
             (Key::Subnet(id), Value::Subnet(subnet)) => subnet.network == *id && subnet.is_valid(),
             (Key::VirtualIps(id), Value::VirtualIps(virtual_ips)) => virtual_ips.service == *id,
             (Key::NodeBlocks(id), Value::NodeBlocks(blocks)) => blocks.node == *id,
-            (Key::Attachments(_), Value::Attachments(_)) | (Key::DiskPressure(_), Value::DiskPressure(_)) => true,
-            (Key::Volume(name), Value::Volume(binding)) => binding.name == *name && is_valid_volume_name(name),
+            (Key::Attachments(_), Value::Attachments(_))
+            | (Key::DiskPressure(_), Value::DiskPressure(_)) => true,
+            (Key::Volume(name), Value::Volume(binding)) => {
+                binding.name == *name && is_valid_volume_name(name)
+            }
             (Key::Rebalance(id), Value::Rebalance(rebalance)) => rebalance.service == *id,
             (Key::RebalancePolicy, Value::RebalancePolicy(_)) => true,
             (Key::ApiClient(name), Value::ApiClient(client)) => client.name == *name,
             (Key::ApiCa, Value::ApiCa(_)) => true,
-            (Key::SwarmSettings, Value::SwarmSettings(_)) | (Key::NodeName(_), Value::NodeName(_)) => true,
-            (Key::IngressNetwork, Value::IngressNetwork(_)) | (Key::RemovedNodes(_), Value::RemovedNodes(_)) => true,
-            (Key::UnlockKey, Value::UnlockKey(_)) | (Key::MinProtocol(_), Value::MinProtocol(())) => true,
+            (Key::SwarmSettings, Value::SwarmSettings(_))
+            | (Key::NodeName(_), Value::NodeName(_)) => true,
+            (Key::IngressNetwork, Value::IngressNetwork(_))
+            | (Key::RemovedNodes(_), Value::RemovedNodes(_)) => true,
+            (Key::UnlockKey, Value::UnlockKey(_))
+            | (Key::MinProtocol(_), Value::MinProtocol(())) => true,
             (Key::PushedImage(name), Value::PushedImage(image)) => image.name == *name,
             (Key::CanaryCommand(id), Value::CanaryCommand(command)) => command.service == *id,
-            (Key::CanaryReport(service, id), Value::CanaryReport(r)) => r.service == *service && r.canary == *id,
+            (Key::CanaryReport(service, id), Value::CanaryReport(r)) => {
+                r.service == *service && r.canary == *id
+            }
             (_, Value::Unknown(_)) => true,
             _ => false,
         }
@@ -442,7 +477,10 @@ impl Key {
     pub fn is_final(&self, value: Option<&Value>) -> bool {
         match value {
             Some(value) => matches!(value, Value::NodeSpec(spec) if spec.removed),
-            None => matches!(self, Key::NodeSpec(_) | Key::NodeName(_) | Key::Admission(_)),
+            None => matches!(
+                self,
+                Key::NodeSpec(_) | Key::NodeName(_) | Key::Admission(_)
+            ),
         }
     }
 
@@ -466,7 +504,11 @@ pub struct ClusterSettings {
 impl ClusterSettings {
     /// Returns the settings of a new cluster.
     pub fn new(created: WallTime) -> Self {
-        Self { created, token_generations: TokenGenerations::default(), node_key_generation: 0 }
+        Self {
+            created,
+            token_generations: TokenGenerations::default(),
+            node_key_generation: 0,
+        }
     }
 }
 

@@ -80,7 +80,10 @@ impl RolloutState {
 
     /// Returns true for the three rollback states.
     pub fn is_rollback(self) -> bool {
-        matches!(self, Self::RollbackStarted | Self::RollbackPaused | Self::RollbackCompleted)
+        matches!(
+            self,
+            Self::RollbackStarted | Self::RollbackPaused | Self::RollbackCompleted
+        )
     }
 
     /// Returns true if an update or a rollback is in progress.
@@ -97,14 +100,20 @@ impl RolloutState {
 impl Rollout {
     /// Returns the canary release if the share of its current step applies, but did not in `old`.
     pub fn newly_running_step(&self, old: Option<&Rollout>) -> Option<&Canary> {
-        let running = |canary: &Canary| (canary.phase == CanaryPhase::Running).then_some((canary.id, canary.step));
+        let running = |canary: &Canary| {
+            (canary.phase == CanaryPhase::Running).then_some((canary.id, canary.step))
+        };
         let before = old.and_then(|old| running(old.canary.as_ref()?));
-        self.canary.as_ref().filter(|canary| running(canary).is_some_and(|step| Some(step) != before))
+        self.canary
+            .as_ref()
+            .filter(|canary| running(canary).is_some_and(|step| Some(step) != before))
     }
 
     /// Returns the canary release while it is in its steps.
     pub fn active_canary(&self) -> Option<&Canary> {
-        self.canary.as_ref().filter(|canary| canary.phase.is_active())
+        self.canary
+            .as_ref()
+            .filter(|canary| canary.phase.is_active())
     }
 
     /// Starts the automatic rollback of the canary release.
@@ -133,7 +142,11 @@ impl Rollout {
     /// canary release.
     pub fn target(&self, manual: bool) -> RevisionId {
         match self.from {
-            Some(from) if self.state.is_rollback() && (!manual || self.rejection_reason().is_some()) => from,
+            Some(from)
+                if self.state.is_rollback() && (!manual || self.rejection_reason().is_some()) =>
+            {
+                from
+            }
             _ => self.to,
         }
     }

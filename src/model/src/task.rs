@@ -203,7 +203,8 @@ pub struct TaskStatus {
 
 /// Error prefix for an attempt that ended while the engine or the agent was not running, most
 /// likely because the machine went down.
-pub const ERROR_STOPPED_WHILE_OFFLINE: &str = "container stopped while the engine or the agent was away";
+pub const ERROR_STOPPED_WHILE_OFFLINE: &str =
+    "container stopped while the engine or the agent was away";
 /// Error prefix for an at-most-once task that stopped itself because it lost contact with the
 /// leader.
 pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the leader";
@@ -253,9 +254,14 @@ impl TaskStatus {
     /// contact with the leader was lost, do not count.
     pub fn crash_count(&self) -> usize {
         let is_crash = |error: &str| {
-            ![ERROR_STOPPED_WHILE_OFFLINE, ERROR_LOST_LEADER_CONTACT].iter().any(|prefix| error.starts_with(prefix))
+            ![ERROR_STOPPED_WHILE_OFFLINE, ERROR_LOST_LEADER_CONTACT]
+                .iter()
+                .any(|prefix| error.starts_with(prefix))
         };
-        let past = self.past_attempts.iter().filter(|past| past.phase >= TaskPhase::Complete && is_crash(&past.error));
+        let past = self
+            .past_attempts
+            .iter()
+            .filter(|past| past.phase >= TaskPhase::Complete && is_crash(&past.error));
         past.count() + usize::from(self.phase >= TaskPhase::Failed && is_crash(&self.error))
     }
 

@@ -16,7 +16,9 @@ use std::time::Duration;
 pub struct MonoTime(pub u64);
 
 /// Milliseconds since the Unix epoch on a node's wall clock, which can be wrong and can jump.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct WallTime(pub u64);
 
 /// The current time on both clocks.
@@ -46,14 +48,20 @@ pub fn earlier_deadline(first: Option<MonoTime>, second: Option<MonoTime>) -> Op
 impl Add<Duration> for MonoTime {
     type Output = MonoTime;
     fn add(self, duration: Duration) -> MonoTime {
-        MonoTime(self.0.saturating_add(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)))
+        MonoTime(
+            self.0
+                .saturating_add(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)),
+        )
     }
 }
 
 impl Sub<Duration> for MonoTime {
     type Output = MonoTime;
     fn sub(self, duration: Duration) -> MonoTime {
-        MonoTime(self.0.saturating_sub(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)))
+        MonoTime(
+            self.0
+                .saturating_sub(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)),
+        )
     }
 }
 
@@ -61,7 +69,8 @@ impl WallTime {
     /// Formats the time as RFC 3339 with nanoseconds, as Docker does.
     pub fn rfc3339(self) -> String {
         let ms = i64::try_from(self.0).unwrap_or(i64::MAX);
-        jiff::Timestamp::from_millisecond(ms).map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |t| format!("{t:.9}"))
+        jiff::Timestamp::from_millisecond(ms)
+            .map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |t| format!("{t:.9}"))
     }
 
     /// Returns the time elapsed since `earlier`, or zero if the clock went backward.
@@ -76,7 +85,9 @@ impl Now {
     pub fn wall_at(&self, at: MonoTime) -> WallTime {
         let ago = self.mono.since(at).as_millis();
         let ahead = at.since(self.mono).as_millis();
-        let ms = u128::from(self.wall.0).saturating_sub(ago).saturating_add(ahead);
+        let ms = u128::from(self.wall.0)
+            .saturating_sub(ago)
+            .saturating_add(ahead);
         WallTime(u64::try_from(ms).unwrap_or(u64::MAX))
     }
 }

@@ -75,7 +75,10 @@ impl SplitCounts {
 
     /// Returns what was added since these counts were `earlier`.
     pub fn since(self, earlier: &Self) -> Self {
-        Self { stable: self.stable.since(&earlier.stable), canary: self.canary.since(&earlier.canary) }
+        Self {
+            stable: self.stable.since(&earlier.stable),
+            canary: self.canary.since(&earlier.canary),
+        }
     }
 }
 
@@ -89,12 +92,19 @@ impl LatencyHistogram {
     pub fn bucket(latency: Duration) -> usize {
         // Squaring turns the factor √2 into 2, which integer arithmetic computes exactly.
         let squared = latency.as_micros().min(u128::from(u32::MAX)).pow(2) / (500 * 500);
-        squared.checked_ilog2().map_or(0, |log| log as usize + 1).min(LATENCY_BUCKETS - 1)
+        squared
+            .checked_ilog2()
+            .map_or(0, |log| log as usize + 1)
+            .min(LATENCY_BUCKETS - 1)
     }
 
     /// Returns the end of a bucket, in milliseconds. `bucket` must be below [`LATENCY_BUCKETS`].
     pub fn upper_bound_ms(bucket: usize) -> f64 {
-        let odd_factor = if bucket % 2 == 1 { std::f64::consts::SQRT_2 } else { 1.0 };
+        let odd_factor = if bucket % 2 == 1 {
+            std::f64::consts::SQRT_2
+        } else {
+            1.0
+        };
         FIRST_BOUND_MS * f64::from(1_u32 << (bucket / 2)) * odd_factor
     }
 
@@ -106,7 +116,9 @@ impl LatencyHistogram {
 
     /// Returns the number of counted latencies.
     pub fn count(&self) -> u64 {
-        self.0.iter().fold(0, |sum, count| sum.saturating_add(*count))
+        self.0
+            .iter()
+            .fold(0, |sum, count| sum.saturating_add(*count))
     }
 
     /// Estimates a quantile from 0 to 1, in milliseconds, by linear interpolation within its bucket.

@@ -127,14 +127,22 @@ impl JoinToken {
 
     /// Returns whether the token can admit another node.
     pub fn state(&self, generations: TokenGenerations, now: WallTime) -> TokenState {
-        let uses = self.used_by.len().saturating_sub(usize::from(is_injected(Bug::TokenLimitOffByOne)));
+        let uses = self
+            .used_by
+            .len()
+            .saturating_sub(usize::from(is_injected(Bug::TokenLimitOffByOne)));
         if self.is_revoked {
             TokenState::Revoked
-        } else if self.generation != generations.of(self.role) && !is_injected(Bug::RotationKeepsIssuedTokens) {
+        } else if self.generation != generations.of(self.role)
+            && !is_injected(Bug::RotationKeepsIssuedTokens)
+        {
             TokenState::Rotated
         } else if now >= self.expires {
             TokenState::Expired
-        } else if self.max_uses.is_some_and(|max_uses| uses >= max_uses as usize) {
+        } else if self
+            .max_uses
+            .is_some_and(|max_uses| uses >= max_uses as usize)
+        {
             TokenState::UsedUp
         } else {
             TokenState::Valid
@@ -145,7 +153,12 @@ impl JoinToken {
 impl TokenId {
     /// Returns the id of the token with this public key: the key's first 128 bits.
     pub fn from_key(key: &PublicKey) -> Self {
-        Self::from_u128(key.0.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte)))
+        Self::from_u128(
+            key.0
+                .iter()
+                .take(16)
+                .fold(0, |id, byte| id << 8 | u128::from(*byte)),
+        )
     }
 }
 
@@ -198,6 +211,9 @@ impl TokenGenerations {
     /// Returns the generations after a rotation of the tokens of `roles`.
     pub fn rotated(self, roles: &BTreeSet<Role>) -> Self {
         let next = |role: Role| self.of(role).wrapping_add(u64::from(roles.contains(&role)));
-        Self { full: next(Role::Full), worker: next(Role::Worker) }
+        Self {
+            full: next(Role::Full),
+            worker: next(Role::Worker),
+        }
     }
 }

@@ -7,7 +7,9 @@ use std::str::FromStr;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
     /// The duration is malformed.
-    #[error("{0:?} is not a duration: expected a number and a unit (ns, us, ms, s, m, h), for example 500ms or 1m30s")]
+    #[error(
+        "{0:?} is not a duration: expected a number and a unit (ns, us, ms, s, m, h), for example 500ms or 1m30s"
+    )]
     InvalidDuration(String),
     /// The duration starts with a minus sign.
     #[error("a duration cannot be negative")]
@@ -16,7 +18,9 @@ pub enum UnitError {
     #[error("duration {0:?} is too long")]
     DurationTooLong(String),
     /// The size is malformed.
-    #[error("{0:?} is not a size: expected a number with an optional suffix b, k, m, g or t, for example 64m")]
+    #[error(
+        "{0:?} is not a size: expected a number with an optional suffix b, k, m, g or t, for example 64m"
+    )]
     InvalidSize(String),
     /// The size exceeds `i64::MAX` bytes.
     #[error("size {0:?} is too large")]
@@ -54,9 +58,13 @@ impl FromStr for Nanos {
         }
         let mut total: u128 = 0;
         while !rest.is_empty() {
-            let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+            let end = rest
+                .find(|c: char| !c.is_ascii_digit() && c != '.')
+                .unwrap_or(rest.len());
             let (number, tail) = rest.split_at_checked(end).ok_or_else(invalid)?;
-            let unit_end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
+            let unit_end = tail
+                .find(|c: char| c.is_ascii_digit() || c == '.')
+                .unwrap_or(tail.len());
             let (unit, tail) = tail.split_at_checked(unit_end).ok_or_else(invalid)?;
             let scale = unit_nanos(unit).ok_or_else(invalid)?;
             total = total.saturating_add(parse_scaled(number, scale).ok_or_else(invalid)?);
@@ -88,7 +96,13 @@ fn parse_scaled(number: &str, scale: u64) -> Option<u128> {
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') || whole.len() > 18 {
         return None;
     }
-    let digits = |text: &str| if text.is_empty() { Some(0) } else { text.parse::<u128>().ok() };
+    let digits = |text: &str| {
+        if text.is_empty() {
+            Some(0)
+        } else {
+            text.parse::<u128>().ok()
+        }
+    };
     let fraction = fraction.get(..fraction.len().min(18))?;
     let power = 10u128.pow(u32::try_from(fraction.len()).ok()?);
     Some(digits(whole)? * u128::from(scale) + digits(fraction)? * u128::from(scale) / power)
@@ -103,7 +117,9 @@ impl FromStr for Bytes {
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let invalid = || UnitError::InvalidSize(text.to_owned());
-        let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+        let end = text
+            .find(|c: char| !c.is_ascii_digit() && c != '.')
+            .unwrap_or(text.len());
         let (number, unit) = text.split_at_checked(end).ok_or_else(invalid)?;
         let power = match unit.trim_start().to_ascii_lowercase().as_str() {
             "" | "b" => 0,
@@ -130,11 +146,16 @@ impl FromStr for NanoCpus {
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let invalid = || UnitError::InvalidCpus(text.to_owned());
-        if text.split_once('.').is_some_and(|(_, fraction)| fraction.trim_end_matches('0').len() > 9) {
+        if text
+            .split_once('.')
+            .is_some_and(|(_, fraction)| fraction.trim_end_matches('0').len() > 9)
+        {
             return Err(UnitError::CpusTooPrecise(text.to_owned()));
         }
         let cpus = parse_scaled(text, 1_000_000_000).ok_or_else(invalid)?;
-        i64::try_from(cpus).map(|cpus| Self(cpus.unsigned_abs())).map_err(|_| invalid())
+        i64::try_from(cpus)
+            .map(|cpus| Self(cpus.unsigned_abs()))
+            .map_err(|_| invalid())
     }
 }
 
@@ -190,7 +211,11 @@ pub fn format_size(bytes: u64) -> String {
         _ => 3,
     };
     let text = format!("{value:.decimals$}");
-    let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
+    let text = if text.contains('.') {
+        text.trim_end_matches('0').trim_end_matches('.')
+    } else {
+        &text
+    };
     format!("{text}{}", UNITS.get(unit).unwrap_or(&"B"))
 }
 
@@ -207,14 +232,27 @@ mod tests {
         assert_eq!(nanos(".5s"), Ok(500_000_000));
         assert_eq!(nanos("0"), Ok(0));
         assert_eq!(nanos("1us2ns"), Ok(1_002));
-        for invalid in ["", "5", "s", "1x", "-1s", "1.2.3s", ".s", "1 s", "99999999999999999999h", "300000000h"] {
+        for invalid in [
+            "",
+            "5",
+            "s",
+            "1x",
+            "-1s",
+            "1.2.3s",
+            ".s",
+            "1 s",
+            "99999999999999999999h",
+            "300000000h",
+        ] {
             assert!(nanos(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn duration_formatting_matches_go() {
-        for text in ["0s", "5s", "1m30s", "500ms", "1.5s", "1h0m0s", "2h3m4.5s", "12µs", "7ns"] {
+        for text in [
+            "0s", "5s", "1m30s", "500ms", "1.5s", "1h0m0s", "2h3m4.5s", "12µs", "7ns",
+        ] {
             assert_eq!(format_duration(text.parse::<Nanos>().unwrap().0), text);
         }
     }
@@ -226,10 +264,19 @@ mod tests {
         assert_eq!(bytes("64M"), bytes("64MiB"));
         assert_eq!(bytes("1.5g"), Some(1_610_612_736));
         assert_eq!(bytes("1024"), Some(1024));
-        assert_eq!((bytes("64x"), bytes(""), bytes("-1m"), bytes("m")), (None, None, None, None));
+        assert_eq!(
+            (bytes("64x"), bytes(""), bytes("-1m"), bytes("m")),
+            (None, None, None, None)
+        );
         let cpus = |text: &str| text.parse::<NanoCpus>().map(|c| c.0).ok();
-        assert_eq!((cpus("0.5"), cpus("2"), cpus(".000000001")), (Some(500_000_000), Some(2_000_000_000), Some(1)));
-        assert_eq!((cpus("0.0000000001"), cpus("two"), cpus("-1")), (None, None, None));
+        assert_eq!(
+            (cpus("0.5"), cpus("2"), cpus(".000000001")),
+            (Some(500_000_000), Some(2_000_000_000), Some(1))
+        );
+        assert_eq!(
+            (cpus("0.0000000001"), cpus("two"), cpus("-1")),
+            (None, None, None)
+        );
         assert_eq!(format_size(25_276_510_208), "23.54GiB");
         assert_eq!(format_size(67_108_864), "64MiB");
         assert_eq!(format_size(1_000), "1000B");

@@ -66,7 +66,9 @@ impl HoldPurpose {
 pub fn is_valid_volume_name(name: &str) -> bool {
     name.len() <= MAX_VOLUME_NAME_BYTES
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
 }
 
 /// Explains why a task waits for the node `hostname`, and names the commands that resolve this.

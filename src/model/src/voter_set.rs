@@ -28,7 +28,14 @@ pub struct VoterSetId {
 impl VoterSet {
     /// Returns the voter set of a new cluster, which contains only its first node.
     pub fn initial(node: NodeId) -> Self {
-        Self { id: VoterSetId { epoch: 0, term: Term::ZERO, version: 0 }, voters: BTreeSet::from([node]) }
+        Self {
+            id: VoterSetId {
+                epoch: 0,
+                term: Term::ZERO,
+                version: 0,
+            },
+            voters: BTreeSet::from([node]),
+        }
     }
 
     /// Returns the number of voters that form a majority.
@@ -39,6 +46,10 @@ impl VoterSet {
     /// Returns true if `nodes` includes a majority of the voters. `nodes` must not contain
     /// duplicates.
     pub fn is_majority<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
-        nodes.into_iter().filter(|n| self.voters.contains(n)).count() >= self.majority()
+        nodes
+            .into_iter()
+            .filter(|n| self.voters.contains(n))
+            .count()
+            >= self.majority()
     }
 }

@@ -48,10 +48,14 @@ pub enum Unavailable {
     #[error("it needs the nft program: install the nftables package")]
     NftNotInstalled,
     /// The kernel or the `nft` program cannot load the router's rules. Holds the error message.
-    #[error("nftables rejects the router's rules ({0}): upgrade the kernel or the nftables package")]
+    #[error(
+        "nftables rejects the router's rules ({0}): upgrade the kernel or the nftables package"
+    )]
     RulesRejected(String),
     /// Another agent has a router in this network namespace.
-    #[error("another agent on this machine uses it: run `peer leave` there, or delete that agent's data directory")]
+    #[error(
+        "another agent on this machine uses it: run `peer leave` there, or delete that agent's data directory"
+    )]
     InUse,
     /// The router's namespace or its daemon cannot be set up.
     #[error(transparent)]
@@ -69,7 +73,9 @@ pub enum RouterError {
     #[error("the network daemon is not running")]
     Disconnected,
     /// The router was not connected to a network in time.
-    #[error("the router is not connected to bridge {bridge}: see `peer status` and the agent's log for the cause")]
+    #[error(
+        "the router is not connected to bridge {bridge}: see `peer status` and the agent's log for the cause"
+    )]
     NotConnected {
         /// The name of the network's bridge.
         bridge: String,
@@ -102,8 +108,14 @@ pub struct RouterStats {
 
 /// A message from a [`RouterHandle`] to the task that supervises the daemon.
 pub(crate) enum Command {
-    Update { version: u64, changes: Vec<Change> },
-    AwaitDrained { task: TaskId, addresses: Vec<Ipv4Addr> },
+    Update {
+        version: u64,
+        changes: Vec<Change>,
+    },
+    AwaitDrained {
+        task: TaskId,
+        addresses: Vec<Ipv4Addr>,
+    },
     Call(Call, oneshot::Sender<Reply>),
     Advertise(SocketAddr),
 }
@@ -177,7 +189,9 @@ impl RouterHandle {
     pub async fn connect(&self, network: ObjectId) -> Result<(), RouterError> {
         match self.call(Call::Connect(network), CONNECT_TIMEOUT).await {
             Some(Reply::Connected) => Ok(()),
-            _ => Err(RouterError::NotConnected { bridge: bridge_name(network) }),
+            _ => Err(RouterError::NotConnected {
+                bridge: bridge_name(network),
+            }),
         }
     }
 

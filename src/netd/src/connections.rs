@@ -43,9 +43,18 @@ pub type BackendChanges = BTreeMap<Ipv4Addr, bool>;
 /// A request to the task.
 pub enum Job {
     /// Reports `version` as applied, at `not_before` at the earliest. Its rules are installed.
-    Confirm { version: u64, backends: BackendChanges, not_before: Instant, agent: Reporter },
+    Confirm {
+        version: u64,
+        backends: BackendChanges,
+        not_before: Instant,
+        agent: Reporter,
+    },
     /// Reports when `task` is drained.
-    Drain { task: TaskId, addresses: Vec<Ipv4Addr>, agent: Reporter },
+    Drain {
+        task: TaskId,
+        addresses: Vec<Ipv4Addr>,
+        agent: Reporter,
+    },
 }
 
 /// Starts the task for the router in `namespace`.
@@ -124,32 +133,68 @@ impl Tracker {
     fn add(&mut self, job: Job) {
         let since = Instant::now();
         let needs_poll = match job {
-            Job::Confirm { version, backends, not_before, agent } => {
+            Job::Confirm {
+                version,
+                backends,
+                not_before,
+                agent,
+            } => {
                 for (address, is_added) in &backends {
                     if *is_added {
                         self.removed.remove(address);
                     } else {
-                        self.removed.insert(*address, RemovedBackend { since, is_awaited: true, is_rerouted: false });
+                        self.removed.insert(
+                            *address,
+                            RemovedBackend {
+                                since,
+                                is_awaited: true,
+                                is_rerouted: false,
+                            },
+                        );
                     }
                 }
-                self.confirmations.push_back(Confirmation { version, since, not_before, agent });
+                self.confirmations.push_back(Confirmation {
+                    version,
+                    since,
+                    not_before,
+                    agent,
+                });
                 backends.values().any(|is_added| !is_added)
             }
-            Job::Drain { task, addresses, agent } => {
-                self.drains.insert(task, Drain { addresses, idle_polls: 0, agent });
+            Job::Drain {
+                task,
+                addresses,
+                agent,
+            } => {
+                self.drains.insert(
+                    task,
+                    Drain {
+                        addresses,
+                        idle_polls: 0,
+                        agent,
+                    },
+                );
                 true
             }
         };
         if needs_poll {
-            self.next_poll = self.next_poll.into_iter().chain([since + FIRST_POLL_DELAY]).min();
+            self.next_poll = self
+                .next_poll
+                .into_iter()
+                .chain([since + FIRST_POLL_DELAY])
+                .min();
         }
     }
 
     /// Reports the versions that are in effect. Returns when the next one can be, unless that
     /// depends on a poll.
     fn confirm(&mut self) -> Option<Instant> {
-        let awaited_since =
-            self.removed.values().filter(|backend| backend.is_awaited).map(|backend| backend.since).min();
+        let awaited_since = self
+            .removed
+            .values()
+            .filter(|backend| backend.is_awaited)
+            .map(|backend| backend.since)
+            .min();
         while let Some(next) = self.confirmations.front() {
             if awaited_since.is_some_and(|since| since <= next.since) {
                 break;
@@ -157,7 +202,9 @@ impl Tracker {
             if next.not_before > Instant::now() {
                 return Some(next.not_before);
             }
-            next.agent.event(NetworkEvent::Applied { version: next.version });
+            next.agent.event(NetworkEvent::Applied {
+                version: next.version,
+            });
             self.confirmations.pop_front();
         }
         None
@@ -168,13 +215,19 @@ impl Tracker {
         self.drains.retain(|_, drain| !drain.agent.0.is_closed());
         let draining = self.drains.values().flat_map(|drain| &drain.addresses);
         let watched: BTreeSet<Ipv4Addr> = self.removed.keys().chain(draining).copied().collect();
-        match self.with_netlink(move |netlink| list(netlink, &watched)).await {
+        match self
+            .with_netlink(move |netlink| list(netlink, &watched))
+            .await
+        {
             Ok((entries, is_complete)) => {
                 self.report_drained(&entries, is_complete);
                 self.forget_returned_backends();
                 let stale = self.check_removed(entries, is_complete, started);
-                let delete =
-                    move |netlink: &mut _| stale.iter().try_for_each(|entry| conntrack::delete(netlink, entry));
+                let delete = move |netlink: &mut _| {
+                    stale
+                        .iter()
+                        .try_for_each(|entry| conntrack::delete(netlink, entry))
+                };
                 if let Err(error) = self.with_netlink(delete).await {
                     tracing::warn!(%error, "cannot delete a connection to a removed task");
                 }
@@ -186,15 +239,22 @@ impl Tracker {
                 self.drains.clear();
             }
         }
-        let is_urgent = !self.drains.is_empty() || self.removed.values().any(|backend| !backend.is_rerouted);
-        let interval = if is_urgent { FAST_POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
+        let is_urgent =
+            !self.drains.is_empty() || self.removed.values().any(|backend| !backend.is_rerouted);
+        let interval = if is_urgent {
+            FAST_POLL_INTERVAL
+        } else {
+            SLOW_POLL_INTERVAL
+        };
         // Spend at most a fifth of the time on polls.
-        self.next_poll =
-            (is_urgent || !self.removed.is_empty()).then(|| Instant::now() + interval.max(started.elapsed() * 4));
+        self.next_poll = (is_urgent || !self.removed.is_empty())
+            .then(|| Instant::now() + interval.max(started.elapsed() * 4));
     }
 
     fn report_drained(&mut self, entries: &[ConntrackEntry], is_complete: bool) {
-        let active = entries.iter().filter(|entry| self.timeouts.is_active(entry));
+        let active = entries
+            .iter()
+            .filter(|entry| self.timeouts.is_active(entry));
         let busy: BTreeSet<&Ipv4Addr> = active.map(|entry| entry.backend_addr.ip()).collect();
         self.drains.retain(|task, drain| {
             let is_idle = !drain.addresses.iter().any(|address| busy.contains(address));
@@ -215,17 +275,28 @@ impl Tracker {
     fn forget_returned_backends(&mut self) {
         if !self.removed.is_empty() {
             let table = read(&self.table);
-            table.virtual_ips().flat_map(|(_, backends)| backends).for_each(|ip| _ = self.removed.remove(ip));
+            table
+                .virtual_ips()
+                .flat_map(|(_, backends)| backends)
+                .for_each(|ip| _ = self.removed.remove(ip));
         }
     }
 
     /// Updates the state of the removed backends, and returns the entries to delete.
-    fn check_removed(&mut self, entries: Vec<ConntrackEntry>, is_complete: bool, now: Instant) -> Vec<ConntrackEntry> {
+    fn check_removed(
+        &mut self,
+        entries: Vec<ConntrackEntry>,
+        is_complete: bool,
+        now: Instant,
+    ) -> Vec<ConntrackEntry> {
         let is_overdue = |backend: &RemovedBackend| now >= backend.since + REROUTE_AFTER;
-        let (mut stale, mut connecting, mut in_use) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let (mut stale, mut connecting, mut in_use) =
+            (Vec::new(), BTreeSet::new(), BTreeSet::new());
         for entry in entries.into_iter().filter(|entry| !entry.has_ended()) {
             let address = *entry.backend_addr.ip();
-            let Some(backend) = self.removed.get(&address) else { continue };
+            let Some(backend) = self.removed.get(&address) else {
+                continue;
+            };
             let is_connecting = entry.state == ConnectionState::SynSent;
             let is_stale = if backend.is_rerouted {
                 self.timeouts.is_stuck(&entry) && self.is_lost(address)
@@ -252,7 +323,8 @@ impl Tracker {
         let table = read(&self.table);
         match table.address(address).map(|entry| &entry.target) {
             Some(Target::Node(node)) => {
-                table.peers.get(node).is_none_or(|peer| peer.is_down) || self.probes.borrow().unreachable.contains(node)
+                table.peers.get(node).is_none_or(|peer| peer.is_down)
+                    || self.probes.borrow().unreachable.contains(node)
             }
             target => target.is_none(),
         }
@@ -263,14 +335,23 @@ impl Tracker {
         work: impl FnOnce(&mut Netlink) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let netlink = self.netlink.clone();
-        tokio::task::spawn_blocking(move || work(&mut netlink.lock().unwrap_or_else(PoisonError::into_inner))).await?
+        tokio::task::spawn_blocking(move || {
+            work(&mut netlink.lock().unwrap_or_else(PoisonError::into_inner))
+        })
+        .await?
     }
 }
 
 /// Lists the connections to `addresses`. Also returns true if none can be missing.
-fn list(netlink: &mut Netlink, addresses: &BTreeSet<Ipv4Addr>) -> io::Result<(Vec<ConntrackEntry>, bool)> {
+fn list(
+    netlink: &mut Netlink,
+    addresses: &BTreeSet<Ipv4Addr>,
+) -> io::Result<(Vec<ConntrackEntry>, bool)> {
     let only = addresses.first().filter(|_| addresses.len() == 1);
-    let mut entries = conntrack::list(netlink, only.map_or(EntryFilter::All, |ip| EntryFilter::BackendIp(*ip)))?;
+    let mut entries = conntrack::list(
+        netlink,
+        only.map_or(EntryFilter::All, |ip| EntryFilter::BackendIp(*ip)),
+    )?;
     entries.retain(|entry| addresses.contains(entry.backend_addr.ip()));
     Ok((entries, netlink.last_dump_was_atomic()))
 }

@@ -46,15 +46,23 @@ const MAX_WARNINGS: usize = 64;
 /// Fails if the process was not started by an agent, or cannot open its sockets.
 pub fn run_daemon() -> io::Result<()> {
     let stdin = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    stdin
-        .local_addr()
-        .map_err(|_| io::Error::other("only the agent can start the network daemon: run `peer start`"))?;
+    stdin.local_addr().map_err(|_| {
+        io::Error::other("only the agent can start the network daemon: run `peer start`")
+    })?;
     // Signals from the agent's terminal must not reach the daemon.
-    rustix::process::setsid().map_err(io::Error::from).context("cannot start a session")?;
+    rustix::process::setsid()
+        .map_err(io::Error::from)
+        .context("cannot start a session")?;
     let _ = rustix::thread::set_name(c"peer-net");
     // Forwarded DNS queries can use more descriptors than the usual soft limit allows.
     let limit = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: limit.maximum,
+            ..limit
+        },
+    );
     // The agent restarts a process that has exited, but would not notice a task that has panicked.
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -62,13 +70,23 @@ pub fn run_daemon() -> io::Result<()> {
         std::process::abort();
     }));
     let (warning_sender, warnings) = mpsc::channel(MAX_WARNINGS);
-    let log = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false).without_time();
-    let log = log.with_level(false).with_target(false).with_writer(move || WarningWriter(warning_sender.clone()));
+    let log = tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::WARN)
+        .with_ansi(false)
+        .without_time();
+    let log = log
+        .with_level(false)
+        .with_target(false)
+        .with_writer(move || WarningWriter(warning_sender.clone()));
     let _ = log.try_init();
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let (resources, settings) = Resources::receive(&mut UnixStream::from_std(stdin)?).await?;
-        run(Arc::new(resources), settings, warnings).await
-    })
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(async {
+            let (resources, settings) =
+                Resources::receive(&mut UnixStream::from_std(stdin)?).await?;
+            run(Arc::new(resources), settings, warnings).await
+        })
 }
 
 /// Queues each line of the daemon's log for the agent.
@@ -76,7 +94,9 @@ struct WarningWriter(mpsc::Sender<String>);
 
 impl io::Write for WarningWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let _ = self.0.try_send(String::from_utf8_lossy(line).trim().to_owned());
+        let _ = self
+            .0
+            .try_send(String::from_utf8_lossy(line).trim().to_owned());
         Ok(line.len())
     }
 
@@ -127,15 +147,25 @@ async fn serve_agents(
     }
 }
 
-async fn run(resources: Arc<Resources>, settings: Settings, warnings: mpsc::Receiver<String>) -> io::Result<()> {
+async fn run(
+    resources: Arc<Resources>,
+    settings: Settings,
+    warnings: mpsc::Receiver<String>,
+) -> io::Result<()> {
     let notifications = host::Notifications::open().context("cannot watch the node's links")?;
     let mut daemon = Daemon::new(resources.clone(), &settings).await?;
     let mut probe_reports = daemon.prober.reports();
     resources.lock.set_nonblocking(true)?;
     let lock = UnixListener::from_std(resources.lock.try_clone()?)?;
-    let listener = process::listen(&settings.config.data_dir).context("cannot listen in the data directory")?;
+    let listener = process::listen(&settings.config.data_dir)
+        .context("cannot listen in the data directory")?;
     let (input_sender, mut inputs) = mpsc::unbounded_channel();
-    tokio::spawn(serve_agents(listener, (resources, settings.identity()), warnings, input_sender));
+    tokio::spawn(serve_agents(
+        listener,
+        (resources, settings.identity()),
+        warnings,
+        input_sender,
+    ));
 
     let socket_file = settings.config.data_dir.join(SOCKET_FILE);
     let inode = socket_file.metadata()?.ino();
@@ -183,7 +213,9 @@ async fn run(resources: Arc<Resources>, settings: Settings, warnings: mpsc::Rece
                 return router::uninstall().await;
             }
         }
-        timeout(SYNC_TIMEOUT, daemon.sync()).await.map_err(|_| io::Error::other("updating the router timed out"))??;
+        timeout(SYNC_TIMEOUT, daemon.sync())
+            .await
+            .map_err(|_| io::Error::other("updating the router timed out"))??;
         if daemon.failure.is_some() {
             repair_at.get_or_insert(Instant::now() + daemon.retry_delay);
         }
@@ -252,12 +284,16 @@ impl Daemon {
                 (self.agent, self.unapplied_version, self.routes) = (agent, None, None);
                 self.connects.clear();
                 self.report_routes();
-                self.agent.event(NetworkEvent::Failure(self.failure.clone()));
-                self.agent.event(NetworkEvent::Unreachable(self.prober.reports().borrow().unreachable.clone()));
+                self.agent
+                    .event(NetworkEvent::Failure(self.failure.clone()));
+                self.agent.event(NetworkEvent::Unreachable(
+                    self.prober.reports().borrow().unreachable.clone(),
+                ));
             }
             Input::Request(Request::Replace { version, table }) if !self.has_table => {
                 *self.table.write().unwrap_or_else(PoisonError::into_inner) = *table;
-                (self.has_table, self.peers_changed, self.unapplied_version) = (true, true, Some(version));
+                (self.has_table, self.peers_changed, self.unapplied_version) =
+                    (true, true, Some(version));
             }
             Input::Request(Request::Replace { version, table }) => {
                 let changes = read(&self.table).changes_to(&table);
@@ -265,7 +301,11 @@ impl Daemon {
             }
             Input::Request(Request::Update { version, changes }) => self.update(version, changes),
             Input::Request(Request::AwaitDrained { task, addresses }) => {
-                let _ = self.connections.send(Job::Drain { task, addresses, agent: self.agent.clone() });
+                let _ = self.connections.send(Job::Drain {
+                    task,
+                    addresses,
+                    agent: self.agent.clone(),
+                });
             }
             Input::Request(Request::Call { id, call }) => self.call(id, call).await,
             Input::Request(Request::Ping) => self.agent.send(Report::Pong),
@@ -280,13 +320,23 @@ impl Daemon {
                 Change::Backend { virtual_ip, .. } | Change::Split(virtual_ip, _) => {
                     self.router.record_backends(virtual_ip, &table);
                 }
-                Change::NameAddress { address, is_present: false, .. } => _ = withdrawn.insert(address),
+                Change::NameAddress {
+                    address,
+                    is_present: false,
+                    ..
+                } => _ = withdrawn.insert(address),
                 _ => {}
             }
             match table.apply(change) {
                 Change::Name(name, previous) => {
-                    let current: BTreeSet<_> = table.names.get(&name).into_iter().flatten().collect();
-                    withdrawn.extend(previous.iter().flatten().filter(|address| !current.contains(address)));
+                    let current: BTreeSet<_> =
+                        table.names.get(&name).into_iter().flatten().collect();
+                    withdrawn.extend(
+                        previous
+                            .iter()
+                            .flatten()
+                            .filter(|address| !current.contains(address)),
+                    );
                 }
                 inverse => {
                     self.peers_changed |= matches!(inverse, Change::Peer(..) | Change::Ingress(_));
@@ -294,9 +344,15 @@ impl Daemon {
                 }
             }
         }
-        withdrawn.retain(|ip| !table.address(*ip).is_some_and(|entry| matches!(entry.target, Target::Virtual(_))));
+        withdrawn.retain(|ip| {
+            !table
+                .address(*ip)
+                .is_some_and(|entry| matches!(entry.target, Target::Virtual(_)))
+        });
         drop(table);
-        let expiries = withdrawn.into_iter().filter_map(|address| self.dns.as_ref()?.answers_expire_at(address));
+        let expiries = withdrawn
+            .into_iter()
+            .filter_map(|address| self.dns.as_ref()?.answers_expire_at(address));
         self.answers_expire_at = expiries.fold(self.answers_expire_at, Instant::max);
         self.unapplied_version = Some(version);
     }
@@ -304,18 +360,35 @@ impl Daemon {
     async fn call(&mut self, id: u64, call: Call) {
         match call {
             Call::Connect(network) => {
-                self.connects.push(PendingConnect { id, network, deadline: Instant::now() + CONNECT_TIMEOUT });
+                self.connects.push(PendingConnect {
+                    id,
+                    network,
+                    deadline: Instant::now() + CONNECT_TIMEOUT,
+                });
             }
             Call::Probe => {
                 let (prober, agent) = (self.prober.clone(), self.agent.clone());
                 tokio::spawn(async move {
-                    agent.send(Report::Reply { id, reply: Reply::Probes(prober.probe_all().await) });
+                    agent.send(Report::Reply {
+                        id,
+                        reply: Reply::Probes(prober.probe_all().await),
+                    });
                 });
             }
             Call::Stats => {
-                let dns_queries = self.dns.as_ref().map(dns::Server::counters).unwrap_or_default();
-                let stats = RouterStats { dns_queries, ..self.router.stats().await };
-                self.agent.send(Report::Reply { id, reply: Reply::Stats(stats) });
+                let dns_queries = self
+                    .dns
+                    .as_ref()
+                    .map(dns::Server::counters)
+                    .unwrap_or_default();
+                let stats = RouterStats {
+                    dns_queries,
+                    ..self.router.stats().await
+                };
+                self.agent.send(Report::Reply {
+                    id,
+                    reply: Reply::Stats(stats),
+                });
             }
         }
     }
@@ -337,11 +410,21 @@ impl Daemon {
         if synced.is_ok()
             && let Some(version) = self.unapplied_version.take()
         {
-            let (backends, not_before) = (self.router.take_backend_changes(), self.answers_expire_at);
-            let _ = self.connections.send(Job::Confirm { version, backends, not_before, agent: self.agent.clone() });
+            let (backends, not_before) =
+                (self.router.take_backend_changes(), self.answers_expire_at);
+            let _ = self.connections.send(Job::Confirm {
+                version,
+                backends,
+                not_before,
+                agent: self.agent.clone(),
+            });
         }
         let failure = synced.and(connected).err().map(|error| error.to_string());
-        self.retry_delay = if self.failure.is_some() { CHECK_INTERVAL.min(self.retry_delay * 2) } else { RETRY_DELAY };
+        self.retry_delay = if self.failure.is_some() {
+            CHECK_INTERVAL.min(self.retry_delay * 2)
+        } else {
+            RETRY_DELAY
+        };
         if failure != self.failure {
             if let Some(error) = &failure {
                 tracing::warn!("{error}; retrying");
@@ -358,7 +441,10 @@ impl Daemon {
         for connect in std::mem::take(&mut self.connects) {
             let connected = self.router.connect(connect.network).await;
             if matches!(connected, Ok(true)) {
-                self.agent.send(Report::Reply { id: connect.id, reply: Reply::Connected });
+                self.agent.send(Report::Reply {
+                    id: connect.id,
+                    reply: Reply::Connected,
+                });
             } else if Instant::now() < connect.deadline {
                 self.connects.push(connect);
             }
@@ -370,14 +456,21 @@ impl Daemon {
     fn update_probe_targets(&self) {
         let table = read(&self.table);
         let peers = table.peers.iter().filter(|(_, peer)| !peer.is_down);
-        let peers = peers.filter_map(|(node, peer)| Some((*node, peer.router?))).collect();
-        self.probe_targets.send_replace(probe::Targets { source: table.ingress.map(|ingress| ingress.router), peers });
+        let peers = peers
+            .filter_map(|(node, peer)| Some((*node, peer.router?)))
+            .collect();
+        self.probe_targets.send_replace(probe::Targets {
+            source: table.ingress.map(|ingress| ingress.router),
+            peers,
+        });
     }
 
     fn report_routes(&mut self) {
         match host::routes() {
             Ok(routes) if self.routes.as_ref() == Some(&routes) => {}
-            Ok(routes) => self.agent.event(NetworkEvent::Routes(self.routes.insert(routes).clone())),
+            Ok(routes) => self
+                .agent
+                .event(NetworkEvent::Routes(self.routes.insert(routes).clone())),
             Err(error) => tracing::warn!(%error, "cannot read the node's routes"),
         }
     }

@@ -23,9 +23,15 @@ pub fn routes() -> io::Result<Vec<Ipv4Net>> {
 }
 
 fn parse_routes(text: &str) -> Vec<Ipv4Net> {
-    let address = |hex| u32::from_str_radix(hex, 16).ok().map(|bits| Ipv4Addr::from(bits.to_ne_bytes()));
+    let address = |hex| {
+        u32::from_str_radix(hex, 16)
+            .ok()
+            .map(|bits| Ipv4Addr::from(bits.to_ne_bytes()))
+    };
     let parse = |line| {
-        let [device, destination, _, _, _, _, _, mask, ..] = str::split_whitespace(line).collect::<Vec<_>>()[..] else {
+        let [device, destination, _, _, _, _, _, mask, ..] =
+            str::split_whitespace(line).collect::<Vec<_>>()[..]
+        else {
             return None;
         };
         let prefix = Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok()?;
@@ -48,7 +54,8 @@ impl Notifications {
     /// Subscribes in the calling thread's namespace.
     pub fn open() -> io::Result<Self> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let socket = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
+        let socket =
+            rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
         rustix::net::bind(&socket, &SocketAddrNetlink::new(0, NOTIFICATION_GROUPS))?;
         // Only `recv` is used, which is the same for every kind of datagram socket.
         UnixDatagram::from_std(socket.into()).map(Self)
@@ -69,7 +76,8 @@ mod tests {
     fn routes_exclude_default_routes_and_cluster_networks() {
         let line = |(device, prefix): (&str, &str)| {
             let prefix: Ipv4Net = prefix.parse().unwrap();
-            let [destination, mask] = [prefix.addr(), prefix.netmask()].map(|ip| u32::from_ne_bytes(ip.octets()));
+            let [destination, mask] =
+                [prefix.addr(), prefix.netmask()].map(|ip| u32::from_ne_bytes(ip.octets()));
             format!("{device}\t{destination:08X}\t00000000\t0001\t0\t0\t0\t{mask:08X}\t0\t0\t0\n")
         };
         let table = [
@@ -81,7 +89,8 @@ mod tests {
             ("pb-0123456789ab", "10.192.16.0/20"),
             ("peer-ingress", "10.192.0.0/20"),
         ];
-        let header = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT\n";
+        let header =
+            "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT\n";
         let routes = parse_routes(&format!("{header}{}", table.map(line).concat()));
         assert_eq!(format!("{routes:?}"), "[172.17.0.0/16, 192.168.1.0/24]");
     }

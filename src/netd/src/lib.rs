@@ -9,8 +9,15 @@
 //! - `connections` reports when a change is in effect and when a task is drained.
 //! - `dns` serves the containers' queries, and `probe` checks the tunnel to each peer.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
-#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "a `RouterHandle` cannot be created"))]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
+#![cfg_attr(
+    not(target_os = "linux"),
+    allow(dead_code, reason = "a `RouterHandle` cannot be created")
+)]
 
 mod client;
 #[cfg(target_os = "linux")]
@@ -33,7 +40,9 @@ mod supervisor;
 #[cfg(all(test, target_os = "linux"))]
 mod tests;
 
-pub use client::{ProbeResult, RouterConfig, RouterError, RouterHandle, RouterStats, Unavailable, uninstall};
+pub use client::{
+    ProbeResult, RouterConfig, RouterError, RouterHandle, RouterStats, Unavailable, uninstall,
+};
 #[cfg(target_os = "linux")]
 pub use daemon::run_daemon;
 #[cfg(target_os = "linux")]

@@ -11,7 +11,8 @@ use crate::protocol::{read_frame, write_frame};
 use crate::{Context, RouterConfig, Unavailable, dns, router};
 use peer_linux::namespace::Namespace;
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags,
 };
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
@@ -55,15 +56,33 @@ pub struct Settings {
 impl Settings {
     /// Returns the settings for a daemon of this executable.
     pub fn new(mut config: RouterConfig, private_key: [u8; 32]) -> io::Result<Self> {
-        config.data_dir = config.data_dir.canonicalize().context("cannot open the data directory")?;
-        let program = fs::metadata("/proc/self/exe").context("cannot find the running executable")?;
-        let build = (env!("CARGO_PKG_VERSION"), program.len(), program.mtime(), program.mtime_nsec());
-        Ok(Self { config, private_key, build: format!("{build:?}") })
+        config.data_dir = config
+            .data_dir
+            .canonicalize()
+            .context("cannot open the data directory")?;
+        let program =
+            fs::metadata("/proc/self/exe").context("cannot find the running executable")?;
+        let build = (
+            env!("CARGO_PKG_VERSION"),
+            program.len(),
+            program.mtime(),
+            program.mtime_nsec(),
+        );
+        Ok(Self {
+            config,
+            private_key,
+            build: format!("{build:?}"),
+        })
     }
 
     /// Describes the executable and the settings. An agent replaces a daemon with another identity.
     pub fn identity(&self) -> String {
-        format!("{} {:?} {:?}", self.build, self.config, peer_tunnel::PrivateKey(self.private_key).public_key())
+        format!(
+            "{} {:?} {:?}",
+            self.build,
+            self.config,
+            peer_tunnel::PrivateKey(self.private_key).public_key()
+        )
     }
 }
 
@@ -80,42 +99,77 @@ pub struct Resources {
 impl Resources {
     /// Takes the lock, and creates an empty router.
     pub async fn create() -> Result<Self, Unavailable> {
-        let lock = take_lock().await.context("cannot lock the router")?.ok_or(Unavailable::InUse)?;
+        let lock = take_lock()
+            .await
+            .context("cannot lock the router")?
+            .ok_or(Unavailable::InUse)?;
         let namespace = Namespace::create().context("cannot create a network namespace")?;
         router::configure(&namespace)?;
         let dns = dns::Sockets::bind(&namespace).context("cannot open the DNS server's sockets")?;
-        Ok(Self { namespace, dns, lock })
+        Ok(Self {
+            namespace,
+            dns,
+            lock,
+        })
     }
 
     /// Sends copies of the descriptors, followed by `message`.
     pub async fn send(&self, stream: &mut UnixStream, message: &impl Serialize) -> io::Result<()> {
-        let descriptors = [self.namespace.as_fd(), self.dns.udp.as_fd(), self.dns.tcp.as_fd(), self.lock.as_fd()];
+        let descriptors = [
+            self.namespace.as_fd(),
+            self.dns.udp.as_fd(),
+            self.dns.tcp.as_fd(),
+            self.lock.as_fd(),
+        ];
         let send = || {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
             let mut control = SendAncillaryBuffer::new(&mut space);
             control.push(SendAncillaryMessage::ScmRights(&descriptors));
-            Ok(rustix::net::sendmsg(&*stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?)
+            Ok(rustix::net::sendmsg(
+                &*stream,
+                &[IoSlice::new(&[0])],
+                &mut control,
+                SendFlags::NOSIGNAL,
+            )?)
         };
         stream.async_io(Interest::WRITABLE, send).await?;
         write_frame(stream, message).await
     }
 
     /// Receives what [`Resources::send`] sent.
-    pub async fn receive<T: serde::de::DeserializeOwned>(stream: &mut UnixStream) -> io::Result<(Self, T)> {
+    pub async fn receive<T: serde::de::DeserializeOwned>(
+        stream: &mut UnixStream,
+    ) -> io::Result<(Self, T)> {
         let receive = || {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
             let mut control = RecvAncillaryBuffer::new(&mut space);
-            rustix::net::recvmsg(&*stream, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+            rustix::net::recvmsg(
+                &*stream,
+                &mut [IoSliceMut::new(&mut [0])],
+                &mut control,
+                RecvFlags::CMSG_CLOEXEC,
+            )?;
             Ok(match control.drain().next() {
                 Some(RecvAncillaryMessage::ScmRights(descriptors)) => descriptors.collect(),
                 _ => Vec::new(),
             })
         };
         let descriptors = stream.async_io(Interest::READABLE, receive).await?;
-        let [namespace, udp, tcp, lock]: [OwnedFd; DESCRIPTORS] =
-            descriptors.try_into().map_err(|_| io::Error::other("the router's descriptors are missing"))?;
-        let dns = dns::Sockets { udp: udp.into(), tcp: tcp.into() };
-        Ok((Self { namespace: namespace.into(), dns, lock: lock.into() }, read_frame(stream).await?))
+        let [namespace, udp, tcp, lock]: [OwnedFd; DESCRIPTORS] = descriptors
+            .try_into()
+            .map_err(|_| io::Error::other("the router's descriptors are missing"))?;
+        let dns = dns::Sockets {
+            udp: udp.into(),
+            tcp: tcp.into(),
+        };
+        Ok((
+            Self {
+                namespace: namespace.into(),
+                dns,
+                lock: lock.into(),
+            },
+            read_frame(stream).await?,
+        ))
     }
 }
 
@@ -126,7 +180,9 @@ async fn take_lock() -> io::Result<Option<blocking::UnixListener>> {
     }
     // A connection makes the other daemon check its data directory. If that was deleted, the daemon
     // closes the connection only after it has removed its router.
-    if let Ok(mut stream) = UnixStream::connect(Path::new(&format!("\0{}", LOCK_NAME.escape_ascii()))).await {
+    if let Ok(mut stream) =
+        UnixStream::connect(Path::new(&format!("\0{}", LOCK_NAME.escape_ascii()))).await
+    {
         let _ = timeout(PROCESS_TIMEOUT, stream.read_u8()).await;
     }
     let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
@@ -164,7 +220,9 @@ pub fn listen(data_dir: &Path) -> io::Result<UnixListener> {
 
 /// Returns true if the other end of `stream` belongs to the same user as this process.
 pub fn is_trusted(stream: &UnixStream) -> bool {
-    stream.peer_cred().is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw())
+    stream
+        .peer_cred()
+        .is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw())
 }
 
 /// A running daemon.
@@ -190,8 +248,15 @@ impl Process {
     /// respond and was therefore killed.
     pub async fn connect(data_dir: &Path) -> Option<Greeting> {
         let (process, mut stream) = Self::open(data_dir).await?;
-        if let Ok(Ok((resources, identity))) = timeout(PROCESS_TIMEOUT, Resources::receive(&mut stream)).await {
-            return Some(Greeting { process, stream, resources, identity });
+        if let Ok(Ok((resources, identity))) =
+            timeout(PROCESS_TIMEOUT, Resources::receive(&mut stream)).await
+        {
+            return Some(Greeting {
+                process,
+                stream,
+                resources,
+                identity,
+            });
         }
         process.kill().await;
         None
@@ -199,13 +264,20 @@ impl Process {
 
     async fn open(data_dir: &Path) -> Option<(Self, UnixStream)> {
         let directory = File::open(data_dir).ok()?;
-        let stream = UnixStream::connect(socket_path(&directory)).await.ok().filter(is_trusted)?;
+        let stream = UnixStream::connect(socket_path(&directory))
+            .await
+            .ok()
+            .filter(is_trusted)?;
         let copy = UnixStream::from_std(stream.as_fd().try_clone_to_owned().ok()?.into()).ok()?;
         Some((Self { stream: copy }, stream))
     }
 
     /// Runs this process's executable with `args` as a daemon, and connects to it.
-    pub async fn spawn(args: &[&str], settings: &Settings, resources: &Resources) -> io::Result<Greeting> {
+    pub async fn spawn(
+        args: &[&str],
+        settings: &Settings,
+        resources: &Resources,
+    ) -> io::Result<Greeting> {
         let (mut stream, stdin) = UnixStream::pair()?;
         resources.send(&mut stream, settings).await?;
         // This path is valid even after an upgrade has replaced the file.
@@ -230,7 +302,9 @@ impl Process {
         let deadline = Instant::now() + PROCESS_TIMEOUT;
         while Instant::now() < deadline {
             if let Some(status) = child.try_wait()? {
-                return Err(io::Error::other(format!("it ended with {status}; the agent's log has the cause")));
+                return Err(io::Error::other(format!(
+                    "it ended with {status}; the agent's log has the cause"
+                )));
             }
             if let Some(greeting) = Self::connect(&settings.config.data_dir).await {
                 tokio::spawn(async move { child.wait().await });
@@ -239,7 +313,10 @@ impl Process {
             sleep(POLL_INTERVAL).await;
         }
         child.kill().await?;
-        Err(io::Error::other(format!("it did not respond within {} s", PROCESS_TIMEOUT.as_secs())))
+        Err(io::Error::other(format!(
+            "it did not respond within {} s",
+            PROCESS_TIMEOUT.as_secs()
+        )))
     }
 
     /// Kills the daemon and waits until it has exited. The router's kernel state remains.
@@ -248,10 +325,18 @@ impl Process {
         // If the connection is closed, the process may be gone and its id may have been reused.
         let mut state = [PollFd::new(&self.stream, PollFlags::RDHUP)];
         if poll(&mut state, Some(&Timespec::default())) == Ok(0)
-            && let Some(pid) = self.stream.peer_cred().ok().and_then(|peer| Pid::from_raw(peer.pid()?))
+            && let Some(pid) = self
+                .stream
+                .peer_cred()
+                .ok()
+                .and_then(|peer| Pid::from_raw(peer.pid()?))
         {
             let _ = rustix::process::kill_process(pid, Signal::KILL);
-            let _ = timeout(PROCESS_TIMEOUT, tokio::io::copy(&mut self.stream, &mut tokio::io::sink())).await;
+            let _ = timeout(
+                PROCESS_TIMEOUT,
+                tokio::io::copy(&mut self.stream, &mut tokio::io::sink()),
+            )
+            .await;
         }
     }
 }

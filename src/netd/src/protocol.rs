@@ -26,11 +26,17 @@ const MAX_QUEUED_MESSAGES: usize = 256;
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Replaces the whole table. It precedes the first `Update` on each connection.
-    Replace { version: u64, table: Box<NetworkTable> },
+    Replace {
+        version: u64,
+        table: Box<NetworkTable>,
+    },
     /// Changes the table.
     Update { version: u64, changes: Vec<Change> },
     /// Requests a [`NetworkEvent::Drained`].
-    AwaitDrained { task: TaskId, addresses: Vec<Ipv4Addr> },
+    AwaitDrained {
+        task: TaskId,
+        addresses: Vec<Ipv4Addr>,
+    },
     /// Requests a [`Report::Reply`] with the same id.
     Call { id: u64, call: Call },
     /// Requests a [`Report::Pong`].
@@ -113,28 +119,40 @@ impl<S: Serialize + Send + Sync + 'static, R: DeserializeOwned + Send + 'static>
                 && received.send(message).await.is_ok()
             {}
         });
-        Self { outgoing, incoming, _tasks: tasks }
+        Self {
+            outgoing,
+            incoming,
+            _tasks: tasks,
+        }
     }
 }
 
 /// Writes one frame.
-pub async fn write_frame(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+pub async fn write_frame(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &impl Serialize,
+) -> io::Result<()> {
     let mut frame = vec![0; 4];
-    let length = bincode::serde::encode_into_std_write(message, &mut frame, bincode::config::standard());
+    let length =
+        bincode::serde::encode_into_std_write(message, &mut frame, bincode::config::standard());
     let length = u32::try_from(length.map_err(io::Error::other)?).map_err(io::Error::other)?;
     frame[..4].copy_from_slice(&length.to_be_bytes());
     stream.write_all(&frame).await
 }
 
 /// Reads one frame. It is not cancel safe.
-pub async fn read_frame<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+pub async fn read_frame<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
     let length = stream.read_u32().await?;
     if length > MAX_FRAME_BYTES {
-        return Err(io::Error::other(format!("a message of {length} bytes is too large")));
+        return Err(io::Error::other(format!(
+            "a message of {length} bytes is too large"
+        )));
     }
     let mut frame = vec![0; length as usize];
     stream.read_exact(&mut frame).await?;
-    let (message, _) =
-        bincode::serde::decode_from_slice(&frame, bincode::config::standard()).map_err(io::Error::other)?;
+    let (message, _) = bincode::serde::decode_from_slice(&frame, bincode::config::standard())
+        .map_err(io::Error::other)?;
     Ok(message)
 }

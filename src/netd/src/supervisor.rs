@@ -35,8 +35,15 @@ pub async fn start(
 ) -> Result<RouterHandle, Unavailable> {
     let data_dir = config.data_dir.clone();
     let had_router = data_dir.join(SOCKET_FILE).exists();
-    let (settings, Greeting { process, stream, resources, .. }) = match adopt_or_spawn(config, private_key, args).await
-    {
+    let (
+        settings,
+        Greeting {
+            process,
+            stream,
+            resources,
+            ..
+        },
+    ) = match adopt_or_spawn(config, private_key, args).await {
         Ok(started) => started,
         Err(reason @ (Unavailable::InUse | Unavailable::Setup(_))) if had_router => {
             return Err(Unavailable::RestartFailed(Box::new(reason)));
@@ -48,10 +55,29 @@ pub async fn start(
     };
     let (commands, queue) = mpsc::unbounded_channel();
     let public_key = peer_tunnel::PrivateKey(settings.private_key).public_key();
-    let (routes, stop) = (host::routes().unwrap_or_default().into(), stop.child_token());
-    let supervisor = Supervisor { settings, args, resources, events, state: Replica::default(), queue };
-    tokio::spawn(stop.clone().run_until_cancelled_owned(supervisor.run(process, stream)));
-    Ok(RouterHandle { commands, public_key, routes, data_dir: data_dir.into(), stop })
+    let (routes, stop) = (
+        host::routes().unwrap_or_default().into(),
+        stop.child_token(),
+    );
+    let supervisor = Supervisor {
+        settings,
+        args,
+        resources,
+        events,
+        state: Replica::default(),
+        queue,
+    };
+    tokio::spawn(
+        stop.clone()
+            .run_until_cancelled_owned(supervisor.run(process, stream)),
+    );
+    Ok(RouterHandle {
+        commands,
+        public_key,
+        routes,
+        data_dir: data_dir.into(),
+        stop,
+    })
 }
 
 async fn adopt_or_spawn(
@@ -65,15 +91,23 @@ async fn adopt_or_spawn(
     }
     let settings = Settings::new(config, private_key)?;
     let resources = match running {
-        Some(greeting) if greeting.identity == settings.identity() => return Ok((settings, greeting)),
-        Some(Greeting { process, resources, .. }) => {
-            tracing::info!("replacing the network daemon, because its version or its settings differ");
+        Some(greeting) if greeting.identity == settings.identity() => {
+            return Ok((settings, greeting));
+        }
+        Some(Greeting {
+            process, resources, ..
+        }) => {
+            tracing::info!(
+                "replacing the network daemon, because its version or its settings differ"
+            );
             process.kill().await;
             resources
         }
         None => Resources::create().await?,
     };
-    let greeting = Process::spawn(args, &settings, &resources).await.context("cannot start the network daemon")?;
+    let greeting = Process::spawn(args, &settings, &resources)
+        .await
+        .context("cannot start the network daemon")?;
     Ok((settings, greeting))
 }
 
@@ -104,7 +138,10 @@ impl Replica {
                     table.apply(change.clone());
                 }
                 if is_first {
-                    Request::Replace { version, table: Box::new(table.clone()) }
+                    Request::Replace {
+                        version,
+                        table: Box::new(table.clone()),
+                    }
                 } else {
                     Request::Update { version, changes }
                 }
@@ -117,16 +154,29 @@ impl Replica {
                 self.calls.retain(|_, (_, reply)| !reply.is_closed());
                 self.last_call += 1;
                 self.calls.insert(self.last_call, (call, reply));
-                Request::Call { id: self.last_call, call }
+                Request::Call {
+                    id: self.last_call,
+                    call,
+                }
             }
         })
     }
 
     /// Returns the requests that bring a new daemon up to date.
     fn replay(&self) -> impl Iterator<Item = Request> {
-        let table = self.table.clone().map(|(version, table)| Request::Replace { version, table: Box::new(table) });
-        let drains = self.drains.clone().into_iter().map(|(task, addresses)| Request::AwaitDrained { task, addresses });
-        let calls = self.calls.iter().map(|(id, (call, _))| Request::Call { id: *id, call: *call });
+        let table = self.table.clone().map(|(version, table)| Request::Replace {
+            version,
+            table: Box::new(table),
+        });
+        let drains = self
+            .drains
+            .clone()
+            .into_iter()
+            .map(|(task, addresses)| Request::AwaitDrained { task, addresses });
+        let calls = self.calls.iter().map(|(id, (call, _))| Request::Call {
+            id: *id,
+            call: *call,
+        });
         table.into_iter().chain(drains).chain(calls)
     }
 }
@@ -147,7 +197,11 @@ impl Supervisor {
         while let Some(problem) = self.serve(Connection::new(stream)).await {
             tracing::warn!("the network daemon {problem}; starting a new one");
             process.kill().await;
-            Greeting { process, stream, .. } = loop {
+            Greeting {
+                process,
+                stream,
+                ..
+            } = loop {
                 sleep_until(next_start).await;
                 next_start = Instant::now() + RESTART_INTERVAL;
                 match Process::spawn(self.args, &self.settings, &self.resources).await {

@@ -46,8 +46,15 @@ pub enum Answer<'a> {
 ///
 /// `name` may be in any case and may end with a dot. It resolves on the first of the container's
 /// networks that has it. `NAME.NETWORK` selects one of those networks.
-pub fn answer<'a>(table: &'a NetworkTable, source: Ipv4Addr, name: &str, query_type: QueryType) -> Answer<'a> {
-    let Some(client) = client_at(table, source) else { return Answer::Refuse };
+pub fn answer<'a>(
+    table: &'a NetworkTable,
+    source: Ipv4Addr,
+    name: &str,
+    query_type: QueryType,
+) -> Answer<'a> {
+    let Some(client) = client_at(table, source) else {
+        return Answer::Refuse;
+    };
     let text = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
     let found = match reverse_address(&text) {
         Some(address) => reverse_lookup(table, &client.networks, address, query_type),
@@ -56,35 +63,61 @@ pub fn answer<'a>(table: &'a NetworkTable, source: Ipv4Addr, name: &str, query_t
             _ => Answer::Empty,
         }),
     };
-    found.unwrap_or(if client.forwards { Answer::Forward } else { Answer::Refuse })
+    found.unwrap_or(if client.forwards {
+        Answer::Forward
+    } else {
+        Answer::Refuse
+    })
 }
 
 /// Returns the container at `source`. A standalone container that has just started is not in the
 /// table yet, so it is limited to the network that it sends from.
 fn client_at(table: &NetworkTable, source: Ipv4Addr) -> Option<Cow<'_, DnsClient>> {
     if is_injected(Bug::DnsIgnoresNetworks) {
-        return Some(Cow::Owned(DnsClient { networks: table.networks.keys().copied().collect(), forwards: true }));
+        return Some(Cow::Owned(DnsClient {
+            networks: table.networks.keys().copied().collect(),
+            forwards: true,
+        }));
     }
     match table.address(source).map(|address| &address.target) {
         Some(Target::Container(client)) => Some(Cow::Borrowed(client)),
         Some(_) => None,
         None => {
-            let subnet = table.networks.values().find(|subnet| subnet.prefix.contains(&source))?;
-            Some(Cow::Owned(DnsClient { networks: vec![subnet.network], forwards: !subnet.internal }))
+            let subnet = table
+                .networks
+                .values()
+                .find(|subnet| subnet.prefix.contains(&source))?;
+            Some(Cow::Owned(DnsClient {
+                networks: vec![subnet.network],
+                forwards: !subnet.internal,
+            }))
         }
     }
 }
 
-fn lookup<'a>(table: &'a NetworkTable, networks: &[ObjectId], text: &str) -> Option<&'a [Ipv4Addr]> {
+fn lookup<'a>(
+    table: &'a NetworkTable,
+    networks: &[ObjectId],
+    text: &str,
+) -> Option<&'a [Ipv4Addr]> {
     let on_network = |network: &ObjectId| {
         let qualified = || {
             let suffix = table.networks.get(network)?.name.to_ascii_lowercase();
-            table.names.get(&Name::new(*network, text.strip_suffix(&suffix)?.strip_suffix('.')?))
+            table.names.get(&Name::new(
+                *network,
+                text.strip_suffix(&suffix)?.strip_suffix('.')?,
+            ))
         };
-        table.names.get(&Name::new(*network, text)).or_else(qualified)
+        table
+            .names
+            .get(&Name::new(*network, text))
+            .or_else(qualified)
     };
     // During an update that changes a service's networks, only some of them have ready tasks.
-    let found = networks.iter().filter_map(on_network).min_by_key(|addresses| addresses.is_empty());
+    let found = networks
+        .iter()
+        .filter_map(on_network)
+        .min_by_key(|addresses| addresses.is_empty());
     found.map(Vec::as_slice)
 }
 
@@ -95,12 +128,20 @@ fn reverse_lookup<'a>(
     address: Ipv4Addr,
     query_type: QueryType,
 ) -> Option<Answer<'a>> {
-    networks.iter().filter_map(|id| table.networks.get(id)).find(|subnet| subnet.prefix.contains(&address))?;
-    Some(match table.address(address).and_then(|address| address.name.as_deref()) {
-        Some(name) if query_type == QueryType::Ptr => Answer::Name(name),
-        Some(_) => Answer::Empty,
-        None => Answer::NotFound,
-    })
+    networks
+        .iter()
+        .filter_map(|id| table.networks.get(id))
+        .find(|subnet| subnet.prefix.contains(&address))?;
+    Some(
+        match table
+            .address(address)
+            .and_then(|address| address.name.as_deref())
+        {
+            Some(name) if query_type == QueryType::Ptr => Answer::Name(name),
+            Some(_) => Answer::Empty,
+            None => Answer::NotFound,
+        },
+    )
 }
 
 /// Parses a name such as `4.3.2.10.in-addr.arpa`.

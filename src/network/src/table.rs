@@ -54,7 +54,11 @@ pub struct Ingress {
 impl Ingress {
     /// Returns the link that uses a node's two-address `block` of `subnet`.
     pub fn new(subnet: Ipv4Net, block: Ipv4Net) -> Self {
-        Self { subnet, host: block.network(), router: block.broadcast() }
+        Self {
+            subnet,
+            host: block.network(),
+            router: block.broadcast(),
+        }
     }
 }
 
@@ -130,7 +134,10 @@ pub struct Name {
 impl Name {
     /// Creates a name from text in any case, with or without a final dot.
     pub fn new(network: ObjectId, text: &str) -> Self {
-        Self { network, text: text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase() }
+        Self {
+            network,
+            text: text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase(),
+        }
     }
 }
 
@@ -174,7 +181,11 @@ pub enum Change {
 impl NetworkTable {
     /// Applies `change` and returns its inverse, which holds the entry's previous value.
     pub fn apply(&mut self, change: Change) -> Change {
-        fn set<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, key: &K, value: Option<V>) -> Option<V> {
+        fn set<K: Ord + Clone, V>(
+            map: &mut BTreeMap<K, V>,
+            key: &K,
+            value: Option<V>,
+        ) -> Option<V> {
             match value {
                 Some(value) => map.insert(key.clone(), value),
                 None => map.remove(key),
@@ -191,28 +202,58 @@ impl NetworkTable {
             position.is_ok()
         }
         match change {
-            Change::Transport(transport) => Change::Transport(std::mem::replace(&mut self.transport, transport)),
-            Change::Ingress(ingress) => Change::Ingress(std::mem::replace(&mut self.ingress, ingress)),
+            Change::Transport(transport) => {
+                Change::Transport(std::mem::replace(&mut self.transport, transport))
+            }
+            Change::Ingress(ingress) => {
+                Change::Ingress(std::mem::replace(&mut self.ingress, ingress))
+            }
             Change::Peer(node, peer) => Change::Peer(node, set(&mut self.peers, &node, peer)),
-            Change::Network(id, subnet) => Change::Network(id, set(&mut self.networks, &id, subnet)),
-            Change::Address(prefix, address) => Change::Address(prefix, set(&mut self.addresses, &prefix, address)),
-            Change::Split(virtual_ip, split) => Change::Split(virtual_ip, set(&mut self.splits, &virtual_ip, split)),
+            Change::Network(id, subnet) => {
+                Change::Network(id, set(&mut self.networks, &id, subnet))
+            }
+            Change::Address(prefix, address) => {
+                Change::Address(prefix, set(&mut self.addresses, &prefix, address))
+            }
+            Change::Split(virtual_ip, split) => {
+                Change::Split(virtual_ip, set(&mut self.splits, &virtual_ip, split))
+            }
             Change::Name(name, addresses) => {
                 let previous = set(&mut self.names, &name, addresses);
                 Change::Name(name, previous)
             }
-            Change::Backend { virtual_ip, backend, mut is_present } => {
-                if let Some(Address { target: Target::Virtual(backends), .. }) =
-                    self.addresses.get_mut(&Ipv4Net::from(virtual_ip))
+            Change::Backend {
+                virtual_ip,
+                backend,
+                mut is_present,
+            } => {
+                if let Some(Address {
+                    target: Target::Virtual(backends),
+                    ..
+                }) = self.addresses.get_mut(&Ipv4Net::from(virtual_ip))
                 {
                     is_present = set_member(backends, backend, is_present);
                 }
-                Change::Backend { virtual_ip, backend, is_present }
+                Change::Backend {
+                    virtual_ip,
+                    backend,
+                    is_present,
+                }
             }
-            Change::NameAddress { name, address, is_present } => {
-                let is_present =
-                    self.names.get_mut(&name).map_or(is_present, |all| set_member(all, address, is_present));
-                Change::NameAddress { name, address, is_present }
+            Change::NameAddress {
+                name,
+                address,
+                is_present,
+            } => {
+                let is_present = self
+                    .names
+                    .get_mut(&name)
+                    .map_or(is_present, |all| set_member(all, address, is_present));
+                Change::NameAddress {
+                    name,
+                    address,
+                    is_present,
+                }
             }
         }
     }
@@ -220,11 +261,17 @@ impl NetworkTable {
     /// Returns the changes that turn this table into `target`. It visits both tables.
     pub fn changes_to(&self, target: &Self) -> Vec<Change> {
         let mut changes = Vec::new();
-        changes.extend((self.transport != target.transport).then_some(Change::Transport(target.transport)));
+        changes.extend(
+            (self.transport != target.transport).then_some(Change::Transport(target.transport)),
+        );
         changes.extend((self.ingress != target.ingress).then_some(Change::Ingress(target.ingress)));
         changes.extend(differences(&self.peers, &target.peers).map(|(k, v)| Change::Peer(k, v)));
-        changes.extend(differences(&self.networks, &target.networks).map(|(k, v)| Change::Network(k, v)));
-        changes.extend(differences(&self.addresses, &target.addresses).map(|(k, v)| Change::Address(k, v)));
+        changes.extend(
+            differences(&self.networks, &target.networks).map(|(k, v)| Change::Network(k, v)),
+        );
+        changes.extend(
+            differences(&self.addresses, &target.addresses).map(|(k, v)| Change::Address(k, v)),
+        );
         changes.extend(differences(&self.splits, &target.splits).map(|(k, v)| Change::Split(k, v)));
         changes.extend(differences(&self.names, &target.names).map(|(k, v)| Change::Name(k, v)));
         changes
@@ -237,10 +284,12 @@ impl NetworkTable {
 
     /// Iterates over the virtual IPs, each with its backends.
     pub fn virtual_ips(&self) -> impl Iterator<Item = (Ipv4Addr, &[Ipv4Addr])> {
-        self.addresses.iter().filter_map(|(prefix, address)| match &address.target {
-            Target::Virtual(backends) => Some((prefix.addr(), backends.as_slice())),
-            _ => None,
-        })
+        self.addresses
+            .iter()
+            .filter_map(|(prefix, address)| match &address.target {
+                Target::Virtual(backends) => Some((prefix.addr(), backends.as_slice())),
+                _ => None,
+            })
     }
 }
 
@@ -249,8 +298,13 @@ pub(crate) fn differences<'a, K: Ord + Clone, V: PartialEq + Clone>(
     old: &'a BTreeMap<K, V>,
     new: &'a BTreeMap<K, V>,
 ) -> impl Iterator<Item = (K, Option<V>)> + 'a {
-    let removed = old.keys().filter(|key| !new.contains_key(key)).map(|key| (key.clone(), None));
-    let changed = new.iter().filter(|(key, value)| old.get(key) != Some(value));
+    let removed = old
+        .keys()
+        .filter(|key| !new.contains_key(key))
+        .map(|key| (key.clone(), None));
+    let changed = new
+        .iter()
+        .filter(|(key, value)| old.get(key) != Some(value));
     removed.chain(changed.map(|(key, value)| (key.clone(), Some(value.clone()))))
 }
 

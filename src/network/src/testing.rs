@@ -18,7 +18,10 @@ pub fn task(number: u128) -> Task {
         service: ServiceId::from_u128(1),
         slot: Slot::Replica(number as u32),
         node: None,
-        revision: RevisionId { hlc: Hlc(0), author: node_id(1) },
+        revision: RevisionId {
+            hlc: Hlc(0),
+            author: node_id(1),
+        },
         desired: DesiredState::Running,
         created,
         updated: created,

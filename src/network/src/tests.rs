@@ -72,7 +72,10 @@ fn ready(host: u8) -> Replica {
 
 fn builder() -> TableBuilder {
     let mut builder = TableBuilder::new(node_id(1), id(99));
-    builder.set_networks(None, &BTreeMap::from([subnet(FRONT, "Front"), subnet(BACK, "back")]));
+    builder.set_networks(
+        None,
+        &BTreeMap::from([subnet(FRONT, "Front"), subnet(BACK, "back")]),
+    );
     set_service(&mut builder, 0, FRONT, &["client"], false, &[ready(CLIENT)]);
     builder
 }
@@ -86,18 +89,40 @@ fn set_service(
     replicas: &[Replica],
 ) {
     for host in 0..VIRTUAL_IP {
-        set_task(builder, service, network, names[0], host, replicas.iter().find(|replica| replica.host == host));
+        set_task(
+            builder,
+            service,
+            network,
+            names[0],
+            host,
+            replicas.iter().find(|replica| replica.host == host),
+        );
     }
     let virtual_ips = Addresses::from([(id(network), ip(network, VIRTUAL_IP))]);
     let names = BTreeMap::from([(id(network), names.to_vec())]);
-    let input = ServiceInput { names, virtual_ips: has_vip.then_some(&virtual_ips) };
+    let input = ServiceInput {
+        names,
+        virtual_ips: has_vip.then_some(&virtual_ips),
+    };
     builder.update_service(ServiceId::from_u128(service), &input);
     builder.merge_claims();
 }
 
-fn set_task(builder: &mut TableBuilder, service: u128, network: u8, name: &str, host: u8, replica: Option<&Replica>) {
-    let (service, task_id) = (ServiceId::from_u128(service), TaskId::from_u128(host.into()));
-    let Some(replica) = replica else { return builder.update_task(service, task_id, None) };
+fn set_task(
+    builder: &mut TableBuilder,
+    service: u128,
+    network: u8,
+    name: &str,
+    host: u8,
+    replica: Option<&Replica>,
+) {
+    let (service, task_id) = (
+        ServiceId::from_u128(service),
+        TaskId::from_u128(host.into()),
+    );
+    let Some(replica) = replica else {
+        return builder.update_task(service, task_id, None);
+    };
     let task = Task {
         desired: replica.desired,
         created: WallTime(replica.created),
@@ -113,7 +138,10 @@ fn set_task(builder: &mut TableBuilder, service: u128, network: u8, name: &str, 
         awaits_ports: replica.awaits_ports,
         canary_percent: replica.canary_percent,
         liveness: replica.liveness,
-        dns: DnsClient { networks: vec![id(network)], forwards: true },
+        dns: DnsClient {
+            networks: vec![id(network)],
+            forwards: true,
+        },
     };
     builder.update_task(service, task_id, Some(&input));
 }
@@ -125,31 +153,60 @@ fn query<'a>(builder: &'a TableBuilder, name: &str, query_type: QueryType) -> An
 /// Returns the last bytes of the addresses that `name` resolves to.
 fn resolve(builder: &TableBuilder, name: &str) -> Vec<u8> {
     match query(builder, name, QueryType::A) {
-        Answer::Addresses(addresses) => addresses.iter().map(|address| address.octets()[3]).collect(),
+        Answer::Addresses(addresses) => addresses
+            .iter()
+            .map(|address| address.octets()[3])
+            .collect(),
         Answer::Empty => Vec::new(),
         other => panic!("{name}: {other:?}"),
     }
 }
 
 fn backends(builder: &TableBuilder) -> Vec<u8> {
-    builder.table().virtual_ips().flat_map(|(_, backends)| backends).map(|address| address.octets()[3]).collect()
+    builder
+        .table()
+        .virtual_ips()
+        .flat_map(|(_, backends)| backends)
+        .map(|address| address.octets()[3])
+        .collect()
 }
 
 #[test]
 fn every_form_of_name_resolves() {
     let mut builder = builder();
-    set_service(&mut builder, 1, FRONT, &["shop_web", "web"], true, &[ready(10), ready(11)]);
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["shop_web", "web"],
+        true,
+        &[ready(10), ready(11)],
+    );
     for name in ["shop_web", "WEB.", "web.front"] {
         assert_eq!(resolve(&builder, name), [VIRTUAL_IP], "{name}");
     }
-    for name in ["tasks.shop_web", "tasks.web", "tasks.web.front", "shop_web-host"] {
+    for name in [
+        "tasks.shop_web",
+        "tasks.web",
+        "tasks.web.front",
+        "shop_web-host",
+    ] {
         assert_eq!(resolve(&builder, name), [10, 11], "{name}");
     }
     assert_eq!(resolve(&builder, "shop_web.11.x"), [11]);
-    assert_eq!(query(&builder, "11.0.1.10.in-addr.arpa.", QueryType::Ptr), Answer::Name("shop_web.11.x.Front"));
-    assert_eq!(query(&builder, "12.0.1.10.in-addr.arpa.", QueryType::Ptr), Answer::NotFound);
+    assert_eq!(
+        query(&builder, "11.0.1.10.in-addr.arpa.", QueryType::Ptr),
+        Answer::Name("shop_web.11.x.Front")
+    );
+    assert_eq!(
+        query(&builder, "12.0.1.10.in-addr.arpa.", QueryType::Ptr),
+        Answer::NotFound
+    );
     assert_eq!(query(&builder, "web", QueryType::Other), Answer::Empty);
-    assert_eq!(query(&builder, "example.com", QueryType::A), Answer::Forward);
+    assert_eq!(
+        query(&builder, "example.com", QueryType::A),
+        Answer::Forward
+    );
 }
 
 #[test]
@@ -157,9 +214,16 @@ fn names_of_another_network_do_not_resolve() {
     let mut builder = builder();
     set_service(&mut builder, 1, BACK, &["db"], true, &[ready(10)]);
     for name in ["db", "db.back", "tasks.db", "db.10.x"] {
-        assert_eq!(query(&builder, name, QueryType::A), Answer::Forward, "{name}");
+        assert_eq!(
+            query(&builder, name, QueryType::A),
+            Answer::Forward,
+            "{name}"
+        );
     }
-    assert_eq!(query(&builder, "10.0.2.10.in-addr.arpa", QueryType::Ptr), Answer::Forward);
+    assert_eq!(
+        query(&builder, "10.0.2.10.in-addr.arpa", QueryType::Ptr),
+        Answer::Forward
+    );
     let from_remote_task = answer(builder.table(), ip(BACK, 10), "db", QueryType::A);
     assert_eq!(from_remote_task, Answer::Refuse);
 }
@@ -167,30 +231,85 @@ fn names_of_another_network_do_not_resolve() {
 #[test]
 fn only_ready_tasks_receive_traffic_but_all_are_routed() {
     let mut builder = builder();
-    let starting = Replica { is_routable: false, ..ready(11) };
-    let stopping = Replica { desired: DesiredState::Shutdown, is_routable: false, ..ready(12) };
-    set_service(&mut builder, 1, FRONT, &["web"], true, &[ready(10), starting, stopping]);
-    assert_eq!((backends(&builder), resolve(&builder, "tasks.web")), (vec![10], vec![10]));
-    assert_eq!((resolve(&builder, "web-host"), resolve(&builder, "web.11.x")), (vec![10], vec![11]));
+    let starting = Replica {
+        is_routable: false,
+        ..ready(11)
+    };
+    let stopping = Replica {
+        desired: DesiredState::Shutdown,
+        is_routable: false,
+        ..ready(12)
+    };
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["web"],
+        true,
+        &[ready(10), starting, stopping],
+    );
+    assert_eq!(
+        (backends(&builder), resolve(&builder, "tasks.web")),
+        (vec![10], vec![10])
+    );
+    assert_eq!(
+        (resolve(&builder, "web-host"), resolve(&builder, "web.11.x")),
+        (vec![10], vec![11])
+    );
     for host in 10..=12 {
-        assert_eq!(builder.table().address(ip(FRONT, host)).unwrap().target, Target::Node(node_id(2)));
+        assert_eq!(
+            builder.table().address(ip(FRONT, host)).unwrap().target,
+            Target::Node(node_id(2))
+        );
     }
 }
 
 #[test]
 fn dns_lists_first_replicas_before_their_ports_open_but_not_later_ones() {
     let mut builder = builder();
-    let waiting = |host, created| Replica { is_routable: false, awaits_ports: true, created, ..ready(host) };
-    set_service(&mut builder, 1, FRONT, &["web"], true, &[waiting(10, 1), waiting(11, 1)]);
-    assert_eq!((backends(&builder), resolve(&builder, "tasks.web")), (vec![], vec![10, 11]));
-    set_service(&mut builder, 1, FRONT, &["web"], true, &[ready(10), waiting(11, 1), waiting(12, 2)]);
-    assert_eq!((backends(&builder), resolve(&builder, "tasks.web")), (vec![10], vec![10, 11]));
+    let waiting = |host, created| Replica {
+        is_routable: false,
+        awaits_ports: true,
+        created,
+        ..ready(host)
+    };
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["web"],
+        true,
+        &[waiting(10, 1), waiting(11, 1)],
+    );
+    assert_eq!(
+        (backends(&builder), resolve(&builder, "tasks.web")),
+        (vec![], vec![10, 11])
+    );
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["web"],
+        true,
+        &[ready(10), waiting(11, 1), waiting(12, 2)],
+    );
+    assert_eq!(
+        (backends(&builder), resolve(&builder, "tasks.web")),
+        (vec![10], vec![10, 11])
+    );
 }
 
 #[test]
 fn service_without_virtual_ip_resolves_to_its_ready_tasks() {
     let mut builder = builder();
-    set_service(&mut builder, 1, FRONT, &["web"], false, &[ready(10), ready(11)]);
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["web"],
+        false,
+        &[ready(10), ready(11)],
+    );
     assert_eq!(resolve(&builder, "web"), [10, 11]);
     set_service(&mut builder, 1, FRONT, &["web"], false, &[]);
     assert_eq!(query(&builder, "web", QueryType::A), Answer::Empty);
@@ -199,7 +318,10 @@ fn service_without_virtual_ip_resolves_to_its_ready_tasks() {
 #[test]
 fn doubtful_nodes_are_avoided_but_never_empty_a_service() {
     let mut builder = builder();
-    let on = |liveness, host| Replica { liveness, ..ready(host) };
+    let on = |liveness, host| Replica {
+        liveness,
+        ..ready(host)
+    };
     set_service(
         &mut builder,
         1,
@@ -208,72 +330,184 @@ fn doubtful_nodes_are_avoided_but_never_empty_a_service() {
         true,
         &[ready(10), on(Liveness::Suspect, 11), on(Liveness::Away, 12)],
     );
-    assert_eq!((backends(&builder), resolve(&builder, "tasks.web")), (vec![10], vec![10, 12]));
-    set_service(&mut builder, 1, FRONT, &["web"], true, &[on(Liveness::Suspect, 11)]);
-    assert_eq!((backends(&builder), resolve(&builder, "tasks.web")), (vec![11], vec![11]));
+    assert_eq!(
+        (backends(&builder), resolve(&builder, "tasks.web")),
+        (vec![10], vec![10, 12])
+    );
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["web"],
+        true,
+        &[on(Liveness::Suspect, 11)],
+    );
+    assert_eq!(
+        (backends(&builder), resolve(&builder, "tasks.web")),
+        (vec![11], vec![11])
+    );
 }
 
 #[test]
 fn canary_share_determines_backends_split_and_names() {
     let mut builder = builder();
-    let canary = |percent| Replica { canary_percent: Some(percent), ..ready(12) };
-    let suspect = |replica| Replica { liveness: Liveness::Suspect, ..replica };
-    let split = Split { percent: 10, canary: vec![ip(FRONT, 12)] };
+    let canary = |percent| Replica {
+        canary_percent: Some(percent),
+        ..ready(12)
+    };
+    let suspect = |replica| Replica {
+        liveness: Liveness::Suspect,
+        ..replica
+    };
+    let split = Split {
+        percent: 10,
+        canary: vec![ip(FRONT, 12)],
+    };
     // Each case has the replicas, the backends, the split and the addresses of `tasks.web`.
     let cases = [
         (vec![ready(10), canary(0)], vec![10], None, vec![10]),
         (vec![canary(0)], vec![], None, vec![]),
-        (vec![ready(10), ready(11), canary(10)], vec![10, 11, 12], Some(&split), vec![10, 11, 12]),
+        (
+            vec![ready(10), ready(11), canary(10)],
+            vec![10, 11, 12],
+            Some(&split),
+            vec![10, 11, 12],
+        ),
         (vec![canary(10)], vec![12], None, vec![12]),
-        (vec![ready(10), suspect(canary(10))], vec![10], None, vec![10]),
-        (vec![suspect(ready(10)), canary(10)], vec![10, 12], Some(&split), vec![12]),
+        (
+            vec![ready(10), suspect(canary(10))],
+            vec![10],
+            None,
+            vec![10],
+        ),
+        (
+            vec![suspect(ready(10)), canary(10)],
+            vec![10, 12],
+            Some(&split),
+            vec![12],
+        ),
         (vec![ready(10), canary(100)], vec![12], None, vec![10, 12]),
-        (vec![ready(10), suspect(canary(100))], vec![10], None, vec![10]),
-        (vec![ready(10), canary(10)], vec![10, 12], Some(&split), vec![10, 12]),
+        (
+            vec![ready(10), suspect(canary(100))],
+            vec![10],
+            None,
+            vec![10],
+        ),
+        (
+            vec![ready(10), canary(10)],
+            vec![10, 12],
+            Some(&split),
+            vec![10, 12],
+        ),
     ];
     for (replicas, expected_backends, expected_split, listed) in cases {
         set_service(&mut builder, 1, FRONT, &["web"], true, &replicas);
         let split = builder.table().splits.get(&ip(FRONT, VIRTUAL_IP));
         let actual = (backends(&builder), split, resolve(&builder, "tasks.web"));
-        assert_eq!(actual, (expected_backends, expected_split, listed), "{replicas:?}");
+        assert_eq!(
+            actual,
+            (expected_backends, expected_split, listed),
+            "{replicas:?}"
+        );
     }
     builder.update_service(ServiceId::from_u128(1), &ServiceInput::default());
     builder.merge_claims();
-    assert_eq!(builder.table().splits, BTreeMap::new(), "a split ends with its virtual IP");
+    assert_eq!(
+        builder.table().splits,
+        BTreeMap::new(),
+        "a split ends with its virtual IP"
+    );
 
-    set_service(&mut builder, 1, FRONT, &["web"], true, &[ready(10), canary(0)]);
-    assert_eq!((resolve(&builder, "web-host"), resolve(&builder, "web.12.x")), (vec![10], vec![12]));
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["web"],
+        true,
+        &[ready(10), canary(0)],
+    );
+    assert_eq!(
+        (resolve(&builder, "web-host"), resolve(&builder, "web.12.x")),
+        (vec![10], vec![12])
+    );
 }
 
 #[test]
 fn shared_alias_lists_both_services_and_changes_reproduce_the_table() {
     let mut builder = builder();
-    set_service(&mut builder, 1, FRONT, &["blue", "web"], false, &[ready(10)]);
-    set_service(&mut builder, 2, FRONT, &["green", "web"], false, &[ready(11)]);
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["blue", "web"],
+        false,
+        &[ready(10)],
+    );
+    set_service(
+        &mut builder,
+        2,
+        FRONT,
+        &["green", "web"],
+        false,
+        &[ready(11)],
+    );
     assert_eq!(resolve(&builder, "web"), [10, 11]);
     builder.update_service(ServiceId::from_u128(1), &ServiceInput::default());
     builder.merge_claims();
     assert_eq!(resolve(&builder, "web"), [11]);
 
     let mut replica = NetworkTable::default();
-    builder.take_changes().into_iter().for_each(|change| drop(replica.apply(change)));
+    builder
+        .take_changes()
+        .into_iter()
+        .for_each(|change| drop(replica.apply(change)));
     assert_eq!(replica.changes_to(builder.table()), []);
-    set_service(&mut builder, 2, FRONT, &["green", "web"], false, &[ready(11)]);
+    set_service(
+        &mut builder,
+        2,
+        FRONT,
+        &["green", "web"],
+        false,
+        &[ready(11)],
+    );
     assert_eq!(builder.take_changes(), []);
 }
 
 #[test]
 fn stopping_one_task_changes_no_whole_list() {
     let mut builder = builder();
-    set_service(&mut builder, 1, FRONT, &["web"], true, &(10..90).map(ready).collect::<Vec<_>>());
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["web"],
+        true,
+        &(10..90).map(ready).collect::<Vec<_>>(),
+    );
     builder.take_changes();
-    let stopping = Replica { desired: DesiredState::Shutdown, is_routable: false, ..ready(20) };
+    let stopping = Replica {
+        desired: DesiredState::Shutdown,
+        is_routable: false,
+        ..ready(20)
+    };
     set_task(&mut builder, 1, FRONT, "web", 20, Some(&stopping));
     let (name, address) = (|text| Name::new(id(FRONT), text), ip(FRONT, 20));
     let expected = [
-        Change::Backend { virtual_ip: ip(FRONT, VIRTUAL_IP), backend: address, is_present: false },
-        Change::NameAddress { name: name("tasks.web"), address, is_present: false },
-        Change::NameAddress { name: name("web-host"), address, is_present: false },
+        Change::Backend {
+            virtual_ip: ip(FRONT, VIRTUAL_IP),
+            backend: address,
+            is_present: false,
+        },
+        Change::NameAddress {
+            name: name("tasks.web"),
+            address,
+            is_present: false,
+        },
+        Change::NameAddress {
+            name: name("web-host"),
+            address,
+            is_present: false,
+        },
         Change::Name(name("web.20.x"), None),
     ];
     assert_eq!(builder.take_changes(), expected);
@@ -293,14 +527,23 @@ fn any_replica() -> impl Strategy<Value = Replica> {
 /// Computes the backends of the virtual IP and the addresses of `tasks.NAME` from scratch.
 fn expected_lists(replicas: &[Replica]) -> (Vec<u8>, Vec<u8>) {
     let ready = || replicas.iter().filter(|replica| replica.is_routable);
-    let (best, oldest) = (ready().map(|r| r.liveness).min(), ready().map(|r| r.created).min());
+    let (best, oldest) = (
+        ready().map(|r| r.liveness).min(),
+        ready().map(|r| r.created).min(),
+    );
     let are_all_suspect = ready().all(|r| r.liveness == Liveness::Suspect);
     let is_listed = |r: &&Replica| match r.is_routable {
         true => r.liveness != Liveness::Suspect || are_all_suspect,
         false => r.awaits_ports && oldest.is_none_or(|oldest| r.created <= oldest),
     };
-    let backends = ready().filter(|r| Some(r.liveness) == best).map(|r| r.host).collect();
-    (backends, replicas.iter().filter(is_listed).map(|r| r.host).collect())
+    let backends = ready()
+        .filter(|r| Some(r.liveness) == best)
+        .map(|r| r.host)
+        .collect();
+    (
+        backends,
+        replicas.iter().filter(is_listed).map(|r| r.host).collect(),
+    )
 }
 
 proptest! {

@@ -62,14 +62,22 @@ fn fencing_timeout(disconnect_timeout: Duration, spec: &ServiceSpec) -> Duration
 impl PermitTable {
     /// Creates an empty table for a leader whose term starts at `term_start`.
     pub fn new(term_start: MonoTime) -> Self {
-        Self { term_start, ..Self::default() }
+        Self {
+            term_start,
+            ..Self::default()
+        }
     }
 
     /// Returns the time until which the task may still be running, even if it was shut down or its
     /// node is unreachable.
     ///
     /// Returns `None` if the task is certainly not running or is not an at-most-once task.
-    pub fn may_run_until(&self, task: &Task, spec: &ServiceSpec, now: MonoTime) -> Option<MonoTime> {
+    pub fn may_run_until(
+        &self,
+        task: &Task,
+        spec: &ServiceSpec,
+        now: MonoTime,
+    ) -> Option<MonoTime> {
         let disconnect_timeout = spec.task.container.stop_after_disconnect?;
         let node = task.node?;
         // The task never had a permit. A permit is granted only after a majority of the voters has
@@ -82,7 +90,12 @@ impl PermitTable {
             Some(report) => report.received_at,
             None => self.term_start,
         };
-        let last_contact = self.agent_missing_at.get(&node).copied().unwrap_or_default().max(last_contact);
+        let last_contact = self
+            .agent_missing_at
+            .get(&node)
+            .copied()
+            .unwrap_or_default()
+            .max(last_contact);
         Some(last_contact + fencing_timeout(disconnect_timeout, spec)).filter(|until| *until > now)
     }
 
@@ -106,15 +119,31 @@ impl PermitTable {
         if previous.is_some_and(|report| report.sequence >= sequence) {
             return None;
         }
-        let active_tasks: BTreeSet<TaskId> =
-            requests.iter().filter(|request| request.may_be_running).map(|request| request.task).collect();
-        let previously_active = previous.map(|report| report.active_tasks.clone()).unwrap_or_default();
-        let changed = previously_active.symmetric_difference(&active_tasks).copied().collect();
+        let active_tasks: BTreeSet<TaskId> = requests
+            .iter()
+            .filter(|request| request.may_be_running)
+            .map(|request| request.task)
+            .collect();
+        let previously_active = previous
+            .map(|report| report.active_tasks.clone())
+            .unwrap_or_default();
+        let changed = previously_active
+            .symmetric_difference(&active_tasks)
+            .copied()
+            .collect();
         for released in previously_active.difference(&active_tasks) {
             self.granted.remove(released);
         }
-        self.reports
-            .insert(from, NodeReport { sequence, received_at: now, active_tasks, pending: requests, responded: false });
+        self.reports.insert(
+            from,
+            NodeReport {
+                sequence,
+                received_at: now,
+                active_tasks,
+                pending: requests,
+                responded: false,
+            },
+        );
         Some(changed)
     }
 
@@ -126,8 +155,13 @@ impl PermitTable {
 
     /// Returns each node that awaits a response, with its sequence number and its pending requests.
     pub fn pending_requests(&self) -> Vec<(NodeId, u64, Vec<PermitRequest>)> {
-        let pending = self.reports.iter().filter(|(_, report)| !report.responded || !report.pending.is_empty());
-        pending.map(|(node, report)| (*node, report.sequence, report.pending.clone())).collect()
+        let pending = self
+            .reports
+            .iter()
+            .filter(|(_, report)| !report.responded || !report.pending.is_empty());
+        pending
+            .map(|(node, report)| (*node, report.sequence, report.pending.clone()))
+            .collect()
     }
 
     /// Returns whether the request renews a permit that this leader granted.
@@ -157,7 +191,9 @@ impl PermitTable {
     /// Marks the node's latest message as responded to. Returns `true` if this is the first
     /// response.
     pub fn mark_responded(&mut self, node: NodeId) -> bool {
-        self.reports.get_mut(&node).is_some_and(|report| !std::mem::replace(&mut report.responded, true))
+        self.reports
+            .get_mut(&node)
+            .is_some_and(|report| !std::mem::replace(&mut report.responded, true))
     }
 
     /// Denies a pending request. It is not evaluated again until the node repeats it.
@@ -195,7 +231,10 @@ mod tests {
             service: ServiceId::from_u128(1),
             slot: Slot::Replica(1),
             node: Some(NodeId::from_u128(node)),
-            revision: RevisionId { hlc: Hlc(1), author: NodeId::from_u128(1) },
+            revision: RevisionId {
+                hlc: Hlc(1),
+                author: NodeId::from_u128(1),
+            },
             desired,
             created: WallTime(0),
             updated: WallTime(0),
@@ -208,7 +247,11 @@ mod tests {
     }
 
     fn permit_request(id: u128, is_running: bool) -> PermitRequest {
-        PermitRequest { task: TaskId::from_u128(id), may_be_running: is_running, permit_valid: is_running }
+        PermitRequest {
+            task: TaskId::from_u128(id),
+            may_be_running: is_running,
+            permit_valid: is_running,
+        }
     }
 
     #[test]
@@ -216,7 +259,8 @@ mod tests {
         let (spec, node) = (spec(), NodeId::from_u128(7));
         let mut permits = PermitTable::new(at(0));
         let first_task = task(1, 7, DesiredState::Running);
-        let until = |permits: &PermitTable, secs| permits.may_run_until(&first_task, &spec, at(secs));
+        let until =
+            |permits: &PermitTable, secs| permits.may_run_until(&first_task, &spec, at(secs));
         assert_eq!(
             until(&permits, 46),
             Some(MonoTime(at(46).0 + 875_000)),
@@ -225,17 +269,27 @@ mod tests {
         assert_eq!(until(&permits, 47), None);
         permits.record_requests(node, 5, vec![permit_request(1, true)], at(40));
         assert!(until(&permits, 86).is_some() && until(&permits, 87).is_none());
-        assert_eq!(permits.record_requests(node, 4, Vec::new(), at(41)), None, "an older message is ignored");
+        assert_eq!(
+            permits.record_requests(node, 4, Vec::new(), at(41)),
+            None,
+            "an older message is ignored"
+        );
         assert!(until(&permits, 50).is_some());
         // The agent has died, so nothing can stop the container.
         permits.record_agent_missing(node, at(45));
         assert!(until(&permits, 91).is_some() && until(&permits, 92).is_none());
-        let changed = permits.record_requests(node, 6, vec![permit_request(1, false)], at(50)).unwrap();
+        let changed = permits
+            .record_requests(node, 6, vec![permit_request(1, false)], at(50))
+            .unwrap();
         assert!(changed.contains(&first_task.id) && until(&permits, 50).is_none());
         // After a new permit, the task may be running again.
         permits.grant(node, first_task.id, []);
         assert!(until(&permits, 50).is_some() && permits.pending_requests().len() == 1);
-        assert!(permits.mark_responded(node) && !permits.mark_responded(node) && permits.pending_requests().is_empty());
+        assert!(
+            permits.mark_responded(node)
+                && !permits.mark_responded(node)
+                && permits.pending_requests().is_empty()
+        );
         assert_eq!(
             permits.may_run_until(&task(1, 7, DesiredState::Ready), &spec, at(50)),
             None,
@@ -246,13 +300,31 @@ mod tests {
     #[test]
     fn only_latest_permit_of_slot_is_renewed() {
         let mut permits = PermitTable::new(at(0));
-        permits.record_requests(NodeId::from_u128(7), 1, vec![permit_request(1, false)], at(1));
+        permits.record_requests(
+            NodeId::from_u128(7),
+            1,
+            vec![permit_request(1, false)],
+            at(1),
+        );
         permits.grant(NodeId::from_u128(7), TaskId::from_u128(1), []);
-        assert!(permits.is_renewal(&permit_request(1, true)) && !permits.is_renewal(&permit_request(1, false)));
-        permits.record_requests(NodeId::from_u128(8), 1, vec![permit_request(2, false)], at(90));
-        permits.grant(NodeId::from_u128(8), TaskId::from_u128(2), [TaskId::from_u128(1)]);
         assert!(
-            permits.is_renewal(&permit_request(2, true)) && !permits.is_renewal(&permit_request(1, true)),
+            permits.is_renewal(&permit_request(1, true))
+                && !permits.is_renewal(&permit_request(1, false))
+        );
+        permits.record_requests(
+            NodeId::from_u128(8),
+            1,
+            vec![permit_request(2, false)],
+            at(90),
+        );
+        permits.grant(
+            NodeId::from_u128(8),
+            TaskId::from_u128(2),
+            [TaskId::from_u128(1)],
+        );
+        assert!(
+            permits.is_renewal(&permit_request(2, true))
+                && !permits.is_renewal(&permit_request(1, true)),
             "a delayed request does not renew a replaced permit"
         );
     }

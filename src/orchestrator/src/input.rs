@@ -104,18 +104,27 @@ pub struct Assessment {
 
 impl<'a> ReconcileInput<'a> {
     /// Iterates over a service's tasks, each with its latest status.
-    pub(super) fn tasks_of(&self, service: ServiceId) -> impl Iterator<Item = (&'a Task, Option<&'a TaskStatus>)> {
+    pub(super) fn tasks_of(
+        &self,
+        service: ServiceId,
+    ) -> impl Iterator<Item = (&'a Task, Option<&'a TaskStatus>)> {
         let records = self.records;
-        records.tasks(TaskFilter::Service(service)).map(move |task| (task, records.status(task)))
+        records
+            .tasks(TaskFilter::Service(service))
+            .map(move |task| (task, records.status(task)))
     }
 
     /// Returns the rollout of the service's current revision. Any other rollout is obsolete.
     pub(super) fn current_rollout(&self, service: &Service) -> Option<&'a Rollout> {
-        self.records.rollout(service.id).filter(|rollout| rollout.to == service.current)
+        self.records
+            .rollout(service.id)
+            .filter(|rollout| rollout.to == service.current)
     }
 
     /// Returns the remaining moves of a service's rebalancing, if there are any.
     pub(super) fn moves(&self, service: ServiceId) -> Option<&'a Moves> {
-        self.records.moves(service).filter(|moves| !moves.is_empty())
+        self.records
+            .moves(service)
+            .filter(|moves| !moves.is_empty())
     }
 }

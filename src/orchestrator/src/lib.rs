@@ -54,7 +54,9 @@ mod volumes;
 mod worklist;
 
 pub use fencing::PermitTable;
-pub use input::{AddressShortage, Assessment, Assessor, ReconcileInput, Records, Specs, TaskFilter};
+pub use input::{
+    AddressShortage, Assessment, Assessor, ReconcileInput, Records, Specs, TaskFilter,
+};
 pub use orchestrator::Orchestrator;
 pub use provisional::provisional_tasks;
 pub use rebalance::{RebalanceError, plan_rebalance};
@@ -160,10 +162,24 @@ struct NeedsAllSlots;
 
 impl<'a> ServiceReconciler<'a> {
     /// Loads the slots in `scope`, and those that wait for other slots.
-    fn new(service: &'a Service, scope: Scope, index: &'a mut SlotIndex, context: &'a mut PlanContext<'_>) -> Self {
-        let PlanContext { input, reservations, worklist, volumes, now } = context;
+    fn new(
+        service: &'a Service,
+        scope: Scope,
+        index: &'a mut SlotIndex,
+        context: &'a mut PlanContext<'_>,
+    ) -> Self {
+        let PlanContext {
+            input,
+            reservations,
+            worklist,
+            volumes,
+            now,
+        } = context;
         let moves = input.moves(service.id).cloned().unwrap_or_default();
-        let moving: Vec<Slot> = moves.keys().filter_map(|id| Some(input.records.task(*id)?.slot)).collect();
+        let moving: Vec<Slot> = moves
+            .keys()
+            .filter_map(|id| Some(input.records.task(*id)?.slot))
+            .collect();
         let mut tasks = TaskOverlay::new(input.records, service.id);
         let is_complete = scope == Scope::All;
         if let Scope::Slots(mut slots) = scope {
@@ -178,7 +194,9 @@ impl<'a> ServiceReconciler<'a> {
             tasks.load_all();
             worklist.cancel_timers(service.id, &Scope::All);
         }
-        moving.into_iter().for_each(|slot| index.set(Mark::Blocked, slot, true));
+        moving
+            .into_iter()
+            .for_each(|slot| index.set(Mark::Blocked, slot, true));
         Self {
             input,
             service,
@@ -216,7 +234,9 @@ impl<'a> ServiceReconciler<'a> {
         self.pause_if_rollback_target_missing(soft_state);
         // The target spec has not been replicated to this node yet. Wait for it.
         let spec = self.specs.get(&self.target_revision());
-        let Some(spec) = spec.filter(|_| !self.is_stable_spec_missing()) else { return Ok(()) };
+        let Some(spec) = spec.filter(|_| !self.is_stable_spec_missing()) else {
+            return Ok(());
+        };
         if spec.mode.is_job() {
             self.reconcile_job(spec, soft_state, new_id);
         } else {
@@ -260,8 +280,16 @@ impl<'a> ServiceReconciler<'a> {
             (_, Some(new)) => plan.changes.push(Change::PutRollout(new)),
             (Some(_), None) => plan.changes.push(Change::RemoveRollout(self.service.id)),
         }
-        if self.input.moves(self.service.id).is_some_and(|stored| *stored != self.moves) {
-            let rebalance = Rebalance { service: self.service.id, moves: self.moves, is_automatic: true };
+        if self
+            .input
+            .moves(self.service.id)
+            .is_some_and(|stored| *stored != self.moves)
+        {
+            let rebalance = Rebalance {
+                service: self.service.id,
+                moves: self.moves,
+                is_automatic: true,
+            };
             plan.changes.push(Change::PutRebalance(rebalance));
         }
         plan.changes.extend(self.tasks.into_changes());
@@ -273,19 +301,27 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Returns the revision that all slots should run in the end.
     fn target_revision(&self) -> RevisionId {
-        self.rollout.as_ref().map_or(self.service.current, |r| r.target(self.service.rolled_back))
+        self.rollout
+            .as_ref()
+            .map_or(self.service.current, |r| r.target(self.service.rolled_back))
     }
 
     /// Returns the revision that a slot should run now. It differs from the target revision only in
     /// the stable slots of a canary release.
     fn slot_revision(&self, slot: Slot) -> RevisionId {
-        self.stable_revision().filter(|_| !self.is_canary_slot(slot)).unwrap_or_else(|| self.target_revision())
+        self.stable_revision()
+            .filter(|_| !self.is_canary_slot(slot))
+            .unwrap_or_else(|| self.target_revision())
     }
 
     /// Returns the spec of [`Self::slot_revision`]. `target` is the spec of the target revision.
     fn slot_spec<'s>(&'s self, slot: Slot, target: &'s ServiceSpec) -> &'s ServiceSpec {
-        let stable = self.stable_revision().filter(|_| !self.is_canary_slot(slot));
-        stable.and_then(|stable| self.specs.get(&stable)).map_or(target, Arc::as_ref)
+        let stable = self
+            .stable_revision()
+            .filter(|_| !self.is_canary_slot(slot));
+        stable
+            .and_then(|stable| self.specs.get(&stable))
+            .map_or(target, Arc::as_ref)
     }
 
     /// Returns the revision for a slot's newly created tasks.
@@ -293,18 +329,29 @@ impl<'a> ServiceReconciler<'a> {
     /// While a rollout is paused, this is the revision from before the rollout. A bad release
     /// therefore does not spread when nodes fail, as it does in Swarm.
     fn revision_for_new_tasks(&self, slot: Slot) -> RevisionId {
-        let pinned = self.rollout.as_ref().filter(|r| r.state.is_paused()).and_then(|r| r.from);
+        let pinned = self
+            .rollout
+            .as_ref()
+            .filter(|r| r.state.is_paused())
+            .and_then(|r| r.from);
         let pinned = pinned.filter(|_| !is_injected(Bug::PausedUpdateUsesNewRevision));
         let pinned = pinned.or_else(|| {
-            let is_injected = is_injected(Bug::StableSlotGetsCanary) && self.active_canary().is_some();
+            let is_injected =
+                is_injected(Bug::StableSlotGetsCanary) && self.active_canary().is_some();
             is_injected.then(|| self.target_revision())
         });
-        pinned.filter(|r| self.specs.contains_key(r)).unwrap_or_else(|| self.slot_revision(slot))
+        pinned
+            .filter(|r| self.specs.contains_key(r))
+            .unwrap_or_else(|| self.slot_revision(slot))
     }
 
     fn update_config(&self, spec: &ServiceSpec) -> UpdateConfig {
         let rolling_back = self.rollout.as_ref().is_some_and(|r| r.state.is_rollback());
-        if rolling_back { spec.rollback } else { spec.update }
+        if rolling_back {
+            spec.rollback
+        } else {
+            spec.update
+        }
     }
 
     /// Reconciles `slot` again at this time. Without a slot, reconciles the whole service.
@@ -317,7 +364,9 @@ impl<'a> ServiceReconciler<'a> {
     // ---- Task queries
 
     fn phase(&self, id: TaskId) -> TaskPhase {
-        self.tasks.status(id).map_or(TaskPhase::Pending, |s| s.phase)
+        self.tasks
+            .status(id)
+            .map_or(TaskPhase::Pending, |s| s.phase)
     }
 
     fn is_terminal(&self, id: TaskId) -> bool {
@@ -330,7 +379,9 @@ impl<'a> ServiceReconciler<'a> {
     }
 
     fn is_down(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|n| n.spec.removed || n.liveness == Liveness::Down)
+        self.nodes
+            .get(&node)
+            .is_some_and(|n| n.spec.removed || n.liveness == Liveness::Down)
     }
 
     /// Returns whether the node is down or its engine is lost, so that it cannot start or stop
@@ -342,7 +393,9 @@ impl<'a> ServiceReconciler<'a> {
     /// Returns the time until which an at-most-once task may still be running, even if it was shut
     /// down or its node is lost.
     fn may_run_until(&self, task: &Task, soft_state: &SoftState) -> Option<MonoTime> {
-        soft_state.permits.may_run_until(task, self.specs.get(&task.revision)?, self.now.mono)
+        soft_state
+            .permits
+            .may_run_until(task, self.specs.get(&task.revision)?, self.now.mono)
     }
 
     /// Returns whether a task of `revision` may start in `slot`. For an at-most-once service, every
@@ -354,12 +407,15 @@ impl<'a> ServiceReconciler<'a> {
         revision: RevisionId,
         soft_state: &SoftState,
     ) -> bool {
-        let is_at_most_once = |spec: &Arc<ServiceSpec>| spec.task.container.stop_after_disconnect.is_some();
+        let is_at_most_once =
+            |spec: &Arc<ServiceSpec>| spec.task.container.stop_after_disconnect.is_some();
         if !self.specs.get(&revision).is_some_and(is_at_most_once) {
             return true;
         }
         let others = self.tasks.in_slot(slot).filter(|t| Some(t.id) != except);
-        let until = others.filter_map(|t| self.may_run_until(t, soft_state)).max();
+        let until = others
+            .filter_map(|t| self.may_run_until(t, soft_state))
+            .max();
         if let Some(until) = until {
             self.wake_at(slot, until);
         }
@@ -370,7 +426,12 @@ impl<'a> ServiceReconciler<'a> {
     fn advance_desired_state(&mut self, id: TaskId, desired: DesiredState, reason: &str) {
         if let Some(task) = self.tasks.get(id).filter(|t| t.desired < desired) {
             self.desired_state_changed = true;
-            self.tasks.put(Task { desired, updated: self.now.wall, message: reason.to_owned(), ..task.clone() });
+            self.tasks.put(Task {
+                desired,
+                updated: self.now.wall,
+                message: reason.to_owned(),
+                ..task.clone()
+            });
         }
     }
 }

@@ -35,15 +35,24 @@ enum PlacementError {
 
 impl ServiceReconciler<'_> {
     pub(super) fn place(&mut self, task: &mut Task) {
-        let Some(spec) = self.specs.get(&task.revision) else { return };
+        let Some(spec) = self.specs.get(&task.revision) else {
+            return;
+        };
         match self.find_node(task, spec) {
             Ok(node) => {
                 task.node = Some(node);
                 task.message.clear();
                 let old = task.replaces.and_then(|id| self.tasks.get(id));
-                let is_on_same_node = |old: &Task| old.node == Some(node) && self.holds_reservation(old);
-                let is_deferred = task.desired == DesiredState::Ready && old.is_some_and(is_on_same_node);
-                let reservation = Reservation { node, service: task.service, spec: spec.clone(), is_deferred };
+                let is_on_same_node =
+                    |old: &Task| old.node == Some(node) && self.holds_reservation(old);
+                let is_deferred =
+                    task.desired == DesiredState::Ready && old.is_some_and(is_on_same_node);
+                let reservation = Reservation {
+                    node,
+                    service: task.service,
+                    spec: spec.clone(),
+                    is_deferred,
+                };
                 self.reservations.set(task.id, Some(reservation));
             }
             Err(error) => task.message = error.to_string(),
@@ -61,28 +70,52 @@ impl ServiceReconciler<'_> {
             .filter(|t| t.desired.is_live() && self.holds_reservation(t));
         // The old task's spec may be unavailable, if it belonged to a removed service with the same
         // name.
-        let released_spec =
-            old.filter(|_| task.desired == DesiredState::Ready).and_then(|t| self.specs.get(&t.revision));
-        let replaces =
-            old.and_then(|t| t.node).map(|node| ReplacedTask { node, released_spec: released_spec.map(Arc::as_ref) });
-        let request = PlacementRequest { service: task.service, spec, recent_failures: &recent_failures, replaces };
-        let check = |node: NodeId| self.scheduler().check_new_task(node, &request).map(|()| node);
+        let released_spec = old
+            .filter(|_| task.desired == DesiredState::Ready)
+            .and_then(|t| self.specs.get(&t.revision));
+        let replaces = old.and_then(|t| t.node).map(|node| ReplacedTask {
+            node,
+            released_spec: released_spec.map(Arc::as_ref),
+        });
+        let request = PlacementRequest {
+            service: task.service,
+            spec,
+            recent_failures: &recent_failures,
+            replaces,
+        };
+        let check = |node: NodeId| {
+            self.scheduler()
+                .check_new_task(node, &request)
+                .map(|()| node)
+        };
         if let Slot::Node(node) = task.slot {
             return check(node).map_err(PlacementError::FixedNode);
         }
         if let Some(binding) = self.binding_of(task).map_err(PlacementError::Unavailable)? {
-            if self.resumes_after_hold(task, binding.node) && self.scheduler().fits_new_task(binding.node, &request) {
+            if self.resumes_after_hold(task, binding.node)
+                && self.scheduler().fits_new_task(binding.node, &request)
+            {
                 return Ok(binding.node);
             }
-            let unavailable = |problem| PlacementError::Unavailable(self.describe_unsuitable(binding, &problem));
+            let unavailable =
+                |problem| PlacementError::Unavailable(self.describe_unsuitable(binding, &problem));
             return check(binding.node).map_err(unavailable);
         }
         if let Some(target) = task.replaces.and_then(|old| self.moves.get(&old)) {
             return check(*target).map_err(PlacementError::FixedNode);
         }
-        if let Some(node) = self.preferred_node(task).filter(|node| !recent_failures.contains_key(node)) {
-            let is_suspect = self.nodes.get(&node).is_some_and(|node| node.is_available() && !node.is_ready());
-            let lacks_only_disk = self.nodes.get(&node).is_some_and(|node| node.is_ready() && node.has_disk_pressure)
+        if let Some(node) = self
+            .preferred_node(task)
+            .filter(|node| !recent_failures.contains_key(node))
+        {
+            let is_suspect = self
+                .nodes
+                .get(&node)
+                .is_some_and(|node| node.is_available() && !node.is_ready());
+            let lacks_only_disk = self
+                .nodes
+                .get(&node)
+                .is_some_and(|node| node.is_ready() && node.has_disk_pressure)
                 && self.scheduler().fits_new_task(node, &request);
             match check(node) {
                 Ok(node) => return Ok(node),
@@ -90,13 +123,17 @@ impl ServiceReconciler<'_> {
                 Err(problem) if is_suspect => return Err(PlacementError::FixedNode(problem)),
                 Err(_) if lacks_only_disk => {
                     let hostname = self.hostname(node);
-                    let reason = format!("insufficient disk space on {hostname}, which has this slot's data");
+                    let reason = format!(
+                        "insufficient disk space on {hostname}, which has this slot's data"
+                    );
                     return Err(PlacementError::Unavailable(reason));
                 }
                 Err(_) => {}
             }
         }
-        self.scheduler().select_node(&request).map_err(PlacementError::AnyNode)
+        self.scheduler()
+            .select_node(&request)
+            .map_err(PlacementError::AnyNode)
     }
 
     /// Returns whether some node has capacity for the successor while the old task keeps running.
@@ -114,9 +151,14 @@ impl ServiceReconciler<'_> {
         if successor.node.is_some() || successor.desired != DesiredState::Running {
             return false;
         }
-        let Some(old) = successor.replaces.and_then(|id| self.tasks.get(id)) else { return false };
-        let Some(spec) = self.specs.get(&successor.revision) else { return false };
-        let is_failing = !self.is_serving(old) && self.tasks.status(old.id).is_some_and(|s| s.ever_failed());
+        let Some(old) = successor.replaces.and_then(|id| self.tasks.get(id)) else {
+            return false;
+        };
+        let Some(spec) = self.specs.get(&successor.revision) else {
+            return false;
+        };
+        let is_failing =
+            !self.is_serving(old) && self.tasks.status(old.id).is_some_and(|s| s.ever_failed());
         is_failing
             && self.differs_from_spec(old, spec)
             && !self.fits_with_desired_state(DesiredState::Running, successor)
@@ -125,12 +167,19 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether `old` must be replaced in order to run `spec`.
     pub(super) fn differs_from_spec(&self, old: &Task, spec: &ServiceSpec) -> bool {
-        self.specs.get(&old.revision).is_some_and(|old_spec| spec.needs_replacement(old_spec))
+        self.specs
+            .get(&old.revision)
+            .is_some_and(|old_spec| spec.needs_replacement(old_spec))
     }
 
     fn fits_with_desired_state(&self, desired: DesiredState, successor: &Task) -> bool {
-        let task = Task { desired, ..successor.clone() };
-        self.specs.get(&task.revision).is_some_and(|spec| self.find_node(&task, spec).is_ok())
+        let task = Task {
+            desired,
+            ..successor.clone()
+        };
+        self.specs
+            .get(&task.revision)
+            .is_some_and(|spec| self.find_node(&task, spec).is_ok())
     }
 
     fn holds_reservation(&self, task: &Task) -> bool {
@@ -140,10 +189,24 @@ impl ServiceReconciler<'_> {
     /// Records the tasks that have at least one failed attempt, excluding failures caused by an outage.
     pub(super) fn index_failures(&mut self) {
         for task in self.tasks.all() {
-            let Some(status) = self.tasks.status(task.id).filter(|status| status.crash_count() > 0) else { continue };
+            let Some(status) = self
+                .tasks
+                .status(task.id)
+                .filter(|status| status.crash_count() > 0)
+            else {
+                continue;
+            };
             let recovered_at = (status.phase < TaskPhase::Failed).then_some(status.since);
-            let failure = Failure { revision: task.revision, node: status.node, recovered_at };
-            self.index.failures.entry(task.slot).or_default().push(failure);
+            let failure = Failure {
+                revision: task.revision,
+                node: status.node,
+                recovered_at,
+            };
+            self.index
+                .failures
+                .entry(task.slot)
+                .or_default()
+                .push(failure);
         }
     }
 
@@ -151,9 +214,15 @@ impl ServiceReconciler<'_> {
     pub(super) fn index_capacity_waits(&mut self) {
         for task in self.tasks.live() {
             let may_move = self.tasks.status(task.id).is_some_and(|status| {
-                let is_replaced = || self.tasks.live_in_slot(task.slot).any(|other| other.replaces == Some(task.id));
+                let is_replaced = || {
+                    self.tasks
+                        .live_in_slot(task.slot)
+                        .any(|other| other.replaces == Some(task.id))
+                };
                 let is_failing = status.phase >= TaskPhase::Failed && !status.will_not_restart;
-                is_failing && (status.phase == TaskPhase::Rejected || status.crash_count() >= MOVE_AFTER_FAILURES)
+                is_failing
+                    && (status.phase == TaskPhase::Rejected
+                        || status.crash_count() >= MOVE_AFTER_FAILURES)
                     || status.ever_failed() && is_replaced()
             });
             if task.node.is_none() || may_move {
@@ -167,14 +236,27 @@ impl ServiceReconciler<'_> {
     pub(super) fn failures_by_node(&self, revision: RevisionId) -> Rc<BTreeMap<NodeId, u32>> {
         let count = || {
             let mut failures = BTreeMap::new();
-            for failure in self.index.failures.values().flatten().filter(|failure| failure.revision == revision) {
-                if failure.recovered_at.is_none_or(|at| self.now.wall.since(at) < FAILURE_PENALTY_DURATION) {
+            for failure in self
+                .index
+                .failures
+                .values()
+                .flatten()
+                .filter(|failure| failure.revision == revision)
+            {
+                if failure
+                    .recovered_at
+                    .is_none_or(|at| self.now.wall.since(at) < FAILURE_PENALTY_DURATION)
+                {
                     *failures.entry(failure.node).or_default() += 1;
                 }
             }
             Rc::new(failures)
         };
-        self.failures_by_node.borrow_mut().entry(revision).or_insert_with(count).clone()
+        self.failures_by_node
+            .borrow_mut()
+            .entry(revision)
+            .or_insert_with(count)
+            .clone()
     }
 
     /// Shuts down rejected tasks whose host port is used by a serving task of another slot.
@@ -184,8 +266,14 @@ impl ServiceReconciler<'_> {
     /// first. After the shutdown, its slot waits for a suitable node instead.
     pub(super) fn stop_tasks_with_port_conflict(&mut self) {
         let ports = |task: &Task| {
-            let ports = self.specs.get(&task.revision).into_iter().flat_map(|spec| spec.host_ports());
-            ports.filter(|port| port.published != 0).map(|port| (port.protocol, port.published))
+            let ports = self
+                .specs
+                .get(&task.revision)
+                .into_iter()
+                .flat_map(|spec| spec.host_ports());
+            ports
+                .filter(|port| port.published != 0)
+                .map(|port| (port.protocol, port.published))
         };
         let is_rejected = |task: &&Task| {
             let status = self.tasks.status(task.id);
@@ -195,7 +283,10 @@ impl ServiceReconciler<'_> {
         let mut conflicting = Vec::new();
         for task in self.tasks.live().filter(is_rejected) {
             let own: BTreeSet<_> = ports(task).collect();
-            let others = task.node.into_iter().flat_map(|node| self.tasks.on_node(node));
+            let others = task
+                .node
+                .into_iter()
+                .flat_map(|node| self.tasks.on_node(node));
             let rivals = others.filter(|t| t.slot != task.slot && t.desired.is_live());
             for rival in rivals.filter(|rival| ports(rival).any(|taken| own.contains(&taken))) {
                 conflicting.extend(self.is_serving(rival).then_some(task.id));
@@ -203,13 +294,21 @@ impl ServiceReconciler<'_> {
             }
         }
         for id in conflicting {
-            self.advance_desired_state(id, DesiredState::Shutdown, "host port is in use by another task on this node");
+            self.advance_desired_state(
+                id,
+                DesiredState::Shutdown,
+                "host port is in use by another task on this node",
+            );
         }
     }
 
     pub(super) fn place_pending_tasks(&mut self) {
-        let pending: Vec<TaskId> =
-            self.tasks.all().filter(|t| t.node.is_none() && t.desired.is_live()).map(|t| t.id).collect();
+        let pending: Vec<TaskId> = self
+            .tasks
+            .all()
+            .filter(|t| t.node.is_none() && t.desired.is_live())
+            .map(|t| t.id)
+            .collect();
         for id in pending {
             let mut task = self.tasks[id].clone();
             self.place(&mut task);

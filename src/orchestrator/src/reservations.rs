@@ -38,8 +38,14 @@ pub(super) struct Reservation {
 impl Reservations {
     /// Returns the reservations of all existing tasks.
     pub fn new(input: &ReconcileInput) -> Self {
-        let mut reservations = Self { scheduler: Scheduler::new(input.nodes), ..Self::default() };
-        input.records.tasks(TaskFilter::All).for_each(|task| reservations.update(task, input));
+        let mut reservations = Self {
+            scheduler: Scheduler::new(input.nodes),
+            ..Self::default()
+        };
+        input
+            .records
+            .tasks(TaskFilter::All)
+            .for_each(|task| reservations.update(task, input));
         reservations
     }
 
@@ -59,15 +65,28 @@ impl Reservations {
     /// Makes a task's reservation match its records. It also depends on the task that it replaces.
     pub fn update(&mut self, task: &Task, input: &ReconcileInput) {
         let holds_reservation = |task: &Task| !task.is_finished(input.records.status(task));
-        let is_on_same_node =
-            |old| input.records.task(old).is_some_and(|old| old.node == task.node && holds_reservation(old));
+        let is_on_same_node = |old| {
+            input
+                .records
+                .task(old)
+                .is_some_and(|old| old.node == task.node && holds_reservation(old))
+        };
         let reservation = || {
-            let (node, spec) = (task.node.filter(|_| holds_reservation(task))?, input.specs.get(&task.revision)?);
+            let (node, spec) = (
+                task.node.filter(|_| holds_reservation(task))?,
+                input.specs.get(&task.revision)?,
+            );
             // A task that is stopping, or that waits for its predecessor on the same node, must not
             // evict running tasks.
             let is_deferred = !task.desired.is_live()
-                || task.desired == DesiredState::Ready && task.replaces.is_some_and(is_on_same_node);
-            Some(Reservation { node, service: task.service, spec: spec.clone(), is_deferred })
+                || task.desired == DesiredState::Ready
+                    && task.replaces.is_some_and(is_on_same_node);
+            Some(Reservation {
+                node,
+                service: task.service,
+                spec: spec.clone(),
+                is_deferred,
+            })
         };
         self.set(task.id, reservation());
     }
@@ -84,12 +103,26 @@ impl Reservations {
             self.changes.services.insert(*service);
             self.changes.is_shared |= reserves_resources(spec);
         }
-        if let Some(Reservation { node, service, spec, is_deferred }) = old {
-            let release = if is_deferred { Scheduler::release_deferred } else { Scheduler::release };
+        if let Some(Reservation {
+            node,
+            service,
+            spec,
+            is_deferred,
+        }) = old
+        {
+            let release = if is_deferred {
+                Scheduler::release_deferred
+            } else {
+                Scheduler::release
+            };
             release(&mut self.scheduler, node, service, &spec);
         }
         if let Some(new) = new {
-            let reserve = if new.is_deferred { Scheduler::reserve_deferred } else { Scheduler::reserve };
+            let reserve = if new.is_deferred {
+                Scheduler::reserve_deferred
+            } else {
+                Scheduler::reserve
+            };
             reserve(&mut self.scheduler, new.node, new.service, &new.spec);
             self.by_task.insert(task, new);
         }

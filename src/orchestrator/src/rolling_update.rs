@@ -78,7 +78,9 @@ impl ReplacementCause {
             ReplacementCause::Updated => "replaced by update".to_owned(),
             ReplacementCause::Drained => "node is drained".to_owned(),
             ReplacementCause::Rebalanced => "moved to even out the service".to_owned(),
-            ReplacementCause::NodeUnsuitable(reason) => format!("node is no longer suitable: {reason}"),
+            ReplacementCause::NodeUnsuitable(reason) => {
+                format!("node is no longer suitable: {reason}")
+            }
             ReplacementCause::FailingRevision => {
                 "replaced by the previous revision because the update is paused".to_owned()
             }
@@ -110,7 +112,9 @@ impl ServiceReconciler<'_> {
             self.mark_unplaced_slots();
             self.mark_scaled_down_in_transition(soft_state);
             self.mark_unavailable_slots(spec, &by_slot, soft_state);
-            let mut remaining_budget = self.disruption_budget(spec).saturating_sub(self.index.count(Mark::Unavailable));
+            let mut remaining_budget = self
+                .disruption_budget(spec)
+                .saturating_sub(self.index.count(Mark::Unavailable));
             for (_, tasks) in &by_slot {
                 self.advance_slot(spec, tasks, &mut remaining_budget, soft_state);
             }
@@ -132,7 +136,10 @@ impl ServiceReconciler<'_> {
     fn adopt_provisional_tasks(&mut self, by_slot: &[(Slot, SlotTasks)]) {
         for id in by_slot.iter().filter_map(|(_, tasks)| tasks.current) {
             if self.tasks[id].is_provisional && !is_injected(Bug::NoAdoption) {
-                self.tasks.put(Task { is_provisional: false, ..self.tasks[id].clone() });
+                self.tasks.put(Task {
+                    is_provisional: false,
+                    ..self.tasks[id].clone()
+                });
             }
         }
     }
@@ -144,20 +151,35 @@ impl ServiceReconciler<'_> {
     /// The node stops the containers if it returns. A task that can run nowhere else, because it is
     /// global or has bound volumes, is kept and resumes when its node returns.
     pub(super) fn stop_tasks_on_lost_nodes(&mut self, soft_state: &mut SoftState) {
-        let is_reschedulable =
-            |t: &&Task| t.desired.is_live() && self.is_desired(t.slot) && matches!(t.slot, Slot::Replica(_));
-        let candidates: Vec<(TaskId, Slot, NodeId)> =
-            self.tasks.all().filter(is_reschedulable).filter_map(|t| Some((t.id, t.slot, t.node?))).collect();
+        let is_reschedulable = |t: &&Task| {
+            t.desired.is_live() && self.is_desired(t.slot) && matches!(t.slot, Slot::Replica(_))
+        };
+        let candidates: Vec<(TaskId, Slot, NodeId)> = self
+            .tasks
+            .all()
+            .filter(is_reschedulable)
+            .filter_map(|t| Some((t.id, t.slot, t.node?)))
+            .collect();
         for (id, slot, node) in candidates {
-            if !self.is_lost(node, soft_state) || self.tasks.status(id).is_some_and(|s| s.will_not_restart) {
+            if !self.is_lost(node, soft_state)
+                || self.tasks.status(id).is_some_and(|s| s.will_not_restart)
+            {
                 continue;
             }
             if self.is_with_data(&self.tasks[id]) {
                 continue;
             }
-            let has_local_data = self.specs.get(&self.tasks[id].revision).is_some_and(|spec| spec.has_local_data());
-            let engine_down = soft_state.engine_down_since(node).filter(|_| has_local_data && !self.is_down(node));
-            if let Some(until) = engine_down.map(|since| since + RESTART_GRACE).filter(|until| *until > self.now.mono) {
+            let has_local_data = self
+                .specs
+                .get(&self.tasks[id].revision)
+                .is_some_and(|spec| spec.has_local_data());
+            let engine_down = soft_state
+                .engine_down_since(node)
+                .filter(|_| has_local_data && !self.is_down(node));
+            if let Some(until) = engine_down
+                .map(|since| since + RESTART_GRACE)
+                .filter(|until| *until > self.now.mono)
+            {
                 self.wake_at(slot, until);
                 continue;
             }
@@ -166,7 +188,9 @@ impl ServiceReconciler<'_> {
                 continue;
             }
             match soft_state.take_reschedule_token(self.input.records, self.now.mono) {
-                Ok(()) => self.advance_desired_state(id, DesiredState::Shutdown, "its node is down"),
+                Ok(()) => {
+                    self.advance_desired_state(id, DesiredState::Shutdown, "its node is down")
+                }
                 Err(deadline) => self.wake_at(slot, deadline),
             }
         }
@@ -181,8 +205,18 @@ impl ServiceReconciler<'_> {
         let stopped = |t: &Task| self.phase(t.id) == TaskPhase::Shutdown;
         let is_inherited = |t: &Task| t.node.is_none() && (self.input.is_inherited)(t.id);
         let is_conflicting = |t: &&Task| t.desired.is_live() && (stopped(t) || is_inherited(t));
-        for id in self.tasks.all().filter(is_conflicting).map(|t| t.id).collect::<Vec<_>>() {
-            self.advance_desired_state(id, DesiredState::Shutdown, "cancelled after a leader change");
+        for id in self
+            .tasks
+            .all()
+            .filter(is_conflicting)
+            .map(|t| t.id)
+            .collect::<Vec<_>>()
+        {
+            self.advance_desired_state(
+                id,
+                DesiredState::Shutdown,
+                "cancelled after a leader change",
+            );
         }
     }
 
@@ -192,10 +226,17 @@ impl ServiceReconciler<'_> {
         soft_state: &SoftState,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
-        for (slot, tasks) in by_slot.iter_mut().filter(|(_, tasks)| tasks.current.is_none()) {
+        for (slot, tasks) in by_slot
+            .iter_mut()
+            .filter(|(_, tasks)| tasks.current.is_none())
+        {
             let revision = self.revision_for_empty_slot(*slot);
             let can_start = self.can_start_in_slot(*slot, None, revision, soft_state);
-            let desired = if can_start { DesiredState::Running } else { DesiredState::Ready };
+            let desired = if can_start {
+                DesiredState::Running
+            } else {
+                DesiredState::Ready
+            };
             let id = new_id();
             self.create_task(id, *slot, revision, None, desired);
             tasks.current = Some(id);
@@ -248,10 +289,16 @@ impl ServiceReconciler<'_> {
         remaining_budget: &mut usize,
         soft_state: &SoftState,
     ) {
-        let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { return };
+        let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else {
+            return;
+        };
         for id in &tasks.surplus {
             if self.is_serving(&current) || self.is_superseded(&self.tasks[*id]) {
-                self.advance_desired_state(*id, DesiredState::Shutdown, "another task has its slot");
+                self.advance_desired_state(
+                    *id,
+                    DesiredState::Shutdown,
+                    "another task has its slot",
+                );
             }
         }
         let Some(successor) = tasks.successor.map(|id| self.tasks[id].clone()) else {
@@ -272,7 +319,8 @@ impl ServiceReconciler<'_> {
                 return; // The old task has recovered. See `cancellation_reason`.
             }
             let cause = self.replacement_cause(spec, &current, soft_state);
-            let unbounded = is_injected(Bug::DrainIgnoresBudget) && cause == Some(ReplacementCause::Drained);
+            let unbounded =
+                is_injected(Bug::DrainIgnoresBudget) && cause == Some(ReplacementCause::Drained);
             if self.is_serving(&current) && !self.is_serving(&successor) && !unbounded {
                 if self.uses_surge(&current, cause.as_ref()) {
                     return self.advance_desired_state(successor.id, DesiredState::Running, "");
@@ -301,7 +349,11 @@ impl ServiceReconciler<'_> {
     /// starts a prepared task once its predecessor has stopped.
     fn advance_slot_without_successor(&mut self, current: &Task, soft_state: &SoftState) {
         if self.is_superseded(current) {
-            self.advance_desired_state(current.id, DesiredState::Shutdown, "superseded before it was placed");
+            self.advance_desired_state(
+                current.id,
+                DesiredState::Shutdown,
+                "superseded before it was placed",
+            );
             return;
         }
         if current.desired == DesiredState::Ready
@@ -320,8 +372,15 @@ impl ServiceReconciler<'_> {
 
     fn mark_unplaced_slots(&mut self) {
         for slot in self.tasks.slots() {
-            let is_unplaced = self.tasks.live_in_slot(slot).any(|task| task.node.is_none());
-            let is_starved = is_unplaced && !self.tasks.live_in_slot(slot).any(|task| self.is_serving(task));
+            let is_unplaced = self
+                .tasks
+                .live_in_slot(slot)
+                .any(|task| task.node.is_none());
+            let is_starved = is_unplaced
+                && !self
+                    .tasks
+                    .live_in_slot(slot)
+                    .any(|task| self.is_serving(task));
             self.index.set(Mark::Unplaced, slot, is_unplaced);
             self.index.set(Mark::Starved, slot, is_starved);
         }
@@ -330,13 +389,20 @@ impl ServiceReconciler<'_> {
     /// Returns whether a successor can stop waiting for `old`: it has ended, its node is lost, or
     /// stopping it has timed out.
     pub(super) fn has_stopped(&mut self, old: Option<TaskId>, soft_state: &SoftState) -> bool {
-        let Some(old) = old.and_then(|id| self.tasks.get(id)) else { return true };
+        let Some(old) = old.and_then(|id| self.tasks.get(id)) else {
+            return true;
+        };
         let Some(node) = old.node else { return true };
         if old.desired.is_live() || self.is_terminal(old.id) || self.is_lost(node, soft_state) {
             return !old.desired.is_live();
         }
-        let grace = self.specs.get(&old.revision).map_or(DEFAULT_STOP_GRACE, |spec| spec.task.container.stop_grace());
-        let until = soft_state.stopping_since(old.id).unwrap_or(self.now.mono) + grace.saturating_mul(2) + STOP_SLACK;
+        let grace = self
+            .specs
+            .get(&old.revision)
+            .map_or(DEFAULT_STOP_GRACE, |spec| spec.task.container.stop_grace());
+        let until = soft_state.stopping_since(old.id).unwrap_or(self.now.mono)
+            + grace.saturating_mul(2)
+            + STOP_SLACK;
         self.wake_at(old.slot, until);
         until <= self.now.mono
     }
@@ -367,7 +433,9 @@ impl ServiceReconciler<'_> {
             // The old task may fail again soon. Cancel only after it has run for the monitor
             // period, or if start-first has become possible.
             let monitor = self.update_config(spec).monitor;
-            let since = soft_state.running_since(current.id).unwrap_or(self.now.mono);
+            let since = soft_state
+                .running_since(current.id)
+                .unwrap_or(self.now.mono);
             self.wake_at(current.slot, since + monitor);
             if self.now.mono.since(since) >= monitor || self.fits_start_first(successor) {
                 return Some("replacement cancelled: the old task is healthy again");
@@ -377,19 +445,29 @@ impl ServiceReconciler<'_> {
             return Some("replacement restarted as stop-first: no capacity for both tasks");
         }
         let node = successor.node.and_then(|n| self.nodes.get(&n))?;
-        if node.spec.availability == Availability::Drain && !matches!(successor.slot, Slot::Node(_)) {
+        if node.spec.availability == Availability::Drain && !matches!(successor.slot, Slot::Node(_))
+        {
             return Some("node is drained");
         }
         let is_failing = self.phase(successor.id) >= TaskPhase::Failed;
-        if is_failing && !self.is_outdated(current) && self.should_move_after_failures(successor, spec) {
+        if is_failing
+            && !self.is_outdated(current)
+            && self.should_move_after_failures(successor, spec)
+        {
             return Some("failed repeatedly on this node");
         }
         // Preparation failed. A worker does not retry a task whose desired state is `Ready`.
-        (self.is_terminal(successor.id) && successor.desired == DesiredState::Ready).then_some("could not be prepared")
+        (self.is_terminal(successor.id) && successor.desired == DesiredState::Ready)
+            .then_some("could not be prepared")
     }
 
     /// Returns the reason why `task` must be replaced, if any.
-    fn replacement_cause(&self, spec: &ServiceSpec, task: &Task, soft_state: &SoftState) -> Option<ReplacementCause> {
+    fn replacement_cause(
+        &self,
+        spec: &ServiceSpec,
+        task: &Task,
+        soft_state: &SoftState,
+    ) -> Option<ReplacementCause> {
         let node = self.nodes.get(&task.node?)?;
         if self.is_lost(node.id, soft_state) {
             return None; // Handled by `stop_tasks_on_lost_nodes`.
@@ -398,7 +476,8 @@ impl ServiceReconciler<'_> {
         let status = self.tasks.status(task.id);
         if paused.is_none() && self.active_canary().is_none() && self.is_outdated(task) {
             // A global service's task cannot be updated while its node accepts no new tasks.
-            let is_blocked = matches!(task.slot, Slot::Node(_)) && (!node.is_ready() || node.has_disk_pressure);
+            let is_blocked =
+                matches!(task.slot, Slot::Node(_)) && (!node.is_ready() || node.has_disk_pressure);
             return (!is_blocked).then_some(ReplacementCause::Updated);
         }
         let failing = status.is_some_and(|s| s.phase >= TaskPhase::Failed);
@@ -406,9 +485,13 @@ impl ServiceReconciler<'_> {
             // This includes tasks left by an earlier rollout, which the paused rollout will never
             // replace.
             let previous_revision = self.revision_for_new_tasks(task.slot);
-            let is_left_over =
-                || self.specs.get(&previous_revision).is_some_and(|spec| self.differs_from_spec(task, spec));
-            let is_unverified = || task.revision != previous_revision && (task.in_rollout || is_left_over());
+            let is_left_over = || {
+                self.specs
+                    .get(&previous_revision)
+                    .is_some_and(|spec| self.differs_from_spec(task, spec))
+            };
+            let is_unverified =
+                || task.revision != previous_revision && (task.in_rollout || is_left_over());
             if failing && is_unverified() && rollout.from.is_some() {
                 return Some(ReplacementCause::FailingRevision);
             }
@@ -424,9 +507,13 @@ impl ServiceReconciler<'_> {
         }
         let spec = self.slot_spec(task.slot, spec);
         if node.is_ready() {
-            let task_spec =
-                if self.is_outdated(task) { self.specs.get(&task.revision).map(Arc::as_ref) } else { Some(spec) };
-            if let Some(Err(error)) = task_spec.map(|task_spec| self.scheduler().check_running_task(node.id, task_spec))
+            let task_spec = if self.is_outdated(task) {
+                self.specs.get(&task.revision).map(Arc::as_ref)
+            } else {
+                Some(spec)
+            };
+            if let Some(Err(error)) =
+                task_spec.map(|task_spec| self.scheduler().check_running_task(node.id, task_spec))
             {
                 return Some(ReplacementCause::NodeUnsuitable(error.to_string()));
             }
@@ -434,7 +521,8 @@ impl ServiceReconciler<'_> {
         if self.moves.contains_key(&task.id) {
             return Some(ReplacementCause::Rebalanced);
         }
-        (failing && self.should_move_after_failures(task, spec)).then_some(ReplacementCause::FailingOnNode)
+        (failing && self.should_move_after_failures(task, spec))
+            .then_some(ReplacementCause::FailingOnNode)
     }
 
     /// Returns whether the task has failed repeatedly and another node is available.
@@ -443,7 +531,10 @@ impl ServiceReconciler<'_> {
     /// would never be reached.
     pub(super) fn should_move_after_failures(&self, task: &Task, spec: &ServiceSpec) -> bool {
         let spec = self.slot_spec(task.slot, spec);
-        let failed_repeatedly = self.tasks.status(task.id).is_some_and(|s| s.crash_count() >= MOVE_AFTER_FAILURES);
+        let failed_repeatedly = self
+            .tasks
+            .status(task.id)
+            .is_some_and(|s| s.crash_count() >= MOVE_AFTER_FAILURES);
         failed_repeatedly
             && spec.task.restart.max_attempts == 0
             && !self.is_with_data(task)
@@ -454,14 +545,21 @@ impl ServiceReconciler<'_> {
     /// revision.
     fn has_alternative_node(&self, task: &Task, spec: &ServiceSpec) -> bool {
         let recent_failures = self.failures_by_node(task.revision);
-        let request =
-            PlacementRequest { service: task.service, spec, recent_failures: &recent_failures, replaces: None };
+        let request = PlacementRequest {
+            service: task.service,
+            spec,
+            recent_failures: &recent_failures,
+            replaces: None,
+        };
         let is_ready = |id: &NodeId| self.nodes.get(id).is_some_and(NodeInfo::is_ready);
         let has_capacity = |id: &NodeId| self.scheduler().check_new_task(*id, &request).is_ok();
         let eligible = self.scheduler().eligible_nodes(spec);
-        eligible
-            .iter()
-            .any(|id| is_ready(id) && Some(*id) != task.node && !recent_failures.contains_key(id) && has_capacity(id))
+        eligible.iter().any(|id| {
+            is_ready(id)
+                && Some(*id) != task.node
+                && !recent_failures.contains_key(id)
+                && has_capacity(id)
+        })
     }
 
     fn update_order(&self, spec: &ServiceSpec, slot: Slot) -> Order {
@@ -469,8 +567,13 @@ impl ServiceReconciler<'_> {
         // holds it.
         let ports_conflict = matches!(slot, Slot::Node(_)) && spec.host_ports().next().is_some();
         let order = self.update_config(spec).order.unwrap_or(Order::StopFirst);
-        let needs_volumes = || self.are_needed(&spec.volume_claims(spec, self.service.public_id(), slot));
-        if ports_conflict || order == Order::StartFirst && needs_volumes() { Order::StopFirst } else { order }
+        let needs_volumes =
+            || self.are_needed(&spec.volume_claims(spec, self.service.public_id(), slot));
+        if ports_conflict || order == Order::StartFirst && needs_volumes() {
+            Order::StopFirst
+        } else {
+            order
+        }
     }
 
     /// Returns whether a serving task that is drained or rebalanced is replaced start-first, although
@@ -478,17 +581,28 @@ impl ServiceReconciler<'_> {
     fn uses_surge(&self, current: &Task, cause: Option<&ReplacementCause>) -> bool {
         let tolerates_surge = |new_spec: &Arc<ServiceSpec>| {
             new_spec.tolerates_extra_replica()
-                && !new_spec.task.container.files.iter().any(|file| self.input.records.is_template(file))
+                && !new_spec
+                    .task
+                    .container
+                    .files
+                    .iter()
+                    .any(|file| self.input.records.is_template(file))
         };
-        matches!(cause, Some(ReplacementCause::Drained | ReplacementCause::Rebalanced))
-            && self.is_serving(current)
-            && self.specs.get(&self.revision_for_new_tasks(current.slot)).is_some_and(tolerates_surge)
+        matches!(
+            cause,
+            Some(ReplacementCause::Drained | ReplacementCause::Rebalanced)
+        ) && self.is_serving(current)
+            && self
+                .specs
+                .get(&self.revision_for_new_tasks(current.slot))
+                .is_some_and(tolerates_surge)
     }
 
     /// Returns whether the successor waits for the old task to stop although the update order is
     /// start-first.
     fn is_stop_first_fallback(&self, spec: &ServiceSpec, successor: &Task) -> bool {
-        successor.desired == DesiredState::Ready && self.update_order(spec, successor.slot) == Order::StartFirst
+        successor.desired == DesiredState::Ready
+            && self.update_order(spec, successor.slot) == Order::StartFirst
     }
 
     // ---- Disruption budget
@@ -506,12 +620,22 @@ impl ServiceReconciler<'_> {
     ///
     /// These are slots that are not serving again yet, or that resumed less than the update delay
     /// ago. A prepared successor may have to wait for them before its old task is stopped.
-    fn mark_unavailable_slots(&mut self, spec: &ServiceSpec, by_slot: &[(Slot, SlotTasks)], soft_state: &SoftState) {
+    fn mark_unavailable_slots(
+        &mut self,
+        spec: &ServiceSpec,
+        by_slot: &[(Slot, SlotTasks)],
+        soft_state: &SoftState,
+    ) {
         for (slot, tasks) in by_slot {
-            let is_serving =
-                [tasks.current, tasks.successor].iter().flatten().any(|id| self.is_serving(&self.tasks[*id]));
-            let current = tasks.current.filter(|_| !is_serving || tasks.successor.is_none());
-            let is_unavailable = current.is_some_and(|id| self.is_in_transition(spec, id, tasks.successor, soft_state));
+            let is_serving = [tasks.current, tasks.successor]
+                .iter()
+                .flatten()
+                .any(|id| self.is_serving(&self.tasks[*id]));
+            let current = tasks
+                .current
+                .filter(|_| !is_serving || tasks.successor.is_none());
+            let is_unavailable = current
+                .is_some_and(|id| self.is_in_transition(spec, id, tasks.successor, soft_state));
             self.index.set(Mark::Unavailable, *slot, is_unavailable);
         }
     }
@@ -523,10 +647,17 @@ impl ServiceReconciler<'_> {
     fn mark_scaled_down_in_transition(&mut self, soft_state: &SoftState) {
         // A task that was live when its slot was scaled down has the desired state `Remove`.
         // `Shutdown` therefore means that it was replaced.
-        let was_replaced = |t: &&Task| t.desired == DesiredState::Shutdown && !self.is_terminal(t.id);
-        let is_scaled_down = |t: &&Task| matches!(t.slot, Slot::Replica(_)) && !self.is_desired(t.slot);
-        let scaled_down: Vec<_> =
-            self.tasks.all().filter(was_replaced).filter(is_scaled_down).map(|t| (t.id, t.slot)).collect();
+        let was_replaced =
+            |t: &&Task| t.desired == DesiredState::Shutdown && !self.is_terminal(t.id);
+        let is_scaled_down =
+            |t: &&Task| matches!(t.slot, Slot::Replica(_)) && !self.is_desired(t.slot);
+        let scaled_down: Vec<_> = self
+            .tasks
+            .all()
+            .filter(was_replaced)
+            .filter(is_scaled_down)
+            .map(|t| (t.id, t.slot))
+            .collect();
         for (id, slot) in scaled_down {
             if !self.has_stopped(Some(id), soft_state) {
                 self.index.set(Mark::Unavailable, slot, true);
@@ -535,13 +666,20 @@ impl ServiceReconciler<'_> {
     }
 
     /// Marks the slots whose replacement is in progress, and queues those that need one.
-    fn enqueue_replacements(&mut self, spec: &ServiceSpec, by_slot: &[(Slot, SlotTasks)], soft_state: &SoftState) {
+    fn enqueue_replacements(
+        &mut self,
+        spec: &ServiceSpec,
+        by_slot: &[(Slot, SlotTasks)],
+        soft_state: &SoftState,
+    ) {
         for (slot, tasks) in by_slot {
             let Some(id) = tasks.current else { continue };
             let is_in_transition = self.is_in_transition(spec, id, tasks.successor, soft_state);
             let current = &self.tasks[id];
             let cause = self.replacement_cause(spec, current, soft_state);
-            if matches!(cause, Some(ReplacementCause::NodeUnsuitable(_))) && tasks.successor.is_some() {
+            if matches!(cause, Some(ReplacementCause::NodeUnsuitable(_)))
+                && tasks.successor.is_some()
+            {
                 // The replacement is cancelled if other tasks leave an overloaded node first.
                 self.index.set(Mark::AwaitsCapacity, *slot, true);
             }
@@ -553,14 +691,26 @@ impl ServiceReconciler<'_> {
                     Queue::NotServing
                 } else if self.uses_surge(current, cause.as_ref()) {
                     Queue::Surge
-                } else if !self.is_outdated(current) && self.update_order(spec, *slot) == Order::StopFirst {
+                } else if !self.is_outdated(current)
+                    && self.update_order(spec, *slot) == Order::StopFirst
+                {
                     Queue::Preparable
                 } else {
                     Queue::Serving
                 };
                 let revision = self.revision_for_new_tasks(*slot);
-                let failed_attempts = self.failed_successors(current).filter(|t| t.revision == revision).count();
-                self.index.enqueue(queue, Priority { failed_attempts, is_serving, slot: *slot });
+                let failed_attempts = self
+                    .failed_successors(current)
+                    .filter(|t| t.revision == revision)
+                    .count();
+                self.index.enqueue(
+                    queue,
+                    Priority {
+                        failed_attempts,
+                        is_serving,
+                        slot: *slot,
+                    },
+                );
             }
         }
     }
@@ -579,9 +729,11 @@ impl ServiceReconciler<'_> {
             Some(successor) if self.is_prepared(spec, current, successor) => Mark::Prepared,
             _ => Mark::InTransition,
         };
-        let is_unplaced = mark == Mark::InTransition && successor.is_some_and(|task| task.node.is_none());
+        let is_unplaced =
+            mark == Mark::InTransition && successor.is_some_and(|task| task.node.is_none());
         self.index.set(mark, current.slot, true);
-        self.index.set(Mark::SuccessorUnplaced, current.slot, is_unplaced);
+        self.index
+            .set(Mark::SuccessorUnplaced, current.slot, is_unplaced);
     }
 
     /// Returns whether the disruption budget allows another replacement from this queue.
@@ -589,7 +741,9 @@ impl ServiceReconciler<'_> {
         let count = |mark| self.index.count(mark);
         match queue {
             Queue::Surge => count(Mark::Surging) < MAX_SURGE,
-            Queue::Serving | Queue::Preparable => count(Mark::InTransition) + count(Mark::Prepared) < limit,
+            Queue::Serving | Queue::Preparable => {
+                count(Mark::InTransition) + count(Mark::Prepared) < limit
+            }
             // An unplaced successor may wait forever, or until a failing slot frees capacity. It
             // must therefore not block slots that are not serving.
             Queue::NotServing => count(Mark::InTransition) - count(Mark::SuccessorUnplaced) < limit,
@@ -603,24 +757,39 @@ impl ServiceReconciler<'_> {
     }
 
     /// Creates successors for the queued slots, as far as the disruption budget allows.
-    fn start_replacements(&mut self, spec: &ServiceSpec, soft_state: &SoftState, new_id: &mut dyn FnMut() -> TaskId) {
+    fn start_replacements(
+        &mut self,
+        spec: &ServiceSpec,
+        soft_state: &SoftState,
+        new_id: &mut dyn FnMut() -> TaskId,
+    ) {
         let limit = self.disruption_budget(spec);
         let (mut last, mut has_spare_capacity) = (None, true);
         loop {
             let may_prepare = has_spare_capacity && self.can_prepare_in_advance(limit);
-            let is_open = |queue| self.has_budget(queue, limit) || queue == Queue::Preparable && may_prepare;
-            let next = self.index.next_queued(last, |queue| is_open(queue) || is_injected(Bug::DrainIgnoresBudget));
-            let Some((priority @ Priority { slot, .. }, queue)) = next else { return };
+            let is_open =
+                |queue| self.has_budget(queue, limit) || queue == Queue::Preparable && may_prepare;
+            let next = self.index.next_queued(last, |queue| {
+                is_open(queue) || is_injected(Bug::DrainIgnoresBudget)
+            });
+            let Some((priority @ Priority { slot, .. }, queue)) = next else {
+                return;
+            };
             let (is_open, within_budget) = (is_open(queue), self.has_budget(queue, limit));
             last = Some(priority);
             self.tasks.load(slot);
-            let Some(current) = self.assign_roles(slot, soft_state).current else { continue };
+            let Some(current) = self.assign_roles(slot, soft_state).current else {
+                continue;
+            };
             let cause = self.replacement_cause(spec, &self.tasks[current], soft_state);
-            let unbounded = is_injected(Bug::DrainIgnoresBudget) && cause == Some(ReplacementCause::Drained);
+            let unbounded =
+                is_injected(Bug::DrainIgnoresBudget) && cause == Some(ReplacementCause::Drained);
             if !is_open && !unbounded {
                 continue;
             }
-            if cause.is_none() || self.is_backing_off(&self.tasks[current].clone(), spec, soft_state) {
+            if cause.is_none()
+                || self.is_backing_off(&self.tasks[current].clone(), spec, soft_state)
+            {
                 self.index.dequeue(slot);
                 continue;
             }
@@ -692,7 +861,12 @@ impl ServiceReconciler<'_> {
             return !has_failed(current.id) && !self.is_terminal(current.id);
         }
         let delay = self.update_config(spec).delay;
-        let Some(since) = soft_state.running_since(current.id).filter(|_| !delay.is_zero()) else { return false };
+        let Some(since) = soft_state
+            .running_since(current.id)
+            .filter(|_| !delay.is_zero())
+        else {
+            return false;
+        };
         let within_delay = self.now.mono.since(since) < delay;
         if within_delay {
             self.wake_at(current.slot, since + delay);
@@ -702,21 +876,32 @@ impl ServiceReconciler<'_> {
 
     /// Returns the failed successors of `current` that are still in the task history.
     fn failed_successors(&self, current: &Task) -> impl Iterator<Item = &Task> {
-        let is_former_successor = move |t: &&Task| t.replaces == Some(current.id) && !t.desired.is_live();
-        self.tasks.in_slot(current.slot).filter(is_former_successor).filter(|t| self.phase(t.id) >= TaskPhase::Failed)
+        let is_former_successor =
+            move |t: &&Task| t.replaces == Some(current.id) && !t.desired.is_live();
+        self.tasks
+            .in_slot(current.slot)
+            .filter(is_former_successor)
+            .filter(|t| self.phase(t.id) >= TaskPhase::Failed)
     }
 
     /// Returns whether the slot must wait before another successor is created.
     ///
     /// The delay doubles with each failed successor. Every attempt leaves records behind, so a
     /// missing image must not be retried every few seconds forever.
-    fn is_backing_off(&mut self, current: &Task, spec: &ServiceSpec, soft_state: &SoftState) -> bool {
+    fn is_backing_off(
+        &mut self,
+        current: &Task,
+        spec: &ServiceSpec,
+        soft_state: &SoftState,
+    ) -> bool {
         let revision = self.revision_for_new_tasks(current.slot);
         let ended: Vec<(MonoTime, bool)> = self
             .failed_successors(current)
             .filter_map(|t| Some((soft_state.ended_since(t.id)?, t.revision == revision)))
             .collect();
-        let Some(last) = ended.iter().map(|(ended_at, _)| *ended_at).max() else { return false };
+        let Some(last) = ended.iter().map(|(ended_at, _)| *ended_at).max() else {
+            return false;
+        };
         // The task history limits the doublings: 0.5 s grows to 8 s, and Docker's default of 5 s to
         // over a minute.
         let doublings = ended

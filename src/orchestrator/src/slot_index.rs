@@ -103,7 +103,11 @@ impl SlotIndex {
 
     pub fn set(&mut self, mark: Mark, slot: Slot, is_set: bool) {
         let slots = &mut self.marked[mark as usize];
-        _ = if is_set { slots.insert(slot) } else { slots.remove(&slot) };
+        _ = if is_set {
+            slots.insert(slot)
+        } else {
+            slots.remove(&slot)
+        };
     }
 
     /// Gives `mark` to exactly these slots.
@@ -113,7 +117,9 @@ impl SlotIndex {
 
     /// Removes the entries of a slot that is about to be visited, except for [`Mark::Desired`].
     pub fn forget(&mut self, slot: Slot) {
-        self.marked[Mark::Desired as usize + 1..].iter_mut().for_each(|slots| _ = slots.remove(&slot));
+        self.marked[Mark::Desired as usize + 1..]
+            .iter_mut()
+            .for_each(|slots| _ = slots.remove(&slot));
         self.failures.remove(&slot);
         self.dequeue(slot);
     }
@@ -132,10 +138,26 @@ impl SlotIndex {
     }
 
     /// Returns the first entry after `after` in the queues for which `is_open` returns true.
-    pub fn next_queued(&self, after: Option<Priority>, is_open: impl Fn(Queue) -> bool) -> Option<(Priority, Queue)> {
-        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+    pub fn next_queued(
+        &self,
+        after: Option<Priority>,
+        is_open: impl Fn(Queue) -> bool,
+    ) -> Option<(Priority, Queue)> {
+        let range = (
+            after.map_or(Bound::Unbounded, Bound::Excluded),
+            Bound::Unbounded,
+        );
         let first = |queue: Queue| Some((*self.queues[queue as usize].range(range).next()?, queue));
-        let queues = [Queue::NotServing, Queue::Serving, Queue::Preparable, Queue::Surge];
-        queues.into_iter().filter(|queue| is_open(*queue)).filter_map(first).min()
+        let queues = [
+            Queue::NotServing,
+            Queue::Serving,
+            Queue::Preparable,
+            Queue::Surge,
+        ];
+        queues
+            .into_iter()
+            .filter(|queue| is_open(*queue))
+            .filter_map(first)
+            .min()
     }
 }

@@ -83,14 +83,20 @@ struct TaskTimers {
 impl TaskTimers {
     fn observe(&mut self, task: &Task, phase: TaskPhase, now: MonoTime) {
         if phase != TaskPhase::Running {
-            self.longest_run = self.longest_run.max(self.running.map(|since| now.since(since)));
+            self.longest_run = self
+                .longest_run
+                .max(self.running.map(|since| now.since(since)));
         }
-        let update_timer =
-            |since: &mut Option<MonoTime>, condition: bool| *since = condition.then_some(since.unwrap_or(now));
+        let update_timer = |since: &mut Option<MonoTime>, condition: bool| {
+            *since = condition.then_some(since.unwrap_or(now))
+        };
         let (is_live, has_ended) = (task.desired.is_live(), phase >= TaskPhase::Complete);
         let is_created = matches!(phase, TaskPhase::Ready | TaskPhase::Starting);
         update_timer(&mut self.running, phase == TaskPhase::Running);
-        update_timer(&mut self.starting, is_created && task.desired == DesiredState::Running);
+        update_timer(
+            &mut self.starting,
+            is_created && task.desired == DesiredState::Running,
+        );
         update_timer(&mut self.stopping, !is_live && !has_ended);
         update_timer(&mut self.ended, has_ended);
         update_timer(&mut self.unplaced, is_live && task.node.is_none());
@@ -107,7 +113,11 @@ struct AutomaticRebalance {
 
 /// Makes `current` the key set of `map`. Existing keys keep their timestamp, and new keys get
 /// `now`.
-fn sync_timestamps<K: Ord + Copy>(map: &mut BTreeMap<K, MonoTime>, current: &BTreeSet<K>, now: MonoTime) {
+fn sync_timestamps<K: Ord + Copy>(
+    map: &mut BTreeMap<K, MonoTime>,
+    current: &BTreeSet<K>,
+    now: MonoTime,
+) {
     map.retain(|key, _| current.contains(key));
     for key in current {
         map.entry(*key).or_insert(now);
@@ -118,14 +128,24 @@ impl SoftState {
     /// Creates the state for a leader whose term starts at `now`. `down` holds the time at which
     /// each down node was first seen down.
     pub fn new(now: MonoTime, down: BTreeMap<NodeId, MonoTime>) -> Self {
-        Self { permits: PermitTable::new(now), down, ..Self::default() }
+        Self {
+            permits: PermitTable::new(now),
+            down,
+            ..Self::default()
+        }
     }
 
     /// Updates the timers of all tasks, and drops those of deleted tasks.
     pub(super) fn observe_all_tasks(&mut self, records: &dyn Records, now: MonoTime) {
         self.tasks.retain(|id, _| records.task(*id).is_some());
-        self.step_ends.retain(|service, _| records.rollout(*service).is_some_and(|r| r.active_canary().is_some()));
-        records.tasks(TaskFilter::All).for_each(|task| self.observe_task(task, records.status(task), now));
+        self.step_ends.retain(|service, _| {
+            records
+                .rollout(*service)
+                .is_some_and(|r| r.active_canary().is_some())
+        });
+        records
+            .tasks(TaskFilter::All)
+            .for_each(|task| self.observe_task(task, records.status(task), now));
         self.has_observed_tasks = true;
     }
 
@@ -136,7 +156,11 @@ impl SoftState {
         if !self.has_observed_tasks {
             timers.initial_attempt = status.map_or(0, |status| status.attempt);
         }
-        timers.observe(task, status.map_or(TaskPhase::Pending, |status| status.phase), now);
+        timers.observe(
+            task,
+            status.map_or(TaskPhase::Pending, |status| status.phase),
+            now,
+        );
     }
 
     /// Drops the timers of a deleted task, and returns its service and slot.
@@ -164,24 +188,35 @@ impl SoftState {
     }
 
     pub(super) fn set_step_end(&mut self, service: ServiceId, canary: &Canary, end: MonoTime) {
-        self.step_ends.insert(service, (canary.id, canary.step, end));
+        self.step_ends
+            .insert(service, (canary.id, canary.step, end));
     }
 
     /// Updates the timers of all nodes.
     pub(super) fn observe_nodes(&mut self, nodes: &BTreeMap<NodeId, NodeInfo>, now: MonoTime) {
-        let down = nodes.values().filter(|n| n.liveness == Liveness::Down && !n.spec.removed).map(|n| n.id);
+        let down = nodes
+            .values()
+            .filter(|n| n.liveness == Liveness::Down && !n.spec.removed)
+            .map(|n| n.id);
         sync_timestamps(&mut self.down, &down.collect(), now);
-        let engine_down =
-            nodes.values().filter(|n| matches!(n.description.engine, EngineState::Unreachable(_))).map(|n| n.id);
+        let engine_down = nodes
+            .values()
+            .filter(|n| matches!(n.description.engine, EngineState::Unreachable(_)))
+            .map(|n| n.id);
         sync_timestamps(&mut self.engine_down, &engine_down.collect(), now);
-        let available = nodes.values().filter(|n| n.is_available() && !n.has_disk_pressure).map(|n| n.id);
+        let available = nodes
+            .values()
+            .filter(|n| n.is_available() && !n.has_disk_pressure)
+            .map(|n| n.id);
         sync_timestamps(&mut self.available, &available.collect(), now);
     }
 
     /// Returns whether the task has run for `duration` without interruption, either now or before a
     /// failure.
     pub(super) fn has_run_for(&self, task: TaskId, duration: Duration, now: MonoTime) -> bool {
-        let Some(timers) = self.tasks.get(&task) else { return false };
+        let Some(timers) = self.tasks.get(&task) else {
+            return false;
+        };
         timers
             .running
             .map(|since| now.since(since))
@@ -191,7 +226,10 @@ impl SoftState {
 
     /// Returns whether the task is failed now or has restarted since this leader took over.
     pub(super) fn has_failed(&self, status: &TaskStatus) -> bool {
-        let initial_attempt = self.tasks.get(&status.task).map_or(0, |timers| timers.initial_attempt);
+        let initial_attempt = self
+            .tasks
+            .get(&status.task)
+            .map_or(0, |timers| timers.initial_attempt);
         status.phase >= TaskPhase::Failed || status.attempt > initial_attempt
     }
 
@@ -220,7 +258,9 @@ impl SoftState {
     }
 
     pub(super) fn is_engine_lost(&self, node: NodeId, now: MonoTime) -> bool {
-        self.engine_down.get(&node).is_some_and(|since| now.since(*since) >= ENGINE_GRACE)
+        self.engine_down
+            .get(&node)
+            .is_some_and(|since| now.since(*since) >= ENGINE_GRACE)
     }
 
     pub(super) fn engine_down_since(&self, node: NodeId) -> Option<MonoTime> {
@@ -236,64 +276,109 @@ impl SoftState {
         let is_due = self.next_rebalance_check <= now;
         if is_due {
             self.next_rebalance_check = now + input.rebalance_delay / REBALANCE_CHECKS;
-            self.rebalanced.retain(|service, _| input.records.service(*service).is_some());
+            self.rebalanced
+                .retain(|service, _| input.records.service(*service).is_some());
         }
         is_due
     }
 
     pub(super) fn is_stable(&self, node: NodeId, delay: Duration, now: MonoTime) -> bool {
-        self.available
-            .get(&node)
-            .is_some_and(|since| now.since(*since) >= delay || is_injected(Bug::RebalancesToUnstableNode))
+        self.available.get(&node).is_some_and(|since| {
+            now.since(*since) >= delay || is_injected(Bug::RebalancesToUnstableNode)
+        })
     }
 
     /// Starts the pause before the service's next automatic rebalancing. The pause doubles if a task
     /// is moved again, because the earlier attempt must have failed. It also doubles if a node that
     /// recently received tasks needs them again, because that node keeps failing.
-    pub(super) fn record_rebalance(&mut self, service: ServiceId, moves: &Moves, delay: Duration, now: MonoTime) {
+    pub(super) fn record_rebalance(
+        &mut self,
+        service: ServiceId,
+        moves: &Moves,
+        delay: Duration,
+        now: MonoTime,
+    ) {
         let targets: BTreeSet<&NodeId> = moves.values().collect();
         let has_failed = |last: &&AutomaticRebalance| {
             let is_recent = now.since(last.started) < last.pause + delay * FLAPPING_DELAYS;
-            last.moves.iter().any(|(task, node)| moves.contains_key(task) || is_recent && targets.contains(node))
+            last.moves
+                .iter()
+                .any(|(task, node)| moves.contains_key(task) || is_recent && targets.contains(node))
         };
         let failed = self.rebalanced.get(&service).filter(has_failed);
         let pause = failed.map_or(delay, |last| (last.pause * 2).min(MAX_REBALANCE_PAUSE));
-        self.rebalanced.insert(service, AutomaticRebalance { moves: moves.clone(), started: now, pause });
+        self.rebalanced.insert(
+            service,
+            AutomaticRebalance {
+                moves: moves.clone(),
+                started: now,
+                pause,
+            },
+        );
     }
 
     pub(super) fn may_rebalance(&self, service: ServiceId, now: MonoTime) -> bool {
-        self.rebalanced.get(&service).is_none_or(|last| now.since(last.started) >= last.pause)
+        self.rebalanced
+            .get(&service)
+            .is_none_or(|last| now.since(last.started) >= last.pause)
     }
 
     /// Returns the next time at which an unreachable engine's grace period expires.
     pub(super) fn next_engine_loss(&self, now: MonoTime) -> Option<MonoTime> {
-        self.engine_down.values().map(|since| *since + ENGINE_GRACE).filter(|at| *at > now).min()
+        self.engine_down
+            .values()
+            .map(|since| *since + ENGINE_GRACE)
+            .filter(|at| *at > now)
+            .min()
     }
 
     /// Suspends rescheduling after a mass failure. Returns true if the suspension has changed.
-    pub(super) fn update_reschedule_suspension(&mut self, nodes: &BTreeMap<NodeId, NodeInfo>, now: MonoTime) -> bool {
-        let recent: Vec<MonoTime> =
-            self.down.values().copied().filter(|since| now.since(*since) < MASS_FAILURE_WINDOW).collect();
+    pub(super) fn update_reschedule_suspension(
+        &mut self,
+        nodes: &BTreeMap<NodeId, NodeInfo>,
+        now: MonoTime,
+    ) -> bool {
+        let recent: Vec<MonoTime> = self
+            .down
+            .values()
+            .copied()
+            .filter(|since| now.since(*since) < MASS_FAILURE_WINDOW)
+            .collect();
         // A single failed node is never a mass failure, even in a small cluster.
-        let is_mass_failure =
-            recent.len() >= 2 && recent.len() * 3 > nodes.values().filter(|n| !n.spec.removed).count();
-        let suspended_until =
-            recent.into_iter().max().filter(|_| is_mass_failure).map(|last| last + MASS_FAILURE_DELAY);
+        let is_mass_failure = recent.len() >= 2
+            && recent.len() * 3 > nodes.values().filter(|n| !n.spec.removed).count();
+        let suspended_until = recent
+            .into_iter()
+            .max()
+            .filter(|_| is_mass_failure)
+            .map(|last| last + MASS_FAILURE_DELAY);
         std::mem::replace(&mut self.reschedule_suspended_until, suspended_until) != suspended_until
     }
 
     /// Takes one token from the rescheduling rate limit, or returns the time at which to retry.
-    pub(super) fn take_reschedule_token(&mut self, records: &dyn Records, now: MonoTime) -> Result<(), MonoTime> {
+    pub(super) fn take_reschedule_token(
+        &mut self,
+        records: &dyn Records,
+        now: MonoTime,
+    ) -> Result<(), MonoTime> {
         if let Some(until) = self.reschedule_suspended_until.filter(|until| *until > now) {
             return Err(until);
         }
-        if self.reschedule_period_start.is_none_or(|since| now.since(since) >= RESCHEDULE_PERIOD) {
-            let tasks = records.tasks(TaskFilter::All).filter(|task| task.desired.is_live()).count();
+        if self
+            .reschedule_period_start
+            .is_none_or(|since| now.since(since) >= RESCHEDULE_PERIOD)
+        {
+            let tasks = records
+                .tasks(TaskFilter::All)
+                .filter(|task| task.desired.is_live())
+                .count();
             self.reschedule_period_start = Some(now);
             self.reschedule_tokens = RESCHEDULES_PER_SECOND.max(tasks / 10);
         }
         if self.reschedule_tokens == 0 {
-            return Err(self.reschedule_period_start.map_or(now, |since| since + RESCHEDULE_PERIOD));
+            return Err(self
+                .reschedule_period_start
+                .map_or(now, |since| since + RESCHEDULE_PERIOD));
         }
         self.reschedule_tokens -= 1;
         Ok(())

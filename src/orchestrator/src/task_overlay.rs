@@ -26,7 +26,10 @@ struct Entry<'a> {
 
 enum TaskVersion<'a> {
     Stored(&'a Task),
-    Modified { task: Box<Task>, stored: Option<&'a Task> },
+    Modified {
+        task: Box<Task>,
+        stored: Option<&'a Task>,
+    },
 }
 
 impl<'a> Entry<'a> {
@@ -48,7 +51,13 @@ impl<'a> Entry<'a> {
 impl<'a> TaskOverlay<'a> {
     /// Creates an overlay with no slots.
     pub fn new(records: &'a dyn Records, service: ServiceId) -> Self {
-        Self { records, service, entries: BTreeMap::new(), slots: BTreeMap::new(), removed: Vec::new() }
+        Self {
+            records,
+            service,
+            entries: BTreeMap::new(),
+            slots: BTreeMap::new(),
+            removed: Vec::new(),
+        }
     }
 
     /// Adds a slot, which may be empty. Does nothing if the slot is already loaded.
@@ -67,8 +76,13 @@ impl<'a> TaskOverlay<'a> {
     fn load_tasks(&mut self, filter: TaskFilter) {
         for task in self.records.tasks(filter) {
             self.slots.entry(task.slot).or_default().push(task.id);
-            self.entries
-                .insert(task.id, Entry { status: self.records.status(task), version: TaskVersion::Stored(task) });
+            self.entries.insert(
+                task.id,
+                Entry {
+                    status: self.records.status(task),
+                    version: TaskVersion::Stored(task),
+                },
+            );
         }
     }
 
@@ -94,7 +108,11 @@ impl<'a> TaskOverlay<'a> {
 
     /// Returns the tasks of a loaded slot.
     pub fn in_slot(&self, slot: Slot) -> impl Iterator<Item = &Task> {
-        self.slots.get(&slot).into_iter().flatten().map(|id| &self[*id])
+        self.slots
+            .get(&slot)
+            .into_iter()
+            .flatten()
+            .map(|id| &self[*id])
     }
 
     /// Returns the tasks of a loaded slot whose desired state is `Ready` or `Running`.
@@ -104,7 +122,10 @@ impl<'a> TaskOverlay<'a> {
 
     /// Returns the service's tasks that were on `node` before this reconciliation, in any slot.
     pub fn on_node(&self, node: NodeId) -> impl Iterator<Item = &Task> {
-        let stored = self.records.tasks(TaskFilter::Node(node)).filter(|task| task.service == self.service);
+        let stored = self
+            .records
+            .tasks(TaskFilter::Node(node))
+            .filter(|task| task.service == self.service);
         stored.map(|task| self.get(task.id).unwrap_or(task))
     }
 
@@ -125,30 +146,52 @@ impl<'a> TaskOverlay<'a> {
     pub fn put(&mut self, task: Task) {
         let (id, slot) = (task.id, task.slot);
         self.load(slot);
-        let modified = |stored| TaskVersion::Modified { task: Box::new(task), stored };
+        let modified = |stored| TaskVersion::Modified {
+            task: Box::new(task),
+            stored,
+        };
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.version = modified(entry.stored());
         } else {
-            self.entries.insert(id, Entry { status: None, version: modified(None) });
+            self.entries.insert(
+                id,
+                Entry {
+                    status: None,
+                    version: modified(None),
+                },
+            );
             self.slots.entry(slot).or_default().push(id);
         }
     }
 
     /// Removes a task.
     pub fn remove(&mut self, id: TaskId) {
-        let Some(entry) = self.entries.remove(&id) else { return };
-        self.slots.entry(entry.task().slot).or_default().retain(|other| *other != id);
+        let Some(entry) = self.entries.remove(&id) else {
+            return;
+        };
+        self.slots
+            .entry(entry.task().slot)
+            .or_default()
+            .retain(|other| *other != id);
         // A task that was created in this reconciliation has no record to delete.
         self.removed.extend(entry.stored().map(|task| task.id));
     }
 
     /// Returns the differences from the stored records.
     pub fn into_changes(self) -> impl Iterator<Item = Change> {
-        let changed = self.entries.into_values().filter_map(|entry| match entry.version {
-            TaskVersion::Modified { task, stored } if stored != Some(&task) => Some(Change::PutTask(*task)),
-            _ => None,
-        });
-        self.removed.into_iter().map(Change::RemoveTask).chain(changed)
+        let changed = self
+            .entries
+            .into_values()
+            .filter_map(|entry| match entry.version {
+                TaskVersion::Modified { task, stored } if stored != Some(&task) => {
+                    Some(Change::PutTask(*task))
+                }
+                _ => None,
+            });
+        self.removed
+            .into_iter()
+            .map(Change::RemoveTask)
+            .chain(changed)
     }
 }
 
@@ -156,6 +199,7 @@ impl Index<TaskId> for TaskOverlay<'_> {
     type Output = Task;
 
     fn index(&self, id: TaskId) -> &Task {
-        self.get(id).expect("the task id was read from this overlay")
+        self.get(id)
+            .expect("the task id was read from this overlay")
     }
 }

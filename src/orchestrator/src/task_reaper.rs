@@ -26,7 +26,9 @@ fn is_reapable(
 ) -> bool {
     let Some(node) = task.node else { return true };
     let removed = nodes.get(&node).is_some_and(|n| n.spec.removed);
-    let lost = soft_state.down_for(node, now).is_some_and(|downtime| downtime >= LOST_NODE_RETENTION);
+    let lost = soft_state
+        .down_for(node, now)
+        .is_some_and(|downtime| downtime >= LOST_NODE_RETENTION);
     removed || lost || status.is_some_and(|s| s.has_ended())
 }
 
@@ -35,25 +37,36 @@ impl ServiceReconciler<'_> {
         let mut history = Vec::new();
         let mut to_delete = Vec::new();
         // The completed tasks of a job's current run are the only record of its progress.
-        let is_job = self.specs.get(&self.target_revision()).is_some_and(|spec| spec.mode.is_job());
+        let is_job = self
+            .specs
+            .get(&self.target_revision())
+            .is_some_and(|spec| spec.mode.is_job());
         for task in self.tasks.all().filter(|t| !t.desired.is_live()) {
             let status = self.tasks.status(task.id);
             if let Some(until) = self.may_run_until(task, soft_state) {
-                self.worklist.set_timer(task.service, Some(task.slot), until);
+                self.worklist
+                    .set_timer(task.service, Some(task.slot), until);
                 continue;
             }
             if !is_reapable(task, status, self.nodes, soft_state, self.now.mono) {
                 continue;
             }
             let is_current_run = is_job && task.revision == self.service.current;
-            if is_current_run && task.desired < DesiredState::Remove && self.phase(task.id) == TaskPhase::Complete {
+            if is_current_run
+                && task.desired < DesiredState::Remove
+                && self.phase(task.id) == TaskPhase::Complete
+            {
                 continue;
             }
             // A removed node never sends a final status. Its non-terminal tasks would otherwise
             // appear to run forever.
-            let removed = task.node.and_then(|node| self.nodes.get(&node)).is_some_and(|n| n.spec.removed);
+            let removed = task
+                .node
+                .and_then(|node| self.nodes.get(&node))
+                .is_some_and(|n| n.spec.removed);
             let has_valid_status = status.is_some_and(|s| s.has_ended() || !removed);
-            let belongs_in_history = task.desired == DesiredState::Shutdown && task.node.is_some() && has_valid_status;
+            let belongs_in_history =
+                task.desired == DesiredState::Shutdown && task.node.is_some() && has_valid_status;
             let has_slot = self.is_desired(task.slot) || matches!(task.slot, Slot::Node(_));
             if belongs_in_history && (has_slot || self.is_of_rejected_canary(task)) {
                 // Order by the monotonic clock first. If the wall clock were set back, the newest
@@ -67,7 +80,12 @@ impl ServiceReconciler<'_> {
         history.sort_unstable();
         for ended in history.chunk_by(|(first, _), (next, _)| first == next) {
             // Always keep the newest task, because the slot's retry backoff is computed from it.
-            to_delete.extend(ended.iter().skip(self.input.history_limit.max(1)).map(|(_, Reverse((.., id)))| *id));
+            to_delete.extend(
+                ended
+                    .iter()
+                    .skip(self.input.history_limit.max(1))
+                    .map(|(_, Reverse((.., id)))| *id),
+            );
         }
         to_delete.into_iter().for_each(|id| self.tasks.remove(id));
     }
@@ -87,8 +105,18 @@ pub(super) fn reap_orphans(
         plan.visited_tasks += 1;
         let spec = input.specs.get(&task.revision);
         let until = spec.and_then(|spec| soft_state.permits.may_run_until(task, spec, now.mono));
-        until.into_iter().for_each(|until| context.worklist.set_timer(service, Some(task.slot), until));
-        if until.is_none() && is_reapable(task, input.records.status(task), input.nodes, soft_state, now.mono) {
+        until
+            .into_iter()
+            .for_each(|until| context.worklist.set_timer(service, Some(task.slot), until));
+        if until.is_none()
+            && is_reapable(
+                task,
+                input.records.status(task),
+                input.nodes,
+                soft_state,
+                now.mono,
+            )
+        {
             plan.changes.push(Change::RemoveTask(task.id));
         } else if task.desired < DesiredState::Remove {
             let message = "service removed".to_owned();

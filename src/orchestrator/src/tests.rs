@@ -151,7 +151,14 @@ impl Deployment {
 fn record_failed_attempt(status: &mut TaskStatus) {
     let (attempt, since, error) = (status.attempt, status.since, status.error.clone());
     let phase = TaskPhase::Failed;
-    status.past_attempts.push(PastAttempt { attempt, phase, since, error, exit_code: Some(1), container_id: None });
+    status.past_attempts.push(PastAttempt {
+        attempt,
+        phase,
+        since,
+        error,
+        exit_code: Some(1),
+        container_id: None,
+    });
     status.attempt += 1;
 }
 
@@ -161,7 +168,10 @@ impl Harness {
         let mut harness = Self::new(nodes, deploy);
         harness.run_ticks(20);
         assert_eq!(harness.serving().len(), deploy.replicas as usize);
-        assert_eq!(harness.rollout, None, "the initial deployment is not a rollout");
+        assert_eq!(
+            harness.rollout, None,
+            "the initial deployment is not a rollout"
+        );
         harness
     }
 
@@ -170,7 +180,10 @@ impl Harness {
     }
 
     fn with_spec(nodes: u128, spec: ServiceSpec) -> Self {
-        let revision = RevisionId { hlc: Hlc(1), author: id(1) };
+        let revision = RevisionId {
+            hlc: Hlc(1),
+            author: id(1),
+        };
         let service = Service {
             id: ServiceId::from_u128(1),
             name: "web".into(),
@@ -208,7 +221,10 @@ impl Harness {
     }
 
     fn deploy_spec(&mut self, spec: ServiceSpec) -> RevisionId {
-        let revision = RevisionId { hlc: Hlc(self.service.current.hlc.0 + 1), author: id(1) };
+        let revision = RevisionId {
+            hlc: Hlc(self.service.current.hlc.0 + 1),
+            author: id(1),
+        };
         self.specs.insert(revision, Arc::new(spec));
         self.service.previous = Some(self.service.current);
         self.service.current = revision;
@@ -217,7 +233,10 @@ impl Harness {
     }
 
     fn now(&self) -> Now {
-        Now { mono: self.mono, wall: WallTime(self.mono.0 / 1_000 + 10_000_000 - self.clock_set_back_ms) }
+        Now {
+            mono: self.mono,
+            wall: WallTime(self.mono.0 / 1_000 + 10_000_000 - self.clock_set_back_ms),
+        }
     }
 
     fn plan(&mut self) -> Plan {
@@ -240,7 +259,10 @@ impl Harness {
         complete.cluster_changed();
         let (plan, last_task_id) = self.plan_with(&mut orchestrator);
         let expected = self.plan_with(&mut complete).0;
-        assert_eq!(plan.changes, expected.changes, "reconciling the due slots must equal reconciling all slots");
+        assert_eq!(
+            plan.changes, expected.changes,
+            "reconciling the due slots must equal reconciling all slots"
+        );
         (self.orchestrator, self.last_task_id) = (orchestrator, last_task_id);
         plan
     }
@@ -250,7 +272,8 @@ impl Harness {
         if old.nodes != self.nodes {
             self.orchestrator.cluster_changed();
         }
-        if (&old.service, old.specs, &old.rollout) != (&self.service, self.specs.len(), &self.rollout)
+        if (&old.service, old.specs, &old.rollout)
+            != (&self.service, self.specs.len(), &self.rollout)
             || (&old.command, &old.assessment) != (&self.command, &self.assessment)
         {
             self.orchestrator.service_changed(self.service.id);
@@ -259,11 +282,17 @@ impl Harness {
             self.orchestrator.moves_changed(self.service.id);
         }
         for id in old.tasks.keys().chain(self.tasks.keys()) {
-            if (old.tasks.get(id), old.status.get(id)) != (self.tasks.get(id), self.status.get(id)) {
+            if (old.tasks.get(id), old.status.get(id)) != (self.tasks.get(id), self.status.get(id))
+            {
                 self.orchestrator.task_changed(*id);
             }
         }
-        for name in old.placement.volumes.keys().chain(self.placement.volumes.keys()) {
+        for name in old
+            .placement
+            .volumes
+            .keys()
+            .chain(self.placement.volumes.keys())
+        {
             if old.placement.volumes.get(name) != self.placement.volumes.get(name) {
                 self.orchestrator.volume_changed(name);
             }
@@ -308,14 +337,28 @@ impl Harness {
         }
         for (id, old) in &self.tasks {
             let Some(new) = after.get(id) else {
-                let ended = old.node.is_none() || self.status.get(id).is_some_and(TaskStatus::has_ended);
-                assert!(ended, "a task that may still be running was deleted: {old:?}");
+                let ended =
+                    old.node.is_none() || self.status.get(id).is_some_and(TaskStatus::has_ended);
+                assert!(
+                    ended,
+                    "a task that may still be running was deleted: {old:?}"
+                );
                 continue;
             };
-            assert!(new.desired >= old.desired, "the desired state moved backward: {old:?} -> {new:?}");
-            assert!(old.node.is_none() || new.node == old.node, "a task changed its node: {old:?} -> {new:?}");
-            let was_stopped = old.desired.is_live() && !new.desired.is_live() && self.is_serving(old);
-            let mut others = after.values().filter(|t| t.slot == old.slot && t.desired.is_live()).peekable();
+            assert!(
+                new.desired >= old.desired,
+                "the desired state moved backward: {old:?} -> {new:?}"
+            );
+            assert!(
+                old.node.is_none() || new.node == old.node,
+                "a task changed its node: {old:?} -> {new:?}"
+            );
+            let was_stopped =
+                old.desired.is_live() && !new.desired.is_live() && self.is_serving(old);
+            let mut others = after
+                .values()
+                .filter(|t| t.slot == old.slot && t.desired.is_live())
+                .peekable();
             if was_stopped && others.peek().is_some() {
                 let can_take_over = |t: &Task| {
                     let phase = self.status.get(&t.id).map(|s| s.phase);
@@ -333,8 +376,14 @@ impl Harness {
     }
 
     fn is_serving(&self, task: &Task) -> bool {
-        let up = task.node.and_then(|n| self.nodes.get(&n)).is_some_and(|n| n.liveness != Liveness::Down);
-        up && self.status.get(&task.id).is_some_and(|s| s.phase == TaskPhase::Running)
+        let up = task
+            .node
+            .and_then(|n| self.nodes.get(&n))
+            .is_some_and(|n| n.liveness != Liveness::Down);
+        up && self
+            .status
+            .get(&task.id)
+            .is_some_and(|s| s.phase == TaskPhase::Running)
     }
 
     /// Reconciles once, checks and applies the plan, and asserts that a second reconciliation
@@ -344,8 +393,15 @@ impl Harness {
         self.check_invariants(&plan);
         self.check_canary_invariants(&plan);
         // A new rebalancing is the input of the next reconciliation.
-        let is_new = |moves: &Moves| moves.keys().any(|task| !self.placement.moves.contains_key(task));
-        let starts_moves = plan.changes.iter().any(|c| matches!(c, Change::PutRebalance(r) if is_new(&r.moves)));
+        let is_new = |moves: &Moves| {
+            moves
+                .keys()
+                .any(|task| !self.placement.moves.contains_key(task))
+        };
+        let starts_moves = plan
+            .changes
+            .iter()
+            .any(|c| matches!(c, Change::PutRebalance(r) if is_new(&r.moves)));
         for change in plan.changes {
             match change {
                 Change::PutTask(task) => drop(self.tasks.insert(task.id, task)),
@@ -355,9 +411,11 @@ impl Harness {
                 }
                 Change::PutRollout(rollout) => self.rollout = Some(rollout),
                 Change::RemoveRollout(_) => self.rollout = None,
-                Change::PutVolume(binding) => {
-                    drop(self.placement.volumes.insert(binding.name.clone(), (binding, false)))
-                }
+                Change::PutVolume(binding) => drop(
+                    self.placement
+                        .volumes
+                        .insert(binding.name.clone(), (binding, false)),
+                ),
                 Change::PutRebalance(rebalance) => self.placement.moves = rebalance.moves,
             }
         }
@@ -371,38 +429,65 @@ impl Harness {
     fn step_workers(&mut self) {
         let now = self.now().wall;
         for task in self.tasks.values() {
-            let Some(node) = task.node.filter(|n| self.nodes[n].liveness == Liveness::Alive) else { continue };
+            let Some(node) = task
+                .node
+                .filter(|n| self.nodes[n].liveness == Liveness::Alive)
+            else {
+                continue;
+            };
             // A task whose spec has been deleted keeps its current status.
-            let Some(spec) = self.specs.get(&task.revision) else { continue };
+            let Some(spec) = self.specs.get(&task.revision) else {
+                continue;
+            };
             let image = &spec.task.container.image;
             let behavior = match self.broken_nodes.contains(&node) {
                 true => Behavior::Crashes,
                 false => (self.behavior)(image.rsplit(':').next().unwrap()),
             };
-            let status = self.status.entry(task.id).or_insert_with(|| TaskStatus::new(task.id, node, now));
+            let status = self
+                .status
+                .entry(task.id)
+                .or_insert_with(|| TaskStatus::new(task.id, node, now));
             let next = match (task.desired, status.phase) {
                 (DesiredState::Running, TaskPhase::Failed) if self.broken_nodes.contains(&node) => {
                     record_failed_attempt(status);
                     TaskPhase::Preparing
                 }
                 (_, phase) if phase >= TaskPhase::Complete => continue,
-                (DesiredState::Shutdown | DesiredState::Remove, _) if self.unstoppable.contains(&task.id) => continue,
-                (DesiredState::Shutdown | DesiredState::Remove, _) => TaskPhase::Shutdown,
-                (_, TaskPhase::Preparing) if behavior == Behavior::Hangs => continue,
-                (_, TaskPhase::Preparing)
-                    if behavior == Behavior::ImageMissing && now.since(status.since) < PULL_FAILURE_DELAY =>
+                (DesiredState::Shutdown | DesiredState::Remove, _)
+                    if self.unstoppable.contains(&task.id) =>
                 {
                     continue;
                 }
-                (_, TaskPhase::Preparing) if behavior == Behavior::ImageMissing => TaskPhase::Failed,
+                (DesiredState::Shutdown | DesiredState::Remove, _) => TaskPhase::Shutdown,
+                (_, TaskPhase::Preparing) if behavior == Behavior::Hangs => continue,
+                (_, TaskPhase::Preparing)
+                    if behavior == Behavior::ImageMissing
+                        && now.since(status.since) < PULL_FAILURE_DELAY =>
+                {
+                    continue;
+                }
+                (_, TaskPhase::Preparing) if behavior == Behavior::ImageMissing => {
+                    TaskPhase::Failed
+                }
                 (_, phase) if phase < TaskPhase::Preparing => TaskPhase::Preparing,
                 (_, TaskPhase::Preparing) => TaskPhase::Ready,
                 (DesiredState::Running, TaskPhase::Ready) => TaskPhase::Starting,
-                (DesiredState::Running, TaskPhase::Starting) if behavior == Behavior::NeverServes => continue,
-                (DesiredState::Running, TaskPhase::Starting) if behavior == Behavior::Crashes => TaskPhase::Failed,
+                (DesiredState::Running, TaskPhase::Starting)
+                    if behavior == Behavior::NeverServes =>
+                {
+                    continue;
+                }
+                (DesiredState::Running, TaskPhase::Starting) if behavior == Behavior::Crashes => {
+                    TaskPhase::Failed
+                }
                 (DesiredState::Running, TaskPhase::Starting) => TaskPhase::Running,
-                (DesiredState::Running, TaskPhase::Running) if behavior == Behavior::Completes => TaskPhase::Complete,
-                (DesiredState::Running, TaskPhase::Running) if behavior == Behavior::FailsPermanently => {
+                (DesiredState::Running, TaskPhase::Running) if behavior == Behavior::Completes => {
+                    TaskPhase::Complete
+                }
+                (DesiredState::Running, TaskPhase::Running)
+                    if behavior == Behavior::FailsPermanently =>
+                {
                     TaskPhase::Failed
                 }
                 _ => continue,
@@ -422,7 +507,10 @@ impl Harness {
         for _ in 0..ticks {
             self.reconcile_and_apply();
             self.step_workers();
-            self.placement.volumes.values_mut().for_each(|(_, is_committed)| *is_committed = true);
+            self.placement
+                .volumes
+                .values_mut()
+                .for_each(|(_, is_committed)| *is_committed = true);
             self.mono = self.mono + TICK;
         }
         self.reconcile_and_apply();
@@ -435,15 +523,24 @@ impl Harness {
             }
             self.run_ticks(1);
         }
-        panic!("timed out waiting for: {description}; {:?}\n{:#?}", self.rollout, self.tasks);
+        panic!(
+            "timed out waiting for: {description}; {:?}\n{:#?}",
+            self.rollout, self.tasks
+        );
     }
 
     fn serving(&self) -> Vec<&Task> {
-        self.tasks.values().filter(|t| t.desired.is_live() && self.is_serving(t)).collect()
+        self.tasks
+            .values()
+            .filter(|t| t.desired.is_live() && self.is_serving(t))
+            .collect()
     }
 
     fn serving_count(&self, revision: RevisionId) -> usize {
-        self.serving().iter().filter(|t| t.revision == revision).count()
+        self.serving()
+            .iter()
+            .filter(|t| t.revision == revision)
+            .count()
     }
 
     fn rollout_state(&self) -> Option<RolloutState> {
@@ -466,7 +563,15 @@ impl Harness {
 
     /// Returns the number of serving tasks on each node, in the order of the node ids.
     fn distribution(&self) -> Vec<usize> {
-        self.nodes.keys().map(|node| self.serving().iter().filter(|task| task.node == Some(*node)).count()).collect()
+        self.nodes
+            .keys()
+            .map(|node| {
+                self.serving()
+                    .iter()
+                    .filter(|task| task.node == Some(*node))
+                    .count()
+            })
+            .collect()
     }
 
     fn change_leader(&mut self) {
@@ -525,13 +630,25 @@ impl Records for Harness {
 }
 
 fn crashes_unless_tag_1(tag: &str) -> Behavior {
-    if tag == "1" { Behavior::Serves } else { Behavior::Crashes }
+    if tag == "1" {
+        Behavior::Serves
+    } else {
+        Behavior::Crashes
+    }
 }
 
 /// Returns a spec with default policies. `container` and `task` add fields to the container spec and
 /// to the task template.
-fn spec_with(replicas: u32, mut container: serde_json::Value, mut task: serde_json::Value) -> ServiceSpec {
-    container.as_object_mut().unwrap().entry("Image").or_insert("web:1".into());
+fn spec_with(
+    replicas: u32,
+    mut container: serde_json::Value,
+    mut task: serde_json::Value,
+) -> ServiceSpec {
+    container
+        .as_object_mut()
+        .unwrap()
+        .entry("Image")
+        .or_insert("web:1".into());
     task["ContainerSpec"] = container;
     parse(&json!({"Name": "web", "TaskTemplate": task, "Mode": {"Replicated": {"Replicas": replicas}}}).to_string())
         .unwrap()

@@ -24,9 +24,10 @@ impl Scope {
     /// Returns the stored tasks in this scope.
     pub fn tasks<'a>(&self, service: ServiceId, records: &'a dyn Records) -> Vec<&'a Task> {
         match self {
-            Self::Slots(slots) => {
-                slots.iter().flat_map(|slot| records.tasks(TaskFilter::Slot(service, *slot))).collect()
-            }
+            Self::Slots(slots) => slots
+                .iter()
+                .flat_map(|slot| records.tasks(TaskFilter::Slot(service, *slot)))
+                .collect(),
             Self::All => records.tasks(TaskFilter::Service(service)).collect(),
         }
     }
@@ -71,14 +72,27 @@ impl Worklist {
 
     /// Removes and returns the next due service.
     pub fn pop(&mut self) -> Option<(ServiceId, Scope)> {
-        let after_last = (self.last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.last = self.due.0.range(after_last).next().or(self.due.0.first_key_value()).map(|(id, _)| *id);
+        let after_last = (
+            self.last.map_or(Bound::Unbounded, Bound::Excluded),
+            Bound::Unbounded,
+        );
+        self.last = self
+            .due
+            .0
+            .range(after_last)
+            .next()
+            .or(self.due.0.first_key_value())
+            .map(|(id, _)| *id);
         self.due.0.remove_entry(&self.last?)
     }
 
     /// Returns when the next service is due.
     pub fn deadline(&self, now: MonoTime) -> Option<MonoTime> {
-        if self.due.0.is_empty() { self.by_time.first().map(|(at, _)| *at) } else { Some(now) }
+        if self.due.0.is_empty() {
+            self.by_time.first().map(|(at, _)| *at)
+        } else {
+            Some(now)
+        }
     }
 
     /// Makes the owners of the expired timers due.
@@ -91,7 +105,9 @@ impl Worklist {
 
     /// Sets a timer, unless its owner has an earlier one.
     pub fn set_timer(&mut self, service: ServiceId, slot: Option<Slot>, at: MonoTime) {
-        let at = self.cancel_timer((service, slot)).map_or(at, |other| other.min(at));
+        let at = self
+            .cancel_timer((service, slot))
+            .map_or(at, |other| other.min(at));
         self.timers.insert((service, slot), at);
         self.by_time.insert((at, (service, slot)));
     }
@@ -101,11 +117,16 @@ impl Worklist {
         let owners: Vec<TimerOwner> = match scope {
             Scope::Slots(slots) => slots.iter().map(|slot| (service, Some(*slot))).collect(),
             Scope::All => {
-                let owners = self.timers.range((service, None)..).map(|(owner, _)| *owner);
+                let owners = self
+                    .timers
+                    .range((service, None)..)
+                    .map(|(owner, _)| *owner);
                 owners.take_while(|(owner, _)| *owner == service).collect()
             }
         };
-        owners.into_iter().for_each(|owner| _ = self.cancel_timer(owner));
+        owners
+            .into_iter()
+            .for_each(|owner| _ = self.cancel_timer(owner));
     }
 
     fn cancel_timer(&mut self, owner: TimerOwner) -> Option<MonoTime> {

@@ -42,16 +42,26 @@ impl Backends {
         let after = move |task: Option<TaskId>| {
             let first_id = TaskId::from_u128(task.map_or(0, |task| task.as_u128().wrapping_add(1)));
             let next = self.0.get_next(&first_id).map(|(_, backend)| backend);
-            next.or_else(|| self.0.get_min().map(|(_, backend)| backend)).map(Arc::as_ref)
+            next.or_else(|| self.0.get_min().map(|(_, backend)| backend))
+                .map(Arc::as_ref)
         };
-        std::iter::successors(after(previous), move |backend| after(Some(backend.task))).take(self.len())
+        std::iter::successors(after(previous), move |backend| after(Some(backend.task)))
+            .take(self.len())
     }
 
     /// Returns the backends of both sets. The time depends on the size of the smaller one.
     pub fn union(&self, other: &Self) -> Self {
-        let (mut larger, smaller) =
-            if self.len() < other.len() { (other.clone(), self) } else { (self.clone(), other) };
-        larger.0.extend(smaller.0.iter().map(|(task, backend)| (*task, backend.clone())));
+        let (mut larger, smaller) = if self.len() < other.len() {
+            (other.clone(), self)
+        } else {
+            (self.clone(), other)
+        };
+        larger.0.extend(
+            smaller
+                .0
+                .iter()
+                .map(|(task, backend)| (*task, backend.clone())),
+        );
         larger
     }
 
@@ -66,7 +76,12 @@ impl Backends {
 
 impl FromIterator<Backend> for Backends {
     fn from_iter<I: IntoIterator<Item = Backend>>(backends: I) -> Self {
-        Self(backends.into_iter().map(|backend| (backend.task, Arc::new(backend))).collect())
+        Self(
+            backends
+                .into_iter()
+                .map(|backend| (backend.task, Arc::new(backend)))
+                .collect(),
+        )
     }
 }
 

@@ -27,7 +27,9 @@ use imbl::{OrdMap, OrdSet};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::network::Ipv4Net;
 use peer_model::node::Liveness;
-use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort, group_ports, probed_ports};
+use peer_model::spec::{
+    PortOptions, Protocol, PublishMode, PublishedPort, group_ports, probed_ports,
+};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use peer_model::traffic::TrafficCounts;
@@ -121,7 +123,11 @@ impl RouteTable {
 
     /// Returns true if a connection to this backend of `port` may stay open between requests.
     pub fn allows_keep_alive(&self, port: Port, task: TaskId, target: u16) -> bool {
-        let has_backend = |backends: &Backends| backends.get(task).is_some_and(|backend| backend.target == target);
+        let has_backend = |backends: &Backends| {
+            backends
+                .get(task)
+                .is_some_and(|backend| backend.target == target)
+        };
         self.ports.get(&port).is_some_and(has_backend) && !self.no_keep_alive.contains(&port)
     }
 }
@@ -179,15 +185,25 @@ pub struct Endpoint {
 /// Returns true if the task may receive new connections. Tasks on `Suspect` and `Away` nodes count
 /// as routable, but the [`Router`] uses them only if there is no better replica.
 pub fn is_routable(task: &Task, status: Option<&TaskStatus>, node: Liveness) -> bool {
-    let is_running = |s: &TaskStatus| s.task == task.id && task.node == Some(s.node) && s.phase == TaskPhase::Running;
+    let is_running = |s: &TaskStatus| {
+        s.task == task.id && task.node == Some(s.node) && s.phase == TaskPhase::Running
+    };
     task.desired.is_live() && status.is_some_and(is_running) && node != Liveness::Down
 }
 
 /// Returns the probed ports on which the task may receive new connections, which it can do while it
 /// is still starting. Returns `None` if [`is_routable`] decides for all ports.
-pub fn open_ports(task: &Task, status: Option<&TaskStatus>, node: Liveness) -> Option<BTreeSet<u16>> {
-    let status = status.filter(|s| s.task == task.id && task.node == Some(s.node) && !s.has_ended())?;
-    status.open_ports.clone().filter(|_| task.desired.is_live() && node != Liveness::Down)
+pub fn open_ports(
+    task: &Task,
+    status: Option<&TaskStatus>,
+    node: Liveness,
+) -> Option<BTreeSet<u16>> {
+    let status =
+        status.filter(|s| s.task == task.id && task.node == Some(s.node) && !s.has_ended())?;
+    status
+        .open_ports
+        .clone()
+        .filter(|_| task.desired.is_live() && node != Liveness::Down)
 }
 
 /// Maintains a node's [`RouteTable`] incrementally.
@@ -266,52 +282,103 @@ struct RoutedPort {
 
 impl PortLayout {
     fn new(published: &ServicePorts<'_>) -> Self {
-        let options =
-            |port: &PublishedPort| published.options.get(&(port.protocol, port.published)).copied().unwrap_or_default();
+        let options = |port: &PublishedPort| {
+            published
+                .options
+                .get(&(port.protocol, port.published))
+                .copied()
+                .unwrap_or_default()
+        };
         let probed = probed_ports(published.ports);
         let mut ports = BTreeMap::new();
-        for group in group_ports(published.ports, |port| options(port) != PortOptions::default()) {
+        for group in group_ports(published.ports, |port| {
+            options(port) != PortOptions::default()
+        }) {
             let (port, last) = (group.first, group.last);
             if is_routed(port) {
                 let is_probed = port.protocol == Protocol::Tcp && probed.contains(&port.target);
-                let routed = RoutedPort { target: port.target, last, is_probed, options: options(port) };
+                let routed = RoutedPort {
+                    target: port.target,
+                    last,
+                    is_probed,
+                    options: options(port),
+                };
                 ports.insert((port.protocol, port.published), routed);
             }
         }
-        if ports.is_empty() { Self::default() } else { Self { created: published.created, ports } }
+        if ports.is_empty() {
+            Self::default()
+        } else {
+            Self {
+                created: published.created,
+                ports,
+            }
+        }
     }
 
     /// Iterates over the first and the last port of each range.
     fn ranges(&self) -> impl Iterator<Item = (Port, u16)> {
-        self.ports.iter().filter_map(|(port, routed)| Some((*port, routed.last?)))
+        self.ports
+            .iter()
+            .filter_map(|(port, routed)| Some((*port, routed.last?)))
     }
 }
 
 impl ServiceRoutes {
     /// Returns the backends of `group` on the nodes with the best liveness.
     fn best_backends(&self, port: Port, group: Group) -> Option<(Liveness, &Backends)> {
-        let mut by_liveness = self.backends.range((port, group, Liveness::Alive)..=(port, group, Liveness::Down));
-        by_liveness.next().map(|((.., liveness), backends)| (*liveness, backends))
+        let mut by_liveness = self
+            .backends
+            .range((port, group, Liveness::Alive)..=(port, group, Liveness::Down));
+        by_liveness
+            .next()
+            .map(|((.., liveness), backends)| (*liveness, backends))
     }
 
     /// Writes the backends and the split of `port` to `table`.
     fn route_port(&self, port: Port, table: &mut RouteTable) {
-        let is_preview = self.layout.ports.get(&port).is_some_and(|routed| routed.options.preview);
-        let [stable, canary] = [Group::Stable, Group::Canary].map(|group| self.best_backends(port, group));
+        let is_preview = self
+            .layout
+            .ports
+            .get(&port)
+            .is_some_and(|routed| routed.options.preview);
+        let [stable, canary] =
+            [Group::Stable, Group::Canary].map(|group| self.best_backends(port, group));
         let used = match self.canary {
-            Some(CanaryTraffic { is_aborted: false, .. }) if is_preview => [None, canary],
-            Some(CanaryTraffic { is_aborted: false, percent: 1.. }) => {
-                [stable, canary.filter(|(liveness, _)| stable.is_none_or(|(other, _)| *liveness <= other))]
-            }
+            Some(CanaryTraffic {
+                is_aborted: false, ..
+            }) if is_preview => [None, canary],
+            Some(CanaryTraffic {
+                is_aborted: false,
+                percent: 1..,
+            }) => [
+                stable,
+                canary.filter(|(liveness, _)| stable.is_none_or(|(other, _)| *liveness <= other)),
+            ],
             _ => [stable, None],
         };
-        let [stable, canary] = used.map(|group| group.map(|(_, backends)| backends.clone()).unwrap_or_default());
+        let [stable, canary] = used.map(|group| {
+            group
+                .map(|(_, backends)| backends.clone())
+                .unwrap_or_default()
+        });
         table.ports.insert(port, stable.union(&canary));
         match self.canary.filter(|_| !is_preview) {
-            Some(CanaryTraffic { percent, .. }) => table.splits.insert(port, Split { percent, stable, canary }),
+            Some(CanaryTraffic { percent, .. }) => table.splits.insert(
+                port,
+                Split {
+                    percent,
+                    stable,
+                    canary,
+                },
+            ),
             None => table.splits.remove(&port),
         };
-        if used.iter().flatten().any(|(liveness, _)| *liveness == Liveness::Away) {
+        if used
+            .iter()
+            .flatten()
+            .any(|(liveness, _)| *liveness == Liveness::Away)
+        {
             table.no_keep_alive.insert(port);
         } else {
             table.no_keep_alive.remove(&port);
@@ -321,7 +388,9 @@ impl ServiceRoutes {
 
 impl Endpoint {
     fn is_unused(&self) -> bool {
-        !self.routable && self.local_ip.is_none() && self.open_ports.as_ref().is_none_or(BTreeSet::is_empty)
+        !self.routable
+            && self.local_ip.is_none()
+            && self.open_ports.as_ref().is_none_or(BTreeSet::is_empty)
     }
 
     fn backend(&self, port: &RoutedPort, me: NodeId) -> Option<(Group, Liveness, Backend)> {
@@ -330,17 +399,36 @@ impl Endpoint {
         let address = match self.node == me {
             // A local container without an address has just stopped and is unreachable.
             true => BackendAddress::Local(self.local_ip?),
-            false => BackendAddress::Remote { agent: self.node_addr, ingress_ip: self.ingress_ip },
+            false => BackendAddress::Remote {
+                agent: self.node_addr,
+                ingress_ip: self.ingress_ip,
+            },
         };
-        let group = if self.is_canary { Group::Canary } else { Group::Stable };
-        let backend = Backend { task: self.task, node: self.node, target: port.target, address };
+        let group = if self.is_canary {
+            Group::Canary
+        } else {
+            Group::Stable
+        };
+        let backend = Backend {
+            task: self.task,
+            node: self.node,
+            target: port.target,
+            address,
+        };
         is_ready.then_some((group, self.liveness, backend))
     }
 
     /// Returns a local container's address, and the ingress address that leads to it.
-    fn local_target(&self, port: &RoutedPort, me: NodeId) -> Option<(SocketAddr, Option<SocketAddrV4>)> {
+    fn local_target(
+        &self,
+        port: &RoutedPort,
+        me: NodeId,
+    ) -> Option<(SocketAddr, Option<SocketAddrV4>)> {
         let ip = self.local_ip.filter(|_| self.node == me)?;
-        Some((SocketAddr::new(ip, port.target), self.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target))))
+        Some((
+            SocketAddr::new(ip, port.target),
+            self.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target)),
+        ))
     }
 }
 
@@ -375,7 +463,9 @@ impl Router {
 
     /// Returns true if the routes of `service` were computed with canary slots.
     pub fn has_canary(&self, service: ServiceId) -> bool {
-        self.service_routes.get(&service).is_some_and(|routes| routes.canary.is_some())
+        self.service_routes
+            .get(&service)
+            .is_some_and(|routes| routes.canary.is_some())
     }
 
     /// Replaces the ports and endpoints of `service`. Returns true if the table may have changed.
@@ -385,9 +475,16 @@ impl Router {
         published: &ServicePorts<'_>,
         endpoints: impl Iterator<Item = Endpoint>,
     ) -> bool {
-        let (layout, old) = (PortLayout::new(published), self.service_routes.get(&service));
+        let (layout, old) = (
+            PortLayout::new(published),
+            self.service_routes.get(&service),
+        );
         let layout_changed = old.map_or(!layout.ports.is_empty(), |old| old.layout != layout);
-        let mut removed: BTreeSet<TaskId> = old.iter().flat_map(|old| old.endpoints.keys()).copied().collect();
+        let mut removed: BTreeSet<TaskId> = old
+            .iter()
+            .flat_map(|old| old.endpoints.keys())
+            .copied()
+            .collect();
         if layout_changed {
             for task in std::mem::take(&mut removed) {
                 self.update_task(service, task, None);
@@ -407,18 +504,33 @@ impl Router {
 
     /// Sets the traffic for the canary slots of `service`. Returns true if the table may have changed.
     fn set_canary(&mut self, service: ServiceId, canary: Option<CanaryTraffic>) -> bool {
-        let routes = self.service_routes.get_mut(&service).filter(|routes| routes.canary != canary);
+        let routes = self
+            .service_routes
+            .get_mut(&service)
+            .filter(|routes| routes.canary != canary);
         let Some(routes) = routes else { return false };
         routes.canary = canary;
-        for port in routes.layout.ports.keys().filter(|port| !self.conflicts.contains_key(&(**port, service))) {
+        for port in routes
+            .layout
+            .ports
+            .keys()
+            .filter(|port| !self.conflicts.contains_key(&(**port, service)))
+        {
             routes.route_port(*port, Arc::make_mut(&mut self.table));
         }
         true
     }
 
     /// Replaces or removes one endpoint of `service`. Returns true if the table may have changed.
-    pub fn update_task(&mut self, service: ServiceId, task: TaskId, endpoint: Option<Endpoint>) -> bool {
-        let Some(routes) = self.service_routes.get_mut(&service) else { return false };
+    pub fn update_task(
+        &mut self,
+        service: ServiceId,
+        task: TaskId,
+        endpoint: Option<Endpoint>,
+    ) -> bool {
+        let Some(routes) = self.service_routes.get_mut(&service) else {
+            return false;
+        };
         let new = endpoint.filter(|endpoint| !endpoint.is_unused());
         let old = match &new {
             Some(new) => routes.endpoints.insert(task, Box::new(new.clone())),
@@ -429,7 +541,8 @@ impl Router {
             let [before, after] = both.map(|endpoint| endpoint?.backend(routed, self.me));
             if before != after {
                 if let Some((group, liveness, _)) = before
-                    && let Entry::Occupied(mut backends) = routes.backends.entry((*port, group, liveness))
+                    && let Entry::Occupied(mut backends) =
+                        routes.backends.entry((*port, group, liveness))
                 {
                     backends.get_mut().remove(task);
                     if backends.get().is_empty() {
@@ -437,7 +550,11 @@ impl Router {
                     }
                 }
                 if let Some((group, liveness, backend)) = after {
-                    routes.backends.entry((*port, group, liveness)).or_default().insert(backend);
+                    routes
+                        .backends
+                        .entry((*port, group, liveness))
+                        .or_default()
+                        .insert(backend);
                 }
                 if !self.conflicts.contains_key(&(*port, service)) {
                     routes.route_port(*port, Arc::make_mut(&mut self.table));
@@ -449,21 +566,33 @@ impl Router {
                 continue;
             }
             changed = true;
-            let (table, key) = (Arc::make_mut(&mut self.table), (task, (port.0, routed.target)));
+            let (table, key) = (
+                Arc::make_mut(&mut self.table),
+                (task, (port.0, routed.target)),
+            );
             if let Some((addr, ingress)) = before {
                 table.local_targets.remove(&key);
                 table.draining_targets.insert(key, addr);
-                ingress.into_iter().for_each(|from| _ = self.ingress_claims.remove(&((port.0, from), task, port.1)));
+                ingress.into_iter().for_each(|from| {
+                    _ = self.ingress_claims.remove(&((port.0, from), task, port.1))
+                });
             }
             if let Some((addr, ingress)) = after {
                 table.draining_targets.remove(&key);
                 table.local_targets.insert(key, addr);
-                self.ingress_claims.extend(ingress.map(|from| (((port.0, from), task, port.1), (addr, routed.last))));
+                self.ingress_claims.extend(
+                    ingress.map(|from| (((port.0, from), task, port.1), (addr, routed.last))),
+                );
             }
-            for target in [before, after].into_iter().filter_map(|local| Some((port.0, local?.1?))) {
+            for target in [before, after]
+                .into_iter()
+                .filter_map(|local| Some((port.0, local?.1?)))
+            {
                 table.ingress_targets.remove(&target);
                 table.ingress_ranges.remove(&target);
-                let claims = self.ingress_claims.range((target, TaskId::from_u128(0), 0)..);
+                let claims = self
+                    .ingress_claims
+                    .range((target, TaskId::from_u128(0), 0)..);
                 for (_, (addr, last)) in claims.take_while(|((other, ..), _)| *other == target) {
                     table.ingress_targets.insert(target, *addr);
                     table.ingress_ranges.extend(last.map(|last| (target, last)));
@@ -475,25 +604,45 @@ impl Router {
 
     /// Replaces the ports of a service that has no endpoints.
     fn replace_layout(&mut self, service: ServiceId, new: PortLayout) {
-        let old = self.service_routes.remove(&service).unwrap_or_default().layout;
+        let old = self
+            .service_routes
+            .remove(&service)
+            .unwrap_or_default()
+            .layout;
         for port in old.ports.keys() {
             self.ranges.remove(&(*port, (old.created, service)));
             if let Some(publishers) = self.publishers.get_mut(port) {
                 publishers.remove(&(old.created, service));
             }
         }
-        self.ranges.extend(new.ranges().map(|(port, last)| ((port, (new.created, service)), last)));
+        self.ranges.extend(
+            new.ranges()
+                .map(|(port, last)| ((port, (new.created, service)), last)),
+        );
         for port in new.ports.keys() {
-            self.publishers.entry(*port).or_default().insert((new.created, service));
+            self.publishers
+                .entry(*port)
+                .or_default()
+                .insert((new.created, service));
         }
         let mut ports: BTreeSet<Port> = old.ports.keys().chain(new.ports.keys()).copied().collect();
         // Conflicts with ranges involve other keys than this service's own.
         ports.extend(self.ranges.keys().map(|(port, _)| *port));
         for (first, last) in old.ranges().chain(new.ranges()) {
-            ports.extend(self.publishers.range(first..=(first.0, last)).map(|(port, _)| *port));
+            ports.extend(
+                self.publishers
+                    .range(first..=(first.0, last))
+                    .map(|(port, _)| *port),
+            );
         }
         if !new.ports.is_empty() {
-            self.service_routes.insert(service, ServiceRoutes { layout: new, ..ServiceRoutes::default() });
+            self.service_routes.insert(
+                service,
+                ServiceRoutes {
+                    layout: new,
+                    ..ServiceRoutes::default()
+                },
+            );
         }
         ports.into_iter().for_each(|port| self.assign_port(port));
     }
@@ -507,15 +656,26 @@ impl Router {
         table.ranges.remove(&port);
         table.options.remove(&port);
         table.no_keep_alive.remove(&port);
-        self.conflicts.retain(|(conflict_port, _), _| *conflict_port != port);
-        let mut publishers = self.publishers.get(&port).into_iter().flatten().map(|(_, service)| *service);
+        self.conflicts
+            .retain(|(conflict_port, _), _| *conflict_port != port);
+        let mut publishers = self
+            .publishers
+            .get(&port)
+            .into_iter()
+            .flatten()
+            .map(|(_, service)| *service);
         let Some(owner) = publishers.next() else {
             self.publishers.remove(&port);
             return;
         };
-        self.conflicts.extend(publishers.map(|other| ((port, other), owner)));
-        let Some(routes) = self.service_routes.get(&owner) else { return };
-        let Some(&RoutedPort { last, options, .. }) = routes.layout.ports.get(&port) else { return };
+        self.conflicts
+            .extend(publishers.map(|other| ((port, other), owner)));
+        let Some(routes) = self.service_routes.get(&owner) else {
+            return;
+        };
+        let Some(&RoutedPort { last, options, .. }) = routes.layout.ports.get(&port) else {
+            return;
+        };
         let oldest = self.oldest_publisher(port, last.unwrap_or(port.1));
         if let Some(oldest) = oldest.filter(|oldest| *oldest != owner) {
             self.conflicts.insert((port, owner), oldest);
@@ -523,23 +683,40 @@ impl Router {
         }
         let table = Arc::make_mut(&mut self.table);
         table.ranges.extend(last.map(|last| (port, last)));
-        table.options.extend((options != PortOptions::default()).then_some((port, options)));
+        table
+            .options
+            .extend((options != PortOptions::default()).then_some((port, options)));
         routes.route_port(port, table);
     }
 
     /// Returns the oldest service that publishes any port from `first` to `last`.
     fn oldest_publisher(&self, first: Port, last: u16) -> Option<ServiceId> {
-        let inside = self.publishers.range(first..=(first.0, last)).filter_map(|(_, services)| services.first());
-        let covering = self.ranges.iter().filter(|((start, _), end)| (*start..=(start.0, **end)).contains(&first));
-        inside.chain(covering.map(|((_, publisher), _)| publisher)).min().map(|(_, service)| *service)
+        let inside = self
+            .publishers
+            .range(first..=(first.0, last))
+            .filter_map(|(_, services)| services.first());
+        let covering = self
+            .ranges
+            .iter()
+            .filter(|((start, _), end)| (*start..=(start.0, **end)).contains(&first));
+        inside
+            .chain(covering.map(|((_, publisher), _)| publisher))
+            .min()
+            .map(|(_, service)| *service)
     }
 
     /// Removes a task's draining targets, except for those at `address`, where its container now
     /// runs. Returns true if the table changed.
     pub fn prune_draining_targets(&mut self, task: TaskId, address: Option<IpAddr>) -> bool {
-        let targets = self.table.draining_targets.range((task, (Protocol::Tcp, 0))..);
+        let targets = self
+            .table
+            .draining_targets
+            .range((task, (Protocol::Tcp, 0))..);
         let targets = targets.take_while(|((other, _), _)| *other == task);
-        let stale: Vec<_> = targets.filter(|(_, addr)| Some(addr.ip()) != address).map(|(key, _)| *key).collect();
+        let stale: Vec<_> = targets
+            .filter(|(_, addr)| Some(addr.ip()) != address)
+            .map(|(key, _)| *key)
+            .collect();
         for key in &stale {
             Arc::make_mut(&mut self.table).draining_targets.remove(key);
         }

@@ -45,6 +45,9 @@ impl CanaryTraffic {
     /// Returns the traffic for the slots of `canary`, or `None` if it has no slots.
     pub fn new(canary: &Canary, command: Option<&CanaryCommand>) -> Option<Self> {
         let is_aborted = canary.phase == CanaryPhase::Aborted || canary.is_aborted_by(command);
-        Some(Self { percent: canary.traffic_share(command)?, is_aborted })
+        Some(Self {
+            percent: canary.traffic_share(command)?,
+            is_aborted,
+        })
     }
 }

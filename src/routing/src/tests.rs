@@ -17,7 +17,13 @@ fn node(n: u128) -> NodeId {
 }
 
 fn port(published: u16, target: u16) -> PublishedPort {
-    PublishedPort { name: String::new(), protocol: Protocol::Tcp, target, published, mode: PublishMode::Ingress }
+    PublishedPort {
+        name: String::new(),
+        protocol: Protocol::Tcp,
+        target,
+        published,
+        mode: PublishMode::Ingress,
+    }
 }
 
 fn endpoint(task: u128, node_number: u128) -> Endpoint {
@@ -38,7 +44,12 @@ const WEB: ServiceId = ServiceId::from_u128(100);
 const OTHER: ServiceId = ServiceId::from_u128(50);
 
 fn service_ports(ports: &[PublishedPort]) -> ServicePorts<'_> {
-    ServicePorts { created: WallTime(7), ports, options: BTreeMap::new(), canary: None }
+    ServicePorts {
+        created: WallTime(7),
+        ports,
+        options: BTreeMap::new(),
+        canary: None,
+    }
 }
 
 fn table_for(ports: &[PublishedPort], endpoints: &[Endpoint]) -> RouteTable {
@@ -52,23 +63,34 @@ fn build(endpoints: &[Endpoint]) -> RouteTable {
 }
 
 fn backend_tasks(table: &RouteTable, published: u16) -> Vec<u128> {
-    table.ports[&(Protocol::Tcp, published)].iter().map(|b| b.task.as_u128()).collect()
+    table.ports[&(Protocol::Tcp, published)]
+        .iter()
+        .map(|b| b.task.as_u128())
+        .collect()
 }
 
 fn any_endpoint() -> impl Strategy<Value = Endpoint> {
     let liveness = prop::sample::select(vec![Liveness::Alive, Liveness::Suspect, Liveness::Away]);
     let open_ports = prop::option::of(prop::collection::btree_set(8080..8082u16, 0..3));
     let addresses = (prop::option::of(0..2u8), prop::option::of(0..2u8));
-    (0..6u128, 1..3u128, liveness, any::<bool>(), open_ports, addresses).prop_map(
-        |(task, node, liveness, routable, open_ports, (local, ingress))| Endpoint {
-            liveness,
-            routable,
-            open_ports,
-            local_ip: local.map(|n| IpAddr::from([172, 17, n, task as u8])),
-            ingress_ip: ingress.map(|n| Ipv4Addr::new(10, 192, 0, n)),
-            ..endpoint(task, node)
-        },
+    (
+        0..6u128,
+        1..3u128,
+        liveness,
+        any::<bool>(),
+        open_ports,
+        addresses,
     )
+        .prop_map(
+            |(task, node, liveness, routable, open_ports, (local, ingress))| Endpoint {
+                liveness,
+                routable,
+                open_ports,
+                local_ip: local.map(|n| IpAddr::from([172, 17, n, task as u8])),
+                ingress_ip: ingress.map(|n| Ipv4Addr::new(10, 192, 0, n)),
+                ..endpoint(task, node)
+            },
+        )
 }
 
 proptest! {
@@ -99,7 +121,10 @@ fn iteration_after_a_task_visits_every_backend_once() {
         let backends = table.ports[&(Protocol::Tcp, 80)].iter_after(task.map(TaskId::from_u128));
         backends.map(|backend| backend.task.as_u128()).collect()
     };
-    assert_eq!([None, Some(2), Some(5)].map(after), [[2, 4, 6], [4, 6, 2], [6, 2, 4]]);
+    assert_eq!(
+        [None, Some(2), Some(5)].map(after),
+        [[2, 4, 6], [4, 6, 2], [6, 2, 4]]
+    );
     assert_eq!([Some(6), Some(u128::MAX)].map(after), [[2, 4, 6]; 2]);
 }
 
@@ -108,10 +133,22 @@ fn backend_order_is_independent_of_input_order() {
     let endpoints = [endpoint(3, 2), endpoint(1, 1), endpoint(2, 3)];
     let table = build(&endpoints);
     assert_eq!(backend_tasks(&table, 80), [1, 2, 3]);
-    let addresses: Vec<_> = table.ports[&(Protocol::Tcp, 80)].iter().map(|b| b.address.clone()).collect();
-    assert_eq!(addresses[0], BackendAddress::Local(IpAddr::from([172, 17, 0, 1])));
+    let addresses: Vec<_> = table.ports[&(Protocol::Tcp, 80)]
+        .iter()
+        .map(|b| b.address.clone())
+        .collect();
+    assert_eq!(
+        addresses[0],
+        BackendAddress::Local(IpAddr::from([172, 17, 0, 1]))
+    );
     let agent = SocketAddr::from(([10, 0, 0, 3], 2377));
-    assert_eq!(addresses[1], BackendAddress::Remote { agent, ingress_ip: None });
+    assert_eq!(
+        addresses[1],
+        BackendAddress::Remote {
+            agent,
+            ingress_ip: None
+        }
+    );
     let mut reversed = endpoints.to_vec();
     reversed.reverse();
     assert_eq!(build(&reversed), table);
@@ -119,11 +156,17 @@ fn backend_order_is_independent_of_input_order() {
 
 #[test]
 fn deregistered_local_replica_accepts_tunnels_but_no_new_connections() {
-    let deregistered = Endpoint { routable: false, ..endpoint(1, 1) };
+    let deregistered = Endpoint {
+        routable: false,
+        ..endpoint(1, 1)
+    };
     let table = build(&[deregistered, endpoint(2, 2)]);
     assert_eq!(backend_tasks(&table, 80), [2]);
     let target = SocketAddr::from(([172, 17, 0, 1], 8080));
-    assert_eq!(table.local_targets, map([((TaskId::from_u128(1), (Protocol::Tcp, 8080)), target)]));
+    assert_eq!(
+        table.local_targets,
+        map([((TaskId::from_u128(1), (Protocol::Tcp, 8080)), target)])
+    );
 }
 
 /// The ingress address also works for a deregistered replica, because other nodes may still have
@@ -131,37 +174,79 @@ fn deregistered_local_replica_accepts_tunnels_but_no_new_connections() {
 #[test]
 fn ingress_address_forwards_to_local_replica_and_is_used_for_remote_backends() {
     let (local_ip, remote_ip) = (Ipv4Addr::new(10, 192, 0, 7), Ipv4Addr::new(10, 192, 0, 8));
-    let local_endpoint = Endpoint { routable: false, ingress_ip: Some(local_ip), ..endpoint(1, 1) };
-    let table = build(&[local_endpoint, Endpoint { ingress_ip: Some(remote_ip), ..endpoint(2, 2) }]);
-    let (from, to) = (SocketAddrV4::new(local_ip, 8080), SocketAddr::from(([172, 17, 0, 1], 8080)));
+    let local_endpoint = Endpoint {
+        routable: false,
+        ingress_ip: Some(local_ip),
+        ..endpoint(1, 1)
+    };
+    let table = build(&[
+        local_endpoint,
+        Endpoint {
+            ingress_ip: Some(remote_ip),
+            ..endpoint(2, 2)
+        },
+    ]);
+    let (from, to) = (
+        SocketAddrV4::new(local_ip, 8080),
+        SocketAddr::from(([172, 17, 0, 1], 8080)),
+    );
     assert_eq!(table.ingress_targets, map([((Protocol::Tcp, from), to)]));
     let backends: Vec<_> = table.ports[&(Protocol::Tcp, 80)].iter().collect();
     let agent = SocketAddr::from(([10, 0, 0, 2], 2377));
-    assert_eq!(backends[0].address, BackendAddress::Remote { agent, ingress_ip: Some(remote_ip) });
+    assert_eq!(
+        backends[0].address,
+        BackendAddress::Remote {
+            agent,
+            ingress_ip: Some(remote_ip)
+        }
+    );
 }
 
 #[test]
 fn remote_container_address_is_never_a_local_target() {
-    let foreign = Endpoint { local_ip: Some(IpAddr::from([172, 17, 0, 9])), ..endpoint(1, 2) };
+    let foreign = Endpoint {
+        local_ip: Some(IpAddr::from([172, 17, 0, 9])),
+        ..endpoint(1, 2)
+    };
     assert!(build(&[foreign]).local_targets.is_empty());
 }
 
 #[test]
 fn suspicion_moves_traffic_but_never_empties_a_port() {
-    let suspect = Endpoint { liveness: Liveness::Suspect, ..endpoint(1, 2) };
-    let away = Endpoint { liveness: Liveness::Away, ..endpoint(2, 3) };
+    let suspect = Endpoint {
+        liveness: Liveness::Suspect,
+        ..endpoint(1, 2)
+    };
+    let away = Endpoint {
+        liveness: Liveness::Away,
+        ..endpoint(2, 3)
+    };
     let alive = endpoint(3, 4);
-    assert_eq!(backend_tasks(&build(&[suspect.clone(), away.clone(), alive]), 80), [3]);
+    assert_eq!(
+        backend_tasks(&build(&[suspect.clone(), away.clone(), alive]), 80),
+        [3]
+    );
     assert_eq!(backend_tasks(&build(&[suspect, away.clone()]), 80), [1]);
     assert_eq!(backend_tasks(&build(&[away]), 80), [2]);
 }
 
 #[test]
 fn liveness_preference_applies_per_port() {
-    let suspect = Endpoint { liveness: Liveness::Suspect, ..endpoint(1, 2) };
+    let suspect = Endpoint {
+        liveness: Liveness::Suspect,
+        ..endpoint(1, 2)
+    };
     let mut router = Router::new(ME);
-    assert!(router.update(WEB, &service_ports(&[port(81, 8081)]), [suspect].into_iter()));
-    assert!(router.update(OTHER, &service_ports(&[port(80, 8080)]), [endpoint(2, 3)].into_iter()));
+    assert!(router.update(
+        WEB,
+        &service_ports(&[port(81, 8081)]),
+        [suspect].into_iter()
+    ));
+    assert!(router.update(
+        OTHER,
+        &service_ports(&[port(80, 8080)]),
+        [endpoint(2, 3)].into_iter()
+    ));
     assert_eq!(backend_tasks(router.table(), 80), [2]);
     assert_eq!(backend_tasks(router.table(), 81), [1]);
 }
@@ -171,9 +256,16 @@ fn liveness_preference_applies_per_port() {
 #[test]
 fn port_conflict_is_won_by_oldest_service_on_every_node() {
     let (both, shared) = ([port(80, 8080), port(81, 8081)], [port(80, 8080)]);
-    let sticky = PortOptions { sticky_source: true, ..PortOptions::default() };
+    let sticky = PortOptions {
+        sticky_source: true,
+        ..PortOptions::default()
+    };
     let options = BTreeMap::from([((Protocol::Tcp, 80), sticky)]);
-    let later = ServicePorts { created: WallTime(8), options, ..service_ports(&both) };
+    let later = ServicePorts {
+        created: WallTime(8),
+        options,
+        ..service_ports(&both)
+    };
     let mut routers = [Router::new(ME), Router::new(ME)];
     for (n, router) in routers.iter_mut().enumerate() {
         for step in [n, 1 - n] {
@@ -183,12 +275,25 @@ fn port_conflict_is_won_by_oldest_service_on_every_node() {
             };
         }
         assert_eq!(backend_tasks(router.table(), 80), [1]);
-        assert_eq!(backend_tasks(router.table(), 81), [2], "the later service keeps its other port");
-        assert_eq!(router.table().options((Protocol::Tcp, 80)), PortOptions::default());
-        assert_eq!(*router.conflicts(), BTreeMap::from([(((Protocol::Tcp, 80), OTHER), WEB)]));
+        assert_eq!(
+            backend_tasks(router.table(), 81),
+            [2],
+            "the later service keeps its other port"
+        );
+        assert_eq!(
+            router.table().options((Protocol::Tcp, 80)),
+            PortOptions::default()
+        );
+        assert_eq!(
+            *router.conflicts(),
+            BTreeMap::from([(((Protocol::Tcp, 80), OTHER), WEB)])
+        );
     }
     let [mut router, _] = routers;
-    assert!(router.update(WEB, &ServicePorts::default(), std::iter::empty()), "the older service was removed");
+    assert!(
+        router.update(WEB, &ServicePorts::default(), std::iter::empty()),
+        "the older service was removed"
+    );
     assert_eq!(backend_tasks(router.table(), 80), [2]);
     assert_eq!(router.table().options((Protocol::Tcp, 80)), sticky);
     assert!(router.conflicts().is_empty());
@@ -201,13 +306,33 @@ fn range(first: u16, last: u16) -> Vec<PublishedPort> {
 #[test]
 fn range_has_one_entry_in_each_part_of_the_table() {
     let ingress_ip = Ipv4Addr::new(10, 192, 0, 7);
-    let endpoints = [Endpoint { ingress_ip: Some(ingress_ip), ..endpoint(1, 1) }, endpoint(2, 2)];
+    let endpoints = [
+        Endpoint {
+            ingress_ip: Some(ingress_ip),
+            ..endpoint(1, 1)
+        },
+        endpoint(2, 2),
+    ];
     let mut router = Router::new(ME);
-    router.update(WEB, &service_ports(&range(10_000, 20_000)), endpoints.into_iter());
+    router.update(
+        WEB,
+        &service_ports(&range(10_000, 20_000)),
+        endpoints.into_iter(),
+    );
     let table = router.table();
-    assert_eq!((table.ports.len(), table.local_targets.len(), table.ingress_targets.len()), (1, 1, 1));
+    assert_eq!(
+        (
+            table.ports.len(),
+            table.local_targets.len(),
+            table.ingress_targets.len()
+        ),
+        (1, 1, 1)
+    );
     assert_eq!(backend_tasks(table, 10_000), [1, 2]);
-    assert_eq!(table.ranges, BTreeMap::from([((Protocol::Tcp, 10_000), 20_000)]));
+    assert_eq!(
+        table.ranges,
+        BTreeMap::from([((Protocol::Tcp, 10_000), 20_000)])
+    );
     let ingress_target = (Protocol::Tcp, SocketAddrV4::new(ingress_ip, 10_000));
     assert_eq!(table.ingress_ranges, map([(ingress_target, 20_000)]));
     router.update(WEB, &ServicePorts::default(), std::iter::empty());
@@ -218,19 +343,42 @@ fn range_has_one_entry_in_each_part_of_the_table() {
 #[test]
 fn overlap_with_range_is_won_by_oldest_service_in_any_order() {
     let (low, high, single) = (range(1_000, 2_000), range(2_000, 3_000), [port(1_500, 80)]);
-    let cases: [(&[_], &[_]); 4] = [(&low, &high), (&high, &low), (&low, &single), (&single, &low)];
+    let cases: [(&[_], &[_]); 4] = [
+        (&low, &high),
+        (&high, &low),
+        (&low, &single),
+        (&single, &low),
+    ];
     for (older, newer) in cases {
-        let mut updates =
-            [(WEB, service_ports(older)), (OTHER, ServicePorts { created: WallTime(8), ..service_ports(newer) })];
+        let mut updates = [
+            (WEB, service_ports(older)),
+            (
+                OTHER,
+                ServicePorts {
+                    created: WallTime(8),
+                    ..service_ports(newer)
+                },
+            ),
+        ];
         for _ in 0..2 {
             updates.reverse();
             let mut router = Router::new(ME);
             for (service, ports) in &updates {
                 router.update(*service, ports, std::iter::empty());
             }
-            let routed = |router: &Router| router.table().ports.keys().map(|port| port.1).collect::<Vec<_>>();
+            let routed = |router: &Router| {
+                router
+                    .table()
+                    .ports
+                    .keys()
+                    .map(|port| port.1)
+                    .collect::<Vec<_>>()
+            };
             assert_eq!(routed(&router), [older[0].published]);
-            assert_eq!(*router.conflicts(), BTreeMap::from([(((Protocol::Tcp, newer[0].published), OTHER), WEB)]));
+            assert_eq!(
+                *router.conflicts(),
+                BTreeMap::from([(((Protocol::Tcp, newer[0].published), OTHER), WEB)])
+            );
             router.update(WEB, &ServicePorts::default(), std::iter::empty());
             assert_eq!(routed(&router), [newer[0].published]);
             assert!(router.conflicts().is_empty());
@@ -242,10 +390,28 @@ fn overlap_with_range_is_won_by_oldest_service_in_any_order() {
 fn removed_service_loses_its_ports_and_targets() {
     let mut router = Router::new(ME);
     let tasks = [endpoint(1, 1), endpoint(2, 2)];
-    assert!(router.update(WEB, &service_ports(&[port(80, 8080)]), tasks.iter().cloned()));
-    assert!(!router.update(WEB, &service_ports(&[port(80, 8080)]), tasks.iter().cloned()), "nothing has changed");
-    assert!(router.update(WEB, &service_ports(&[port(90, 8080)]), tasks.iter().cloned()));
-    assert_eq!(router.table().ports.keys().copied().collect::<Vec<_>>(), [(Protocol::Tcp, 90)]);
+    assert!(router.update(
+        WEB,
+        &service_ports(&[port(80, 8080)]),
+        tasks.iter().cloned()
+    ));
+    assert!(
+        !router.update(
+            WEB,
+            &service_ports(&[port(80, 8080)]),
+            tasks.iter().cloned()
+        ),
+        "nothing has changed"
+    );
+    assert!(router.update(
+        WEB,
+        &service_ports(&[port(90, 8080)]),
+        tasks.iter().cloned()
+    ));
+    assert_eq!(
+        router.table().ports.keys().copied().collect::<Vec<_>>(),
+        [(Protocol::Tcp, 90)]
+    );
     assert!(router.update(WEB, &ServicePorts::default(), tasks.into_iter()));
     assert!(router.prune_draining_targets(TaskId::from_u128(1), None));
     assert_eq!(**router.table(), RouteTable::default());
@@ -256,18 +422,43 @@ fn removed_service_loses_its_ports_and_targets() {
 #[test]
 fn unpublished_target_drains_while_its_container_runs() {
     let mut router = Router::new(ME);
-    let target = ((TaskId::from_u128(1), (Protocol::Tcp, 8080)), SocketAddr::from(([172, 17, 0, 1], 8080)));
-    router.update(WEB, &service_ports(&[port(80, 8080)]), [endpoint(1, 1)].into_iter());
-    router.update(WEB, &service_ports(&[port(90, 9090)]), [endpoint(1, 1)].into_iter());
-    assert!(!router.prune_draining_targets(TaskId::from_u128(1), Some(IpAddr::from([172, 17, 0, 1]))));
+    let target = (
+        (TaskId::from_u128(1), (Protocol::Tcp, 8080)),
+        SocketAddr::from(([172, 17, 0, 1], 8080)),
+    );
+    router.update(
+        WEB,
+        &service_ports(&[port(80, 8080)]),
+        [endpoint(1, 1)].into_iter(),
+    );
+    router.update(
+        WEB,
+        &service_ports(&[port(90, 9090)]),
+        [endpoint(1, 1)].into_iter(),
+    );
+    assert!(
+        !router.prune_draining_targets(TaskId::from_u128(1), Some(IpAddr::from([172, 17, 0, 1])))
+    );
     assert_eq!(router.table().draining_targets, map([target]));
     assert!(!router.table().local_targets.contains_key(&target.0));
-    router.update(WEB, &service_ports(&[port(80, 8080)]), [endpoint(1, 1)].into_iter());
+    router.update(
+        WEB,
+        &service_ports(&[port(80, 8080)]),
+        [endpoint(1, 1)].into_iter(),
+    );
     assert_eq!(router.table().local_targets, map([target]));
-    assert!(!router.table().draining_targets.contains_key(&target.0), "the target is published again");
+    assert!(
+        !router.table().draining_targets.contains_key(&target.0),
+        "the target is published again"
+    );
     router.update(WEB, &ServicePorts::default(), std::iter::empty());
-    assert!(router.table().draining_targets.contains_key(&target.0) && router.table().local_targets.is_empty());
-    assert!(router.prune_draining_targets(TaskId::from_u128(1), Some(IpAddr::from([172, 17, 0, 9]))));
+    assert!(
+        router.table().draining_targets.contains_key(&target.0)
+            && router.table().local_targets.is_empty()
+    );
+    assert!(
+        router.prune_draining_targets(TaskId::from_u128(1), Some(IpAddr::from([172, 17, 0, 9])))
+    );
     assert_eq!(**router.table(), RouteTable::default());
 }
 
@@ -278,9 +469,21 @@ fn probed_port_routes_to_tasks_that_opened_it_and_other_ports_to_running_tasks()
         open_ports: Some(open.iter().copied().collect()),
         ..endpoint(task, 2)
     };
-    let endpoints = [probed(1, true, &[]), probed(2, true, &[8080]), probed(3, false, &[8443]), endpoint(4, 2)];
+    let endpoints = [
+        probed(1, true, &[]),
+        probed(2, true, &[8080]),
+        probed(3, false, &[8443]),
+        endpoint(4, 2),
+    ];
     let mut ports = range(100, 110);
-    ports.extend([port(80, 8080), port(443, 8443), PublishedPort { protocol: Protocol::Udp, ..port(80, 8080) }]);
+    ports.extend([
+        port(80, 8080),
+        port(443, 8443),
+        PublishedPort {
+            protocol: Protocol::Udp,
+            ..port(80, 8080)
+        },
+    ]);
     let table = table_for(&ports, &endpoints);
     assert_eq!(backend_tasks(&table, 80), [2, 4]);
     assert_eq!(backend_tasks(&table, 443), [3, 4]);
@@ -290,22 +493,37 @@ fn probed_port_routes_to_tasks_that_opened_it_and_other_ports_to_running_tasks()
 
 #[test]
 fn port_without_routable_replicas_stays_open() {
-    let starting = Endpoint { routable: false, ..endpoint(1, 2) };
+    let starting = Endpoint {
+        routable: false,
+        ..endpoint(1, 2)
+    };
     assert_eq!(backend_tasks(&build(&[starting]), 80), [0u128; 0]);
 }
 
 #[test]
 fn service_without_tasks_has_open_ports() {
-    let host = PublishedPort { mode: PublishMode::Host, ..port(81, 80) };
+    let host = PublishedPort {
+        mode: PublishMode::Host,
+        ..port(81, 80)
+    };
     let ports = [port(80, 8080), host];
-    assert_eq!(table_for(&ports, &[]).ports, map([((Protocol::Tcp, 80), Backends::default())]));
+    assert_eq!(
+        table_for(&ports, &[]).ports,
+        map([((Protocol::Tcp, 80), Backends::default())])
+    );
 }
 
 #[test]
 fn host_mode_sctp_and_unnumbered_ports_are_not_routed() {
     let ports = [
-        PublishedPort { mode: PublishMode::Host, ..port(80, 80) },
-        PublishedPort { protocol: Protocol::Sctp, ..port(53, 53) },
+        PublishedPort {
+            mode: PublishMode::Host,
+            ..port(80, 80)
+        },
+        PublishedPort {
+            protocol: Protocol::Sctp,
+            ..port(53, 53)
+        },
         port(0, 8080),
     ];
     assert_eq!(table_for(&ports, &[endpoint(1, 1)]), RouteTable::default());
@@ -318,7 +536,10 @@ fn task_is_routable_when_desired_and_running_on_node_that_is_not_down() {
         service: ServiceId::from_u128(1),
         slot: Slot::Replica(1),
         node: Some(node(2)),
-        revision: RevisionId { hlc: Hlc(1), author: ME },
+        revision: RevisionId {
+            hlc: Hlc(1),
+            author: ME,
+        },
         desired: DesiredState::Running,
         created: WallTime(0),
         updated: WallTime(0),
@@ -328,27 +549,90 @@ fn task_is_routable_when_desired_and_running_on_node_that_is_not_down() {
         message: String::new(),
         addresses: Default::default(),
     };
-    let running = TaskStatus { phase: TaskPhase::Running, ..TaskStatus::new(assigned.id, node(2), WallTime(0)) };
-    for (liveness, routable) in
-        [(Liveness::Alive, true), (Liveness::Suspect, true), (Liveness::Away, true), (Liveness::Down, false)]
-    {
-        assert_eq!(is_routable(&assigned, Some(&running), liveness), routable, "{liveness:?}");
+    let running = TaskStatus {
+        phase: TaskPhase::Running,
+        ..TaskStatus::new(assigned.id, node(2), WallTime(0))
+    };
+    for (liveness, routable) in [
+        (Liveness::Alive, true),
+        (Liveness::Suspect, true),
+        (Liveness::Away, true),
+        (Liveness::Down, false),
+    ] {
+        assert_eq!(
+            is_routable(&assigned, Some(&running), liveness),
+            routable,
+            "{liveness:?}"
+        );
     }
-    let routable = |task: &Task, status: &TaskStatus| is_routable(task, Some(status), Liveness::Alive);
+    let routable =
+        |task: &Task, status: &TaskStatus| is_routable(task, Some(status), Liveness::Alive);
     assert!(!is_routable(&assigned, None, Liveness::Alive));
     let has_open_port = |desired, phase, liveness| {
-        let status = TaskStatus { phase, open_ports: Some([80].into()), ..running.clone() };
-        open_ports(&Task { desired, ..assigned.clone() }, Some(&status), liveness).is_some()
+        let status = TaskStatus {
+            phase,
+            open_ports: Some([80].into()),
+            ..running.clone()
+        };
+        open_ports(
+            &Task {
+                desired,
+                ..assigned.clone()
+            },
+            Some(&status),
+            liveness,
+        )
+        .is_some()
     };
-    assert!(has_open_port(DesiredState::Running, TaskPhase::Starting, Liveness::Alive));
-    assert!(!has_open_port(DesiredState::Shutdown, TaskPhase::Running, Liveness::Alive));
-    assert!(!has_open_port(DesiredState::Running, TaskPhase::Failed, Liveness::Alive));
-    assert!(!has_open_port(DesiredState::Running, TaskPhase::Running, Liveness::Down));
-    assert!(!routable(&Task { desired: DesiredState::Shutdown, ..assigned.clone() }, &running));
-    assert!(!routable(&assigned, &TaskStatus { phase: TaskPhase::Starting, ..running.clone() }));
-    assert!(!routable(&assigned, &TaskStatus { phase: TaskPhase::Failed, ..running.clone() }));
+    assert!(has_open_port(
+        DesiredState::Running,
+        TaskPhase::Starting,
+        Liveness::Alive
+    ));
+    assert!(!has_open_port(
+        DesiredState::Shutdown,
+        TaskPhase::Running,
+        Liveness::Alive
+    ));
+    assert!(!has_open_port(
+        DesiredState::Running,
+        TaskPhase::Failed,
+        Liveness::Alive
+    ));
+    assert!(!has_open_port(
+        DesiredState::Running,
+        TaskPhase::Running,
+        Liveness::Down
+    ));
+    assert!(!routable(
+        &Task {
+            desired: DesiredState::Shutdown,
+            ..assigned.clone()
+        },
+        &running
+    ));
+    assert!(!routable(
+        &assigned,
+        &TaskStatus {
+            phase: TaskPhase::Starting,
+            ..running.clone()
+        }
+    ));
+    assert!(!routable(
+        &assigned,
+        &TaskStatus {
+            phase: TaskPhase::Failed,
+            ..running.clone()
+        }
+    ));
     assert!(
-        !routable(&assigned, &TaskStatus { node: node(3), ..running.clone() }),
+        !routable(
+            &assigned,
+            &TaskStatus {
+                node: node(3),
+                ..running.clone()
+            }
+        ),
         "a status from another node is ignored"
     );
 }
@@ -356,18 +640,38 @@ fn task_is_routable_when_desired_and_running_on_node_that_is_not_down() {
 const TCP_80: Port = (Protocol::Tcp, 80);
 
 fn canary(task: u128, node_number: u128) -> Endpoint {
-    Endpoint { is_canary: true, ..endpoint(task, node_number) }
+    Endpoint {
+        is_canary: true,
+        ..endpoint(task, node_number)
+    }
 }
 
 /// Publishes port 80 and the preview port 81.
 fn release(router: &mut Router, canary: Option<CanaryTraffic>, endpoints: &[Endpoint]) -> bool {
     let ports = [port(80, 8080), port(81, 8080)];
-    let options = BTreeMap::from([((Protocol::Tcp, 81), PortOptions { preview: true, ..PortOptions::default() })]);
-    router.update(WEB, &ServicePorts { options, canary, ..service_ports(&ports) }, endpoints.iter().cloned())
+    let options = BTreeMap::from([(
+        (Protocol::Tcp, 81),
+        PortOptions {
+            preview: true,
+            ..PortOptions::default()
+        },
+    )]);
+    router.update(
+        WEB,
+        &ServicePorts {
+            options,
+            canary,
+            ..service_ports(&ports)
+        },
+        endpoints.iter().cloned(),
+    )
 }
 
 fn share(percent: u8) -> Option<CanaryTraffic> {
-    Some(CanaryTraffic { percent, is_aborted: false })
+    Some(CanaryTraffic {
+        percent,
+        is_aborted: false,
+    })
 }
 
 fn release_table(canary: Option<CanaryTraffic>, endpoints: &[Endpoint]) -> RouteTable {
@@ -379,7 +683,10 @@ fn release_table(canary: Option<CanaryTraffic>, endpoints: &[Endpoint]) -> Route
 /// Returns the tasks of the stable and of the canary group of port 80.
 fn groups(table: &RouteTable) -> [Vec<u128>; 2] {
     let Split { stable, canary, .. } = &table.splits[&TCP_80];
-    assert_eq!(table.ports[&TCP_80], stable.iter().chain(canary.iter()).cloned().collect());
+    assert_eq!(
+        table.ports[&TCP_80],
+        stable.iter().chain(canary.iter()).cloned().collect()
+    );
     [stable, canary].map(|group| group.iter().map(|backend| backend.task.as_u128()).collect())
 }
 
@@ -389,13 +696,25 @@ fn canary_at_zero_percent_is_only_a_local_target_and_a_preview_backend() {
     assert_eq!(groups(&table), [vec![1], vec![]]);
     assert_eq!(backend_tasks(&table, 81), [2]);
     assert_eq!((table.splits.len(), table.local_targets.len()), (1, 1));
-    assert_eq!(backend_tasks(&release_table(share(0), &[canary(2, 1)]), 80), [0u128; 0]);
+    assert_eq!(
+        backend_tasks(&release_table(share(0), &[canary(2, 1)]), 80),
+        [0u128; 0]
+    );
 }
 
 #[test]
 fn preview_port_routes_to_stable_tasks_after_abort_and_to_all_without_release() {
-    let aborted = release_table(Some(CanaryTraffic { percent: 0, is_aborted: true }), &[endpoint(1, 2), canary(2, 1)]);
-    assert_eq!([80, 81].map(|port| backend_tasks(&aborted, port)), [[1], [1]]);
+    let aborted = release_table(
+        Some(CanaryTraffic {
+            percent: 0,
+            is_aborted: true,
+        }),
+        &[endpoint(1, 2), canary(2, 1)],
+    );
+    assert_eq!(
+        [80, 81].map(|port| backend_tasks(&aborted, port)),
+        [[1], [1]]
+    );
     let promoted = release_table(None, &[endpoint(1, 2), endpoint(2, 1)]);
     assert_eq!(backend_tasks(&promoted, 81), [1, 2]);
     assert!(promoted.splits.is_empty());
@@ -403,11 +722,28 @@ fn preview_port_routes_to_stable_tasks_after_abort_and_to_all_without_release() 
 
 #[test]
 fn suspicion_moves_traffic_within_a_group_and_never_towards_the_canary() {
-    let suspect = |endpoint| Endpoint { liveness: Liveness::Suspect, ..endpoint };
+    let suspect = |endpoint| Endpoint {
+        liveness: Liveness::Suspect,
+        ..endpoint
+    };
     let groups_of = |endpoints: &[Endpoint]| groups(&release_table(share(10), endpoints));
-    assert_eq!(groups_of(&[endpoint(1, 2), suspect(endpoint(2, 3)), canary(3, 2), suspect(canary(4, 3))]), [[1], [3]]);
-    assert_eq!(groups_of(&[suspect(endpoint(1, 3)), canary(3, 2)]), [[1], [3]]);
-    assert_eq!(groups_of(&[endpoint(1, 2), suspect(canary(3, 3))]), [vec![1], vec![]]);
+    assert_eq!(
+        groups_of(&[
+            endpoint(1, 2),
+            suspect(endpoint(2, 3)),
+            canary(3, 2),
+            suspect(canary(4, 3))
+        ]),
+        [[1], [3]]
+    );
+    assert_eq!(
+        groups_of(&[suspect(endpoint(1, 3)), canary(3, 2)]),
+        [[1], [3]]
+    );
+    assert_eq!(
+        groups_of(&[endpoint(1, 2), suspect(canary(3, 3))]),
+        [vec![1], vec![]]
+    );
     assert_eq!(groups_of(&[suspect(canary(3, 3))]), [vec![], vec![3]]);
 }
 

@@ -50,7 +50,8 @@ pub fn run_filters(
     if let Some(reason) = allocation.not_ready_reason.filter(|_| !suspected) {
         return Some(FilterFailure::NotReady(reason));
     }
-    let has_disk_pressure = allocation.node.has_disk_pressure && !is_injected(Bug::IgnoresDiskPressure);
+    let has_disk_pressure =
+        allocation.node.has_disk_pressure && !is_injected(Bug::IgnoresDiskPressure);
     check_fit(allocation, usage, spec, reservation)
         .or_else(|| has_disk_pressure.then_some(FilterFailure::DiskPressure))
         .or_else(|| suspected.then_some(FilterFailure::NotReady(NotReadyReason::Suspect)))
@@ -80,7 +81,11 @@ pub fn check_fit(
 /// other tasks.
 pub fn check_placement(node: &NodeInfo, spec: &ServiceSpec) -> Option<FilterFailure> {
     let placement = &spec.task.placement;
-    if let Some(index) = placement.constraints.iter().position(|constraint| !node.satisfies(constraint)) {
+    if let Some(index) = placement
+        .constraints
+        .iter()
+        .position(|constraint| !node.satisfies(constraint))
+    {
         return Some(FilterFailure::Constraint(index));
     }
     (!node.supports_platform(&placement.platforms)).then_some(FilterFailure::Platform)
@@ -98,10 +103,18 @@ pub fn check_resources(
     let exceeds = |reserved: u64, requested: u64, capacity: u64| {
         requested > 0 && capacity > 0 && reserved.saturating_add(requested) > capacity
     };
-    if exceeds(usage.nano_cpus, reservation.nano_cpus, allocation.node.description.nano_cpus) {
+    if exceeds(
+        usage.nano_cpus,
+        reservation.nano_cpus,
+        allocation.node.description.nano_cpus,
+    ) {
         return Some(FilterFailure::Cpus);
     }
-    if exceeds(usage.memory, reservation.memory, allocation.node.description.memory_bytes) {
+    if exceeds(
+        usage.memory,
+        reservation.memory,
+        allocation.node.description.memory_bytes,
+    ) {
         return Some(FilterFailure::Memory);
     }
     find_generic_shortage(allocation, usage, reservation).map(FilterFailure::Generic)
@@ -116,12 +129,16 @@ fn find_generic_shortage(
     usage: &NodeUsage<'_>,
     reservation: &Reservation,
 ) -> Option<usize> {
-    if reservation.generic.is_empty() || allocation.node.description.engine == EngineState::Unknown {
+    if reservation.generic.is_empty() || allocation.node.description.engine == EngineState::Unknown
+    {
         return None;
     }
-    let advertised = generic_resources::from_engine_labels(&allocation.node.description.engine_labels);
+    let advertised =
+        generic_resources::from_engine_labels(&allocation.node.description.engine_labels);
     reservation.generic.iter().position(|(kind, count)| {
-        allocation.generic_reserved(usage, kind).saturating_add(*count)
+        allocation
+            .generic_reserved(usage, kind)
+            .saturating_add(*count)
             > advertised.get(kind).copied().unwrap_or_default()
     })
 }
@@ -137,7 +154,9 @@ fn check_max_replicas(usage: &NodeUsage<'_>, spec: &ServiceSpec) -> Option<Filte
 impl FilterFailure {
     /// Returns a description such as "down" if the failure is a state of the whole node.
     fn node_state(self) -> Option<&'static str> {
-        let FilterFailure::NotReady(reason) = self else { return None };
+        let FilterFailure::NotReady(reason) = self else {
+            return None;
+        };
         match reason {
             NotReadyReason::Removed => Some("removed"),
             NotReadyReason::Down => Some("down"),
@@ -153,11 +172,21 @@ impl FilterFailure {
     fn describe(self, spec: &ServiceSpec) -> String {
         let placement = &spec.task.placement;
         match self {
-            FilterFailure::NotReady(NotReadyReason::EngineUnreachable) => "engine unreachable".to_owned(),
-            FilterFailure::NotReady(NotReadyReason::EngineUnknown) => "engine not reached yet".to_owned(),
-            FilterFailure::NotReady(_) => format!("node {}", self.node_state().unwrap_or("not ready")),
+            FilterFailure::NotReady(NotReadyReason::EngineUnreachable) => {
+                "engine unreachable".to_owned()
+            }
+            FilterFailure::NotReady(NotReadyReason::EngineUnknown) => {
+                "engine not reached yet".to_owned()
+            }
+            FilterFailure::NotReady(_) => {
+                format!("node {}", self.node_state().unwrap_or("not ready"))
+            }
             FilterFailure::Constraint(index) => {
-                let text = placement.constraints.get(index).map(ToString::to_string).unwrap_or_default();
+                let text = placement
+                    .constraints
+                    .get(index)
+                    .map(ToString::to_string)
+                    .unwrap_or_default();
                 format!("constraint {text} not met")
             }
             FilterFailure::Platform => "unsupported platform".to_owned(),
@@ -165,11 +194,21 @@ impl FilterFailure {
             FilterFailure::Memory => "insufficient memory".to_owned(),
             FilterFailure::DiskPressure => "insufficient disk space".to_owned(),
             FilterFailure::Generic(index) => {
-                let kind = spec.task.resources.reserve_generic.keys().nth(index).map(String::as_str);
+                let kind = spec
+                    .task
+                    .resources
+                    .reserve_generic
+                    .keys()
+                    .nth(index)
+                    .map(String::as_str);
                 format!("insufficient {}", kind.unwrap_or("generic resources"))
             }
-            FilterFailure::HostPort((protocol, number)) => format!("host port {number}/{} in use", protocol.as_str()),
-            FilterFailure::MaxReplicas => format!("max replicas per node ({}) reached", placement.max_replicas),
+            FilterFailure::HostPort((protocol, number)) => {
+                format!("host port {number}/{} in use", protocol.as_str())
+            }
+            FilterFailure::MaxReplicas => {
+                format!("max replicas per node ({}) reached", placement.max_replicas)
+            }
         }
     }
 
@@ -215,7 +254,12 @@ impl NoSuitableNode {
         counts.retain(|(failure, _)| *failure != FilterFailure::NotReady(NotReadyReason::Removed));
         // The sort is stable, so equal counts stay in filter order.
         counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-        Self { reasons: counts.into_iter().map(|(failure, count)| failure.describe_with_count(count, spec)).collect() }
+        Self {
+            reasons: counts
+                .into_iter()
+                .map(|(failure, count)| failure.describe_with_count(count, spec))
+                .collect(),
+        }
     }
 
     /// Returns one message per reason, such as "insufficient memory on 2 nodes".

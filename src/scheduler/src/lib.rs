@@ -81,7 +81,12 @@ pub struct ReplacedTask<'r> {
 
 /// Returns whether a task with this spec can keep tasks of other services off its node.
 pub fn reserves_resources(spec: &ServiceSpec) -> bool {
-    let Reservation { nano_cpus, memory, generic, ports } = Reservation::from_spec(spec);
+    let Reservation {
+        nano_cpus,
+        memory,
+        generic,
+        ports,
+    } = Reservation::from_spec(spec);
     nano_cpus > 0 || memory > 0 || !generic.is_empty() || !ports.is_empty()
 }
 
@@ -96,16 +101,26 @@ pub struct Scheduler {
 impl Scheduler {
     /// Creates a scheduler with no reservations on `nodes`.
     pub fn new(nodes: &BTreeMap<NodeId, NodeInfo>) -> Self {
-        Self { allocations: nodes.values().map(NodeAllocation::new).collect(), by_service: BTreeMap::new() }
+        Self {
+            allocations: nodes.values().map(NodeAllocation::new).collect(),
+            by_service: BTreeMap::new(),
+        }
     }
 
     /// Reserves resources and host ports on `node` for one task of `service`. Ignores unknown
     /// nodes.
     pub fn reserve(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
-        let Some(index) = self.allocation_index(node) else { return };
+        let Some(index) = self.allocation_index(node) else {
+            return;
+        };
         let reservation = Reservation::from_spec(spec);
         self.allocations[index].reserve(&reservation);
-        self.by_service.entry(service).or_default().entry(node).or_default().add(reservation);
+        self.by_service
+            .entry(service)
+            .or_default()
+            .entry(node)
+            .or_default()
+            .add(reservation);
     }
 
     /// Like [`Self::reserve`], for a task that starts only after another task on the node has
@@ -122,9 +137,15 @@ impl Scheduler {
     /// Undoes a [`Self::reserve`] call with the same arguments. Does nothing if there was no such
     /// call.
     pub fn release(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
-        let Some(index) = self.allocation_index(node) else { return };
-        let Some(by_node) = self.by_service.get_mut(&service) else { return };
-        let Some(service_reservations) = by_node.get_mut(&node) else { return };
+        let Some(index) = self.allocation_index(node) else {
+            return;
+        };
+        let Some(by_node) = self.by_service.get_mut(&service) else {
+            return;
+        };
+        let Some(service_reservations) = by_node.get_mut(&node) else {
+            return;
+        };
         let reservation = Reservation::from_spec(spec);
         if service_reservations.remove(&reservation) {
             self.allocations[index].release(&reservation);
@@ -163,22 +184,36 @@ impl Scheduler {
                 tie_breaker: rendezvous_hash(request.service, id),
             };
             // Comparing the score first avoids running the filters on most nodes.
-            let is_better = best
-                .as_ref()
-                .is_none_or(|(best_score, best_id)| spread_tree.compare(&score, id, best_score, *best_id).is_lt());
-            if is_better && filter::run_filters(allocation, &usage, request.spec, &reservation).is_none() {
+            let is_better = best.as_ref().is_none_or(|(best_score, best_id)| {
+                spread_tree
+                    .compare(&score, id, best_score, *best_id)
+                    .is_lt()
+            });
+            if is_better
+                && filter::run_filters(allocation, &usage, request.spec, &reservation).is_none()
+            {
                 best = Some((score, id));
             }
         }
-        best.map(|(_, id)| id).ok_or_else(|| self.explain_rejections(request, &reservation))
+        best.map(|(_, id)| id)
+            .ok_or_else(|| self.explain_rejections(request, &reservation))
     }
 
     /// Checks that `node` can accept a new task. Used for global services, whose tasks have a fixed
     /// node.
-    pub fn check_new_task(&self, node: NodeId, request: &PlacementRequest<'_>) -> Result<(), UnsuitableNode> {
-        let Some(index) = self.allocation_index(node) else { return Err(UnsuitableNode::unknown_node()) };
+    pub fn check_new_task(
+        &self,
+        node: NodeId,
+        request: &PlacementRequest<'_>,
+    ) -> Result<(), UnsuitableNode> {
+        let Some(index) = self.allocation_index(node) else {
+            return Err(UnsuitableNode::unknown_node());
+        };
         let reservation = Reservation::from_spec(request.spec);
-        let service_reservations = self.by_service.get(&request.service).and_then(|by_node| by_node.get(&node));
+        let service_reservations = self
+            .by_service
+            .get(&request.service)
+            .and_then(|by_node| by_node.get(&node));
         let usage = self.allocations[index].usage_for(request, service_reservations);
         filter::run_filters(&self.allocations[index], &usage, request.spec, &reservation)
             .map_or(Ok(()), |failure| Err(failure.into_error(request.spec)))
@@ -187,10 +222,24 @@ impl Scheduler {
     /// Returns whether `node` has room for a new task, even if it is drained, paused, down or short
     /// of disk space.
     pub fn fits_new_task(&self, node: NodeId, request: &PlacementRequest<'_>) -> bool {
-        let Some(allocation) = self.allocation_index(node).map(|index| &self.allocations[index]) else { return false };
-        let service_reservations = self.by_service.get(&request.service).and_then(|by_node| by_node.get(&node));
+        let Some(allocation) = self
+            .allocation_index(node)
+            .map(|index| &self.allocations[index])
+        else {
+            return false;
+        };
+        let service_reservations = self
+            .by_service
+            .get(&request.service)
+            .and_then(|by_node| by_node.get(&node));
         let usage = allocation.usage_for(request, service_reservations);
-        filter::check_fit(allocation, &usage, request.spec, &Reservation::from_spec(request.spec)).is_none()
+        filter::check_fit(
+            allocation,
+            &usage,
+            request.spec,
+            &Reservation::from_spec(request.spec),
+        )
+        .is_none()
     }
 
     /// Checks that a task with a reservation on `node` may stay there.
@@ -200,12 +249,23 @@ impl Scheduler {
     /// If a node's capacity has dropped below its reservations, the check fails for every task that
     /// reserves that resource. To evict no more tasks than necessary, release each evicted task
     /// before checking the next.
-    pub fn check_running_task(&self, node: NodeId, spec: &ServiceSpec) -> Result<(), UnsuitableNode> {
-        let Some(index) = self.allocation_index(node) else { return Err(UnsuitableNode::unknown_node()) };
+    pub fn check_running_task(
+        &self,
+        node: NodeId,
+        spec: &ServiceSpec,
+    ) -> Result<(), UnsuitableNode> {
+        let Some(index) = self.allocation_index(node) else {
+            return Err(UnsuitableNode::unknown_node());
+        };
         let reservation = Reservation::from_spec(spec);
         let allocation = &self.allocations[index];
-        let failure = filter::check_placement(&allocation.node, spec)
-            .or_else(|| filter::check_resources(allocation, &allocation.usage_excluding(&reservation), &reservation));
+        let failure = filter::check_placement(&allocation.node, spec).or_else(|| {
+            filter::check_resources(
+                allocation,
+                &allocation.usage_excluding(&reservation),
+                &reservation,
+            )
+        });
         failure.map_or(Ok(()), |failure| Err(failure.into_error(spec)))
     }
 
@@ -236,9 +296,15 @@ impl Scheduler {
         let tree = SpreadTree::build(self, request);
         let (service, replaced) = (request.service, request.replaces.map(|task| task.node));
         move |node| {
-            let Some(index) = self.allocation_index(node) else { return Vec::new() };
-            let on_node = self.task_count(service, node).saturating_sub(u32::from(replaced == Some(node)));
-            tree.task_counts(tree.path_offset(index)).chain([on_node]).collect()
+            let Some(index) = self.allocation_index(node) else {
+                return Vec::new();
+            };
+            let on_node = self
+                .task_count(service, node)
+                .saturating_sub(u32::from(replaced == Some(node)));
+            tree.task_counts(tree.path_offset(index))
+                .chain([on_node])
+                .collect()
         }
     }
 
@@ -251,15 +317,23 @@ impl Scheduler {
     }
 
     fn allocation_index(&self, node: NodeId) -> Option<usize> {
-        self.allocations.binary_search_by_key(&node, |allocation| allocation.node.id).ok()
+        self.allocations
+            .binary_search_by_key(&node, |allocation| allocation.node.id)
+            .ok()
     }
 
-    fn explain_rejections(&self, request: &PlacementRequest<'_>, reservation: &Reservation) -> NoSuitableNode {
+    fn explain_rejections(
+        &self,
+        request: &PlacementRequest<'_>,
+        reservation: &Reservation,
+    ) -> NoSuitableNode {
         let mut service_reservations = NodeMapCursor::new(self.by_service.get(&request.service));
         let mut counts: BTreeMap<FilterFailure, u32> = BTreeMap::new();
         for allocation in &self.allocations {
             let usage = allocation.usage_for(request, service_reservations.get(allocation.node.id));
-            if let Some(failure) = filter::run_filters(allocation, &usage, request.spec, reservation) {
+            if let Some(failure) =
+                filter::run_filters(allocation, &usage, request.spec, reservation)
+            {
                 *counts.entry(failure).or_default() += 1;
             }
         }

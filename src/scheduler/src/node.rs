@@ -56,7 +56,10 @@ impl NodeInfo {
 
     /// Like [`Self::is_ready`], but ignores a suspicion, which is usually brief.
     pub fn is_available(&self) -> bool {
-        matches!(self.not_ready_reason(), None | Some(NotReadyReason::Suspect))
+        matches!(
+            self.not_ready_reason(),
+            None | Some(NotReadyReason::Suspect)
+        )
     }
 
     /// Returns the reason why the node accepts no new tasks, or `None` if it is ready.
@@ -92,7 +95,11 @@ impl NodeInfo {
             NodeAttribute::Id => Cow::Owned(self.id.to_string()),
             NodeAttribute::Hostname => Cow::Borrowed(&self.description.hostname),
             NodeAttribute::Ip => Cow::Owned(self.description.addr.ip().to_canonical().to_string()),
-            NodeAttribute::Role => Cow::Borrowed(if self.role == Some(Role::Worker) { "worker" } else { "manager" }),
+            NodeAttribute::Role => Cow::Borrowed(if self.role == Some(Role::Worker) {
+                "worker"
+            } else {
+                "manager"
+            }),
             NodeAttribute::Os => Cow::Borrowed(&self.description.os),
             NodeAttribute::Arch => Cow::Borrowed(normalize_arch(&self.description.arch)),
             NodeAttribute::Label(key) => text(self.spec.labels.get(key)),
@@ -113,7 +120,9 @@ impl NodeInfo {
         let expected = constraint.value.as_str();
         let is_equal = match &constraint.attribute {
             NodeAttribute::Role if self.role.is_none() => return true,
-            NodeAttribute::Role => self.attribute(&NodeAttribute::Role).eq_ignore_ascii_case(expected),
+            NodeAttribute::Role => self
+                .attribute(&NodeAttribute::Role)
+                .eq_ignore_ascii_case(expected),
             NodeAttribute::Unknown(_) => return false,
             NodeAttribute::Os | NodeAttribute::Arch | NodeAttribute::EngineLabel(_)
                 if self.description.engine != EngineState::Ready =>
@@ -126,7 +135,9 @@ impl NodeInfo {
             NodeAttribute::Os => self.description.os.eq_ignore_ascii_case(expected),
             NodeAttribute::Arch => same_arch(&self.description.arch, expected),
             NodeAttribute::Label(key) => label_equals(self.spec.labels.get(key), expected),
-            NodeAttribute::EngineLabel(key) => label_equals(self.description.engine_labels.get(key), expected),
+            NodeAttribute::EngineLabel(key) => {
+                label_equals(self.description.engine_labels.get(key), expected)
+            }
         };
         is_equal == constraint.equal
     }
@@ -176,7 +187,10 @@ fn normalize_arch(name: &str) -> &str {
         ("i386", "386"),
         ("i686", "386"),
     ];
-    ALIASES.iter().find(|(alias, _)| name.eq_ignore_ascii_case(alias)).map_or(name, |(_, normalized)| normalized)
+    ALIASES
+        .iter()
+        .find(|(alias, _)| name.eq_ignore_ascii_case(alias))
+        .map_or(name, |(_, normalized)| normalized)
 }
 
 #[cfg(test)]
@@ -197,8 +211,15 @@ mod tests {
         ] {
             let constraint: Constraint = text.parse().unwrap();
             for actual in [Role::Full, Role::Worker] {
-                let node = super::NodeInfo { role: Some(actual), ..node(1) };
-                assert_eq!(node.satisfies(&constraint), actual == role, "{text} on {actual:?}");
+                let node = super::NodeInfo {
+                    role: Some(actual),
+                    ..node(1)
+                };
+                assert_eq!(
+                    node.satisfies(&constraint),
+                    actual == role,
+                    "{text} on {actual:?}"
+                );
             }
         }
     }
@@ -209,7 +230,9 @@ mod tests {
         n.description.hostname = "Alpha".into();
         n.description.addr = "10.1.2.3:7000".parse().unwrap();
         n.spec.labels.insert("zone".into(), "East".into());
-        n.description.engine_labels.insert("ssd".into(), "yes".into());
+        n.description
+            .engine_labels
+            .insert("ssd".into(), "yes".into());
         let id = n.id.to_string();
         for (text, expected) in [
             (format!("node.id=={id}"), true),
@@ -240,7 +263,11 @@ mod tests {
             ("engine.labels.ssd==YES".into(), true),
             ("engine.labels.ssd!=yes".into(), false),
         ] {
-            assert_eq!(n.satisfies(&text.parse::<Constraint>().unwrap()), expected, "{text}");
+            assert_eq!(
+                n.satisfies(&text.parse::<Constraint>().unwrap()),
+                expected,
+                "{text}"
+            );
         }
     }
 
@@ -285,7 +312,10 @@ mod tests {
         }
         let mut n = node(1);
         n.description.engine = EngineState::Unreachable("no socket".into());
-        assert_eq!(n.not_ready_reason(), Some(NotReadyReason::EngineUnreachable));
+        assert_eq!(
+            n.not_ready_reason(),
+            Some(NotReadyReason::EngineUnreachable)
+        );
         n.spec.availability = Availability::Pause;
         assert_eq!(n.not_ready_reason(), Some(NotReadyReason::Paused));
         n.spec.availability = Availability::Drain;

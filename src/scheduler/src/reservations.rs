@@ -32,7 +32,11 @@ impl Reservation {
             nano_cpus: spec.task.resources.reserve_nano_cpus,
             memory: spec.task.resources.reserve_memory,
             generic: spec.task.resources.reserve_generic.clone(),
-            ports: spec.host_ports().filter(|p| p.published != 0).map(|p| (p.protocol, p.published)).collect(),
+            ports: spec
+                .host_ports()
+                .filter(|p| p.published != 0)
+                .map(|p| (p.protocol, p.published))
+                .collect(),
         }
     }
 }
@@ -51,7 +55,11 @@ impl ServiceReservations {
     /// Records one task with this reservation.
     pub fn add(&mut self, reservation: Reservation) {
         self.count += 1;
-        match self.reservations.iter_mut().find(|(existing, _)| *existing == reservation) {
+        match self
+            .reservations
+            .iter_mut()
+            .find(|(existing, _)| *existing == reservation)
+        {
             Some((_, count)) => *count += 1,
             None => self.reservations.push((reservation, 1)),
         }
@@ -59,7 +67,11 @@ impl ServiceReservations {
 
     /// Removes one task with this reservation. Returns `false` if there is none.
     pub fn remove(&mut self, reservation: &Reservation) -> bool {
-        let Some(index) = self.reservations.iter().position(|(existing, _)| existing == reservation) else {
+        let Some(index) = self
+            .reservations
+            .iter()
+            .position(|(existing, _)| existing == reservation)
+        else {
             return false;
         };
         self.count = self.count.saturating_sub(1);
@@ -73,7 +85,10 @@ impl ServiceReservations {
     /// Returns the recorded reservation that matches `spec`, if any.
     fn find_by_spec(&self, spec: &ServiceSpec) -> Option<&Reservation> {
         let reservation = Reservation::from_spec(spec);
-        self.reservations.iter().map(|(existing, _)| existing).find(|existing| **existing == reservation)
+        self.reservations
+            .iter()
+            .map(|(existing, _)| existing)
+            .find(|existing| **existing == reservation)
     }
 }
 
@@ -135,7 +150,10 @@ impl NodeAllocation {
     /// Marks an existing reservation as deferred: its task waits for another task on this node to
     /// end.
     pub fn mark_deferred(&mut self, reservation: &Reservation) {
-        self.deferred.nano_cpus = self.deferred.nano_cpus.saturating_add(reservation.nano_cpus);
+        self.deferred.nano_cpus = self
+            .deferred
+            .nano_cpus
+            .saturating_add(reservation.nano_cpus);
         self.deferred.memory = self.deferred.memory.saturating_add(reservation.memory);
         for (kind, count) in &reservation.generic {
             *self.deferred.generic.entry(kind.clone()).or_default() += count;
@@ -144,7 +162,10 @@ impl NodeAllocation {
 
     /// Undoes [`Self::mark_deferred`].
     pub fn unmark_deferred(&mut self, reservation: &Reservation) {
-        self.deferred.nano_cpus = self.deferred.nano_cpus.saturating_sub(reservation.nano_cpus);
+        self.deferred.nano_cpus = self
+            .deferred
+            .nano_cpus
+            .saturating_sub(reservation.nano_cpus);
         self.deferred.memory = self.deferred.memory.saturating_sub(reservation.memory);
         for (kind, count) in &reservation.generic {
             self.deferred
@@ -203,8 +224,13 @@ impl NodeAllocation {
             freed_ports: &[],
             freed_generic: [None; 2],
         };
-        let (Some(ReplacedTask { node, released_spec }), Some(service_reservations)) =
-            (request.replaces, service_reservations)
+        let (
+            Some(ReplacedTask {
+                node,
+                released_spec,
+            }),
+            Some(service_reservations),
+        ) = (request.replaces, service_reservations)
         else {
             return usage;
         };
@@ -213,7 +239,8 @@ impl NodeAllocation {
         }
         usage.service_tasks = usage.service_tasks.saturating_sub(1);
         usage.tasks = usage.tasks.saturating_sub(1);
-        if let Some(freed) = released_spec.and_then(|spec| service_reservations.find_by_spec(spec)) {
+        if let Some(freed) = released_spec.and_then(|spec| service_reservations.find_by_spec(spec))
+        {
             usage.nano_cpus = usage.nano_cpus.saturating_sub(freed.nano_cpus);
             usage.memory = usage.memory.saturating_sub(freed.memory);
             usage.freed_ports = &freed.ports;
@@ -229,8 +256,14 @@ impl NodeAllocation {
         NodeUsage {
             service_tasks: 0,
             tasks: self.tasks.saturating_sub(1),
-            nano_cpus: self.nano_cpus.saturating_sub(reservation.nano_cpus).saturating_sub(self.deferred.nano_cpus),
-            memory: self.memory.saturating_sub(reservation.memory).saturating_sub(self.deferred.memory),
+            nano_cpus: self
+                .nano_cpus
+                .saturating_sub(reservation.nano_cpus)
+                .saturating_sub(self.deferred.nano_cpus),
+            memory: self
+                .memory
+                .saturating_sub(reservation.memory)
+                .saturating_sub(self.deferred.memory),
             freed_ports: &[],
             freed_generic: [Some(&reservation.generic), Some(&self.deferred.generic)],
         }
@@ -238,15 +271,25 @@ impl NodeAllocation {
 
     /// Returns how many units of the generic resource `kind` are reserved in `usage`.
     pub fn generic_reserved(&self, usage: &NodeUsage<'_>, kind: &str) -> u64 {
-        let freed = usage.freed_generic.iter().flatten().filter_map(|freed| freed.get(kind));
-        self.generic.get(kind).copied().unwrap_or_default().saturating_sub(freed.sum())
+        let freed = usage
+            .freed_generic
+            .iter()
+            .flatten()
+            .filter_map(|freed| freed.get(kind));
+        self.generic
+            .get(kind)
+            .copied()
+            .unwrap_or_default()
+            .saturating_sub(freed.sum())
     }
 
     /// Returns whether `port` is in use by a task other than a replaced task that stops before the
     /// new task starts.
     pub fn is_port_taken(&self, usage: &NodeUsage<'_>, port: Port) -> bool {
         let freed = u32::from(usage.freed_ports.contains(&port));
-        self.ports.get(&port).is_some_and(|task_count| *task_count > freed)
+        self.ports
+            .get(&port)
+            .is_some_and(|task_count| *task_count > freed)
     }
 
     /// Returns the node's load score if `reservation` were added. Lower is better.
@@ -256,16 +299,31 @@ impl NodeAllocation {
     pub fn load_with(&self, usage: &NodeUsage<'_>, reservation: &Reservation) -> u64 {
         const TASK_WEIGHT: u64 = 1_000;
         const WEIGHT_PER_RESERVED_PERMILLE: u64 = 10;
-        let cpus = permille(usage.nano_cpus.saturating_add(reservation.nano_cpus), self.node.description.nano_cpus);
-        let memory = permille(usage.memory.saturating_add(reservation.memory), self.node.description.memory_bytes);
+        let cpus = permille(
+            usage.nano_cpus.saturating_add(reservation.nano_cpus),
+            self.node.description.nano_cpus,
+        );
+        let memory = permille(
+            usage.memory.saturating_add(reservation.memory),
+            self.node.description.memory_bytes,
+        );
         u64::from(usage.tasks) * TASK_WEIGHT
-            + cpus.max(memory).saturating_mul(WEIGHT_PER_RESERVED_PERMILLE).min(u64::MAX / 2)
+            + cpus
+                .max(memory)
+                .saturating_mul(WEIGHT_PER_RESERVED_PERMILLE)
+                .min(u64::MAX / 2)
     }
 }
 
 /// Returns `part` as thousandths of `capacity`, or 0 if the capacity is unknown (0).
 fn permille(part: u64, capacity: u64) -> u64 {
-    if part == 0 { 0 } else { part.saturating_mul(1_000).checked_div(capacity).unwrap_or(0) }
+    if part == 0 {
+        0
+    } else {
+        part.saturating_mul(1_000)
+            .checked_div(capacity)
+            .unwrap_or(0)
+    }
 }
 
 /// Forward-only cursor over a map keyed by node id. Looking up all nodes in order takes a single
@@ -277,13 +335,17 @@ pub struct NodeMapCursor<'m, V> {
 impl<'m, V> NodeMapCursor<'m, V> {
     /// Creates a cursor at the start of `map`. `None` behaves like an empty map.
     pub fn new(map: Option<&'m BTreeMap<NodeId, V>>) -> Self {
-        Self { remaining: map.filter(|m| !m.is_empty()).map(|m| m.iter().peekable()) }
+        Self {
+            remaining: map.filter(|m| !m.is_empty()).map(|m| m.iter().peekable()),
+        }
     }
 
     /// Returns the value for `id`. Successive calls must pass increasing ids.
     pub fn get(&mut self, id: NodeId) -> Option<&'m V> {
         let remaining = self.remaining.as_mut()?;
         while remaining.next_if(|(key, _)| **key < id).is_some() {}
-        remaining.next_if(|(key, _)| **key == id).map(|(_, value)| value)
+        remaining
+            .next_if(|(key, _)| **key == id)
+            .map(|(_, value)| value)
     }
 }

@@ -41,21 +41,29 @@ impl SpreadTree {
     /// Builds the tree for the spread preferences of `request`.
     pub fn build(scheduler: &Scheduler, request: &PlacementRequest<'_>) -> Self {
         let preferences = &request.spec.task.placement.spread;
-        let mut tree = Self { levels: preferences.len(), path: Vec::new(), tasks: Vec::new() };
+        let mut tree = Self {
+            levels: preferences.len(),
+            path: Vec::new(),
+            tasks: Vec::new(),
+        };
         if tree.levels == 0 {
             return tree;
         }
         let mut branch_ids: BTreeMap<(u32, Cow<'_, str>), u32> = BTreeMap::new();
-        let mut service_reservations = NodeMapCursor::new(scheduler.by_service.get(&request.service));
+        let mut service_reservations =
+            NodeMapCursor::new(scheduler.by_service.get(&request.service));
         tree.path.reserve(scheduler.allocations.len() * tree.levels);
         for allocation in &scheduler.allocations {
-            let tasks_on_node =
-                allocation.usage_for(request, service_reservations.get(allocation.node.id)).service_tasks;
+            let tasks_on_node = allocation
+                .usage_for(request, service_reservations.get(allocation.node.id))
+                .service_tasks;
             let mut parent = u32::MAX;
             for attribute in preferences {
                 // The number of branches is at most nodes times levels.
                 let next_branch = u32::try_from(tree.tasks.len()).unwrap_or(u32::MAX - 1);
-                let branch = *branch_ids.entry((parent, allocation.node.attribute(attribute))).or_insert(next_branch);
+                let branch = *branch_ids
+                    .entry((parent, allocation.node.attribute(attribute)))
+                    .or_insert(next_branch);
                 if branch == next_branch {
                     tree.tasks.push(0);
                 }
@@ -74,17 +82,25 @@ impl SpreadTree {
 
     /// Returns the number of the service's tasks below each branch of a path, outermost first.
     pub fn task_counts(&self, path_offset: usize) -> impl Iterator<Item = u32> {
-        let path = self.path.get(path_offset..path_offset + self.levels).unwrap_or_default();
-        path.iter().map(|b| self.tasks.get(*b as usize).copied().unwrap_or(0))
+        let path = self
+            .path
+            .get(path_offset..path_offset + self.levels)
+            .unwrap_or_default();
+        path.iter()
+            .map(|b| self.tasks.get(*b as usize).copied().unwrap_or(0))
     }
 
     /// Compares two scored nodes. `Less` means that `a` is better. The node id breaks any remaining
     /// tie.
     pub fn compare(&self, a: &Score, a_id: NodeId, b: &Score, b_id: NodeId) -> Ordering {
-        let node_key = |score: &Score, id: NodeId| (score.service_tasks, score.load, score.tie_breaker, id);
+        let node_key =
+            |score: &Score, id: NodeId| (score.service_tasks, score.load, score.tie_breaker, id);
         a.failures
             .cmp(&b.failures)
-            .then_with(|| self.task_counts(a.path_offset).cmp(self.task_counts(b.path_offset)))
+            .then_with(|| {
+                self.task_counts(a.path_offset)
+                    .cmp(self.task_counts(b.path_offset))
+            })
             .then_with(|| node_key(a, a_id).cmp(&node_key(b, b_id)))
     }
 }

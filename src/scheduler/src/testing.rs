@@ -58,7 +58,8 @@ pub fn cluster(count: u128, customize: impl Fn(u128, &mut NodeInfo)) -> BTreeMap
 
 /// Returns a spec with the given `TaskTemplate` fields and published ports.
 pub fn spec_with(task: serde_json::Value, ports: serde_json::Value) -> ServiceSpec {
-    let mut text = serde_json::json!({"Name": "web", "TaskTemplate": task, "EndpointSpec": {"Ports": ports}});
+    let mut text =
+        serde_json::json!({"Name": "web", "TaskTemplate": task, "EndpointSpec": {"Ports": ports}});
     text["TaskTemplate"]["ContainerSpec"]["Image"] = "nginx".into();
     parse(&text.to_string()).unwrap()
 }
@@ -77,7 +78,12 @@ static NO_FAILURES: BTreeMap<NodeId, u32> = BTreeMap::new();
 
 /// Returns a request for a new task of a service that has no recent failures.
 pub fn placement_request(service: ServiceId, spec: &ServiceSpec) -> PlacementRequest<'_> {
-    PlacementRequest { service, spec, recent_failures: &NO_FAILURES, replaces: None }
+    PlacementRequest {
+        service,
+        spec,
+        recent_failures: &NO_FAILURES,
+        replaces: None,
+    }
 }
 
 /// Marks `request` as replacing a task on `node`. `released_spec` is the replaced task's spec if
@@ -87,11 +93,21 @@ pub fn replacing<'r>(
     node: NodeId,
     released_spec: Option<&'r ServiceSpec>,
 ) -> PlacementRequest<'r> {
-    PlacementRequest { replaces: Some(ReplacedTask { node, released_spec }), ..request }
+    PlacementRequest {
+        replaces: Some(ReplacedTask {
+            node,
+            released_spec,
+        }),
+        ..request
+    }
 }
 
 /// Places `count` tasks one at a time and returns the number placed on each node.
-pub fn place_tasks(scheduler: &mut Scheduler, request: &PlacementRequest<'_>, count: usize) -> BTreeMap<NodeId, u32> {
+pub fn place_tasks(
+    scheduler: &mut Scheduler,
+    request: &PlacementRequest<'_>,
+    count: usize,
+) -> BTreeMap<NodeId, u32> {
     let mut counts = BTreeMap::new();
     for _ in 0..count {
         let node = scheduler.select_node(request).unwrap();

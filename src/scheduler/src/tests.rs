@@ -7,11 +7,17 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 fn rejection_message(nodes: &BTreeMap<NodeId, NodeInfo>, spec: &ServiceSpec) -> String {
-    Scheduler::new(nodes).select_node(&placement_request(service(1), spec)).unwrap_err().to_string()
+    Scheduler::new(nodes)
+        .select_node(&placement_request(service(1), spec))
+        .unwrap_err()
+        .to_string()
 }
 
 fn reserving(gib: u64) -> ServiceSpec {
-    spec_with(json!({"Resources": {"Reservations": {"MemoryBytes": gib * GIB}}}), json!([]))
+    spec_with(
+        json!({"Resources": {"Reservations": {"MemoryBytes": gib * GIB}}}),
+        json!([]),
+    )
 }
 
 fn with_placement(placement: Value) -> ServiceSpec {
@@ -19,7 +25,10 @@ fn with_placement(placement: Value) -> ServiceSpec {
 }
 
 fn host_port(number: u16) -> ServiceSpec {
-    spec_with(json!({}), json!([{"TargetPort": 80, "PublishedPort": number, "PublishMode": "host"}]))
+    spec_with(
+        json!({}),
+        json!([{"TargetPort": 80, "PublishedPort": number, "PublishMode": "host"}]),
+    )
 }
 
 // ---- Filters and their messages
@@ -29,28 +38,71 @@ fn each_filter_reports_its_reason() {
     let ready = cluster(2, |_, _| {});
     let cluster_with = |change: &dyn Fn(&mut NodeInfo)| cluster(2, |_, n| change(n));
     let platform = with_placement(json!({"Platforms": [{"OS": "linux", "Architecture": "arm64"}]}));
-    let cpus = spec_with(json!({"Resources": {"Reservations": {"NanoCPUs": 5_000_000_000u64}}}), json!([]));
-    let zone = with_placement(json!({"Constraints": ["node.role==worker", "node.labels.zone==east"]}));
+    let cpus = spec_with(
+        json!({"Resources": {"Reservations": {"NanoCPUs": 5_000_000_000u64}}}),
+        json!([]),
+    );
+    let zone =
+        with_placement(json!({"Constraints": ["node.role==worker", "node.labels.zone==east"]}));
     for (nodes, spec, reason) in [
-        (cluster_with(&|n| n.liveness = Liveness::Down), spec(), "2 nodes down"),
-        (cluster_with(&|n| n.liveness = Liveness::Suspect), spec(), "2 nodes suspected down"),
-        (cluster_with(&|n| n.liveness = Liveness::Away), spec(), "2 nodes away for a restart"),
-        (cluster_with(&|n| n.spec.availability = Availability::Drain), spec(), "2 nodes draining"),
-        (cluster_with(&|n| n.spec.availability = Availability::Pause), spec(), "2 nodes paused"),
+        (
+            cluster_with(&|n| n.liveness = Liveness::Down),
+            spec(),
+            "2 nodes down",
+        ),
+        (
+            cluster_with(&|n| n.liveness = Liveness::Suspect),
+            spec(),
+            "2 nodes suspected down",
+        ),
+        (
+            cluster_with(&|n| n.liveness = Liveness::Away),
+            spec(),
+            "2 nodes away for a restart",
+        ),
+        (
+            cluster_with(&|n| n.spec.availability = Availability::Drain),
+            spec(),
+            "2 nodes draining",
+        ),
+        (
+            cluster_with(&|n| n.spec.availability = Availability::Pause),
+            spec(),
+            "2 nodes paused",
+        ),
         (
             cluster_with(&|n| n.description.engine = EngineState::Unreachable("x".into())),
             spec(),
             "engine unreachable on 2 nodes",
         ),
-        (cluster_with(&|n| n.description.engine = EngineState::Unknown), spec(), "engine not reached yet on 2 nodes"),
-        (ready.clone(), zone, "constraint node.labels.zone==east not met on 2 nodes"),
+        (
+            cluster_with(&|n| n.description.engine = EngineState::Unknown),
+            spec(),
+            "engine not reached yet on 2 nodes",
+        ),
+        (
+            ready.clone(),
+            zone,
+            "constraint node.labels.zone==east not met on 2 nodes",
+        ),
         (ready.clone(), platform, "unsupported platform on 2 nodes"),
         (ready.clone(), cpus, "insufficient CPUs on 2 nodes"),
-        (ready.clone(), reserving(9), "insufficient memory on 2 nodes"),
-        (cluster_with(&|n| n.spec.removed = true), spec(), "there are no nodes"),
+        (
+            ready.clone(),
+            reserving(9),
+            "insufficient memory on 2 nodes",
+        ),
+        (
+            cluster_with(&|n| n.spec.removed = true),
+            spec(),
+            "there are no nodes",
+        ),
         (BTreeMap::new(), spec(), "there are no nodes"),
     ] {
-        assert_eq!(rejection_message(&nodes, &spec), format!("no suitable node ({reason})"));
+        assert_eq!(
+            rejection_message(&nodes, &spec),
+            format!("no suitable node ({reason})")
+        );
     }
 }
 
@@ -60,12 +112,18 @@ fn rejection_reports_resources_used_by_other_tasks() {
     for (spec, reason) in [
         (reserving(5), "insufficient memory on 2 nodes"),
         (host_port(80), "host port 80/tcp in use on 2 nodes"),
-        (with_placement(json!({"MaxReplicas": 1})), "max replicas per node (1) reached on 2 nodes"),
+        (
+            with_placement(json!({"MaxReplicas": 1})),
+            "max replicas per node (1) reached on 2 nodes",
+        ),
     ] {
         let mut scheduler = Scheduler::new(&nodes);
         let request = placement_request(service(1), &spec);
         assert_eq!(place_tasks(&mut scheduler, &request, 2).len(), 2);
-        assert_eq!(scheduler.select_node(&request).unwrap_err().to_string(), format!("no suitable node ({reason})"));
+        assert_eq!(
+            scheduler.select_node(&request).unwrap_err().to_string(),
+            format!("no suitable node ({reason})")
+        );
         scheduler.release(id(2), service(1), &spec);
         assert_eq!(scheduler.select_node(&request), Ok(id(2)));
     }
@@ -92,30 +150,51 @@ fn rejection_lists_most_frequent_reason_first() {
 fn generic_resources_are_limited_to_what_nodes_advertise() {
     let nodes = cluster(3, |n, node| {
         if n < 3 {
-            node.description
-                .engine_labels
-                .insert(peer_model::generic_resources::RESOURCE_COUNTS_LABEL.into(), format!("gpu={n},ssd=9"));
+            node.description.engine_labels.insert(
+                peer_model::generic_resources::RESOURCE_COUNTS_LABEL.into(),
+                format!("gpu={n},ssd=9"),
+            );
         }
     });
     let reserving_gpus = |gpus: u64| {
         let resource = json!([{"DiscreteResourceSpec": {"Kind": "gpu", "Value": gpus}}]);
-        spec_with(json!({"Resources": {"Reservations": {"GenericResources": resource}}}), json!([]))
+        spec_with(
+            json!({"Resources": {"Reservations": {"GenericResources": resource}}}),
+            json!([]),
+        )
     };
     let (one_gpu, two_gpus) = (reserving_gpus(1), reserving_gpus(2));
     let mut scheduler = Scheduler::new(&nodes);
     let counts = place_tasks(&mut scheduler, &placement_request(service(1), &one_gpu), 3);
-    assert_eq!((counts.get(&id(1)), counts.get(&id(2)), counts.get(&id(3))), (Some(&1), Some(&2), None));
     assert_eq!(
-        scheduler.select_node(&placement_request(service(1), &one_gpu)).unwrap_err().to_string(),
+        (counts.get(&id(1)), counts.get(&id(2)), counts.get(&id(3))),
+        (Some(&1), Some(&2), None)
+    );
+    assert_eq!(
+        scheduler
+            .select_node(&placement_request(service(1), &one_gpu))
+            .unwrap_err()
+            .to_string(),
         "no suitable node (insufficient gpu on 3 nodes)"
     );
-    assert_eq!(scheduler.check_running_task(id(2), &one_gpu), Ok(()), "a running task keeps its resource");
+    assert_eq!(
+        scheduler.check_running_task(id(2), &one_gpu),
+        Ok(()),
+        "a running task keeps its resource"
+    );
     // A replacement may reuse the units of the task that it replaces. Without those units, two GPUs
     // fit on no node.
     scheduler.release(id(2), service(1), &one_gpu);
-    assert!(scheduler.select_node(&placement_request(service(1), &two_gpus)).is_err());
+    assert!(
+        scheduler
+            .select_node(&placement_request(service(1), &two_gpus))
+            .is_err()
+    );
     let replacement = PlacementRequest {
-        replaces: Some(ReplacedTask { node: id(2), released_spec: Some(&one_gpu) }),
+        replaces: Some(ReplacedTask {
+            node: id(2),
+            released_spec: Some(&one_gpu),
+        }),
         ..placement_request(service(1), &two_gpus)
     };
     assert_eq!(scheduler.select_node(&replacement), Ok(id(2)));
@@ -125,7 +204,13 @@ fn generic_resources_are_limited_to_what_nodes_advertise() {
     node.description.engine_labels.clear();
     let mut scheduler = Scheduler::new(&shrunk);
     scheduler.reserve(id(1), service(1), &one_gpu);
-    assert_eq!(scheduler.check_running_task(id(1), &one_gpu).unwrap_err().to_string(), "insufficient gpu");
+    assert_eq!(
+        scheduler
+            .check_running_task(id(1), &one_gpu)
+            .unwrap_err()
+            .to_string(),
+        "insufficient gpu"
+    );
     shrunk.get_mut(&id(1)).unwrap().description.engine = peer_model::node::EngineState::Unknown;
     let mut scheduler = Scheduler::new(&shrunk);
     scheduler.reserve(id(1), service(1), &one_gpu);
@@ -134,9 +219,15 @@ fn generic_resources_are_limited_to_what_nodes_advertise() {
 
 #[test]
 fn unknown_capacity_imposes_no_limit() {
-    let nodes = cluster(1, |_, n| (n.description.nano_cpus, n.description.memory_bytes) = (0, 0));
+    let nodes = cluster(1, |_, n| {
+        (n.description.nano_cpus, n.description.memory_bytes) = (0, 0)
+    });
     assert_eq!(
-        place_tasks(&mut Scheduler::new(&nodes), &placement_request(service(1), &reserving(1000)), 5)[&id(1)],
+        place_tasks(
+            &mut Scheduler::new(&nodes),
+            &placement_request(service(1), &reserving(1000)),
+            5
+        )[&id(1)],
         5
     );
 }
@@ -146,21 +237,38 @@ fn task_without_reservations_fits_overcommitted_node() {
     let nodes = cluster(1, |_, _| {});
     let mut scheduler = Scheduler::new(&nodes);
     scheduler.reserve(id(1), service(1), &reserving(100));
-    assert_eq!(scheduler.select_node(&placement_request(service(2), &spec())), Ok(id(1)));
-    assert!(scheduler.select_node(&placement_request(service(2), &reserving(1))).is_err());
+    assert_eq!(
+        scheduler.select_node(&placement_request(service(2), &spec())),
+        Ok(id(1))
+    );
+    assert!(
+        scheduler
+            .select_node(&placement_request(service(2), &reserving(1)))
+            .is_err()
+    );
 }
 
 #[test]
 fn engine_assigned_ports_never_collide() {
     let nodes = cluster(1, |_, _| {});
-    assert_eq!(place_tasks(&mut Scheduler::new(&nodes), &placement_request(service(1), &host_port(0)), 3)[&id(1)], 3);
+    assert_eq!(
+        place_tasks(
+            &mut Scheduler::new(&nodes),
+            &placement_request(service(1), &host_port(0)),
+            3
+        )[&id(1)],
+        3
+    );
     let udp = spec_with(
         json!({}),
         json!([{"TargetPort": 80, "PublishedPort": 80, "Protocol": "udp", "PublishMode": "host"}]),
     );
     let mut scheduler = Scheduler::new(&nodes);
     scheduler.reserve(id(1), service(1), &host_port(80));
-    assert_eq!(scheduler.select_node(&placement_request(service(2), &udp)), Ok(id(1)));
+    assert_eq!(
+        scheduler.select_node(&placement_request(service(2), &udp)),
+        Ok(id(1))
+    );
 }
 
 #[test]
@@ -172,9 +280,16 @@ fn release_undoes_reserve() {
     );
     let mut scheduler = Scheduler::new(&nodes);
     for _ in 0..3 {
-        assert_eq!(scheduler.select_node(&placement_request(service(1), &full)), Ok(id(1)));
+        assert_eq!(
+            scheduler.select_node(&placement_request(service(1), &full)),
+            Ok(id(1))
+        );
         scheduler.reserve(id(1), service(1), &full);
-        assert!(scheduler.select_node(&placement_request(service(1), &full)).is_err());
+        assert!(
+            scheduler
+                .select_node(&placement_request(service(1), &full))
+                .is_err()
+        );
         scheduler.release(id(1), service(1), &full);
         // Releasing twice, or on an unknown node, has no effect.
         scheduler.release(id(1), service(1), &full);
@@ -191,10 +306,17 @@ fn release_undoes_reserve() {
 fn start_first_proceeds_when_nodes_are_at_max_replicas() {
     let nodes = cluster(3, |_, _| {});
     let old = with_placement(json!({"MaxReplicas": 1}));
-    let new = spec_with(json!({"Placement": {"MaxReplicas": 1}, "ForceUpdate": 1}), json!([]));
+    let new = spec_with(
+        json!({"Placement": {"MaxReplicas": 1}, "ForceUpdate": 1}),
+        json!([]),
+    );
     let mut scheduler = Scheduler::new(&nodes);
     place_tasks(&mut scheduler, &placement_request(service(1), &old), 3);
-    assert!(scheduler.select_node(&placement_request(service(1), &new)).is_err());
+    assert!(
+        scheduler
+            .select_node(&placement_request(service(1), &new))
+            .is_err()
+    );
 
     // Replace all three at once, as with parallelism 0. Each new task fits only on its
     // predecessor's node.
@@ -207,19 +329,28 @@ fn start_first_proceeds_when_nodes_are_at_max_replicas() {
         scheduler.release(id(n), service(1), &old);
         assert_eq!(scheduler.task_count(service(1), id(n)), 1);
     }
-    assert!(scheduler.select_node(&placement_request(service(1), &new)).is_err(), "the nodes are full again");
+    assert!(
+        scheduler
+            .select_node(&placement_request(service(1), &new))
+            .is_err(),
+        "the nodes are full again"
+    );
 }
 
 #[test]
 fn replacement_reuses_resources_only_with_stop_first() {
     let nodes = cluster(1, |_, _| {});
-    for (spec, reason) in
-        [(host_port(80), "host port 80/tcp in use on 1 node"), (reserving(5), "insufficient memory on 1 node")]
-    {
+    for (spec, reason) in [
+        (host_port(80), "host port 80/tcp in use on 1 node"),
+        (reserving(5), "insufficient memory on 1 node"),
+    ] {
         let mut scheduler = Scheduler::new(&nodes);
         scheduler.reserve(id(1), service(1), &spec);
         let start_first = replacing(placement_request(service(1), &spec), id(1), None);
-        assert_eq!(scheduler.select_node(&start_first).unwrap_err().reasons(), [reason]);
+        assert_eq!(
+            scheduler.select_node(&start_first).unwrap_err().reasons(),
+            [reason]
+        );
         let stop_first = replacing(placement_request(service(1), &spec), id(1), Some(&spec));
         assert_eq!(scheduler.select_node(&stop_first), Ok(id(1)));
         // The port and memory of another service are not released.
@@ -235,7 +366,13 @@ fn replaced_task_releases_only_its_own_reservation() {
     let (one_gib, three_gib, six_gib) = (reserving(1), reserving(3), reserving(6));
     scheduler.reserve(id(1), service(1), &six_gib);
     let fits = |spec: &ServiceSpec| {
-        scheduler.select_node(&replacing(placement_request(service(1), spec), id(1), Some(&six_gib))).is_ok()
+        scheduler
+            .select_node(&replacing(
+                placement_request(service(1), spec),
+                id(1),
+                Some(&six_gib),
+            ))
+            .is_ok()
     };
     assert!(fits(&reserving(8)));
     assert!(!fits(&reserving(9)));
@@ -243,22 +380,52 @@ fn replaced_task_releases_only_its_own_reservation() {
     // If the node also runs a task of the new revision, the old task's reservation is the one
     // released.
     scheduler.reserve(id(1), service(1), &one_gib);
-    assert!(scheduler.select_node(&replacing(placement_request(service(1), &one_gib), id(1), Some(&six_gib))).is_ok());
+    assert!(
+        scheduler
+            .select_node(&replacing(
+                placement_request(service(1), &one_gib),
+                id(1),
+                Some(&six_gib)
+            ))
+            .is_ok()
+    );
     let (mut second_scheduler, big) = (Scheduler::new(&nodes), reserving(4));
     second_scheduler.reserve(id(1), service(1), &reserving(4));
     second_scheduler.reserve(id(1), service(1), &three_gib);
     assert!(
-        second_scheduler.select_node(&replacing(placement_request(service(1), &big), id(1), Some(&three_gib))).is_ok(),
+        second_scheduler
+            .select_node(&replacing(
+                placement_request(service(1), &big),
+                id(1),
+                Some(&three_gib)
+            ))
+            .is_ok(),
         "4 of 8 GiB stay reserved and 3 are released"
     );
     // A replaced task whose spec is unknown or has no matching reservation releases nothing.
-    assert!(second_scheduler.select_node(&replacing(placement_request(service(1), &big), id(1), None)).is_err());
     assert!(
-        second_scheduler.select_node(&replacing(placement_request(service(1), &big), id(1), Some(&one_gib))).is_err()
+        second_scheduler
+            .select_node(&replacing(placement_request(service(1), &big), id(1), None))
+            .is_err()
+    );
+    assert!(
+        second_scheduler
+            .select_node(&replacing(
+                placement_request(service(1), &big),
+                id(1),
+                Some(&one_gib)
+            ))
+            .is_err()
     );
     second_scheduler.reserve(id(1), service(2), &one_gib);
     assert!(
-        second_scheduler.select_node(&replacing(placement_request(service(1), &big), id(1), Some(&three_gib))).is_err()
+        second_scheduler
+            .select_node(&replacing(
+                placement_request(service(1), &big),
+                id(1),
+                Some(&three_gib)
+            ))
+            .is_err()
     );
 }
 
@@ -270,7 +437,11 @@ fn replacement_prefers_original_node_over_busier_nodes() {
     place_tasks(&mut scheduler, &placement_request(service(1), &spec), 3);
     for n in 1..=3 {
         assert_eq!(
-            scheduler.select_node(&replacing(placement_request(service(1), &spec), id(n), Some(&spec))),
+            scheduler.select_node(&replacing(
+                placement_request(service(1), &spec),
+                id(n),
+                Some(&spec)
+            )),
             Ok(id(n))
         );
     }
@@ -282,7 +453,11 @@ fn replacement_prefers_original_node_over_busier_nodes() {
 fn tasks_spread_evenly() {
     let nodes = cluster(7, |_, _| {});
     let spec = spec();
-    let counts = place_tasks(&mut Scheduler::new(&nodes), &placement_request(service(1), &spec), 7 * 5 + 3);
+    let counts = place_tasks(
+        &mut Scheduler::new(&nodes),
+        &placement_request(service(1), &spec),
+        7 * 5 + 3,
+    );
     assert_eq!(counts.values().filter(|n| **n == 6).count(), 3);
     assert_eq!(counts.values().filter(|n| **n == 5).count(), 4);
 }
@@ -295,10 +470,16 @@ fn new_service_goes_to_node_with_fewest_tasks() {
     for (node, tasks) in [(1, 3), (2, 1), (3, 2)] {
         (0..tasks).for_each(|_| scheduler.reserve(id(node), service(1), &spec));
     }
-    assert_eq!(scheduler.select_node(&placement_request(service(2), &spec)), Ok(id(2)));
+    assert_eq!(
+        scheduler.select_node(&placement_request(service(2), &spec)),
+        Ok(id(2))
+    );
     // The service's own task count takes priority over the total count.
     scheduler.reserve(id(2), service(2), &spec);
-    assert_eq!(scheduler.select_node(&placement_request(service(2), &spec)), Ok(id(3)));
+    assert_eq!(
+        scheduler.select_node(&placement_request(service(2), &spec)),
+        Ok(id(3))
+    );
 }
 
 #[test]
@@ -319,9 +500,15 @@ fn reservations_count_toward_load() {
     );
     // Two more small tasks do not outweigh the difference in reservations, but twelve do.
     (0..2).for_each(|_| scheduler.reserve(id(3), service(3), &spec()));
-    assert_eq!(scheduler.select_node(&placement_request(service(2), &spec())), Ok(id(3)));
+    assert_eq!(
+        scheduler.select_node(&placement_request(service(2), &spec())),
+        Ok(id(3))
+    );
     (0..10).for_each(|_| scheduler.reserve(id(3), service(3), &spec()));
-    assert_eq!(scheduler.select_node(&placement_request(service(2), &spec())), Ok(id(2)));
+    assert_eq!(
+        scheduler.select_node(&placement_request(service(2), &spec())),
+        Ok(id(2))
+    );
 }
 
 #[test]
@@ -331,7 +518,10 @@ fn node_with_recent_failures_is_chosen_last() {
     let mut scheduler = Scheduler::new(&nodes);
     (0..5).for_each(|_| scheduler.reserve(id(3), service(1), &spec));
     let recent_failures = BTreeMap::from([(id(1), 2), (id(2), 1)]);
-    let request = PlacementRequest { recent_failures: &recent_failures, ..placement_request(service(1), &spec) };
+    let request = PlacementRequest {
+        recent_failures: &recent_failures,
+        ..placement_request(service(1), &spec)
+    };
     assert_eq!(
         scheduler.select_node(&request),
         Ok(id(3)),
@@ -363,15 +553,29 @@ fn preferences_spread_over_zones_and_then_over_racks() {
     });
     let spec = with_placement(json!({"Preferences": [
         {"Spread": {"SpreadDescriptor": "node.labels.zone"}}, {"Spread": {"SpreadDescriptor": "node.labels.rack"}}]}));
-    let counts = place_tasks(&mut Scheduler::new(&nodes), &placement_request(service(1), &spec), 24);
-    let sum = |ids: std::ops::RangeInclusive<u128>| ids.map(|n| counts.get(&id(n)).copied().unwrap_or(0)).sum::<u32>();
+    let counts = place_tasks(
+        &mut Scheduler::new(&nodes),
+        &placement_request(service(1), &spec),
+        24,
+    );
+    let sum = |ids: std::ops::RangeInclusive<u128>| {
+        ids.map(|n| counts.get(&id(n)).copied().unwrap_or(0))
+            .sum::<u32>()
+    };
     assert_eq!(
         (sum(1..=6), sum(7..=8), sum(9..=9)),
         (8, 8, 8),
         "each zone gets a third; unlabeled nodes form one zone"
     );
-    assert_eq!((sum(1..=4), sum(5..=6)), (4, 4), "each rack gets half of its zone");
-    assert_eq!((1..=4).map(|n| counts[&id(n)]).collect::<Vec<_>>(), [1, 1, 1, 1]);
+    assert_eq!(
+        (sum(1..=4), sum(5..=6)),
+        (4, 4),
+        "each rack gets half of its zone"
+    );
+    assert_eq!(
+        (1..=4).map(|n| counts[&id(n)]).collect::<Vec<_>>(),
+        [1, 1, 1, 1]
+    );
 }
 
 #[test]
@@ -383,8 +587,14 @@ fn spread_skips_zone_without_suitable_node() {
             node.liveness = Liveness::Down;
         }
     });
-    let spec = with_placement(json!({"Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]}));
-    let counts = place_tasks(&mut Scheduler::new(&nodes), &placement_request(service(1), &spec), 4);
+    let spec = with_placement(
+        json!({"Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]}),
+    );
+    let counts = place_tasks(
+        &mut Scheduler::new(&nodes),
+        &placement_request(service(1), &spec),
+        4,
+    );
     assert_eq!(counts, BTreeMap::from([(id(3), 2), (id(4), 2)]));
 }
 
@@ -393,8 +603,13 @@ fn single_replica_services_start_on_different_nodes() {
     let nodes = cluster(10, |_, _| {});
     let spec = spec();
     let scheduler = Scheduler::new(&nodes);
-    let first: std::collections::BTreeSet<NodeId> =
-        (1..=100).map(|s| scheduler.select_node(&placement_request(service(s), &spec)).unwrap()).collect();
+    let first: std::collections::BTreeSet<NodeId> = (1..=100)
+        .map(|s| {
+            scheduler
+                .select_node(&placement_request(service(s), &spec))
+                .unwrap()
+        })
+        .collect();
     assert!(first.len() >= 8, "{first:?}");
 }
 
@@ -402,7 +617,9 @@ fn single_replica_services_start_on_different_nodes() {
 
 #[test]
 fn running_task_stays_while_node_is_suitable() {
-    let mut nodes = cluster(1, |_, n| drop(n.spec.labels.insert("zone".into(), "east".into())));
+    let mut nodes = cluster(1, |_, n| {
+        drop(n.spec.labels.insert("zone".into(), "east".into()))
+    });
     let spec = spec_with(
         json!({"Resources": {"Reservations": {"MemoryBytes": 5 * GIB}}, "Placement": {"Constraints": ["node.labels.zone==east"]}}),
         json!([{"TargetPort": 80, "PublishedPort": 80, "PublishMode": "host"}]),
@@ -410,19 +627,38 @@ fn running_task_stays_while_node_is_suitable() {
     let check = |nodes: &BTreeMap<NodeId, NodeInfo>| {
         let mut scheduler = Scheduler::new(nodes);
         scheduler.reserve(id(1), service(1), &spec);
-        scheduler.check_running_task(id(1), &spec).map_err(|error| error.to_string())
+        scheduler
+            .check_running_task(id(1), &spec)
+            .map_err(|error| error.to_string())
     };
-    assert_eq!(check(&nodes), Ok(()), "the task's own port and memory are excluded");
+    assert_eq!(
+        check(&nodes),
+        Ok(()),
+        "the task's own port and memory are excluded"
+    );
     let node = nodes.get_mut(&id(1)).unwrap();
     node.liveness = Liveness::Down;
     node.spec.availability = Availability::Drain;
     node.description.engine = EngineState::Unknown;
-    assert_eq!(check(&nodes), Ok(()), "liveness, availability and engine state are not checked");
+    assert_eq!(
+        check(&nodes),
+        Ok(()),
+        "liveness, availability and engine state are not checked"
+    );
     nodes.get_mut(&id(1)).unwrap().description.memory_bytes = 4 * GIB;
     assert_eq!(check(&nodes), Err("insufficient memory".into()));
     nodes.get_mut(&id(1)).unwrap().spec.labels.clear();
-    assert_eq!(check(&nodes), Err("constraint node.labels.zone==east not met".into()));
-    assert_eq!(Scheduler::new(&nodes).check_running_task(id(7), &spec).unwrap_err().to_string(), "node not known");
+    assert_eq!(
+        check(&nodes),
+        Err("constraint node.labels.zone==east not met".into())
+    );
+    assert_eq!(
+        Scheduler::new(&nodes)
+            .check_running_task(id(7), &spec)
+            .unwrap_err()
+            .to_string(),
+        "node not known"
+    );
 }
 
 #[test]
@@ -432,7 +668,11 @@ fn shrunk_node_evicts_only_as_many_tasks_as_needed() {
     let mut scheduler = Scheduler::new(&nodes);
     (0..3).for_each(|_| scheduler.reserve(id(1), service(1), &spec));
     assert!(scheduler.check_running_task(id(1), &spec).is_err());
-    assert_eq!(scheduler.check_running_task(id(1), &self::spec()), Ok(()), "a task without reservations stays");
+    assert_eq!(
+        scheduler.check_running_task(id(1), &self::spec()),
+        Ok(()),
+        "a task without reservations stays"
+    );
     scheduler.release(id(1), service(1), &spec);
     assert_eq!(scheduler.check_running_task(id(1), &spec), Ok(()));
 }
@@ -449,22 +689,38 @@ fn global_service_is_eligible_on_nodes_that_reject_new_tasks() {
         7 => node.spec.removed = true,
         _ => node.description.arch = "aarch64".into(),
     });
-    let global = global_spec(json!({"Platforms": [{"OS": "linux", "Architecture": "amd64"}], "MaxReplicas": 1}));
+    let global = global_spec(
+        json!({"Platforms": [{"OS": "linux", "Architecture": "amd64"}], "MaxReplicas": 1}),
+    );
     let mut scheduler = Scheduler::new(&nodes);
-    assert_eq!(scheduler.eligible_nodes(&global), [id(1), id(2), id(5), id(6)]);
+    assert_eq!(
+        scheduler.eligible_nodes(&global),
+        [id(1), id(2), id(5), id(6)]
+    );
     let request = placement_request(service(1), &global);
-    let check_node = |n| scheduler.check_new_task(id(n), &request).map_err(|error| error.to_string());
+    let check_node = |n| {
+        scheduler
+            .check_new_task(id(n), &request)
+            .map_err(|error| error.to_string())
+    };
     assert_eq!(check_node(1), Ok(()));
     assert_eq!(check_node(2), Err("node paused".into()));
     assert_eq!(check_node(6), Err("engine unreachable".into()));
     assert_eq!(check_node(8), Err("unsupported platform".into()));
     assert_eq!(check_node(9), Err("node not known".into()));
     scheduler.reserve(id(1), service(1), &global);
-    assert_eq!(scheduler.check_new_task(id(1), &request), Ok(()), "a replacement may start next to the old task");
+    assert_eq!(
+        scheduler.check_new_task(id(1), &request),
+        Ok(()),
+        "a replacement may start next to the old task"
+    );
 }
 
 fn global_spec(placement: Value) -> ServiceSpec {
-    ServiceSpec { mode: Mode::Global, ..with_placement(placement) }
+    ServiceSpec {
+        mode: Mode::Global,
+        ..with_placement(placement)
+    }
 }
 
 // ---- Property tests
@@ -485,7 +741,12 @@ fn scenario_strategy() -> impl Strategy<Value = Scenario> {
             0u64..4,
             proptest::collection::vec((0u8..4, 0u8..5), 0..40),
         )
-            .prop_map(|(zones, down, max_replicas, steps)| Scenario { zones, down, max_replicas, steps })
+            .prop_map(|(zones, down, max_replicas, steps)| Scenario {
+                zones,
+                down,
+                max_replicas,
+                steps,
+            })
     })
 }
 
@@ -493,7 +754,9 @@ fn scenario_strategy() -> impl Strategy<Value = Scenario> {
 fn run_scenario(scenario: &Scenario) -> Vec<Result<NodeId, NoSuitableNode>> {
     let nodes = cluster(scenario.zones.len() as u128, |n, node| {
         let index = n as usize - 1;
-        node.spec.labels.insert("zone".into(), scenario.zones[index].to_string());
+        node.spec
+            .labels
+            .insert("zone".into(), scenario.zones[index].to_string());
         if scenario.down[index] {
             node.liveness = Liveness::Down;
         }
@@ -515,14 +778,22 @@ fn run_scenario(scenario: &Scenario) -> Vec<Result<NodeId, NoSuitableNode>> {
         if let Ok(node) = result {
             assert!(nodes[&node].is_ready());
             assert!(
-                scenario.max_replicas == 0 || u64::from(scheduler.task_count(service, node)) < scenario.max_replicas
+                scenario.max_replicas == 0
+                    || u64::from(scheduler.task_count(service, node)) < scenario.max_replicas
             );
-            assert_eq!(scheduler.check_new_task(node, &placement_request(service, &spec)), Ok(()));
+            assert_eq!(
+                scheduler.check_new_task(node, &placement_request(service, &spec)),
+                Ok(())
+            );
             scheduler.reserve(node, service, &spec);
             assert_eq!(scheduler.check_running_task(node, &spec), Ok(()));
             live.push((service, node));
         } else {
-            assert!(nodes.keys().all(|n| scheduler.check_new_task(*n, &placement_request(service, &spec)).is_err()));
+            assert!(nodes.keys().all(|n| {
+                scheduler
+                    .check_new_task(*n, &placement_request(service, &spec))
+                    .is_err()
+            }));
         }
         results.push(result);
     }
@@ -537,12 +808,18 @@ proptest! {
 }
 
 fn thousand_nodes() -> BTreeMap<NodeId, NodeInfo> {
-    cluster(1_000, |n, node| drop(node.spec.labels.insert("zone".into(), (n % 3).to_string())))
+    cluster(1_000, |n, node| {
+        drop(node.spec.labels.insert("zone".into(), (n % 3).to_string()))
+    })
 }
 
 fn place_five_thousand(spec: &ServiceSpec) {
     let nodes = thousand_nodes();
-    let counts = place_tasks(&mut Scheduler::new(&nodes), &placement_request(service(1), spec), 5_000);
+    let counts = place_tasks(
+        &mut Scheduler::new(&nodes),
+        &placement_request(service(1), spec),
+        5_000,
+    );
     assert!(counts.len() == 1_000 && counts.values().all(|n| (4..=6).contains(n)));
 }
 
@@ -569,10 +846,17 @@ fn benchmark_five_thousand_constrained_tasks_on_a_thousand_nodes() {
 #[test]
 #[ignore = "large: for timing"]
 fn benchmark_five_thousand_rejections_on_a_thousand_nodes() {
-    let (nodes, spec) = (thousand_nodes(), with_placement(json!({"Constraints": ["node.labels.zone==nowhere"]})));
+    let (nodes, spec) = (
+        thousand_nodes(),
+        with_placement(json!({"Constraints": ["node.labels.zone==nowhere"]})),
+    );
     let scheduler = Scheduler::new(&nodes);
     for _ in 0..5_000 {
-        assert!(scheduler.select_node(&placement_request(service(1), &spec)).is_err());
+        assert!(
+            scheduler
+                .select_node(&placement_request(service(1), &spec))
+                .is_err()
+        );
     }
 }
 
@@ -587,11 +871,16 @@ fn deferred_reservation_evicts_no_running_task() {
     scheduler.reserve(id(1), service(2), &small);
     scheduler.reserve_deferred(id(1), service(1), &big);
     assert_eq!(
-        (scheduler.check_running_task(id(1), &small), scheduler.check_running_task(id(1), &big)),
+        (
+            scheduler.check_running_task(id(1), &small),
+            scheduler.check_running_task(id(1), &big)
+        ),
         (Ok(()), Ok(()))
     );
     assert!(
-        scheduler.select_node(&placement_request(service(3), &small)).is_err(),
+        scheduler
+            .select_node(&placement_request(service(3), &small))
+            .is_err(),
         "the node has no capacity for a new task"
     );
     scheduler.reserve(id(1), service(3), &small);

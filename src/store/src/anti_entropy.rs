@@ -52,15 +52,26 @@ impl Store {
     /// a request in the other direction (a reverse request). The response contains `nonce`.
     pub fn request_delta(&mut self, to: NodeId, nonce: u64) {
         let versions = self.versions.logs().clone();
-        self.send(to, Message::DeltaRequest { nonce, scope: Scope::All, versions, is_reverse: false });
+        self.send(
+            to,
+            Message::DeltaRequest {
+                nonce,
+                scope: Scope::All,
+                versions,
+                is_reverse: false,
+            },
+        );
     }
 
     /// Handles [`Message::CompareHash`].
     pub fn handle_compare_hash(&mut self, from: NodeId, hash: u64, now: MonoTime) {
         if hash == self.versions.hash() {
-            self.peer_progress.record_full_match(from, self.versions.logs(), hash);
+            self.peer_progress
+                .record_full_match(from, self.versions.logs(), hash);
             self.send(from, Message::HashMatch { hash });
-        } else if self.versions.logs().len() <= MAX_LOGS_WITHOUT_BUCKETS && !self.is_receiving_delta(now) {
+        } else if self.versions.logs().len() <= MAX_LOGS_WITHOUT_BUCKETS
+            && !self.is_receiving_delta(now)
+        {
             self.request_delta(from, 0);
         } else {
             let buckets = self.versions.bucket_hashes(self.versions.bucket_count());
@@ -73,7 +84,8 @@ impl Store {
     pub fn handle_hash_match(&mut self, from: NodeId, hash: u64) -> bool {
         let is_same = hash == self.versions.hash();
         if is_same {
-            self.peer_progress.record_full_match(from, self.versions.logs(), hash);
+            self.peer_progress
+                .record_full_match(from, self.versions.logs(), hash);
         }
         is_same
     }
@@ -88,15 +100,32 @@ impl Store {
         let differs = |n: usize| local_buckets.get(n) != peer_buckets.get(n);
         self.peer_progress.record_ack(
             from,
-            self.versions.logs().iter().filter(|(log, _)| !differs(bucket_index(**log, bucket_count))),
+            self.versions
+                .logs()
+                .iter()
+                .filter(|(log, _)| !differs(bucket_index(**log, bucket_count))),
         );
-        let indexes: Vec<u16> = (0..bucket_count).filter(|n| differs(*n)).map(|n| n as u16).collect();
+        let indexes: Vec<u16> = (0..bucket_count)
+            .filter(|n| differs(*n))
+            .map(|n| n as u16)
+            .collect();
         if indexes.is_empty() {
             return;
         }
-        let scope = Scope::Buckets { bucket_count: bucket_count as u16, indexes };
+        let scope = Scope::Buckets {
+            bucket_count: bucket_count as u16,
+            indexes,
+        };
         let versions = self.versions.in_scope(&scope);
-        self.send(from, Message::DeltaRequest { nonce: 0, scope, versions, is_reverse: false });
+        self.send(
+            from,
+            Message::DeltaRequest {
+                nonce: 0,
+                scope,
+                versions,
+                is_reverse: false,
+            },
+        );
     }
 
     /// Handles [`Message::DeltaRequest`]. Sends the first page, and a reverse request if `from` has
@@ -119,7 +148,9 @@ impl Store {
         // restart that delta. A later round finds the records that are still missing.
         if !is_reverse
             && !self.is_receiving_delta(now)
-            && versions.iter().any(|(log, number)| self.versions.get(*log) < *number)
+            && versions
+                .iter()
+                .any(|(log, number)| self.versions.get(*log) < *number)
         {
             self.send_reverse_request(from, scope, versions);
         }
@@ -127,7 +158,13 @@ impl Store {
 
     /// Handles [`Message::NextPageRequest`]. The requester has not stored `received` yet, so it
     /// does not count as an acknowledgement.
-    pub fn handle_next_page_request(&mut self, from: NodeId, nonce: u64, scope: Scope, received: &VersionVector) {
+    pub fn handle_next_page_request(
+        &mut self,
+        from: NodeId,
+        nonce: u64,
+        scope: Scope,
+        received: &VersionVector,
+    ) {
         let delta = self.build_delta_page(nonce, scope, received, Page::Later);
         self.send(from, delta);
     }
@@ -137,17 +174,32 @@ impl Store {
     fn send_reverse_request(&mut self, to: NodeId, scope: Scope, listed: &VersionVector) {
         let mut versions = self.versions.in_scope(&scope);
         // For emptied logs, request only the records after the last one that this node had.
-        for log in listed.keys().filter(|log| self.versions.get(**log) < self.versions.highest_ever(**log)) {
+        for log in listed
+            .keys()
+            .filter(|log| self.versions.get(**log) < self.versions.highest_ever(**log))
+        {
             versions.insert(*log, self.versions.highest_ever(*log));
         }
-        self.send(to, Message::DeltaRequest { nonce: 0, scope, versions, is_reverse: true });
+        self.send(
+            to,
+            Message::DeltaRequest {
+                nonce: 0,
+                scope,
+                versions,
+                is_reverse: true,
+            },
+        );
     }
 
     /// Handles [`Message::TombstonesCollected`]. The tombstones are only marked here.
     /// [`Store::collect_tombstones`] deletes them once they have expired on the local clock.
     pub fn handle_tombstones_collected(&mut self, positions: &[(LogId, u32)]) {
         for position in positions {
-            if self.by_log.get(position).is_some_and(|record| record.value.is_none()) {
+            if self
+                .by_log
+                .get(position)
+                .is_some_and(|record| record.value.is_none())
+            {
                 self.collected_by_peers.insert(*position);
             }
         }
@@ -155,20 +207,38 @@ impl Store {
 
     /// Returns those of `members` that have not acknowledged a tombstone that was written before
     /// `horizon`. Anti-entropy with such a member provides the acknowledgement.
-    pub fn members_delaying_collection(&self, members: impl Iterator<Item = NodeId>, horizon: WallTime) -> Vec<NodeId> {
+    pub fn members_delaying_collection(
+        &self,
+        members: impl Iterator<Item = NodeId>,
+        horizon: WallTime,
+    ) -> Vec<NodeId> {
         let mut needed = VersionVector::new();
         for record in self.records.tombstones_before(horizon) {
             let (log, number) = record.position();
             if self.peer_progress.is_tracked(log) {
-                needed.entry(log).and_modify(|highest| *highest = number.max(*highest)).or_insert(number);
+                needed
+                    .entry(log)
+                    .and_modify(|highest| *highest = number.max(*highest))
+                    .or_insert(number);
             }
         }
-        members.filter(|node| needed.iter().any(|(log, number)| !self.peer_has(*node, *log, *number))).collect()
+        members
+            .filter(|node| {
+                needed
+                    .iter()
+                    .any(|(log, number)| !self.peer_has(*node, *log, *number))
+            })
+            .collect()
     }
 
     /// Handles [`Message::Push`]. Returns the records that were new to this node. In a large
     /// cluster the caller forwards them to other nodes.
-    pub fn handle_push(&mut self, from: NodeId, records: Vec<Record>, now: Now) -> Vec<Arc<Record>> {
+    pub fn handle_push(
+        &mut self,
+        from: NodeId,
+        records: Vec<Record>,
+        now: Now,
+    ) -> Vec<Arc<Record>> {
         let mut unseen = self.merge_push(from, records, now);
         unseen.extend(self.merge_early_records(now));
         unseen
@@ -211,7 +281,9 @@ impl Store {
             let known = self.versions.get(log);
             acked.insert(log, known);
             peer_versions.insert(log, number);
-            if blocked_logs.contains(&log) || (number > known && self.check_too_far_ahead(&record, now)) {
+            if blocked_logs.contains(&log)
+                || (number > known && self.check_too_far_ahead(&record, now))
+            {
                 blocked_logs.insert(log);
             } else if number > known.saturating_add(1) && !is_injected(Bug::VersionVectorSkipsGap) {
                 self.early_records.insert(from, record, now.mono);
@@ -239,7 +311,15 @@ impl Store {
     fn repair_gap(&mut self, peer: NodeId) {
         if self.versions.logs().len() <= MAX_LOGS_WITHOUT_BUCKETS {
             let versions = self.versions.logs().clone();
-            self.send(peer, Message::DeltaRequest { nonce: 0, scope: Scope::All, versions, is_reverse: true });
+            self.send(
+                peer,
+                Message::DeltaRequest {
+                    nonce: 0,
+                    scope: Scope::All,
+                    versions,
+                    is_reverse: true,
+                },
+            );
         } else {
             self.start_anti_entropy(peer);
         }
@@ -263,7 +343,13 @@ impl Store {
     }
 
     /// Builds one page of the records in `scope` that are above `peer_versions`.
-    fn build_delta_page(&self, nonce: u64, scope: Scope, peer_versions: &VersionVector, page: Page) -> Message {
+    fn build_delta_page(
+        &self,
+        nonce: u64,
+        scope: Scope,
+        peer_versions: &VersionVector,
+        page: Page,
+    ) -> Message {
         let mut records = Vec::new();
         let mut base = VersionVector::new();
         let mut up_to = VersionVector::new();
@@ -286,7 +372,9 @@ impl Store {
             base.insert(log, known);
             for (&(_, number), record) in self.by_log.range((log, known + 1)..=(log, last)) {
                 let size = estimated_size(record);
-                if !records.is_empty() && (bytes + size > MAX_DELTA_BYTES || records.len() >= MAX_DELTA_RECORDS) {
+                if !records.is_empty()
+                    && (bytes + size > MAX_DELTA_BYTES || records.len() >= MAX_DELTA_RECORDS)
+                {
                     up_to.insert(log, number - 1);
                     has_more = true;
                     break 'logs;
@@ -296,23 +384,42 @@ impl Store {
             }
             up_to.insert(log, last);
         }
-        Message::Delta { nonce, scope, base, records, up_to, has_more }
+        Message::Delta {
+            nonce,
+            scope,
+            base,
+            records,
+            up_to,
+            has_more,
+        }
     }
 
     /// Reports a disk rollback if a peer has more of this node's own writes than this node has.
     /// Normal replication restores the lost writes, because their numbers are never reused. Other
     /// state that the disk lost cannot be detected.
     pub(super) fn detect_disk_rollback(&mut self, peer_versions: &VersionVector) {
-        let own_logs = LogId { author: self.me, generation: 0 }..=LogId { author: self.me, generation: u32::MAX };
+        let own_logs = LogId {
+            author: self.me,
+            generation: 0,
+        }..=LogId {
+            author: self.me,
+            generation: u32::MAX,
+        };
         for (log, number) in peer_versions.range(own_logs) {
             let local_number = if *log == self.own_log {
                 self.own_number
             } else {
-                self.previous_generations.get(&log.generation).copied().unwrap_or(0)
+                self.previous_generations
+                    .get(&log.generation)
+                    .copied()
+                    .unwrap_or(0)
             };
             if *number > local_number && !self.rollback_detected {
                 self.rollback_detected = true;
-                self.outputs.push_back(Output::DiskRollback { local_number, peer_number: *number });
+                self.outputs.push_back(Output::DiskRollback {
+                    local_number,
+                    peer_number: *number,
+                });
             }
         }
     }
@@ -331,7 +438,12 @@ pub fn records_per_message(records: &[Record]) -> usize {
         bytes += estimated_size(record);
         bytes <= MAX_DELTA_BYTES
     };
-    records.iter().take(MAX_DELTA_RECORDS).take_while(fits).count().max(1)
+    records
+        .iter()
+        .take(MAX_DELTA_RECORDS)
+        .take_while(fits)
+        .count()
+        .max(1)
 }
 
 /// Returns an upper bound of the encoded size of a record in bytes.

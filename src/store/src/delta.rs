@@ -55,12 +55,18 @@ impl PartialDelta {
     /// Returns true if `page` is the requested next page, which starts where the previous page
     /// ended.
     fn is_next_page(&self, from: NodeId, page: &Delta) -> bool {
-        let starts_at_received =
-            |log: &LogId, number: &u32| self.received.get(log).is_none_or(|received| received == number);
+        let starts_at_received = |log: &LogId, number: &u32| {
+            self.received
+                .get(log)
+                .is_none_or(|received| received == number)
+        };
         self.from == from
             && (self.combined.nonce, &self.combined.scope) == (page.nonce, &page.scope)
             && !page.base.is_empty()
-            && page.base.iter().all(|(log, number)| starts_at_received(log, number))
+            && page
+                .base
+                .iter()
+                .all(|(log, number)| starts_at_received(log, number))
     }
 
     fn append_page(&mut self, page: Delta) {
@@ -85,7 +91,9 @@ impl Store {
     pub fn handle_delta(&mut self, from: NodeId, page: Delta, now: Now) -> bool {
         self.detect_disk_rollback(&page.up_to);
         self.peer_progress.record_ack(from, &page.up_to);
-        let Some(delta) = self.reassemble_delta(from, page, now.mono) else { return false };
+        let Some(delta) = self.reassemble_delta(from, page, now.mono) else {
+            return false;
+        };
         let is_complete = self.merge_delta(from, delta, now);
         self.merge_early_records(now);
         is_complete
@@ -94,16 +102,27 @@ impl Store {
     /// Returns true while a paged delta is being received. The store receives only one at a time,
     /// because deltas from other nodes would contain mostly the same records.
     pub fn is_receiving_delta(&self, now: MonoTime) -> bool {
-        self.partial_delta.as_ref().is_some_and(|partial| now < partial.last_page_at + PAGE_TIMEOUT)
+        self.partial_delta
+            .as_ref()
+            .is_some_and(|partial| now < partial.last_page_at + PAGE_TIMEOUT)
     }
 
     /// Returns true if the store is waiting for the next page of a delta from `node`.
     pub fn is_receiving_delta_from(&self, node: NodeId, now: MonoTime) -> bool {
-        self.is_receiving_delta(now) && self.partial_delta.as_ref().is_some_and(|partial| partial.is_from(node))
+        self.is_receiving_delta(now)
+            && self
+                .partial_delta
+                .as_ref()
+                .is_some_and(|partial| partial.is_from(node))
     }
 
     /// Adds a page to the buffered delta. Returns the delta if it is complete.
-    pub(super) fn reassemble_delta(&mut self, from: NodeId, page: Delta, now: MonoTime) -> Option<Delta> {
+    pub(super) fn reassemble_delta(
+        &mut self,
+        from: NodeId,
+        page: Delta,
+        now: MonoTime,
+    ) -> Option<Delta> {
         let has_more = page.has_more;
         let mut partial = match self.partial_delta.take() {
             Some(mut partial) if partial.is_next_page(from, &page) => {
@@ -123,7 +142,13 @@ impl Store {
                 self.partial_delta = other;
                 return None;
             }
-            _ => PartialDelta { from, combined: page, received: VersionVector::new(), pages: 0, last_page_at: now },
+            _ => PartialDelta {
+                from,
+                combined: page,
+                received: VersionVector::new(),
+                pages: 0,
+                last_page_at: now,
+            },
         };
         if !has_more {
             return Some(partial.combined);
@@ -138,22 +163,41 @@ impl Store {
                 let received = partial.received.entry(*log).or_insert(0);
                 *received = (*received).max(*up_to);
             }
-            let (nonce, scope, received) =
-                (partial.combined.nonce, partial.combined.scope.clone(), partial.received.clone());
-            self.send(from, Message::NextPageRequest { nonce, scope, received });
+            let (nonce, scope, received) = (
+                partial.combined.nonce,
+                partial.combined.scope.clone(),
+                partial.received.clone(),
+            );
+            self.send(
+                from,
+                Message::NextPageRequest {
+                    nonce,
+                    scope,
+                    received,
+                },
+            );
             self.partial_delta = Some(partial);
         }
         None
     }
 
     pub(super) fn merge_delta(&mut self, from: NodeId, delta: Delta, now: Now) -> bool {
-        let Delta { base, records, up_to, .. } = delta;
+        let Delta {
+            base,
+            records,
+            up_to,
+            ..
+        } = delta;
         // Merge a log only if this node has it up to the delta's base. Otherwise there would be a
         // gap. That happens if the log was emptied, or if a previous generation sent the request
         // and the disk was then restored from a snapshot. A log has no base if the requester
         // already had all of it.
-        let has_base = |log: &LogId| base.get(log).is_some_and(|start| self.versions.highest_ever(*log) >= *start);
-        let contiguous_logs: BTreeSet<LogId> = up_to.keys().filter(|log| has_base(log)).copied().collect();
+        let has_base = |log: &LogId| {
+            base.get(log)
+                .is_some_and(|start| self.versions.highest_ever(*log) >= *start)
+        };
+        let contiguous_logs: BTreeSet<LogId> =
+            up_to.keys().filter(|log| has_base(log)).copied().collect();
         let has_whole_base = !self.lacks_base(&base);
         let mut too_far_ahead = BTreeSet::new();
         let mut lacks_confirmed_write = false;
@@ -175,7 +219,8 @@ impl Store {
         let mut collected = Vec::new();
         for record in records {
             let (log, number) = record.position();
-            let is_new = number > self.versions.get(log) && up_to.get(&log).is_some_and(|up_to| number <= *up_to);
+            let is_new = number > self.versions.get(log)
+                && up_to.get(&log).is_some_and(|up_to| number <= *up_to);
             if !is_new || !contiguous_logs.contains(&log) {
                 continue;
             }
@@ -200,16 +245,28 @@ impl Store {
             }
         }
         let mut changed_logs = BTreeSet::new();
-        for (log, number) in up_to.iter().filter(|(log, _)| contiguous_logs.contains(log)) {
+        for (log, number) in up_to
+            .iter()
+            .filter(|(log, _)| contiguous_logs.contains(log))
+        {
             // Do not add a log to the version vector again if it has no current record on either
             // node.
-            let number = if consecutive_only { reached.get(log).unwrap_or(&0) } else { number };
-            if *number > self.versions.get(*log) && (self.versions.get(*log) > 0 || self.has_records(*log)) {
+            let number = if consecutive_only {
+                reached.get(log).unwrap_or(&0)
+            } else {
+                number
+            };
+            if *number > self.versions.get(*log)
+                && (self.versions.get(*log) > 0 || self.has_records(*log))
+            {
                 self.versions.set(*log, *number);
                 changed_logs.insert(*log);
             }
         }
-        let mut acked: VersionVector = changed_logs.iter().map(|log| (*log, self.versions.get(*log))).collect();
+        let mut acked: VersionVector = changed_logs
+            .iter()
+            .map(|log| (*log, self.versions.get(*log)))
+            .collect();
         let was_emptied = |(log, number): &(&LogId, &u32)| {
             self.versions.get(**log) < **number && **number <= self.versions.highest_ever(**log)
         };
@@ -218,15 +275,25 @@ impl Store {
         // here. They never appear in the version vector, and `from` may be rejecting the records
         // that superseded them. For this node's own logs, acknowledge only the numbers that are on
         // disk.
-        let is_superseded =
-            |log: &LogId| !consecutive_only && contiguous_logs.contains(log) && self.versions.get(*log) == 0;
+        let is_superseded = |log: &LogId| {
+            !consecutive_only && contiguous_logs.contains(log) && self.versions.get(*log) == 0
+        };
         let may_ack = |log: &LogId, number: &u32| {
             log.author != self.me || self.previous_generations.get(&log.generation) >= Some(number)
         };
-        acked.extend(up_to.iter().filter(|(log, number)| is_superseded(log) && may_ack(log, number)));
+        acked.extend(
+            up_to
+                .iter()
+                .filter(|(log, number)| is_superseded(log) && may_ack(log, number)),
+        );
         self.commit(&merged, changed_logs);
         if !collected.is_empty() {
-            self.send(from, Message::TombstonesCollected { positions: collected });
+            self.send(
+                from,
+                Message::TombstonesCollected {
+                    positions: collected,
+                },
+            );
         }
         if !acked.is_empty() {
             self.send(from, Message::PushAck { versions: acked });
@@ -239,7 +306,8 @@ impl Store {
 
     /// Returns true if `base` contains a version that this node has never had.
     fn lacks_base(&self, base: &VersionVector) -> bool {
-        base.iter().any(|(log, start)| self.versions.highest_ever(*log) < *start)
+        base.iter()
+            .any(|(log, start)| self.versions.highest_ever(*log) < *start)
     }
 
     /// Returns true if `record` is a tombstone that this node had and has collected.
@@ -248,6 +316,8 @@ impl Store {
     /// restored from a snapshot older than the retention period.
     fn is_collected_tombstone(&self, record: &Record) -> bool {
         let (log, number) = record.position();
-        record.value.is_none() && number <= self.versions.highest_ever(log) && self.records.get(&record.key).is_none()
+        record.value.is_none()
+            && number <= self.versions.highest_ever(log)
+            && self.records.get(&record.key).is_none()
     }
 }

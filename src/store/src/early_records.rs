@@ -39,10 +39,14 @@ impl EarlyRecords {
         }
         self.deadline.get_or_insert(now + MAX_WAIT);
         let (log, number) = record.position();
-        self.logs.entry(log).or_default().entry(number).or_insert_with(|| {
-            self.bytes += estimated_size(&record);
-            (from, record)
-        });
+        self.logs
+            .entry(log)
+            .or_default()
+            .entry(number)
+            .or_insert_with(|| {
+                self.bytes += estimated_size(&record);
+                (from, record)
+            });
     }
 
     /// Removes and returns a run of records from one sender that no longer follows a gap.
@@ -52,7 +56,9 @@ impl EarlyRecords {
             (first - 1 <= versions.get(*log)).then_some((*log, *sender, versions.get(*log)))
         })?;
         let (records, mut run) = (self.logs.get_mut(&log)?, Vec::new());
-        while let Some(entry) = records.first_entry().filter(|entry| entry.key() - 1 <= last && entry.get().0 == sender)
+        while let Some(entry) = records
+            .first_entry()
+            .filter(|entry| entry.key() - 1 <= last && entry.get().0 == sender)
         {
             last = last.max(*entry.key());
             run.push(entry.remove().1);
@@ -68,6 +74,11 @@ impl EarlyRecords {
         if self.deadline.is_none_or(|at| at > now) {
             return BTreeSet::new();
         }
-        std::mem::take(self).logs.values().flat_map(BTreeMap::values).map(|(sender, _)| *sender).collect()
+        std::mem::take(self)
+            .logs
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(|(sender, _)| *sender)
+            .collect()
     }
 }

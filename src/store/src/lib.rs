@@ -205,7 +205,10 @@ impl Store {
             is_relaying: true,
             snapshot_request: None,
             clock: Hlc::default(),
-            own_log: LogId { author: me, generation: 0 },
+            own_log: LogId {
+                author: me,
+                generation: 0,
+            },
             own_number: 0,
             previous_generations: BTreeMap::new(),
             rollback_detected: false,
@@ -221,15 +224,23 @@ impl Store {
         };
         let mut logs = VersionVector::new();
         for (key, bytes) in durable {
-            let error = |reason| LoadError::Record { key: key.clone(), reason };
+            let error = |reason| LoadError::Record {
+                key: key.clone(),
+                reason,
+            };
             match key.split_first() {
                 Some((&RECORD_PREFIX, _)) => {
-                    let mut record: Record = codec::decode(bytes, limits::MAX_MESSAGE_BYTES).map_err(error)?;
+                    let mut record: Record =
+                        codec::decode(bytes, limits::MAX_MESSAGE_BYTES).map_err(error)?;
                     if *key != disk_record_key(&record.key) {
                         return Err(LoadError::KeyMismatch(key.clone()));
                     }
                     // An earlier release may have stored this value without being able to check it.
-                    if let Some(value) = record.value.as_mut().filter(|value| !record.key.matches_value(value)) {
+                    if let Some(value) = record
+                        .value
+                        .as_mut()
+                        .filter(|value| !record.key.matches_value(value))
+                    {
                         *value = Value::Unknown(Box::new(value.to_raw()));
                     }
                     if record.latest_timestamp() > MAX_TIMESTAMP {
@@ -259,7 +270,11 @@ impl Store {
         }
         if is_injected(Bug::ReusesLogAfterRestart) {
             generation = 1;
-            store.own_number = store.previous_generations.get(&generation).copied().unwrap_or(0);
+            store.own_number = store
+                .previous_generations
+                .get(&generation)
+                .copied()
+                .unwrap_or(0);
         }
         store.own_log.generation = generation;
         // Two generations that start from the same disk snapshot must not issue the same
@@ -269,7 +284,9 @@ impl Store {
             store.clock.0 += u64::from(generation & STARTUP_CLOCK_JUMP_MASK);
         }
         store.possibly_empty_logs.clear();
-        store.peer_progress.set_tracked_logs(BTreeSet::from([store.own_log]));
+        store
+            .peer_progress
+            .set_tracked_logs(BTreeSet::from([store.own_log]));
         Ok(store)
     }
 
@@ -289,7 +306,10 @@ impl Store {
     /// Returns the timestamp of the key's value, which the API reports as Docker's `Version.Index`.
     /// Returns `None` if the key is absent or deleted.
     pub fn index(&self, key: &Key) -> Option<Hlc> {
-        self.records.get(key).filter(|r| r.value.is_some()).map(|r| r.write_id().hlc)
+        self.records
+            .get(key)
+            .filter(|r| r.value.is_some())
+            .map(|r| r.write_id().hlc)
     }
 
     /// Returns the number of records, including tombstones.
@@ -310,8 +330,14 @@ impl Store {
     /// Returns the protocol version that every agent must support, because a feature of that
     /// version has been used.
     pub fn min_protocol(&self) -> u16 {
-        let mut used = self.records.keys_in(Key::MinProtocol(0)..=Key::MinProtocol(u16::MAX));
-        if let Some(Key::MinProtocol(version)) = used.next_back() { *version } else { Feature::BASE.since }
+        let mut used = self
+            .records
+            .keys_in(Key::MinProtocol(0)..=Key::MinProtocol(u16::MAX));
+        if let Some(Key::MinProtocol(version)) = used.next_back() {
+            *version
+        } else {
+            Feature::BASE.since
+        }
     }
 
     /// Returns true if there are no records and no tombstones.
@@ -371,25 +397,37 @@ impl Store {
 
     /// Returns the number of writes of the current generation that `node` has not acknowledged.
     pub fn replication_lag(&self, node: NodeId) -> u32 {
-        self.own_number.saturating_sub(self.peer_progress.acked_version(node, self.own_log))
+        self.own_number
+            .saturating_sub(self.peer_progress.acked_version(node, self.own_log))
     }
 
     /// Returns true if `node`, which may be the local node, is known to have `log` up to `number`.
     pub fn peer_has(&self, node: NodeId, log: LogId, number: u32) -> bool {
-        if node == self.me { self.versions.get(log) >= number } else { self.peer_progress.has_acked(node, log, number) }
+        if node == self.me {
+            self.versions.get(log) >= number
+        } else {
+            self.peer_progress.has_acked(node, log, number)
+        }
     }
 
     /// Iterates over this generation's writes after the sequence number `after`, skipping
     /// superseded ones.
     pub fn written_since(&self, after: u64) -> impl Iterator<Item = &Record> {
         let (log, number) = LogId::from_seq(self.me, after);
-        let first = if log == self.own_log { number.saturating_add(1) } else { 1 };
+        let first = if log == self.own_log {
+            number.saturating_add(1)
+        } else {
+            1
+        };
         let range = (self.own_log, first)..=(self.own_log, u32::MAX);
         self.by_log.range(range).map(|(_, record)| record.as_ref())
     }
 
     fn has_records(&self, log: LogId) -> bool {
-        self.by_log.range((log, 0)..).next().is_some_and(|((first, _), _)| *first == log)
+        self.by_log
+            .range((log, 0)..)
+            .next()
+            .is_some_and(|((first, _), _)| *first == log)
     }
 
     // Writes
@@ -404,7 +442,11 @@ impl Store {
     /// Like [`Store::next_timestamp`], but returns the next timestamp whose counter is `counter`.
     pub fn next_timestamp_with_counter(&mut self, counter: u16, now: Now) -> Hlc {
         let next = self.next_timestamp(now);
-        let wall = if next.counter() <= counter { next.wall() } else { WallTime(next.wall().0 + 1) };
+        let wall = if next.counter() <= counter {
+            next.wall()
+        } else {
+            WallTime(next.wall().0 + 1)
+        };
         self.clock = Hlc::new(wall, counter);
         self.clock
     }
@@ -415,9 +457,16 @@ impl Store {
     ///
     /// Each value must match its key. `term` must be the leader's term for leader-owned keys, and
     /// [`Term::ZERO`] for other keys and for a new provisional task. Debug builds assert both.
-    pub fn write(&mut self, changes: Vec<(Key, Option<Value>)>, term: Term, now: Now) -> Vec<Stamp> {
+    pub fn write(
+        &mut self,
+        changes: Vec<(Key, Option<Value>)>,
+        term: Term,
+        now: Now,
+    ) -> Vec<Stamp> {
         let append = |(key, value): (Key, Option<Value>)| {
-            if ordering::needs_order(&key, value.as_ref()) && self.record(&key).is_some_and(|r| !r.lineage.is_empty()) {
+            if ordering::needs_order(&key, value.as_ref())
+                && self.record(&key).is_some_and(|r| !r.lineage.is_empty())
+            {
                 self.append_proposal(key, value, now)
             } else {
                 self.append_plain(key, value, term, now)
@@ -429,23 +478,56 @@ impl Store {
         stamps
     }
 
-    fn append_plain(&mut self, key: Key, value: Option<Value>, term: Term, now: Now) -> Arc<Record> {
-        let stamp = Stamp { term, hlc: self.next_timestamp(now), author: self.me };
+    fn append_plain(
+        &mut self,
+        key: Key,
+        value: Option<Value>,
+        term: Term,
+        now: Now,
+    ) -> Arc<Record> {
+        let stamp = Stamp {
+            term,
+            hlc: self.next_timestamp(now),
+            author: self.me,
+        };
         let record = self.append(key, value, stamp, Lineage::default());
-        debug_assert!(has_valid_term(&record), "wrong term for {:?}: only leader-owned keys have a term", record.key);
+        debug_assert!(
+            has_valid_term(&record),
+            "wrong term for {:?}: only leader-owned keys have a term",
+            record.key
+        );
         record
     }
 
     /// Adds a record to this generation's log. The caller must persist and push it.
-    fn append(&mut self, key: Key, value: Option<Value>, stamp: Stamp, lineage: Lineage) -> Arc<Record> {
-        debug_assert!(value.as_ref().is_none_or(|v| key.matches_value(v)), "the value does not match the key {key:?}");
-        self.append_record(Record { key, value, extension: None, stamp, seq: 0, lineage })
+    fn append(
+        &mut self,
+        key: Key,
+        value: Option<Value>,
+        stamp: Stamp,
+        lineage: Lineage,
+    ) -> Arc<Record> {
+        debug_assert!(
+            value.as_ref().is_none_or(|v| key.matches_value(v)),
+            "the value does not match the key {key:?}"
+        );
+        self.append_record(Record {
+            key,
+            value,
+            extension: None,
+            stamp,
+            seq: 0,
+            lineage,
+        })
     }
 
     /// Adds another version of a record to this generation's log. It keeps the value, including the
     /// fields that this build cannot read.
     fn append_copy(&mut self, old: &Record, stamp: Stamp) -> Arc<Record> {
-        self.append_record(Record { stamp, ..old.clone() })
+        self.append_record(Record {
+            stamp,
+            ..old.clone()
+        })
     }
 
     fn append_record(&mut self, record: Record) -> Arc<Record> {
@@ -464,7 +546,9 @@ impl Store {
     }
 
     fn push(&mut self, records: Vec<Arc<Record>>) {
-        self.outputs.push_back(Output::Push(records.into_iter().map(Arc::unwrap_or_clone).collect()));
+        self.outputs.push_back(Output::Push(
+            records.into_iter().map(Arc::unwrap_or_clone).collect(),
+        ));
     }
 
     fn next_seq(&mut self) -> u64 {
@@ -489,7 +573,10 @@ impl Store {
     fn merge(&mut self, record: &Arc<Record>) -> bool {
         if let Some(reason) = rejection_reason(record) {
             self.rejected_count += 1;
-            self.outputs.push_back(Output::Rejected { author: record.stamp.author, reason });
+            self.outputs.push_back(Output::Rejected {
+                author: record.stamp.author,
+                reason,
+            });
             return false;
         }
         self.clock = self.clock.max(record.latest_timestamp());
@@ -503,7 +590,10 @@ impl Store {
     /// clock may be the wrong one. Until the clock is fixed, this node neither stores nor
     /// acknowledges this record or any later record of its log.
     fn check_too_far_ahead(&mut self, record: &Record, now: Now) -> bool {
-        let limit = now.wall.0.saturating_add(limits::MAX_CLOCK_DRIFT.as_millis() as u64);
+        let limit = now
+            .wall
+            .0
+            .saturating_add(limits::MAX_CLOCK_DRIFT.as_millis() as u64);
         if record.latest_timestamp().wall().0 <= limit || is_injected(Bug::HlcUnbounded) {
             return false;
         }
@@ -514,13 +604,22 @@ impl Store {
 
     /// Counts `count` records of `author` that were refused and will be sent again. Reports them at
     /// most once a minute for each author.
-    pub fn report_refused(&mut self, author: NodeId, count: u64, reason: &'static str, now: MonoTime) {
+    pub fn report_refused(
+        &mut self,
+        author: NodeId,
+        count: u64,
+        reason: &'static str,
+        now: MonoTime,
+    ) {
         if count == 0 {
             return;
         }
         self.rejected_count += count;
-        self.refusal_reported_at.retain(|_, reported_at| now.since(*reported_at) < REFUSAL_REPORT_INTERVAL);
-        if !self.refusal_reported_at.contains_key(&author) && self.refusal_reported_at.len() < MAX_REFUSAL_REPORTS {
+        self.refusal_reported_at
+            .retain(|_, reported_at| now.since(*reported_at) < REFUSAL_REPORT_INTERVAL);
+        if !self.refusal_reported_at.contains_key(&author)
+            && self.refusal_reported_at.len() < MAX_REFUSAL_REPORTS
+        {
             self.refusal_reported_at.insert(author, now);
             self.outputs.push_back(Output::Rejected { author, reason });
         }
@@ -569,9 +668,15 @@ impl Store {
         // A replaced proposal is written again in the same disk write, so a crash cannot lose it.
         let rewritten = self.resolve_replaced();
         changed_logs.extend(rewritten.first().map(|record| record.position().0));
-        let is_current = |r: &&Arc<Record>| self.records.get(&r.key).is_some_and(|stored| Arc::ptr_eq(stored, r));
+        let is_current = |r: &&Arc<Record>| {
+            self.records
+                .get(&r.key)
+                .is_some_and(|stored| Arc::ptr_eq(stored, r))
+        };
         let current = records.iter().chain(&rewritten).filter(is_current);
-        let mut writes: Vec<_> = current.map(|r| (disk_record_key(&r.key), Some(codec::encode(r.as_ref())))).collect();
+        let mut writes: Vec<_> = current
+            .map(|r| (disk_record_key(&r.key), Some(codec::encode(r.as_ref()))))
+            .collect();
         changed_logs.extend(self.possibly_empty_logs.drain(..));
         for log in &changed_logs {
             let number = self.versions.get(*log);
@@ -587,7 +692,9 @@ impl Store {
             // needed to detect a disk rollback.
             match (self.versions.get(*log), number) {
                 (0, _) if !is_own_log => writes.push((disk_log_key(*log), None)),
-                (_, number) if number > 0 => writes.push((disk_log_key(*log), Some(codec::encode(&number)))),
+                (_, number) if number > 0 => {
+                    writes.push((disk_log_key(*log), Some(codec::encode(&number))))
+                }
                 _ => {}
             }
         }
@@ -603,7 +710,8 @@ impl Store {
 
 /// Returns true if `new` replaces `stored`.
 fn supersedes(new: &Record, stored: &Record) -> bool {
-    let creates_again = stored.is_release() && new.is_initial_proposal() && stored.lineage.excludes(new.write_id());
+    let creates_again =
+        stored.is_release() && new.is_initial_proposal() && stored.lineage.excludes(new.write_id());
     creates_again || version_order(new) > version_order(stored)
 }
 
@@ -618,31 +726,48 @@ fn supersedes(new: &Record, stored: &Record) -> bool {
 fn version_order(record: &Record) -> (bool, bool, Term, Hlc, bool, (LogId, u32)) {
     let is_final = record.is_final();
     let is_imposed = is_final && record.key != Key::NodeSpec(record.stamp.author);
-    (is_final, is_imposed, record.stamp.term, record.stamp.hlc, record.is_release(), record.position())
+    (
+        is_final,
+        is_imposed,
+        record.stamp.term,
+        record.stamp.hlc,
+        record.is_release(),
+        record.position(),
+    )
 }
 
 fn has_valid_term(record: &Record) -> bool {
-    record.key.is_leader_owned() == (record.stamp.term != Term::ZERO) || record.is_provisional_task()
+    record.key.is_leader_owned() == (record.stamp.term != Term::ZERO)
+        || record.is_provisional_task()
 }
 
 /// Returns the reason why a received record is invalid, or `None` if it is valid.
 fn rejection_reason(record: &Record) -> Option<&'static str> {
     let author = record.stamp.author;
-    if record.value.as_ref().is_some_and(|v| !record.key.matches_value(v)) {
+    if record
+        .value
+        .as_ref()
+        .is_some_and(|v| !record.key.matches_value(v))
+    {
         return Some("its value does not match its key");
     }
-    if record.key.encoded_len() > limits::MAX_KEY_BYTES || record.value_len() > limits::MAX_RECORD_BYTES {
+    if record.key.encoded_len() > limits::MAX_KEY_BYTES
+        || record.value_len() > limits::MAX_RECORD_BYTES
+    {
         return Some("it is larger than the limit (max_record_bytes)");
     }
     if !record.lineage.is_empty() {
         let is_valid = ordering::needs_order(&record.key, record.value.as_ref())
             && record.lineage.writes().len() <= limits::MAX_LINEAGE
             && if record.is_release() {
-                record.value.is_none() && record.stamp.term != Term::ZERO && record.stamp.hlc.counter() == 0
+                record.value.is_none()
+                    && record.stamp.term != Term::ZERO
+                    && record.stamp.hlc.counter() == 0
             } else {
                 record.is_proposal() || record.stamp.term.node == author
             };
-        return (!is_valid).then_some("it is neither a valid proposal nor confirmed by the leader of its term");
+        return (!is_valid)
+            .then_some("it is neither a valid proposal nor confirmed by the leader of its term");
     }
     if !has_valid_term(record) {
         return Some("leader-owned records must have a term, and other records must not");
@@ -660,7 +785,11 @@ fn rejection_reason(record: &Record) -> Option<&'static str> {
 
 /// Returns the record key in a disk key, or `None` if the disk entry is not a record.
 pub fn decode_disk_record_key(entry: &[u8]) -> Option<Key> {
-    codec::decode(entry.strip_prefix(&[RECORD_PREFIX])?, limits::MAX_MESSAGE_BYTES).ok()
+    codec::decode(
+        entry.strip_prefix(&[RECORD_PREFIX])?,
+        limits::MAX_MESSAGE_BYTES,
+    )
+    .ok()
 }
 
 /// Returns the disk key under which the record of `key` is stored.

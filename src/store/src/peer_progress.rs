@@ -25,7 +25,9 @@ pub(super) struct PeerProgress {
 impl PeerProgress {
     /// Returns true if `node` has acknowledged `log` up to `number`.
     pub fn has_acked(&self, node: NodeId, log: LogId, number: u32) -> bool {
-        self.acked.get(&(node, log)).is_some_and(|version| *version >= number)
+        self.acked
+            .get(&(node, log))
+            .is_some_and(|version| *version >= number)
     }
 
     /// Returns the version of `log` that `node` has acknowledged, or 0.
@@ -40,7 +42,11 @@ impl PeerProgress {
 
     /// Records versions that `from` has acknowledged. Versions only increase, so a delayed older
     /// message has no effect.
-    pub fn record_ack<'a>(&mut self, from: NodeId, versions: impl IntoIterator<Item = (&'a LogId, &'a u32)>) {
+    pub fn record_ack<'a>(
+        &mut self,
+        from: NodeId,
+        versions: impl IntoIterator<Item = (&'a LogId, &'a u32)>,
+    ) {
         let is_voter = self.voters.contains(&from);
         for (log, number) in versions {
             if is_voter || self.tracked_logs.contains(log) {
@@ -54,8 +60,11 @@ impl PeerProgress {
     /// `hash` is used to skip a vector that has not changed.
     pub fn record_full_match(&mut self, from: NodeId, versions: &VersionVector, hash: u64) {
         if !self.voters.contains(&from) {
-            let tracked =
-                self.tracked_logs.iter().filter_map(|log| Some((*log, *versions.get(log)?))).collect::<Vec<_>>();
+            let tracked = self
+                .tracked_logs
+                .iter()
+                .filter_map(|log| Some((*log, *versions.get(log)?)))
+                .collect::<Vec<_>>();
             self.record_ack(from, tracked.iter().map(|(log, number)| (log, number)));
         } else if self.last_hashes.insert(from, hash) != Some(hash) {
             self.record_ack(from, versions);
@@ -65,9 +74,13 @@ impl PeerProgress {
     /// Discards all acknowledgements of `node`. Call it when the node leaves or restarts, because
     /// it may restart with an older disk.
     pub fn forget(&mut self, node: NodeId) {
-        let log = |n, generation| LogId { author: NodeId::from_u128(n), generation };
+        let log = |n, generation| LogId {
+            author: NodeId::from_u128(n),
+            generation,
+        };
         let node_range = (node, log(0, 0))..=(node, log(u128::MAX, u32::MAX));
-        let keys: Vec<(NodeId, LogId)> = self.acked.range(node_range).map(|(key, _)| *key).collect();
+        let keys: Vec<(NodeId, LogId)> =
+            self.acked.range(node_range).map(|(key, _)| *key).collect();
         for key in keys {
             self.acked.remove(&key);
         }
@@ -100,9 +113,11 @@ impl PeerProgress {
     }
 
     fn drop_untracked(&mut self) {
-        self.last_hashes.retain(|node, _| self.voters.contains(node));
+        self.last_hashes
+            .retain(|node, _| self.voters.contains(node));
         let (voters, tracked_logs) = (&self.voters, &self.tracked_logs);
-        self.acked.retain(|(node, log), _| voters.contains(node) || tracked_logs.contains(log));
+        self.acked
+            .retain(|(node, log), _| voters.contains(node) || tracked_logs.contains(log));
     }
 
     /// Returns the total number of entries.

@@ -64,7 +64,9 @@ impl KeyKind {
             Key::Object(..) | Key::TaskHistoryLimit | Key::NetworkSettings => KeyKind::Other,
             Key::Subnet(_) => KeyKind::Subnet,
             Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => KeyKind::Addresses,
-            Key::MetricsToken | Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => KeyKind::Remaining,
+            Key::MetricsToken | Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => {
+                KeyKind::Remaining
+            }
             Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork => KeyKind::Remaining,
             Key::UnlockKey | Key::MinProtocol(_) => KeyKind::Remaining,
             Key::ApiClient(_) | Key::ApiCa | Key::DiskPressure(_) => KeyKind::Remaining,
@@ -103,7 +105,11 @@ const FIRST_TASK: TaskId = TaskId::from_u128(0);
 const LAST_TASK: TaskId = TaskId::from_u128(u128::MAX);
 
 fn task_of(record: &Arc<Record>) -> Option<&Task> {
-    if let Some(Value::Task(task)) = &record.value { Some(task) } else { None }
+    if let Some(Value::Task(task)) = &record.value {
+        Some(task)
+    } else {
+        None
+    }
 }
 
 fn second_of(record: &Record) -> u64 {
@@ -111,7 +117,11 @@ fn second_of(record: &Record) -> u64 {
 }
 
 fn service_of(record: &Record) -> Option<&Service> {
-    if let Some(Value::Service(service)) = &record.value { Some(service) } else { None }
+    if let Some(Value::Service(service)) = &record.value {
+        Some(service)
+    } else {
+        None
+    }
 }
 
 impl RecordIndex {
@@ -154,14 +164,19 @@ impl RecordIndex {
     /// Returns the record of `key`, which may be a tombstone.
     #[inline]
     pub fn get(&self, key: &Key) -> Option<&Arc<Record>> {
-        self.by_key.find(self.hasher.hash_one(key), |record| record.key == *key)
+        self.by_key
+            .find(self.hasher.hash_one(key), |record| record.key == *key)
     }
 
     /// Iterates over all records in key order, including tombstones.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Record>> {
-        let (mut live, mut tombstones) = (self.live.iter().flatten().peekable(), self.tombstones.iter().peekable());
+        let (mut live, mut tombstones) = (
+            self.live.iter().flatten().peekable(),
+            self.tombstones.iter().peekable(),
+        );
         std::iter::from_fn(move || {
-            let tombstone = tombstones.next_if(|(key, _)| live.peek().is_none_or(|(next, _)| key < next));
+            let tombstone =
+                tombstones.next_if(|(key, _)| live.peek().is_none_or(|(next, _)| key < next));
             tombstone.or_else(|| live.next()).map(|(_, record)| record)
         })
     }
@@ -173,7 +188,9 @@ impl RecordIndex {
 
     /// Iterates over the keys in a range of one kind, excluding tombstones.
     pub fn keys_in(&self, keys: RangeInclusive<Key>) -> impl DoubleEndedIterator<Item = &Key> {
-        self.live[KeyKind::of(keys.start()) as usize].range(keys).map(|(key, _)| key)
+        self.live[KeyKind::of(keys.start()) as usize]
+            .range(keys)
+            .map(|(key, _)| key)
     }
 
     /// Returns the number of keys of one kind, excluding tombstones.
@@ -183,29 +200,48 @@ impl RecordIndex {
 
     /// Iterates over the values of one kind in key order.
     pub fn values(&self, kind: KeyKind) -> impl Iterator<Item = &Value> {
-        self.live[kind as usize].values().filter_map(|record| record.value.as_ref())
+        self.live[kind as usize]
+            .values()
+            .filter_map(|record| record.value.as_ref())
     }
 
     /// Iterates over the values in a key range. Both ends of the range must be of the same kind.
     pub fn values_in(&self, keys: RangeInclusive<Key>) -> impl Iterator<Item = &Value> {
-        self.live[KeyKind::of(keys.start()) as usize].range(keys).filter_map(|(_, record)| record.value.as_ref())
+        self.live[KeyKind::of(keys.start()) as usize]
+            .range(keys)
+            .filter_map(|(_, record)| record.value.as_ref())
     }
 
     /// Iterates over a service's tasks in a range of slots, ordered by slot and then by id.
-    pub fn tasks_in(&self, service: ServiceId, slots: RangeInclusive<Slot>) -> impl Iterator<Item = &Task> {
+    pub fn tasks_in(
+        &self,
+        service: ServiceId,
+        slots: RangeInclusive<Slot>,
+    ) -> impl Iterator<Item = &Task> {
         let keys = (service, *slots.start(), FIRST_TASK)..=(service, *slots.end(), LAST_TASK);
-        self.tasks_by_slot.range(keys).filter_map(|(_, record)| task_of(record))
+        self.tasks_by_slot
+            .range(keys)
+            .filter_map(|(_, record)| task_of(record))
     }
 
     /// Iterates over the tasks of a node in id order.
     pub fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
-        self.tasks_by_node.range((node, FIRST_TASK)..=(node, LAST_TASK)).filter_map(|(_, record)| task_of(record))
+        self.tasks_by_node
+            .range((node, FIRST_TASK)..=(node, LAST_TASK))
+            .filter_map(|(_, record)| task_of(record))
     }
 
     /// Iterates over the services that publish a port, in id order.
-    pub fn services_on_port(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = (&Service, PublishMode)> {
-        let keys = (protocol, port, ServiceId::from_u128(0))..=(protocol, port, ServiceId::from_u128(u128::MAX));
-        self.ports.range(keys).filter_map(|((.., id), mode)| Some((service_of(self.get(&Key::Service(*id))?)?, *mode)))
+    pub fn services_on_port(
+        &self,
+        protocol: Protocol,
+        port: u16,
+    ) -> impl Iterator<Item = (&Service, PublishMode)> {
+        let keys = (protocol, port, ServiceId::from_u128(0))
+            ..=(protocol, port, ServiceId::from_u128(u128::MAX));
+        self.ports.range(keys).filter_map(|((.., id), mode)| {
+            Some((service_of(self.get(&Key::Service(*id))?)?, *mode))
+        })
     }
 
     /// Returns the number of pairs of a port and a service that publishes it.
@@ -221,33 +257,47 @@ impl RecordIndex {
     /// Iterates over the tombstones that were written before `time`, in key order. Takes constant
     /// time if no tombstone is that old.
     pub fn tombstones_before(&self, time: WallTime) -> impl Iterator<Item = &Record> {
-        let any = self.tombstone_ages.first_key_value().is_some_and(|(second, _)| *second <= time.0 / 1_000);
-        self.tombstones().take_while(move |_| any).filter(move |record| record.latest_timestamp().wall() < time)
+        let any = self
+            .tombstone_ages
+            .first_key_value()
+            .is_some_and(|(second, _)| *second <= time.0 / 1_000);
+        self.tombstones()
+            .take_while(move |_| any)
+            .filter(move |record| record.latest_timestamp().wall() < time)
     }
 
     /// Inserts `record` and returns the version that it replaces.
     pub fn insert(&mut self, record: Arc<Record>) -> Option<Arc<Record>> {
-        self.ordered_index_for(&record).insert(record.key.clone(), record.clone());
+        self.ordered_index_for(&record)
+            .insert(record.key.clone(), record.clone());
         self.unindex(&record.key);
         self.unknown_count += usize::from(matches!(record.value, Some(Value::Unknown(_))));
         if let Some(service) = service_of(&record) {
             for port in &service.ports {
-                let mode = self.ports.entry((port.protocol, port.published, service.id)).or_insert(port.mode);
+                let mode = self
+                    .ports
+                    .entry((port.protocol, port.published, service.id))
+                    .or_insert(port.mode);
                 if port.mode == PublishMode::Ingress {
                     *mode = port.mode;
                 }
             }
         }
         if let Some(task) = task_of(&record) {
-            self.tasks_by_slot.insert((task.service, task.slot, task.id), record.clone());
-            self.tasks_by_node.extend(task.node.map(|node| ((node, task.id), record.clone())));
+            self.tasks_by_slot
+                .insert((task.service, task.slot, task.id), record.clone());
+            self.tasks_by_node
+                .extend(task.node.map(|node| ((node, task.id), record.clone())));
         }
         let has_value = record.value.is_some();
         if !has_value {
             *self.tombstone_ages.entry(second_of(&record)).or_default() += 1;
         }
         let hash = |record: &Arc<Record>| self.hasher.hash_one(&record.key);
-        let old = match self.by_key.entry(hash(&record), |stored| stored.key == record.key, hash) {
+        let old = match self
+            .by_key
+            .entry(hash(&record), |stored| stored.key == record.key, hash)
+        {
             Entry::Occupied(stored) => std::mem::replace(stored.into_mut(), record),
             Entry::Vacant(vacant) => {
                 vacant.insert(record);
@@ -263,35 +313,57 @@ impl RecordIndex {
     /// Removes and returns the record of `key`, without leaving a tombstone.
     pub fn remove(&mut self, key: &Key) -> Option<Arc<Record>> {
         self.unindex(key);
-        let (old, _) = self.by_key.find_entry(self.hasher.hash_one(key), |record| record.key == *key).ok()?.remove();
+        let (old, _) = self
+            .by_key
+            .find_entry(self.hasher.hash_one(key), |record| record.key == *key)
+            .ok()?
+            .remove();
         self.ordered_index_for(&old).remove(key)
     }
 
     /// Removes the current version of `key` from the indexes of tasks, ports and ages.
     fn unindex(&mut self, key: &Key) {
-        let Some(old) = self.get(key).cloned() else { return };
+        let Some(old) = self.get(key).cloned() else {
+            return;
+        };
         self.unknown_count -= usize::from(matches!(old.value, Some(Value::Unknown(_))));
         if old.value.is_none()
-            && let btree_map::Entry::Occupied(mut count) = self.tombstone_ages.entry(second_of(&old))
+            && let btree_map::Entry::Occupied(mut count) =
+                self.tombstone_ages.entry(second_of(&old))
         {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
             }
         }
-        if let Some(&Task { id, service, slot, node, .. }) = task_of(&old) {
+        if let Some(&Task {
+            id,
+            service,
+            slot,
+            node,
+            ..
+        }) = task_of(&old)
+        {
             self.tasks_by_slot.remove(&(service, slot, id));
             if let Some(node) = node {
                 self.tasks_by_node.remove(&(node, id));
             }
         }
         if let Some(service) = service_of(&old) {
-            service.ports.iter().for_each(|port| _ = self.ports.remove(&(port.protocol, port.published, service.id)));
+            service.ports.iter().for_each(|port| {
+                _ = self
+                    .ports
+                    .remove(&(port.protocol, port.published, service.id))
+            });
         }
     }
 
     fn ordered_index_for(&mut self, record: &Record) -> &mut OrderedRecords {
-        if record.value.is_some() { &mut self.live[KeyKind::of(&record.key) as usize] } else { &mut self.tombstones }
+        if record.value.is_some() {
+            &mut self.live[KeyKind::of(&record.key) as usize]
+        } else {
+            &mut self.tombstones
+        }
     }
 }
 
@@ -310,14 +382,24 @@ mod tests {
     use proptest::prelude::*;
 
     fn keys(id: u128) -> [Key; 11] {
-        let (node, service, task) = (NodeId::from_u128(id), ServiceId::from_u128(id), TaskId::from_u128(id));
+        let (node, service, task) = (
+            NodeId::from_u128(id),
+            ServiceId::from_u128(id),
+            TaskId::from_u128(id),
+        );
         [
             Key::Cluster,
             Key::VoterSet,
             Key::NodeDescription(node),
             Key::NodeSpec(node),
             Key::Service(service),
-            Key::Revision(service, RevisionId { hlc: Hlc(1), author: node }),
+            Key::Revision(
+                service,
+                RevisionId {
+                    hlc: Hlc(1),
+                    author: node,
+                },
+            ),
             Key::Rollout(service),
             Key::Task(task),
             Key::TaskStatus(task),

@@ -25,7 +25,9 @@ pub struct Snapshot {
 impl Snapshot {
     /// Returns true if the snapshot's version vector covers this position.
     pub fn covers(&self, (log, number): (LogId, u32)) -> bool {
-        self.versions.get(&log).is_some_and(|version| number <= *version)
+        self.versions
+            .get(&log)
+            .is_some_and(|version| number <= *version)
     }
 }
 
@@ -54,7 +56,15 @@ impl Store {
     pub fn request_snapshot(&mut self, from: NodeId, nonce: u64) {
         self.snapshot_request = Some((from, nonce));
         let versions = VersionVector::new();
-        self.send(from, Message::DeltaRequest { nonce, scope: Scope::All, versions, is_reverse: true });
+        self.send(
+            from,
+            Message::DeltaRequest {
+                nonce,
+                scope: Scope::All,
+                versions,
+                is_reverse: true,
+            },
+        );
     }
 
     /// Returns true if a delta with this sender and nonce responds to [`Store::request_snapshot`].
@@ -63,18 +73,29 @@ impl Store {
     }
 
     /// Handles one page of a snapshot. Merges and returns the snapshot when it is complete.
-    pub fn handle_snapshot_page(&mut self, from: NodeId, page: Delta, now: Now) -> Option<Snapshot> {
+    pub fn handle_snapshot_page(
+        &mut self,
+        from: NodeId,
+        page: Delta,
+        now: Now,
+    ) -> Option<Snapshot> {
         let delta = self.reassemble_delta(from, page, now.mono)?;
         self.snapshot_request = None;
         // A last page whose earlier pages were dropped has a base.
         if delta.base.values().any(|start| *start > 0) {
             return None;
         }
-        let valid = delta.records.iter().filter(|record| rejection_reason(record).is_none());
+        let valid = delta
+            .records
+            .iter()
+            .filter(|record| rejection_reason(record).is_none());
         let mut records = BTreeMap::new();
         // A key that changed between two pages occurs twice, with the later version last.
         records.extend(valid.map(|record| (record.key.clone(), record.clone())));
-        let snapshot = Snapshot { records, versions: delta.up_to.clone() };
+        let snapshot = Snapshot {
+            records,
+            versions: delta.up_to.clone(),
+        };
         self.merge_delta(from, delta, now).then_some(snapshot)
     }
 
@@ -95,7 +116,8 @@ impl Store {
             self.outputs.push_back(Output::Changed(key));
         }
         for log in &logs {
-            self.versions.rewind(*log, snapshot.versions.get(log).copied().unwrap_or(0));
+            self.versions
+                .rewind(*log, snapshot.versions.get(log).copied().unwrap_or(0));
         }
         let index = self.outputs.len();
         self.commit(&restored, logs);

@@ -21,7 +21,10 @@ fn node(n: u8) -> NodeId {
 }
 
 fn time_at(ms: u64) -> Now {
-    Now { mono: MonoTime(ms * 1000), wall: WallTime(1_700_000_000_000 + ms) }
+    Now {
+        mono: MonoTime(ms * 1000),
+        wall: WallTime(1_700_000_000_000 + ms),
+    }
 }
 
 /// A set of stores with their disks and in-flight messages. The test controls message delivery.
@@ -37,7 +40,10 @@ struct TestCluster {
 impl TestCluster {
     fn new(count: u8) -> Self {
         let ids = (1..=count).map(node);
-        let stores = ids.clone().map(|id| (id, Store::load(id, 1, Arc::new, []).unwrap())).collect();
+        let stores = ids
+            .clone()
+            .map(|id| (id, Store::load(id, 1, Arc::new, []).unwrap()))
+            .collect();
         Self {
             stores,
             disks: ids.map(|id| (id, BTreeMap::new())).collect(),
@@ -70,8 +76,15 @@ impl TestCluster {
                 }
                 Output::Send { to, message } => self.in_flight.push((id, to, message)),
                 Output::Push(records) => {
-                    self.in_flight
-                        .extend(others.iter().map(|to| (id, *to, Message::Push { records: records.clone() })));
+                    self.in_flight.extend(others.iter().map(|to| {
+                        (
+                            id,
+                            *to,
+                            Message::Push {
+                                records: records.clone(),
+                            },
+                        )
+                    }));
                 }
                 Output::WritesLost { writes, .. } => self.lost_writes.extend(writes),
                 Output::Changed(_) | Output::DiskRollback { .. } | Output::Rejected { .. } => {}
@@ -83,7 +96,10 @@ impl TestCluster {
     fn expire_gaps(&mut self) {
         self.now += 1_000;
         for id in self.stores.keys().copied().collect::<Vec<_>>() {
-            self.stores.get_mut(&id).unwrap().handle_deadline(time_at(self.now).mono);
+            self.stores
+                .get_mut(&id)
+                .unwrap()
+                .handle_deadline(time_at(self.now).mono);
             self.process_outputs(id);
         }
     }
@@ -96,10 +112,16 @@ impl TestCluster {
 
     fn write(&mut self, id: NodeId, label: &str) {
         let now = self.now();
-        let spec = NodeSpec { labels: BTreeMap::from([(label.to_owned(), String::new())]), ..NodeSpec::new(node(200)) };
+        let spec = NodeSpec {
+            labels: BTreeMap::from([(label.to_owned(), String::new())]),
+            ..NodeSpec::new(node(200))
+        };
         let change = (Key::NodeSpec(node(200)), Some(Value::NodeSpec(spec)));
         let settings = (Key::Cluster, Some(Value::Cluster(settings_labelled(label))));
-        self.stores.get_mut(&id).unwrap().write(vec![change, settings], Term::ZERO, now);
+        self.stores
+            .get_mut(&id)
+            .unwrap()
+            .write(vec![change, settings], Term::ZERO, now);
         self.process_outputs(id);
     }
 
@@ -112,19 +134,48 @@ impl TestCluster {
             Message::HashMatch { hash } => {
                 store.handle_hash_match(from, hash);
             }
-            Message::HashMismatch { buckets } => store.handle_hash_mismatch(from, &buckets, now.mono),
-            Message::DeltaRequest { nonce, scope, versions, is_reverse } => {
+            Message::HashMismatch { buckets } => {
+                store.handle_hash_mismatch(from, &buckets, now.mono)
+            }
+            Message::DeltaRequest {
+                nonce,
+                scope,
+                versions,
+                is_reverse,
+            } => {
                 store.handle_delta_request(from, nonce, scope, &versions, is_reverse, now.mono);
             }
-            Message::Delta { nonce, scope, base, records, up_to, has_more } => {
-                store.handle_delta(from, Delta { nonce, scope, base, records, up_to, has_more }, now);
+            Message::Delta {
+                nonce,
+                scope,
+                base,
+                records,
+                up_to,
+                has_more,
+            } => {
+                store.handle_delta(
+                    from,
+                    Delta {
+                        nonce,
+                        scope,
+                        base,
+                        records,
+                        up_to,
+                        has_more,
+                    },
+                    now,
+                );
             }
-            Message::NextPageRequest { nonce, scope, received } => {
-                store.handle_next_page_request(from, nonce, scope, &received)
-            }
+            Message::NextPageRequest {
+                nonce,
+                scope,
+                received,
+            } => store.handle_next_page_request(from, nonce, scope, &received),
             Message::Push { records } => drop(store.handle_push(from, records, now)),
             Message::PushAck { versions } => store.handle_push_ack(from, &versions),
-            Message::TombstonesCollected { positions } => store.handle_tombstones_collected(&positions),
+            Message::TombstonesCollected { positions } => {
+                store.handle_tombstones_collected(&positions)
+            }
             other => panic!("{other:?}"),
         }
         self.process_outputs(to);
@@ -144,7 +195,11 @@ impl TestCluster {
     fn run_anti_entropy(&mut self) {
         let ids: Vec<NodeId> = self.stores.keys().copied().collect();
         for _ in 0..2 {
-            for (from, to) in ids.iter().flat_map(|a| ids.iter().map(move |b| (*a, *b))).filter(|(a, b)| a != b) {
+            for (from, to) in ids
+                .iter()
+                .flat_map(|a| ids.iter().map(move |b| (*a, *b)))
+                .filter(|(a, b)| a != b)
+            {
                 self.stores.get_mut(&from).unwrap().start_anti_entropy(to);
                 self.process_outputs(from);
             }
@@ -209,7 +264,9 @@ fn restored_disk_loses_no_write_and_reuses_no_number() {
     cluster.deliver_all();
     cluster.run_anti_entropy();
     cluster.assert_converged();
-    let Some(Value::Cluster(settings)) = cluster.stores[&node(3)].get(&Key::Cluster) else { panic!() };
+    let Some(Value::Cluster(settings)) = cluster.stores[&node(3)].get(&Key::Cluster) else {
+        panic!()
+    };
     assert_eq!(*settings, settings_labelled("after the restore"));
 }
 
@@ -267,9 +324,20 @@ proptest! {
 /// Returns write number `number` of generation 1 of `author`. It contains that node's spec.
 fn node_spec_record(author: u128, number: u32, now: Now) -> Record {
     let author = NodeId::from_u128(author);
-    let spec = NodeSpec { labels: BTreeMap::from([(number.to_string(), String::new())]), ..NodeSpec::new(author) };
-    let stamp = Stamp { term: Term::ZERO, hlc: Hlc::new(now.wall, number as u16), author };
-    let seq = LogId { author, generation: 1 }.seq(number);
+    let spec = NodeSpec {
+        labels: BTreeMap::from([(number.to_string(), String::new())]),
+        ..NodeSpec::new(author)
+    };
+    let stamp = Stamp {
+        term: Term::ZERO,
+        hlc: Hlc::new(now.wall, number as u16),
+        author,
+    };
+    let seq = LogId {
+        author,
+        generation: 1,
+    }
+    .seq(number);
     Record {
         key: Key::NodeSpec(author),
         value: Some(Value::NodeSpec(spec)),
@@ -285,7 +353,13 @@ fn cluster_with_1000_logs() -> TestCluster {
     let mut cluster = TestCluster::new(2);
     let now = cluster.now();
     for store in cluster.stores.values_mut() {
-        store.handle_push(node(3), (1_000..2_000).map(|author| node_spec_record(author, 1, now)).collect(), now);
+        store.handle_push(
+            node(3),
+            (1_000..2_000)
+                .map(|author| node_spec_record(author, 1, now))
+                .collect(),
+            now,
+        );
     }
     (1..=2).for_each(|n| cluster.process_outputs(node(n)));
     cluster.in_flight.clear();
@@ -299,14 +373,31 @@ fn versions_with_equal_stamps_resolve_identically_on_all_nodes() {
     let mut cluster = TestCluster::new(2);
     let now = cluster.now();
     let other = Record {
-        seq: LogId { author: NodeId::from_u128(1_000), generation: 2 }.seq(1),
+        seq: LogId {
+            author: NodeId::from_u128(1_000),
+            generation: 2,
+        }
+        .seq(1),
         ..node_spec_record(1_000, 1, now)
     };
-    let spec = NodeSpec { availability: Availability::Drain, ..NodeSpec::new(NodeId::from_u128(1_000)) };
-    let both = [node_spec_record(1_000, 1, now), Record { value: Some(Value::NodeSpec(spec)), ..other }];
+    let spec = NodeSpec {
+        availability: Availability::Drain,
+        ..NodeSpec::new(NodeId::from_u128(1_000))
+    };
+    let both = [
+        node_spec_record(1_000, 1, now),
+        Record {
+            value: Some(Value::NodeSpec(spec)),
+            ..other
+        },
+    ];
     for (n, order) in [(1, [0, 1]), (2, [1, 0])] {
         for index in order {
-            cluster.stores.get_mut(&node(n)).unwrap().handle_push(node(3), vec![both[index].clone()], now);
+            cluster.stores.get_mut(&node(n)).unwrap().handle_push(
+                node(3),
+                vec![both[index].clone()],
+                now,
+            );
         }
         cluster.process_outputs(node(n));
     }
@@ -318,7 +409,11 @@ fn versions_with_equal_stamps_resolve_identically_on_all_nodes() {
 /// Regression test from the fuzz target `disk`: the timestamp of the next write overflowed.
 #[test]
 fn load_rejects_impossible_timestamp() {
-    let stamp = |hlc| Stamp { term: Term::ZERO, hlc: Hlc(hlc), author: node(2) };
+    let stamp = |hlc| Stamp {
+        term: Term::ZERO,
+        hlc: Hlc(hlc),
+        author: node(2),
+    };
     let load = |hlc| {
         let record = Record {
             key: Key::Cluster,
@@ -331,7 +426,10 @@ fn load_rejects_impossible_timestamp() {
         let disk = BTreeMap::from([(disk_record_key(&record.key), codec::encode(&record))]);
         Store::load(node(1), 1, Arc::new, &disk)
     };
-    assert!(matches!(load(u64::MAX), Err(LoadError::InvalidTimestamp(_))));
+    assert!(matches!(
+        load(u64::MAX),
+        Err(LoadError::InvalidTimestamp(_))
+    ));
     let mut store = load(MAX_TIMESTAMP.0).unwrap();
     store.write(vec![(Key::Cluster, None)], Term::ZERO, time_at(1));
 }
@@ -343,33 +441,49 @@ fn record_is_shared_by_key_index_and_log_index() {
     let old = store.records.get(&Key::Cluster).unwrap().clone();
     assert!(Arc::ptr_eq(&old, &store.by_log[&old.position()]));
     store.write(vec![(Key::Cluster, None)], Term::ZERO, time_at(2));
-    assert_eq!((Arc::strong_count(&old), store.by_log.len()), (1, 1), "the superseded version must be released");
+    assert_eq!(
+        (Arc::strong_count(&old), store.by_log.len()),
+        (1, 1),
+        "the superseded version must be released"
+    );
 }
 
 #[test]
 fn output_queue_shrinks_after_burst() {
     let mut store = Store::load(node(1), 1, Arc::new, []).unwrap();
-    let many = (0..5_000u128).map(|n| (Key::NodeSpec(NodeId::from_u128(n)), None)).collect();
+    let many = (0..5_000u128)
+        .map(|n| (Key::NodeSpec(NodeId::from_u128(n)), None))
+        .collect();
     store.write(many, Term::ZERO, time_at(1));
     assert!(store.outputs.capacity() >= 5_000);
     while store.poll_output().is_some() {}
-    assert!(store.outputs.capacity() < 100, "{}", store.outputs.capacity());
+    assert!(
+        store.outputs.capacity() < 100,
+        "{}",
+        store.outputs.capacity()
+    );
 }
 
 /// Forgetting one peer removes all of its entries and none of its neighbours' entries.
 #[test]
 fn forgetting_one_peer_keeps_progress_of_others() {
     let mut peers = PeerProgress::default();
-    let log = |n, generation| LogId { author: node(n), generation };
+    let log = |n, generation| LogId {
+        author: node(n),
+        generation,
+    };
     peers.set_voters(BTreeSet::from([node(1), node(2), node(3)]));
     let versions = VersionVector::from([(log(0, 0), 4), (log(9, u32::MAX), 5)]);
     (1..=3).for_each(|n| peers.record_ack(node(n), &versions));
     peers.forget(node(2));
-    assert!(!peers.has_acked(node(2), log(0, 0), 1) && !peers.has_acked(node(2), log(9, u32::MAX), 1));
+    assert!(
+        !peers.has_acked(node(2), log(0, 0), 1) && !peers.has_acked(node(2), log(9, u32::MAX), 1)
+    );
     assert!(
         [1, 3]
             .iter()
-            .all(|n| peers.has_acked(node(*n), log(0, 0), 4) && peers.has_acked(node(*n), log(9, u32::MAX), 5))
+            .all(|n| peers.has_acked(node(*n), log(0, 0), 4)
+                && peers.has_acked(node(*n), log(9, u32::MAX), 5))
     );
 }
 
@@ -383,6 +497,11 @@ fn node_specs(range: std::ops::Range<usize>) -> Vec<(Key, Option<Value>)> {
 
 /// Returns settings that differ for each label.
 fn settings_labelled(label: &str) -> ClusterSettings {
-    let hash = label.bytes().fold(0u64, |hash, byte| hash.wrapping_mul(257).wrapping_add(u64::from(byte)));
-    ClusterSettings { node_key_generation: hash, ..ClusterSettings::new(WallTime(0)) }
+    let hash = label.bytes().fold(0u64, |hash, byte| {
+        hash.wrapping_mul(257).wrapping_add(u64::from(byte))
+    });
+    ClusterSettings {
+        node_key_generation: hash,
+        ..ClusterSettings::new(WallTime(0))
+    }
 }

@@ -32,19 +32,43 @@ impl Store {
     /// node has deleted. Returns their number. Confirmed tombstones stay until [`Store::release`].
     ///
     /// `members` must contain all nodes that have not been removed, including nodes that are down.
-    pub fn collect_tombstones(&mut self, members: &[NodeId], retention: Duration, now: Now) -> usize {
+    pub fn collect_tombstones(
+        &mut self,
+        members: &[NodeId],
+        retention: Duration,
+        now: Now,
+    ) -> usize {
         let horizon = WallTime(now.wall.0.saturating_sub(retention.as_millis() as u64));
-        let expired_before = if is_injected(Bug::TombstoneCollectedEarly) { WallTime(u64::MAX) } else { horizon };
+        let expired_before = if is_injected(Bug::TombstoneCollectedEarly) {
+            WallTime(u64::MAX)
+        } else {
+            horizon
+        };
         let mut on_all_members = BTreeMap::<LogId, u32>::new();
-        let (mut acked_by_all, mut settled, mut collectable) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
-        for record in self.records.tombstones_before(expired_before).filter(|record| !record.is_proposal()) {
+        let (mut acked_by_all, mut settled, mut collectable) =
+            (BTreeMap::new(), BTreeSet::new(), Vec::new());
+        for record in self
+            .records
+            .tombstones_before(expired_before)
+            .filter(|record| !record.is_proposal())
+        {
             let position @ (log, number) = record.position();
             let version = |node: &NodeId| {
-                if *node == self.me { self.versions.get(log) } else { self.peer_progress.acked_version(*node, log) }
+                if *node == self.me {
+                    self.versions.get(log)
+                } else {
+                    self.peer_progress.acked_version(*node, log)
+                }
             };
-            let lowest =
-                on_all_members.entry(log).or_insert_with(|| members.iter().map(version).min().unwrap_or(u32::MAX));
-            let since = (number <= *lowest).then(|| self.acked_by_all.get(&position).copied().unwrap_or(now.mono));
+            let lowest = on_all_members
+                .entry(log)
+                .or_insert_with(|| members.iter().map(version).min().unwrap_or(u32::MAX));
+            let since = (number <= *lowest).then(|| {
+                self.acked_by_all
+                    .get(&position)
+                    .copied()
+                    .unwrap_or(now.mono)
+            });
             acked_by_all.extend(since.map(|since| (position, since)));
             let is_settled = since.is_some_and(|since| now.mono.since(since) >= MAX_MESSAGE_DELAY);
             if record.is_confirmed() {
@@ -58,8 +82,10 @@ impl Store {
         }
         (self.acked_by_all, self.settled) = (acked_by_all, settled);
         let by_log = &self.by_log;
-        self.collected_by_peers.retain(|position| by_log.contains_key(position));
-        self.peer_progress.set_tracked_logs(on_all_members.into_keys().chain([self.own_log]).collect());
+        self.collected_by_peers
+            .retain(|position| by_log.contains_key(position));
+        self.peer_progress
+            .set_tracked_logs(on_all_members.into_keys().chain([self.own_log]).collect());
         let mut writes = Vec::with_capacity(collectable.len());
         for key in &collectable {
             if let Some(old) = self.records.remove(key) {
@@ -71,7 +97,8 @@ impl Store {
             self.outputs.push_back(Output::Persist(writes));
             self.commit(&[], BTreeSet::new());
         }
-        self.peer_progress.retain_logs(|log| log.author == self.me || self.versions.get(log) > 0);
+        self.peer_progress
+            .retain_logs(|log| log.author == self.me || self.versions.get(log) > 0);
         collectable.len()
     }
 
@@ -83,7 +110,9 @@ impl Store {
 
     /// Iterates over the keys whose current version is a settled, confirmed tombstone.
     pub fn settled_deletions(&self) -> impl Iterator<Item = &Key> {
-        self.settled.iter().filter_map(|position| Some(&self.by_log.get(position)?.key))
+        self.settled
+            .iter()
+            .filter_map(|position| Some(&self.by_log.get(position)?.key))
     }
 
     /// Replaces the tombstones of `keys` with releases. Ignores a key that is not among the
@@ -91,9 +120,27 @@ impl Store {
     pub fn release(&mut self, keys: Vec<Key>, now: Now) {
         let mut records = Vec::new();
         for key in keys {
-            let Some(tombstone) = self.records.get(&key).filter(|r| self.is_settled(r)).cloned() else { continue };
-            let lineage = Lineage::new(WriteId::release(self.next_timestamp(now)), tombstone.lineage.writes());
-            records.push(self.append(key, None, Stamp { author: self.me, ..tombstone.stamp }, lineage));
+            let Some(tombstone) = self
+                .records
+                .get(&key)
+                .filter(|r| self.is_settled(r))
+                .cloned()
+            else {
+                continue;
+            };
+            let lineage = Lineage::new(
+                WriteId::release(self.next_timestamp(now)),
+                tombstone.lineage.writes(),
+            );
+            records.push(self.append(
+                key,
+                None,
+                Stamp {
+                    author: self.me,
+                    ..tombstone.stamp
+                },
+                lineage,
+            ));
         }
         self.commit_own(records);
     }

@@ -49,12 +49,20 @@ impl VersionTracker {
     /// emptied.
     pub fn highest_ever(&self, log: LogId) -> u32 {
         let all = [&self.logs, &self.emptied, &self.previously_emptied];
-        all.into_iter().filter_map(|logs| logs.get(&log)).copied().max().unwrap_or(0)
+        all.into_iter()
+            .filter_map(|logs| logs.get(&log))
+            .copied()
+            .max()
+            .unwrap_or(0)
     }
 
     /// Sets the version of `log`. Zero removes the entry and remembers the log as emptied.
     pub fn set(&mut self, log: LogId, number: u32) {
-        let previous = if number == 0 { self.logs.remove(&log) } else { self.logs.insert(log, number) };
+        let previous = if number == 0 {
+            self.logs.remove(&log)
+        } else {
+            self.logs.insert(log, number)
+        };
         if let Some(previous) = previous {
             self.hash = self.hash.wrapping_sub(entry_hash(log, previous));
             if number == 0 {
@@ -82,7 +90,9 @@ impl VersionTracker {
 
     /// Returns a suitable number of buckets for the current number of logs. It is at least 1.
     pub fn bucket_count(&self) -> usize {
-        (self.logs.len() / LOGS_PER_BUCKET).next_power_of_two().clamp(1, MAX_BUCKETS)
+        (self.logs.len() / LOGS_PER_BUCKET)
+            .next_power_of_two()
+            .clamp(1, MAX_BUCKETS)
     }
 
     /// Returns the hash of each of `bucket_count` buckets.
@@ -100,11 +110,19 @@ impl VersionTracker {
     pub fn in_scope(&self, scope: &Scope) -> VersionVector {
         match scope {
             Scope::All => self.logs.clone(),
-            Scope::Buckets { bucket_count, indexes } => {
+            Scope::Buckets {
+                bucket_count,
+                indexes,
+            } => {
                 let indexes: BTreeSet<u16> = indexes.iter().copied().collect();
-                let is_selected =
-                    |log: &LogId| indexes.contains(&(bucket_index(*log, usize::from(*bucket_count)) as u16));
-                self.logs.iter().filter(|(log, _)| is_selected(log)).map(|(log, number)| (*log, *number)).collect()
+                let is_selected = |log: &LogId| {
+                    indexes.contains(&(bucket_index(*log, usize::from(*bucket_count)) as u16))
+                };
+                self.logs
+                    .iter()
+                    .filter(|(log, _)| is_selected(log))
+                    .map(|(log, number)| (*log, *number))
+                    .collect()
             }
         }
     }
@@ -141,7 +159,10 @@ mod tests {
     use proptest::prelude::*;
 
     fn log(n: u8) -> LogId {
-        LogId { author: NodeId::from_u128(u128::from(n / 4)), generation: u32::from(n % 4) }
+        LogId {
+            author: NodeId::from_u128(u128::from(n / 4)),
+            generation: u32::from(n % 4),
+        }
     }
 
     proptest! {

@@ -26,7 +26,10 @@ pub async fn run(state: Arc<NetState>) {
             let _ = incoming.retry();
             continue;
         }
-        match state.handshake_limiter.try_acquire(incoming.remote_address().ip()) {
+        match state
+            .handshake_limiter
+            .try_acquire(incoming.remote_address().ip())
+        {
             Some(slot) => state.spawn(handle_incoming(state.clone(), incoming, slot)),
             None => incoming.refuse(),
         }
@@ -67,7 +70,10 @@ async fn handshake(state: &NetState, incoming: Incoming, from: SocketAddr) -> Op
 }
 
 fn negotiated_protocol(conn: &Connection) -> Option<Vec<u8>> {
-    conn.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
+    conn.handshake_data()?
+        .downcast::<HandshakeData>()
+        .ok()?
+        .protocol
 }
 
 /// Checks the member's credential, exchanges hellos, and registers the connection as a link.
@@ -84,7 +90,11 @@ async fn accept_member(state: &Arc<NetState>, conn: Connection, from: SocketAddr
             return close(&conn, close_reason::NOT_A_MEMBER);
         };
         // If the record does not arrive, the node dials again.
-        let _ = timeout(state.timing.handshake, dial::send_rejection(&conn, &Hello::Removed { record })).await;
+        let _ = timeout(
+            state.timing.handshake,
+            dial::send_rejection(&conn, &Hello::Removed { record }),
+        )
+        .await;
         return close(&conn, close_reason::BANNED);
     }
     if state.is_closing() {
@@ -99,18 +109,35 @@ async fn accept_member(state: &Arc<NetState>, conn: Connection, from: SocketAddr
         Ok(Ok(Hello::Member { .. })) if node == state.local_id => {
             state.log_rejection(from, "the client presented this node's own certificate");
         }
-        Ok(Ok(Hello::Member { instance, uptime_ms, protocol })) => {
+        Ok(Ok(Hello::Member {
+            instance,
+            uptime_ms,
+            protocol,
+        })) => {
             if let Err(error) = state.protocol.negotiate(protocol) {
                 state.log_rejection(from, &error.to_string());
                 // The client finds the same error in this node's hello.
-                let _ = timeout(state.timing.handshake, dial::send_rejection(&conn, &Hello::member(state))).await;
+                let _ = timeout(
+                    state.timing.handshake,
+                    dial::send_rejection(&conn, &Hello::member(state)),
+                )
+                .await;
                 return close(&conn, close_reason::INCOMPATIBLE);
             }
-            return respond(state, conn, credential, Instance::new(instance, uptime_ms), from).await;
+            return respond(
+                state,
+                conn,
+                credential,
+                Instance::new(instance, uptime_ms),
+                from,
+            )
+            .await;
         }
         // Only the side that accepts a connection sends these.
         Ok(Ok(Hello::Removed { .. } | Hello::Refused { .. })) => {}
-        Ok(Err(reason)) => tracing::debug!(%from, %node, "hello exchange with a member failed: {reason}"),
+        Ok(Err(reason)) => {
+            tracing::debug!(%from, %node, "hello exchange with a member failed: {reason}")
+        }
         Err(_) => tracing::debug!(%from, %node, "timed out waiting for a member's hello"),
     }
     close(&conn, close_reason::PROTOCOL_VIOLATION);
@@ -128,7 +155,11 @@ async fn respond(
     let time_limit = state.timing.handshake;
     if let Some(active) = duplicates::find_older_instance(state, node, instance, from).await {
         // If the refusal does not arrive, the agent dials again.
-        let _ = timeout(time_limit, dial::send_rejection(&conn, &Hello::Refused { active })).await;
+        let _ = timeout(
+            time_limit,
+            dial::send_rejection(&conn, &Hello::Refused { active }),
+        )
+        .await;
         return close(&conn, close_reason::DUPLICATE_NODE);
     }
     match timeout(time_limit, dial::send_hello(&conn, &Hello::member(state))).await {

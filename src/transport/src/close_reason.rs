@@ -65,11 +65,15 @@ pub enum ConnectFailure {
 impl std::fmt::Display for ConnectFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            ConnectFailure::Banned => {
-                f.write_str("the connection was closed with an unverified claim that this node was removed")
+            ConnectFailure::Banned => f.write_str(
+                "the connection was closed with an unverified claim that this node was removed",
+            ),
+            ConnectFailure::OtherCluster => {
+                f.write_str("the remote node belongs to another cluster")
             }
-            ConnectFailure::OtherCluster => f.write_str("the remote node belongs to another cluster"),
-            ConnectFailure::Rejected(message) | ConnectFailure::Unreachable(message) => f.write_str(message),
+            ConnectFailure::Rejected(message) | ConnectFailure::Unreachable(message) => {
+                f.write_str(message)
+            }
             ConnectFailure::Busy => f.write_str("the peer is overloaded or shutting down"),
             ConnectFailure::PortClosed => f.write_str("no agent is listening on that port"),
         }
@@ -103,28 +107,48 @@ fn reason_text(code: VarInt) -> &'static str {
 /// Classifies a QUIC connection error.
 pub fn classify(error: &ConnectionError) -> ConnectFailure {
     match error {
-        ConnectionError::ApplicationClosed(close) if close.error_code == BANNED => ConnectFailure::Banned,
-        ConnectionError::ApplicationClosed(close) if close.error_code == BUSY => ConnectFailure::Busy,
-        ConnectionError::ApplicationClosed(close) => ConnectFailure::Rejected(printable(&close.reason)),
-        ConnectionError::ConnectionClosed(close) => classify_code(close.error_code, || printable(&close.reason), true),
-        ConnectionError::TransportError(error) => classify_code(error.code, || error.reason.clone(), false),
+        ConnectionError::ApplicationClosed(close) if close.error_code == BANNED => {
+            ConnectFailure::Banned
+        }
+        ConnectionError::ApplicationClosed(close) if close.error_code == BUSY => {
+            ConnectFailure::Busy
+        }
+        ConnectionError::ApplicationClosed(close) => {
+            ConnectFailure::Rejected(printable(&close.reason))
+        }
+        ConnectionError::ConnectionClosed(close) => {
+            classify_code(close.error_code, || printable(&close.reason), true)
+        }
+        ConnectionError::TransportError(error) => {
+            classify_code(error.code, || error.reason.clone(), false)
+        }
         ConnectionError::TimedOut => ConnectFailure::Unreachable("no response".to_owned()),
-        ConnectionError::Reset => ConnectFailure::Unreachable("the remote agent was restarted".to_owned()),
+        ConnectionError::Reset => {
+            ConnectFailure::Unreachable("the remote agent was restarted".to_owned())
+        }
         ConnectionError::VersionMismatch => {
             ConnectFailure::Rejected("the peer uses an incompatible QUIC version".to_owned())
         }
         ConnectionError::LocallyClosed => ConnectFailure::Unreachable("closed".to_owned()),
-        ConnectionError::CidsExhausted => ConnectFailure::Unreachable("out of connection ids".to_owned()),
+        ConnectionError::CidsExhausted => {
+            ConnectFailure::Unreachable("out of connection ids".to_owned())
+        }
     }
 }
 
 /// Classifies a transport error code. `from_peer` is true if the peer sent the code, so that a
 /// certificate alert refers to this node's certificate.
-fn classify_code(code: TransportErrorCode, reason_phrase: impl FnOnce() -> String, from_peer: bool) -> ConnectFailure {
+fn classify_code(
+    code: TransportErrorCode,
+    reason_phrase: impl FnOnce() -> String,
+    from_peer: bool,
+) -> ConnectFailure {
     match u64::from(code) {
         ALERT_REVOKED if from_peer => ConnectFailure::Banned,
         ALERT_UNKNOWN_CA => ConnectFailure::OtherCluster,
-        ALERT_NO_PROTOCOL => ConnectFailure::Rejected("the peer supports no compatible protocol version".to_owned()),
+        ALERT_NO_PROTOCOL => {
+            ConnectFailure::Rejected("the peer supports no compatible protocol version".to_owned())
+        }
         _ if code == TransportErrorCode::CONNECTION_REFUSED => ConnectFailure::Busy,
         // rustls adds this prefix to the messages of custom verifiers.
         _ => match reason_phrase().trim_start_matches("unexpected error: ") {
@@ -137,7 +161,11 @@ fn classify_code(code: TransportErrorCode, reason_phrase: impl FnOnce() -> Strin
 /// Makes untrusted text safe to print. Truncates it to 300 characters and replaces control
 /// characters.
 pub fn printable(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).chars().take(300).map(|c| if c.is_control() { ' ' } else { c }).collect()
+    String::from_utf8_lossy(bytes)
+        .chars()
+        .take(300)
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect()
 }
 
 #[cfg(test)]
@@ -149,24 +177,53 @@ mod tests {
     fn closed_with(code: u64) -> ConnectionError {
         // An error code cannot be built from a raw number, so build it from the TLS alert.
         let error_code = TransportErrorCode::crypto(u8::try_from(code - ALERT_BASE).unwrap());
-        ConnectionError::ConnectionClosed(ConnectionClose { error_code, frame_type: None, reason: Bytes::new() })
+        ConnectionError::ConnectionClosed(ConnectionClose {
+            error_code,
+            frame_type: None,
+            reason: Bytes::new(),
+        })
     }
 
     #[test]
     fn connection_errors_are_classified() {
-        assert_eq!(classify(&closed_with(ALERT_REVOKED)), ConnectFailure::Banned);
-        assert_eq!(classify(&closed_with(ALERT_UNKNOWN_CA)), ConnectFailure::OtherCluster);
+        assert_eq!(
+            classify(&closed_with(ALERT_REVOKED)),
+            ConnectFailure::Banned
+        );
+        assert_eq!(
+            classify(&closed_with(ALERT_UNKNOWN_CA)),
+            ConnectFailure::OtherCluster
+        );
         let reason = Bytes::from_static(b"unexpected error: the CA does not match the token");
-        let close = ConnectionClose { error_code: TransportErrorCode::crypto(80), frame_type: None, reason };
+        let close = ConnectionClose {
+            error_code: TransportErrorCode::crypto(80),
+            frame_type: None,
+            reason,
+        };
         let expected = ConnectFailure::Rejected("the CA does not match the token".to_owned());
-        assert_eq!(classify(&ConnectionError::ConnectionClosed(close)), expected);
-        let close = ApplicationClose { error_code: BANNED, reason: Bytes::new() };
-        assert_eq!(classify(&ConnectionError::ApplicationClosed(close)), ConnectFailure::Banned);
-        let close = ApplicationClose { error_code: STOPPING, reason: Bytes::from_static(b"later\x1b[2J") };
+        assert_eq!(
+            classify(&ConnectionError::ConnectionClosed(close)),
+            expected
+        );
+        let close = ApplicationClose {
+            error_code: BANNED,
+            reason: Bytes::new(),
+        };
+        assert_eq!(
+            classify(&ConnectionError::ApplicationClosed(close)),
+            ConnectFailure::Banned
+        );
+        let close = ApplicationClose {
+            error_code: STOPPING,
+            reason: Bytes::from_static(b"later\x1b[2J"),
+        };
         assert_eq!(
             classify(&ConnectionError::ApplicationClosed(close)),
             ConnectFailure::Rejected("later [2J".to_owned())
         );
-        assert!(matches!(classify(&ConnectionError::TimedOut), ConnectFailure::Unreachable(_)));
+        assert!(matches!(
+            classify(&ConnectionError::TimedOut),
+            ConnectFailure::Unreachable(_)
+        ));
     }
 }

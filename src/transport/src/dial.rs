@@ -57,24 +57,41 @@ pub enum Hello {
 impl Hello {
     /// Returns the hello with which this agent requests or accepts a link.
     pub fn member(state: &NetState) -> Self {
-        Self::Member { instance: state.instance.id, uptime_ms: state.instance.uptime_ms(), protocol: state.protocol }
+        Self::Member {
+            instance: state.instance.id,
+            uptime_ms: state.instance.uptime_ms(),
+            protocol: state.protocol,
+        }
     }
 }
 
 /// Connects to `node` at `addr`, and registers the link or records the failure.
 pub async fn run(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
     match dial(&state, node, addr, || Hello::member(&state)).await {
-        Ok((conn, credential, Hello::Member { instance, uptime_ms, protocol })) => {
+        Ok((
+            conn,
+            credential,
+            Hello::Member {
+                instance,
+                uptime_ms,
+                protocol,
+            },
+        )) => {
             if let Err(error) = state.protocol.negotiate(protocol) {
                 close_reason::close(&conn, close_reason::INCOMPATIBLE);
                 return state.dial_failed(node, addr, ConnectFailure::Rejected(error.to_string()));
             }
             let instance = Instance::new(instance, uptime_ms);
-            let Some(active) = duplicates::find_older_instance(&state, node, instance, addr).await else {
+            let Some(active) = duplicates::find_older_instance(&state, node, instance, addr).await
+            else {
                 return state.register(conn, credential, state.local_id, instance);
             };
             close_reason::close(&conn, close_reason::DUPLICATE_NODE);
-            state.dial_failed(node, addr, ConnectFailure::Rejected(format!("the node is already running at {active}")));
+            state.dial_failed(
+                node,
+                addr,
+                ConnectFailure::Rejected(format!("the node is already running at {active}")),
+            );
         }
         Ok((_, _, Hello::Removed { record })) => state.removal_received(node, addr, record),
         Ok((_, _, Hello::Refused { active })) => {
@@ -83,10 +100,14 @@ pub async fn run(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
             if is_trusted {
                 return state.refusal_received(node, active);
             }
-            let reason = format!("the remote node reports another agent with this node's identity at {active}");
+            let reason = format!(
+                "the remote node reports another agent with this node's identity at {active}"
+            );
             state.dial_failed(node, addr, ConnectFailure::Rejected(reason));
         }
-        Ok((_, _, Hello::Duplicate)) => state.dial_failed(node, addr, protocol_violation("unexpected hello")),
+        Ok((_, _, Hello::Duplicate)) => {
+            state.dial_failed(node, addr, protocol_violation("unexpected hello"))
+        }
         Err(failure) => state.dial_failed(node, addr, failure),
     }
 }
@@ -111,12 +132,18 @@ async fn dial(
             .connect_with(state.credentials().client, addr, tls::SERVER_NAME)
             .map_err(|e| ConnectFailure::Unreachable(format!("cannot connect: {e}")))?;
         let conn = connecting.await.map_err(|e| classify(&e))?;
-        let credential = tls::peer_credential(&conn).ok_or_else(|| protocol_violation("no credential"))?;
+        let credential =
+            tls::peer_credential(&conn).ok_or_else(|| protocol_violation("no credential"))?;
         if credential.node() != node {
             let other = credential.node();
-            return Err(ConnectFailure::Rejected(format!("a different node responded at that address: {other}")));
+            return Err(ConnectFailure::Rejected(format!(
+                "a different node responded at that address: {other}"
+            )));
         }
-        state.authorize(&credential).await.map_err(|reason| ConnectFailure::Rejected(reason.to_string()))?;
+        state
+            .authorize(&credential)
+            .await
+            .map_err(|reason| ConnectFailure::Rejected(reason.to_string()))?;
         send_hello(&conn, &hello()).await?;
         let response = read_hello(&conn).await?;
         Ok((conn, credential, response))
@@ -132,7 +159,10 @@ async fn dial(
         }
     };
     timeout(time_limit, outcome).await.unwrap_or_else(|_| {
-        Err(ConnectFailure::Unreachable(format!("no response within {} s", time_limit.as_secs_f32())))
+        Err(ConnectFailure::Unreachable(format!(
+            "no response within {} s",
+            time_limit.as_secs_f32()
+        )))
     })
 }
 
@@ -143,7 +173,11 @@ fn protocol_violation(detail: &str) -> ConnectFailure {
 /// Returns the peer's hello.
 pub async fn read_hello(conn: &Connection) -> Result<Hello, ConnectFailure> {
     let mut recv = conn.accept_uni().await.map_err(|e| classify(&e))?;
-    let max_bytes = if conn.side().is_client() { MAX_MESSAGE_BYTES } else { MAX_CLIENT_HELLO_BYTES };
+    let max_bytes = if conn.side().is_client() {
+        MAX_MESSAGE_BYTES
+    } else {
+        MAX_CLIENT_HELLO_BYTES
+    };
     let bytes = recv.read_to_end(max_bytes).await.map_err(|e| match e {
         ReadToEndError::Read(_) if conn.close_reason().is_some() => close_failure(conn),
         _ => protocol_violation("cannot read the peer's hello"),
@@ -162,12 +196,17 @@ pub async fn send_rejection(conn: &Connection, hello: &Hello) {
 /// Sends `hello` on a new stream.
 pub async fn send_hello(conn: &Connection, hello: &Hello) -> Result<(), ConnectFailure> {
     let mut send = conn.open_uni().await.map_err(|e| classify(&e))?;
-    send.write_all(&codec::encode(hello)).await.map_err(|_| close_failure(conn))?;
+    send.write_all(&codec::encode(hello))
+        .await
+        .map_err(|_| close_failure(conn))?;
     send.finish().map_err(|_| close_failure(conn))
 }
 
 fn close_failure(conn: &Connection) -> ConnectFailure {
-    conn.close_reason().map_or_else(|| ConnectFailure::Rejected("the stream was refused".to_owned()), |e| classify(&e))
+    conn.close_reason().map_or_else(
+        || ConnectFailure::Rejected("the stream was refused".to_owned()),
+        |e| classify(&e),
+    )
 }
 
 /// Converts an IPv4-mapped IPv6 address, as a dual-stack socket reports it, to IPv4.

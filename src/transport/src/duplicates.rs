@@ -41,7 +41,11 @@ pub struct Instance {
 impl Instance {
     /// Describes a process that has been running for `uptime_ms`.
     pub fn new(id: u64, uptime_ms: u64) -> Self {
-        Self { id, uptime: Duration::from_millis(uptime_ms), measured_at: Instant::now() }
+        Self {
+            id,
+            uptime: Duration::from_millis(uptime_ms),
+            measured_at: Instant::now(),
+        }
     }
 
     /// Returns how long the process has been running.
@@ -64,7 +68,8 @@ impl DuplicateTable {
 
     /// Drops the expired entries and returns the others.
     pub fn current(&mut self) -> Vec<(NodeId, SocketAddr)> {
-        self.0.retain(|_, seen_at| seen_at.elapsed() < REPORT_LIFETIME);
+        self.0
+            .retain(|_, seen_at| seen_at.elapsed() < REPORT_LIFETIME);
         self.0.keys().copied().collect()
     }
 }
@@ -81,7 +86,11 @@ pub async fn find_older_instance(
 ) -> Option<SocketAddr> {
     let mut checks = JoinSet::new();
     // Two processes cannot have the same address, so a restart in place needs no check.
-    for link in state.links_to(node).into_iter().filter(|link| link.remote_addr() != addr) {
+    for link in state
+        .links_to(node)
+        .into_iter()
+        .filter(|link| link.remote_addr() != addr)
+    {
         checks.spawn(close_unless_responsive(link));
     }
     while let Some(checked) = checks.join_next().await {

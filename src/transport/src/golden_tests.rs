@@ -16,9 +16,26 @@ const PROTOCOL: VersionRange = VersionRange { min: 2, max: 300 };
 #[test]
 fn hellos_match_golden_bytes() {
     let hellos = [
-        ("Member", Hello::Member { instance: 1_001, uptime_ms: 1_002, protocol: PROTOCOL }),
-        ("Removed", Hello::Removed { record: vec![1, 2, 255] }),
-        ("Refused", Hello::Refused { active: "192.0.2.1:7001".parse().unwrap() }),
+        (
+            "Member",
+            Hello::Member {
+                instance: 1_001,
+                uptime_ms: 1_002,
+                protocol: PROTOCOL,
+            },
+        ),
+        (
+            "Removed",
+            Hello::Removed {
+                record: vec![1, 2, 255],
+            },
+        ),
+        (
+            "Refused",
+            Hello::Refused {
+                active: "192.0.2.1:7001".parse().unwrap(),
+            },
+        ),
         ("Duplicate", Hello::Duplicate),
     ];
     peer_golden::check("hello.txt", |golden| {
@@ -29,9 +46,15 @@ fn hellos_match_golden_bytes() {
 
 #[test]
 fn join_messages_match_golden_bytes() {
-    let (cluster, secret, signer) =
-        (ClusterId::from_u128(0x0304), TokenSecret([9; 16]), SigningKey::from_seed([8; 32]));
-    let keys = NodeKeys { signing: PublicKey([1; 32]), encryption: PublicKey([2; 32]) };
+    let (cluster, secret, signer) = (
+        ClusterId::from_u128(0x0304),
+        TokenSecret([9; 16]),
+        SigningKey::from_seed([8; 32]),
+    );
+    let keys = NodeKeys {
+        signing: PublicKey([1; 32]),
+        encryption: PublicKey([2; 32]),
+    };
     let request = JoinRequest {
         protocol: PROTOCOL,
         cluster,
@@ -45,7 +68,12 @@ fn join_messages_match_golden_bytes() {
     let grant = JoinGrant {
         proof: secret.server_key(cluster).prove(b"binding"),
         enrollment: Enrollment {
-            credential: founder.endorse(&signer, NodeId::from_u128(0x0102), keys.signing, Role::Worker),
+            credential: founder.endorse(
+                &signer,
+                NodeId::from_u128(0x0102),
+                keys.signing,
+                Role::Worker,
+            ),
             full_nodes: [(founder.node(), founder.key())].into(),
             key_generation: 300,
         },
@@ -63,9 +91,15 @@ fn join_messages_match_golden_bytes() {
     let responses = [
         ("Accepted", JoinResponse::Accepted(Box::new(grant))),
         ("Rejected", JoinResponse::Rejected("id in use".into())),
-        ("TokenRejected", JoinResponse::TokenRejected("wrong token".into())),
+        (
+            "TokenRejected",
+            JoinResponse::TokenRejected("wrong token".into()),
+        ),
         ("OtherCluster", JoinResponse::OtherCluster),
-        ("Redirect", JoinResponse::Redirect("192.0.2.3:7003".parse().unwrap())),
+        (
+            "Redirect",
+            JoinResponse::Redirect("192.0.2.3:7003".parse().unwrap()),
+        ),
         ("Unavailable", JoinResponse::Unavailable("no leader".into())),
     ];
     peer_golden::check("join.txt", |golden| {

@@ -22,7 +22,10 @@ pub enum AddressError {
     #[error("the interface {0} has no address that other nodes can reach")]
     NoUsableAddress(String),
     /// The interface has more than one usable address.
-    #[error("the interface {name} has several addresses; specify one of: {}", comma_separated(candidates))]
+    #[error(
+        "the interface {name} has several addresses; specify one of: {}",
+        comma_separated(candidates)
+    )]
     Ambiguous {
         /// The interface.
         name: String,
@@ -32,7 +35,10 @@ pub enum AddressError {
 }
 
 fn comma_separated(ips: &[IpAddr]) -> String {
-    ips.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ")
+    ips.iter()
+        .map(IpAddr::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Parses `IP`, `IP:PORT`, `[IPv6]:PORT`, `INTERFACE` or `INTERFACE:PORT`.
@@ -48,32 +54,52 @@ pub fn parse_ip_and_port(text: &str) -> Result<(IpAddr, Option<u16>), AddressErr
         return Ok((ip, None));
     }
     let (name, port) = match text.rsplit_once(':') {
-        Some((name, port)) => (name, Some(port.parse().map_err(|_| AddressError::InvalidPort(port.to_owned()))?)),
+        Some((name, port)) => (
+            name,
+            Some(
+                port.parse()
+                    .map_err(|_| AddressError::InvalidPort(port.to_owned()))?,
+            ),
+        ),
         None => (text, None),
     };
     let interfaces = if_addrs::get_if_addrs().map_err(AddressError::ListInterfaces)?;
-    let addresses: Vec<(String, IpAddr)> = interfaces.into_iter().map(|i| (i.name.clone(), i.ip())).collect();
+    let addresses: Vec<(String, IpAddr)> = interfaces
+        .into_iter()
+        .map(|i| (i.name.clone(), i.ip()))
+        .collect();
     Ok((interface_address(name, &addresses)?, port))
 }
 
 /// Selects the address of an interface as Swarm does: its only IPv4 address or, if it has none, its
 /// only IPv6 address that is not link-local.
 fn interface_address(name: &str, addresses: &[(String, IpAddr)]) -> Result<IpAddr, AddressError> {
-    let interface_ips = || addresses.iter().filter(|(interface, _)| interface == name).map(|(_, ip)| *ip);
+    let interface_ips = || {
+        addresses
+            .iter()
+            .filter(|(interface, _)| interface == name)
+            .map(|(_, ip)| *ip)
+    };
     let v4: Vec<IpAddr> = interface_ips().filter(IpAddr::is_ipv4).collect();
-    let v6: Vec<IpAddr> =
-        interface_ips().filter(|ip| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local())).collect();
+    let v6: Vec<IpAddr> = interface_ips()
+        .filter(|ip| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local()))
+        .collect();
     let candidates = if v4.is_empty() { v6 } else { v4 };
     match candidates[..] {
         [ip] => Ok(ip),
-        [] if interface_ips().next().is_some() => Err(AddressError::NoUsableAddress(name.to_owned())),
+        [] if interface_ips().next().is_some() => {
+            Err(AddressError::NoUsableAddress(name.to_owned()))
+        }
         [] => {
             let mut names: Vec<String> = addresses.iter().map(|(name, _)| name.clone()).collect();
             names.sort_unstable();
             names.dedup();
             Err(AddressError::UnknownInterface { known: names })
         }
-        _ => Err(AddressError::Ambiguous { name: name.to_owned(), candidates }),
+        _ => Err(AddressError::Ambiguous {
+            name: name.to_owned(),
+            candidates,
+        }),
     }
 }
 
@@ -87,10 +113,19 @@ mod tests {
 
     #[test]
     fn literal_addresses_are_parsed() {
-        assert_eq!(parse_ip_and_port("10.0.0.1").unwrap(), (ip("10.0.0.1"), None));
-        assert_eq!(parse_ip_and_port("10.0.0.1:80").unwrap(), (ip("10.0.0.1"), Some(80)));
+        assert_eq!(
+            parse_ip_and_port("10.0.0.1").unwrap(),
+            (ip("10.0.0.1"), None)
+        );
+        assert_eq!(
+            parse_ip_and_port("10.0.0.1:80").unwrap(),
+            (ip("10.0.0.1"), Some(80))
+        );
         assert_eq!(parse_ip_and_port("::1").unwrap(), (ip("::1"), None));
-        assert_eq!(parse_ip_and_port("[::1]:80").unwrap(), (ip("::1"), Some(80)));
+        assert_eq!(
+            parse_ip_and_port("[::1]:80").unwrap(),
+            (ip("::1"), Some(80))
+        );
     }
 
     #[test]
@@ -114,15 +149,43 @@ mod tests {
         assert_eq!(resolve("lo").unwrap(), ip("127.0.0.1"));
         assert_eq!(resolve("eth0").unwrap(), ip("10.0.0.5"));
         assert_eq!(resolve("six").unwrap(), ip("fd00::7"));
-        assert!(resolve("eth1").unwrap_err().to_string().ends_with("specify one of: 10.0.1.5, 10.0.1.6"));
-        assert!(resolve("link").unwrap_err().to_string().contains("no address that other nodes can reach"));
-        assert!(resolve("wlan0").unwrap_err().to_string().ends_with("(eth0, eth1, link, lo, six)"));
+        assert!(
+            resolve("eth1")
+                .unwrap_err()
+                .to_string()
+                .ends_with("specify one of: 10.0.1.5, 10.0.1.6")
+        );
+        assert!(
+            resolve("link")
+                .unwrap_err()
+                .to_string()
+                .contains("no address that other nodes can reach")
+        );
+        assert!(
+            resolve("wlan0")
+                .unwrap_err()
+                .to_string()
+                .ends_with("(eth0, eth1, link, lo, six)")
+        );
     }
 
     #[test]
     fn interface_name_is_looked_up_on_this_host() {
-        assert_eq!(parse_ip_and_port("lo:7").unwrap(), (ip("127.0.0.1"), Some(7)));
-        assert!(parse_ip_and_port("lo:http").unwrap_err().to_string().contains("not a valid port"));
-        assert!(parse_ip_and_port("nowhere").unwrap_err().to_string().starts_with("neither"));
+        assert_eq!(
+            parse_ip_and_port("lo:7").unwrap(),
+            (ip("127.0.0.1"), Some(7))
+        );
+        assert!(
+            parse_ip_and_port("lo:http")
+                .unwrap_err()
+                .to_string()
+                .contains("not a valid port")
+        );
+        assert!(
+            parse_ip_and_port("nowhere")
+                .unwrap_err()
+                .to_string()
+                .starts_with("neither")
+        );
     }
 }

@@ -114,7 +114,12 @@ pub struct JoinParams<'a> {
 impl<'a> JoinParams<'a> {
     /// Describes an active node of this release.
     pub fn new(token: &'a Token, hostname: &'a str) -> Self {
-        Self { token, hostname, availability: Availability::Active, protocol: VersionRange::CURRENT }
+        Self {
+            token,
+            hostname,
+            availability: Availability::Active,
+            protocol: VersionRange::CURRENT,
+        }
     }
 }
 
@@ -210,7 +215,11 @@ pub enum JoinError {
 /// An unreachable address is skipped, and is reported only if it is the last. The join is repeated
 /// for a minute if the leader is busy, and for 15 s if there is none. Any other error is returned
 /// immediately.
-pub async fn join(addrs: &[SocketAddr], params: JoinParams<'_>, now: WallTime) -> Result<JoinOutcome, JoinError> {
+pub async fn join(
+    addrs: &[SocketAddr],
+    params: JoinParams<'_>,
+    now: WallTime,
+) -> Result<JoinOutcome, JoinError> {
     // All attempts use the same keys, so that they count as one use of the token.
     let keys = PrivateKeys::generate().map_err(|e| JoinError::Local(e.to_string()))?;
     let mut last_error = JoinError::NoAddress;
@@ -238,7 +247,9 @@ async fn join_with_retries(
                 (unavailable_since, delay) = (None, delay.max(MAX_RETRY_DELAY / 2));
                 (error, &mut busy_since, BUSY_TIMEOUT)
             }
-            Err(error @ JoinError::Unavailable { .. }) => (error, &mut unavailable_since, ELECTION_TIMEOUT),
+            Err(error @ JoinError::Unavailable { .. }) => {
+                (error, &mut unavailable_since, ELECTION_TIMEOUT)
+            }
             _ => return result,
         };
         if since.is_none() {
@@ -255,12 +266,18 @@ async fn join_with_retries(
 }
 
 /// Sends the request to `addr`, and follows one redirect.
-async fn join_through(addr: SocketAddr, params: JoinParams<'_>, keys: NodeKeys) -> Result<Box<JoinGrant>, JoinError> {
+async fn join_through(
+    addr: SocketAddr,
+    params: JoinParams<'_>,
+    keys: NodeKeys,
+) -> Result<Box<JoinGrant>, JoinError> {
     let unavailable = |reason: String| JoinError::Unavailable { addr, reason };
     let (server, response) = match exchange(addr, params, keys).await? {
         JoinResponse::Redirect(leader) => match exchange(leader, params, keys).await {
             Err(error @ JoinError::Unreachable { .. }) => {
-                return Err(unavailable(format!("the leader must admit this node, but there is {error}")));
+                return Err(unavailable(format!(
+                    "the leader must admit this node, but there is {error}"
+                )));
             }
             result => (leader, result?),
         },
@@ -268,12 +285,14 @@ async fn join_through(addr: SocketAddr, params: JoinParams<'_>, keys: NodeKeys) 
     };
     match response {
         JoinResponse::Accepted(grant) => Ok(grant),
-        JoinResponse::Rejected(reason) => {
-            Err(JoinError::Rejected { addr: server, reason: printable(reason.as_bytes()) })
-        }
-        JoinResponse::TokenRejected(reason) => {
-            Err(JoinError::TokenRejected { addr: server, reason: printable(reason.as_bytes()) })
-        }
+        JoinResponse::Rejected(reason) => Err(JoinError::Rejected {
+            addr: server,
+            reason: printable(reason.as_bytes()),
+        }),
+        JoinResponse::TokenRejected(reason) => Err(JoinError::TokenRejected {
+            addr: server,
+            reason: printable(reason.as_bytes()),
+        }),
         JoinResponse::OtherCluster => Err(JoinError::OtherCluster { addr: server }),
         JoinResponse::Redirect(_) => Err(unavailable("the leader has changed".to_owned())),
         JoinResponse::Unavailable(reason) => Err(unavailable(printable(reason.as_bytes()))),
@@ -281,9 +300,15 @@ async fn join_through(addr: SocketAddr, params: JoinParams<'_>, keys: NodeKeys) 
 }
 
 /// Sends one request on a new connection.
-async fn exchange(addr: SocketAddr, params: JoinParams<'_>, keys: NodeKeys) -> Result<JoinResponse, JoinError> {
+async fn exchange(
+    addr: SocketAddr,
+    params: JoinParams<'_>,
+    keys: NodeKeys,
+) -> Result<JoinResponse, JoinError> {
     let endpoint = client_endpoint(addr)?;
-    let connecting = endpoint.connect(addr, tls::SERVER_NAME).map_err(|e| unreachable_error(addr, e.to_string()))?;
+    let connecting = endpoint
+        .connect(addr, tls::SERVER_NAME)
+        .map_err(|e| unreachable_error(addr, e.to_string()))?;
     let no_response = |reason: String| to_join_error(addr, ConnectFailure::Unreachable(reason));
     let connected = async {
         tokio::select! {
@@ -293,12 +318,22 @@ async fn exchange(addr: SocketAddr, params: JoinParams<'_>, keys: NodeKeys) -> R
     };
     let conn = timeout(CONNECT_TIMEOUT, connected)
         .await
-        .unwrap_or_else(|_| Err(no_response(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))))?;
+        .unwrap_or_else(|_| {
+            Err(no_response(format!(
+                "timed out after {} s",
+                CONNECT_TIMEOUT.as_secs()
+            )))
+        })?;
     let result = timeout(JOIN_TIMEOUT, send_request(addr, &conn, params, keys)).await;
     close_reason::close(&conn, close_reason::JOIN_FINISHED);
     // The connection's task sends the close frame. The server does not depend on it.
     tokio::task::yield_now().await;
-    result.unwrap_or_else(|_| Err(unreachable_error(addr, format!("timed out after {} s", JOIN_TIMEOUT.as_secs()))))
+    result.unwrap_or_else(|_| {
+        Err(unreachable_error(
+            addr,
+            format!("timed out after {} s", JOIN_TIMEOUT.as_secs()),
+        ))
+    })
 }
 
 /// Returns the server's response. A grant is returned only if its proof is valid.
@@ -311,9 +346,10 @@ async fn send_request(
     let connection_lost = || {
         to_join_error(
             addr,
-            conn.close_reason().map_or(ConnectFailure::Unreachable("the connection was interrupted".into()), |e| {
-                close_reason::classify(&e)
-            }),
+            conn.close_reason().map_or(
+                ConnectFailure::Unreachable("the connection was interrupted".into()),
+                |e| close_reason::classify(&e),
+            ),
         )
     };
     let binding = tls::channel_binding(conn).ok_or_else(connection_lost)?;
@@ -322,27 +358,46 @@ async fn send_request(
         cluster: params.token.cluster(),
         proof: params.token.client_key().prove(&binding),
         keys,
-        hostname: params.hostname.chars().take(MAX_HOSTNAME_BYTES / 4).collect(),
+        hostname: params
+            .hostname
+            .chars()
+            .take(MAX_HOSTNAME_BYTES / 4)
+            .collect(),
         availability: params.availability,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let (mut send, mut recv) = conn.open_bi().await.map_err(|_| connection_lost())?;
-    send.write_all(&codec::encode(&request)).await.map_err(|_| connection_lost())?;
+    send.write_all(&codec::encode(&request))
+        .await
+        .map_err(|_| connection_lost())?;
     send.finish().map_err(|_| connection_lost())?;
-    let bytes = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|_| connection_lost())?;
+    let bytes = recv
+        .read_to_end(MAX_MESSAGE_BYTES)
+        .await
+        .map_err(|_| connection_lost())?;
     let invalid_response = |reason: String| JoinError::InvalidResponse { addr, reason };
     match codec::decode(&bytes, MAX_MESSAGE_BYTES).map_err(|e| invalid_response(e.to_string()))? {
-        JoinResponse::Accepted(grant) if !grant.proof.verify_server(params.token.server_digest(), &binding) => {
-            Err(invalid_response("it did not prove that it belongs to the token's cluster".to_owned()))
+        JoinResponse::Accepted(grant)
+            if !grant
+                .proof
+                .verify_server(params.token.server_digest(), &binding) =>
+        {
+            Err(invalid_response(
+                "it did not prove that it belongs to the token's cluster".to_owned(),
+            ))
         }
         response => Ok(response),
     }
 }
 
 fn client_endpoint(addr: SocketAddr) -> Result<Endpoint, JoinError> {
-    let bind_ip: IpAddr =
-        if addr.ip().to_canonical().is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let mut endpoint = Endpoint::client(SocketAddr::new(bind_ip, 0)).map_err(|e| JoinError::Local(e.to_string()))?;
+    let bind_ip: IpAddr = if addr.ip().to_canonical().is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let mut endpoint = Endpoint::client(SocketAddr::new(bind_ip, 0))
+        .map_err(|e| JoinError::Local(e.to_string()))?;
     let tls = tls::client_config(None).map_err(|e| JoinError::Local(e.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
     config.transport_config(Arc::new(quic_config::join_client(&Timing::default())));
@@ -351,27 +406,59 @@ fn client_endpoint(addr: SocketAddr) -> Result<Endpoint, JoinError> {
 }
 
 /// Checks that a grant is consistent, and builds the identity from it.
-fn to_outcome(addr: SocketAddr, keys: PrivateKeys, grant: JoinGrant, now: WallTime) -> Result<JoinOutcome, JoinError> {
-    let invalid_response = |reason: &str| JoinError::InvalidResponse { addr, reason: reason.to_owned() };
-    let JoinGrant { enrollment, members, observed_ip, unlock_key, warnings, .. } = grant;
+fn to_outcome(
+    addr: SocketAddr,
+    keys: PrivateKeys,
+    grant: JoinGrant,
+    now: WallTime,
+) -> Result<JoinOutcome, JoinError> {
+    let invalid_response = |reason: &str| JoinError::InvalidResponse {
+        addr,
+        reason: reason.to_owned(),
+    };
+    let JoinGrant {
+        enrollment,
+        members,
+        observed_ip,
+        unlock_key,
+        warnings,
+        ..
+    } = grant;
     if members.len().max(enrollment.full_nodes.len()) > MAX_MEMBERS {
         return Err(invalid_response("too many members"));
     }
-    let identity = Identity::new(keys, enrollment, now).ok_or_else(|| invalid_response("it endorsed another key"))?;
-    let warnings = warnings.iter().map(|warning| printable(warning.as_bytes())).collect();
-    Ok(JoinOutcome { identity, members, observed_ip, unlock_key, warnings })
+    let identity = Identity::new(keys, enrollment, now)
+        .ok_or_else(|| invalid_response("it endorsed another key"))?;
+    let warnings = warnings
+        .iter()
+        .map(|warning| printable(warning.as_bytes()))
+        .collect();
+    Ok(JoinOutcome {
+        identity,
+        members,
+        observed_ip,
+        unlock_key,
+        warnings,
+    })
 }
 
 fn unreachable_error(addr: SocketAddr, reason: String) -> JoinError {
-    JoinError::Unreachable { addr: canonical(addr), reason }
+    JoinError::Unreachable {
+        addr: canonical(addr),
+        reason,
+    }
 }
 
 fn to_join_error(addr: SocketAddr, failure: ConnectFailure) -> JoinError {
     match failure {
-        ConnectFailure::Unreachable(reason) => {
-            unreachable_error(addr, format!("{reason} (check that the agent is running and that its UDP port is open)"))
-        }
+        ConnectFailure::Unreachable(reason) => unreachable_error(
+            addr,
+            format!("{reason} (check that the agent is running and that its UDP port is open)"),
+        ),
         ConnectFailure::Busy => JoinError::Busy { addr },
-        other => JoinError::Rejected { addr, reason: other.to_string() },
+        other => JoinError::Rejected {
+            addr,
+            reason: other.to_string(),
+        },
     }
 }

@@ -29,7 +29,9 @@ type SourceKey = (bool, IpAddr);
 /// Returns the keys under which `address` is counted, each with its failure limit.
 fn source_keys(address: IpAddr) -> impl Iterator<Item = (SourceKey, u32)> {
     let ip = address.to_canonical();
-    let network_key = ip.is_ipv6().then(|| ((true, source_network(ip)), MAX_FAILURES_PER_NETWORK));
+    let network_key = ip
+        .is_ipv6()
+        .then(|| ((true, source_network(ip)), MAX_FAILURES_PER_NETWORK));
     std::iter::once(((false, ip), MAX_FAILURES)).chain(network_key)
 }
 
@@ -42,7 +44,12 @@ struct FailureCounter {
 
 impl FailureCounter {
     fn expires_at(&self) -> Instant {
-        self.since + if self.blocked { BLOCK_DURATION } else { FAILURE_WINDOW }
+        self.since
+            + if self.blocked {
+                BLOCK_DURATION
+            } else {
+                FAILURE_WINDOW
+            }
     }
 }
 
@@ -61,14 +68,22 @@ impl JoinRateLimiter {
         let mut newly_blocked = false;
         for (source, limit) in source_keys(source) {
             self.evict_if_full(now);
-            let fresh = FailureCounter { failures: 0, since: now, blocked: false };
+            let fresh = FailureCounter {
+                failures: 0,
+                since: now,
+                blocked: false,
+            };
             let counter = self.sources.entry(source).or_insert(fresh);
             if now >= counter.expires_at() {
                 *counter = fresh;
             }
             counter.failures += 1;
             if counter.failures >= limit && !counter.blocked {
-                *counter = FailureCounter { blocked: true, since: now, ..*counter };
+                *counter = FailureCounter {
+                    blocked: true,
+                    since: now,
+                    ..*counter
+                };
                 newly_blocked = true;
             }
         }
@@ -81,7 +96,11 @@ impl JoinRateLimiter {
         }
         self.sources.retain(|_, counter| now < counter.expires_at());
         while self.sources.len() >= MAX_SOURCES {
-            let oldest = self.sources.iter().min_by_key(|(_, counter)| counter.since).map(|(source, _)| *source);
+            let oldest = self
+                .sources
+                .iter()
+                .min_by_key(|(_, counter)| counter.since)
+                .map(|(source, _)| *source);
             let Some(oldest) = oldest else { return };
             self.sources.remove(&oldest);
         }
@@ -110,7 +129,10 @@ mod tests {
         assert!(limiter.record_failure(ip(SOURCE), fifth));
         assert_eq!(limiter.blocked_for(ip(SOURCE), fifth), Some(BLOCK_DURATION));
         assert_eq!(limiter.blocked_for(ip("10.0.0.2"), fifth), None);
-        assert_eq!(limiter.blocked_for(ip(SOURCE), fifth + BLOCK_DURATION), None);
+        assert_eq!(
+            limiter.blocked_for(ip(SOURCE), fifth + BLOCK_DURATION),
+            None
+        );
     }
 
     #[test]
@@ -126,18 +148,28 @@ mod tests {
     fn ipv6_network_is_blocked_after_many_failures_and_table_is_bounded() {
         let mut limiter = JoinRateLimiter::default();
         let start = Instant::now();
-        assert_eq!((0..5).filter(|_| limiter.record_failure(ip("2001:db8::1"), start)).count(), 1);
+        assert_eq!(
+            (0..5)
+                .filter(|_| limiter.record_failure(ip("2001:db8::1"), start))
+                .count(),
+            1
+        );
         assert!(limiter.blocked_for(ip("2001:db8::1"), start).is_some());
         assert_eq!(
             limiter.blocked_for(ip("2001:db8::ffff"), start),
             None,
             "other addresses in the /64 are not blocked yet"
         );
-        let blocked = (5..100).filter(|n| limiter.record_failure(ip(&format!("2001:db8::{n}")), start)).count();
+        let blocked = (5..100)
+            .filter(|n| limiter.record_failure(ip(&format!("2001:db8::{n}")), start))
+            .count();
         assert_eq!(blocked, 1);
         assert!(limiter.blocked_for(ip("2001:db8::ffff"), start).is_some());
         for n in 0..3_000u32 {
-            limiter.record_failure(IpAddr::from(n.to_be_bytes()), start + Duration::from_millis(u64::from(n)));
+            limiter.record_failure(
+                IpAddr::from(n.to_be_bytes()),
+                start + Duration::from_millis(u64::from(n)),
+            );
         }
         assert!(limiter.sources.len() <= MAX_SOURCES);
     }

@@ -52,10 +52,17 @@ async fn exchange(
 ) -> Result<(), Interruption> {
     let reading = async {
         let (send, mut recv) = conn.accept_bi().await.ok()?;
-        Some((send, recv.read_to_end(MAX_JOIN_REQUEST_BYTES).await.ok()?, tls::channel_binding(conn)?))
+        Some((
+            send,
+            recv.read_to_end(MAX_JOIN_REQUEST_BYTES).await.ok()?,
+            tls::channel_binding(conn)?,
+        ))
     };
     let (mut send, request, binding) = unless_evicted(slot, reading).await?;
-    let permit = state.admissions.try_acquire().map_err(|_| Interruption::Busy)?;
+    let permit = state
+        .admissions
+        .try_acquire()
+        .map_err(|_| Interruption::Busy)?;
     let response = respond(state, &request, &binding, from).await;
     if let JoinResponse::Rejected(reason) | JoinResponse::TokenRejected(reason) = &response {
         state.log_rejection(from, &format!("join request: {reason}"));
@@ -73,7 +80,10 @@ async fn exchange(
     unless_evicted(slot, writing).await
 }
 
-async fn unless_evicted<T>(slot: &ConnectionSlot, step: impl Future<Output = Option<T>>) -> Result<T, Interruption> {
+async fn unless_evicted<T>(
+    slot: &ConnectionSlot,
+    step: impl Future<Output = Option<T>>,
+) -> Result<T, Interruption> {
     tokio::select! {
         () = slot.evicted() => Err(Interruption::Busy),
         result = step => result.ok_or(Interruption::Disconnected),
@@ -84,7 +94,9 @@ async fn respond(state: &NetState, bytes: &[u8], binding: &[u8], from: SocketAdd
     let source = from.ip();
     if let Some(wait) = rate_limiter(state).blocked_for(source, Instant::now()) {
         let seconds = wait.as_secs() + 1;
-        return JoinResponse::TokenRejected(format!("too many wrong tokens from {source}: try again in {seconds} s"));
+        return JoinResponse::TokenRejected(format!(
+            "too many wrong tokens from {source}: try again in {seconds} s"
+        ));
     }
     let request: JoinRequest = match codec::decode(bytes, MAX_JOIN_REQUEST_BYTES) {
         Ok(request) => request,
@@ -114,24 +126,63 @@ async fn admit(
     binding: &[u8],
     from: SocketAddr,
 ) -> Result<JoinGrant, JoinRejection> {
-    let JoinRequest { protocol, proof, keys, hostname, availability, version, .. } = request;
+    let JoinRequest {
+        protocol,
+        proof,
+        keys,
+        hostname,
+        availability,
+        version,
+        ..
+    } = request;
     // The joining node prints the error, so it describes that node as the local one.
-    protocol.negotiate(state.protocol).map_err(|error| JoinRejection::Other(error.to_string()))?;
-    if hostname.is_empty() || hostname.len() > MAX_HOSTNAME_BYTES || hostname.chars().any(char::is_control) {
-        return Err(JoinRejection::Other("the host name is empty, too long or not printable".to_owned()));
+    protocol
+        .negotiate(state.protocol)
+        .map_err(|error| JoinRejection::Other(error.to_string()))?;
+    if hostname.is_empty()
+        || hostname.len() > MAX_HOSTNAME_BYTES
+        || hostname.chars().any(char::is_control)
+    {
+        return Err(JoinRejection::Other(
+            "the host name is empty, too long or not printable".to_owned(),
+        ));
     }
     let Some(token) = proof.verify_client(binding) else {
-        return Err(JoinRejection::WrongToken("wrong token: its proof is not valid on this connection".to_owned()));
+        return Err(JoinRejection::WrongToken(
+            "wrong token: its proof is not valid on this connection".to_owned(),
+        ));
     };
     let node = node_id_from_key(&keys.signing);
-    let attempt = JoinAttempt { token, node, keys, hostname, availability, protocol, source: from.ip() };
-    let JoinApproval { role, server_key, members, full_nodes, key_generation, unlock_key, warnings } =
-        (state.join)(attempt).await?;
+    let attempt = JoinAttempt {
+        token,
+        node,
+        keys,
+        hostname,
+        availability,
+        protocol,
+        source: from.ip(),
+    };
+    let JoinApproval {
+        role,
+        server_key,
+        members,
+        full_nodes,
+        key_generation,
+        unlock_key,
+        warnings,
+    } = (state.join)(attempt).await?;
     tracing::info!(%from, %node, role = role.as_str(), version = printable(version.as_bytes()), "admitted a node");
-    let credential = state.credentials().identity.endorse(node, keys.signing, role);
+    let credential = state
+        .credentials()
+        .identity
+        .endorse(node, keys.signing, role);
     Ok(JoinGrant {
         proof: server_key.prove(binding),
-        enrollment: Enrollment { credential, full_nodes, key_generation },
+        enrollment: Enrollment {
+            credential,
+            full_nodes,
+            key_generation,
+        },
         members,
         observed_ip: from.ip(),
         unlock_key,
@@ -140,5 +191,8 @@ async fn admit(
 }
 
 fn rate_limiter(state: &NetState) -> MutexGuard<'_, JoinRateLimiter> {
-    state.join_rate_limiter.lock().unwrap_or_else(PoisonError::into_inner)
+    state
+        .join_rate_limiter
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
 }

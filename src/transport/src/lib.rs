@@ -39,7 +39,11 @@
 //! - **Port probe**: a UDP packet that tests whether the peer's host reports the agent's port as
 //!   closed.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 mod accept;
 mod close_reason;
@@ -129,7 +133,14 @@ impl NetConfig {
     /// Creates a configuration with default timing, for a node that has no records.
     pub fn new(listen: SocketAddr, identity: Arc<Identity>) -> Self {
         let (members, banned) = (BTreeMap::new(), BTreeMap::new());
-        Self { listen, identity, members, banned, timing: Timing::default(), protocol: VersionRange::CURRENT }
+        Self {
+            listen,
+            identity,
+            members,
+            banned,
+            timing: Timing::default(),
+            protocol: VersionRange::CURRENT,
+        }
     }
 }
 
@@ -335,24 +346,45 @@ impl Net {
     /// # Errors
     /// Fails if the address cannot be bound, the identity is unusable for TLS, or no randomness is
     /// available.
-    pub fn start(config: NetConfig, join: JoinService) -> Result<(Self, mpsc::Receiver<NetEvent>), NetError> {
-        let NetConfig { listen, identity, members, banned, timing, protocol } = config;
+    pub fn start(
+        config: NetConfig,
+        join: JoinService,
+    ) -> Result<(Self, mpsc::Receiver<NetEvent>), NetError> {
+        let NetConfig {
+            listen,
+            identity,
+            members,
+            banned,
+            timing,
+            protocol,
+        } = config;
         let mut roster = Roster::new(&identity);
         roster.update(members);
         roster.remove(banned);
         let server = server_config(&identity, &timing)?;
-        let listen_error = |error| NetError::Listen { addr: listen, error };
+        let listen_error = |error| NetError::Listen {
+            addr: listen,
+            error,
+        };
         let socket = bind(listen).map_err(listen_error)?;
         #[cfg(target_os = "linux")]
         let same_socket = socket.try_clone().map_err(listen_error)?;
-        let endpoint =
-            Endpoint::new(quic_config::endpoint(&identity), Some(server), socket, Arc::new(timers::LowWakeupRuntime))
-                .map_err(listen_error)?;
+        let endpoint = Endpoint::new(
+            quic_config::endpoint(&identity),
+            Some(server),
+            socket,
+            Arc::new(timers::LowWakeupRuntime),
+        )
+        .map_err(listen_error)?;
         // quinn turns on receive offload. The kernel would then merge QUIC datagrams with those of
         // the tunnel, which shares the port, and deliver each batch to only one of the two sockets.
         // The call fails only on kernels without that offload.
         #[cfg(target_os = "linux")]
-        let _ = nix::sys::socket::setsockopt(&same_socket, nix::sys::socket::sockopt::UdpGroSegment, &false);
+        let _ = nix::sys::socket::setsockopt(
+            &same_socket,
+            nix::sys::socket::sockopt::UdpGroSegment,
+            &false,
+        );
         let (events, receiver) = mpsc::channel(MAX_EVENTS);
         let (link_event_sender, link_events) = mpsc::unbounded_channel();
         let state = Arc::new(NetState::new(NetStateParams {
@@ -386,7 +418,15 @@ impl Net {
         {
             return;
         }
-        self.state.enqueue(to, addr, OutgoingMessage { bytes, datagram, failed_attempts: 0 });
+        self.state.enqueue(
+            to,
+            addr,
+            OutgoingMessage {
+                bytes,
+                datagram,
+                failed_attempts: 0,
+            },
+        );
     }
 
     /// Dials `members`. Returns when one of them has accepted or refused this agent, or when all
@@ -399,7 +439,8 @@ impl Net {
             }
         }
         while let Some(ended) = dials.join_next().await {
-            if self.refusal().is_some() || matches!(ended, Ok(Ok(node)) if self.is_connected(node)) {
+            if self.refusal().is_some() || matches!(ended, Ok(Ok(node)) if self.is_connected(node))
+            {
                 return;
             }
         }
@@ -413,7 +454,9 @@ impl Net {
     /// Reports to the agent at `addr` that this refused agent is still running. `node` may be this
     /// node's own id.
     pub fn report_duplicate(&self, node: NodeId, addr: SocketAddr) {
-        self.state.runtime.spawn(dial::report_duplicate(self.state.clone(), node, addr));
+        self.state
+            .runtime
+            .spawn(dial::report_duplicate(self.state.clone(), node, addr));
     }
 
     /// Returns the node id and the address of each refused agent that was recently seen.
@@ -453,8 +496,16 @@ impl Net {
     /// # Errors
     /// Fails if the node is banned or unreachable, if the transport is closing, or after twice the
     /// handshake timeout.
-    pub async fn open_tunnel(&self, to: NodeId, addr: SocketAddr) -> Result<(SendStream, RecvStream), TunnelError> {
-        let error = |reason: String| TunnelError { node: to, addr, reason };
+    pub async fn open_tunnel(
+        &self,
+        to: NodeId,
+        addr: SocketAddr,
+    ) -> Result<(SendStream, RecvStream), TunnelError> {
+        let error = |reason: String| TunnelError {
+            node: to,
+            addr,
+            reason,
+        };
         let opening = async {
             let mut waited_for_dial = false;
             loop {
@@ -468,20 +519,26 @@ impl Net {
                     // If the link has just closed, the next iteration skips that link.
                     LinkLookup::Ready(link) => match link.conn.open_bi().await {
                         Ok(streams) => return Ok(tunnel::wrap(streams, link)),
-                        Err(e) => tracing::debug!(%to, "failed to open a stream: {}", close_reason::classify(&e)),
+                        Err(e) => {
+                            tracing::debug!(%to, "failed to open a stream: {}", close_reason::classify(&e))
+                        }
                     },
                 }
             }
         };
         let time_limit = 2 * self.state.timing.handshake;
-        timeout(time_limit, opening).await.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(error)
+        timeout(time_limit, opening)
+            .await
+            .unwrap_or_else(|_| Err("timed out".to_owned()))
+            .map_err(error)
     }
 
     /// Uses a new signing key for new connections. Each peer retires the existing links when it
     /// receives that key in a record.
     pub fn replace_identity(&self, identity: Arc<Identity>) -> Result<(), NetError> {
         let server = server_config(&identity, &self.state.timing)?;
-        self.state.set_credentials(Credentials::new(identity, &self.state.timing)?);
+        self.state
+            .set_credentials(Credentials::new(identity, &self.state.timing)?);
         self.state.endpoint.set_server_config(Some(server));
         Ok(())
     }
@@ -519,7 +576,9 @@ impl Net {
         poll_until(DIAL_FLUSH_TIMEOUT, || !self.state.awaits_links()).await;
         self.state.start_closing();
         poll_until(FLUSH_TIMEOUT, || self.state.is_flushed()).await;
-        self.state.endpoint.close(close_reason::STOPPING, b"the agent is stopping");
+        self.state
+            .endpoint
+            .close(close_reason::STOPPING, b"the agent is stopping");
         self.state.tasks.close();
         let _ = timeout(CLOSE_TIMEOUT, async {
             self.state.endpoint.wait_idle().await;
@@ -537,7 +596,8 @@ impl Net {
     fn release_port(&self) {
         let _runtime = self.state.runtime.enter();
         for _ in 0..2 {
-            let rebound = bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).and_then(|s| self.state.endpoint.rebind(s));
+            let rebound = bind((std::net::Ipv4Addr::LOCALHOST, 0).into())
+                .and_then(|s| self.state.endpoint.rebind(s));
             if let Err(error) = rebound {
                 return tracing::debug!(%error, "failed to release the UDP port; it stays bound until the transport is dropped");
             }
@@ -556,7 +616,10 @@ async fn poll_until(time_limit: Duration, is_done: impl Fn() -> bool) {
 }
 
 /// Forwards link events to the agent in order, even if the agent's queue is temporarily full.
-async fn forward_link_events(mut link_events: mpsc::UnboundedReceiver<NetEvent>, events: mpsc::Sender<NetEvent>) {
+async fn forward_link_events(
+    mut link_events: mpsc::UnboundedReceiver<NetEvent>,
+    events: mpsc::Sender<NetEvent>,
+) {
     while let Some(event) = link_events.recv().await {
         if events.send(event).await.is_err() {
             return;
@@ -568,7 +631,9 @@ fn server_config(identity: &Identity, timing: &Timing) -> Result<quinn::ServerCo
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls::server_config(identity)?));
     config.transport_config(Arc::new(quic_config::unauthenticated(timing)));
     config.max_incoming(2 * state::MAX_HANDSHAKES);
-    config.incoming_buffer_size(INCOMING_BUFFER_BYTES).incoming_buffer_size_total(8 * INCOMING_BUFFER_BYTES);
+    config
+        .incoming_buffer_size(INCOMING_BUFFER_BYTES)
+        .incoming_buffer_size_total(8 * INCOMING_BUFFER_BYTES);
     Ok(config)
 }
 

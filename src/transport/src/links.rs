@@ -73,7 +73,13 @@ pub struct Link {
 
 impl Link {
     /// Wraps an authenticated connection.
-    pub fn new(conn: Connection, credential: Credential, opened_by: NodeId, instance: Instance, id: u64) -> Self {
+    pub fn new(
+        conn: Connection,
+        credential: Credential,
+        opened_by: NodeId,
+        instance: Instance,
+        id: u64,
+    ) -> Self {
         Self {
             conn,
             node: credential.node(),
@@ -96,7 +102,10 @@ impl Link {
 
     /// Records that the link was just used.
     pub fn touch(&self) {
-        *self.last_used.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self
+            .last_used
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
     /// Returns the number of messages in transit plus the number of open tunnels.
@@ -125,7 +134,9 @@ impl Link {
 
     /// Returns false if new messages and tunnels must be dropped, because the key was replaced.
     pub fn accepts_input(&self) -> bool {
-        self.key_replaced_at.get().is_none_or(|at| at.elapsed() < REPLACED_KEY_GRACE)
+        self.key_replaced_at
+            .get()
+            .is_none_or(|at| at.elapsed() < REPLACED_KEY_GRACE)
     }
 
     /// Returns true if the link only finishes its open streams and is then closed.
@@ -136,7 +147,12 @@ impl Link {
     /// Returns true if the link has had no message and no open tunnel for `duration`.
     pub fn is_idle_for(&self, duration: Duration) -> bool {
         self.active_streams() == 0
-            && self.last_used.lock().unwrap_or_else(PoisonError::into_inner).elapsed() >= duration
+            && self
+                .last_used
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .elapsed()
+                >= duration
     }
 
     /// Returns the sort key for choosing a link; the lowest wins. Both ends prefer the link opened
@@ -272,7 +288,11 @@ impl Peer {
 
     /// Returns the live link that is preferred for sending.
     pub fn preferred_link(&self) -> Option<Arc<Link>> {
-        self.links.iter().filter(|link| link.is_live() && !link.is_retired()).min_by_key(|link| link.rank()).cloned()
+        self.links
+            .iter()
+            .filter(|link| link.is_live() && !link.is_retired())
+            .min_by_key(|link| link.rank())
+            .cloned()
     }
 
     /// Returns true if a link is registered that is not retired.
@@ -288,8 +308,9 @@ impl Peer {
     /// Adds `link`. Returns the links that the caller must close: those to other instances of the
     /// agent, and the oldest if there are too many.
     pub fn add(&mut self, link: Arc<Link>) -> Vec<Arc<Link>> {
-        let (mut superseded, kept): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.links).into_iter().partition(|old| old.instance.id != link.instance.id);
+        let (mut superseded, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.links)
+            .into_iter()
+            .partition(|old| old.instance.id != link.instance.id);
         self.links = kept;
         self.links.push(link);
         if self.links.len() > MAX_LINKS {
@@ -311,7 +332,10 @@ impl Peer {
 
     /// Returns true if `link` is an idle duplicate, or if it is unused and the peer is not kept.
     fn is_unneeded(&self, link: &Link, is_kept: bool, timing: &Timing) -> bool {
-        if self.preferred_link().is_some_and(|preferred| preferred.rank() < link.rank()) {
+        if self
+            .preferred_link()
+            .is_some_and(|preferred| preferred.rank() < link.rank())
+        {
             link.is_idle_for(timing.linger)
         } else {
             !is_kept && link.is_idle_for(timing.unused)
@@ -368,7 +392,11 @@ mod tests {
     use super::*;
 
     fn item(len: usize, fill_byte: u8) -> OutgoingMessage {
-        OutgoingMessage { bytes: Bytes::from(vec![fill_byte; len]), datagram: false, failed_attempts: 0 }
+        OutgoingMessage {
+            bytes: Bytes::from(vec![fill_byte; len]),
+            datagram: false,
+            failed_attempts: 0,
+        }
     }
 
     #[test]

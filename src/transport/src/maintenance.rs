@@ -38,14 +38,20 @@ fn check_links(state: &NetState, previous: &BTreeMap<u64, Traffic>) -> BTreeMap<
     state.retire_unneeded_links();
     for link in state.all_links() {
         let is_opener = link.opened_by == state.local_id;
-        if link.is_retired() && (!is_opener || link.is_key_replaced()) && link.is_idle_for(state.timing.linger) {
+        if link.is_retired()
+            && (!is_opener || link.is_key_replaced())
+            && link.is_idle_for(state.timing.linger)
+        {
             close_reason::close(&link.conn, close_reason::RETIRED);
         } else if link.is_retired() && (is_opener || link.is_key_replaced()) {
             // If the request is lost, the next check repeats it.
             let _ = link.conn.send_datagram(Bytes::new());
         }
         let stats = link.conn.stats();
-        let traffic = Traffic { sent: stats.udp_tx.datagrams, received: stats.udp_rx.datagrams };
+        let traffic = Traffic {
+            sent: stats.udp_tx.datagrams,
+            received: stats.udp_rx.datagrams,
+        };
         let before = previous.get(&link.id).copied().unwrap_or_default();
         let is_unresponsive = traffic.sent > before.sent && traffic.received == before.received;
         current.insert(link.id, traffic);

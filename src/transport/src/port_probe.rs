@@ -21,7 +21,9 @@ pub async fn is_closed(addr: SocketAddr) -> bool {
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let target = SocketAddr::new(addr.ip().to_canonical(), addr.port());
-    let Ok(socket) = UdpSocket::bind(SocketAddr::new(bind_ip, 0)).await else { return false };
+    let Ok(socket) = UdpSocket::bind(SocketAddr::new(bind_ip, 0)).await else {
+        return false;
+    };
     if socket.connect(target).await.is_err() || socket.send(&[0]).await.is_err() {
         return false;
     }

@@ -3,7 +3,9 @@
 
 use super::Timing;
 use peer_identity::Identity;
-use quinn::{Connection, ConnectionIdGenerator, EndpointConfig, IdleTimeout, TransportConfig, VarInt};
+use quinn::{
+    Connection, ConnectionIdGenerator, EndpointConfig, IdleTimeout, TransportConfig, VarInt,
+};
 use ring::rand::{SecureRandom, SystemRandom};
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +82,9 @@ impl TunnelLimit {
     /// tunnels while the new limit is in transit.
     pub fn grow(&mut self, conn: &Connection, open_streams: usize) {
         let needed = u32::try_from(open_streams.saturating_mul(4)).unwrap_or(MAX_TUNNELS);
-        let limit = needed.clamp(MIN_GROWN_TUNNEL_LIMIT, MAX_TUNNELS).next_power_of_two();
+        let limit = needed
+            .clamp(MIN_GROWN_TUNNEL_LIMIT, MAX_TUNNELS)
+            .next_power_of_two();
         if limit > self.0 {
             self.0 = limit;
             conn.set_max_concurrent_bi_streams(VarInt::from_u32(limit));
@@ -106,7 +110,10 @@ fn base(timing: &Timing) -> TransportConfig {
 /// restarted agent can then reset the connections of its previous process, and peers do not have to
 /// wait for a timeout.
 pub fn endpoint(identity: &Identity) -> EndpointConfig {
-    let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &identity.derive("QUIC stateless reset"));
+    let key = ring::hmac::Key::new(
+        ring::hmac::HMAC_SHA256,
+        &identity.derive("QUIC stateless reset"),
+    );
     let mut config = EndpointConfig::new(Arc::new(key));
     config.cid_generator(|| Box::new(RandomConnectionIds));
     // The tunnel shares the port. Only the fixed bit distinguishes QUIC packets from its packets.

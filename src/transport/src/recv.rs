@@ -53,7 +53,10 @@ async fn read(state: &Arc<NetState>, link: &Arc<Link>) -> ConnectionError {
 
 fn message_event(link: &Link, bytes: Vec<u8>) -> NetEvent {
     link.touch();
-    NetEvent::Message { from: link.node, bytes }
+    NetEvent::Message {
+        from: link.node,
+        bytes,
+    }
 }
 
 async fn read_message(state: Arc<NetState>, link: LinkUse, mut recv: RecvStream) {

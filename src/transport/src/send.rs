@@ -23,7 +23,11 @@ pub async fn run(state: Arc<NetState>, node: NodeId) {
             SendStep::Done => return,
             // This fails if the peer was banned. The next step detects that.
             SendStep::Wait(mut changed) => drop(changed.changed().await),
-            SendStep::Send { link, item, in_flight } => send_message(&state, link, item, in_flight).await,
+            SendStep::Send {
+                link,
+                item,
+                in_flight,
+            } => send_message(&state, link, item, in_flight).await,
         }
     }
 }
@@ -31,7 +35,10 @@ pub async fn run(state: Arc<NetState>, node: NodeId) {
 /// Sends `bytes` as a datagram. Returns false if the message is too large, the send buffer is full,
 /// or sending fails.
 pub fn try_datagram(link: &Link, bytes: &Bytes) -> bool {
-    let fits = link.conn.max_datagram_size().is_some_and(|max| bytes.len() <= max);
+    let fits = link
+        .conn
+        .max_datagram_size()
+        .is_some_and(|max| bytes.len() <= max);
     let has_capacity = link.conn.datagram_send_buffer_space() >= bytes.len();
     let sent = fits && has_capacity && link.conn.send_datagram(bytes.clone()).is_ok();
     if sent {
@@ -40,11 +47,21 @@ pub fn try_datagram(link: &Link, bytes: &Bytes) -> bool {
     sent
 }
 
-async fn send_message(state: &Arc<NetState>, link: LinkUse, item: OutgoingMessage, in_flight: Arc<Semaphore>) {
+async fn send_message(
+    state: &Arc<NetState>,
+    link: LinkUse,
+    item: OutgoingMessage,
+    in_flight: Arc<Semaphore>,
+) {
     if item.datagram && try_datagram(&link, &item.bytes) {
         return;
     }
-    let cost = u32::try_from(item.bytes.len().clamp(MIN_IN_FLIGHT_COST, MAX_IN_FLIGHT_BYTES)).unwrap_or(u32::MAX);
+    let cost = u32::try_from(
+        item.bytes
+            .len()
+            .clamp(MIN_IN_FLIGHT_COST, MAX_IN_FLIGHT_BYTES),
+    )
+    .unwrap_or(u32::MAX);
     let open = async {
         let permit = in_flight.acquire_many_owned(cost).await.ok()?;
         Some((link.conn.open_uni().await.ok()?, permit))
@@ -54,7 +71,9 @@ async fn send_message(state: &Arc<NetState>, link: LinkUse, item: OutgoingMessag
             state.spawn(write(state.clone(), link, stream, item.bytes, permit));
         }
         Ok(None) => state.requeue(link.node, item),
-        Err(_) => tracing::warn!(node = %link.node, "dropped a message: timed out waiting for the peer to read"),
+        Err(_) => {
+            tracing::warn!(node = %link.node, "dropped a message: timed out waiting for the peer to read")
+        }
     }
 }
 
@@ -73,7 +92,9 @@ async fn write(
         stream.stopped().await.ok()?
     };
     match timeout(state.timing.message, transfer).await {
-        Ok(Some(code)) => tracing::warn!(node = %link.node, code = code.into_inner(), "the peer rejected a message"),
+        Ok(Some(code)) => {
+            tracing::warn!(node = %link.node, code = code.into_inner(), "the peer rejected a message")
+        }
         // The peer received the message, or the link closed.
         Ok(None) => {}
         Err(_) => {

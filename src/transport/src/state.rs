@@ -186,12 +186,18 @@ impl NetState {
 
     /// Returns the current credentials.
     pub fn credentials(&self) -> Credentials {
-        self.credentials.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.credentials
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Replaces the credentials for future connections.
     pub fn set_credentials(&self, credentials: Credentials) {
-        *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = credentials;
+        *self
+            .credentials
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = credentials;
     }
 
     /// Returns the members and the removed nodes.
@@ -205,7 +211,10 @@ impl NetState {
         let deadline = Instant::now() + ADMISSION_WAIT;
         loop {
             let result = changes.borrow_and_update().authorize(credential);
-            if result != Err(Untrusted::Unlisted) || tokio::time::timeout_at(deadline, changes.changed()).await.is_err()
+            if result != Err(Untrusted::Unlisted)
+                || tokio::time::timeout_at(deadline, changes.changed())
+                    .await
+                    .is_err()
             {
                 return result;
             }
@@ -220,7 +229,11 @@ impl NetState {
 
     /// Ends the links whose credentials are no longer accepted.
     fn review_links(&self) {
-        for link in self.all_links().iter().filter(|link| !link.is_key_replaced()) {
+        for link in self
+            .all_links()
+            .iter()
+            .filter(|link| !link.is_key_replaced())
+        {
             let result = self.roster().authorize(&link.credential);
             match result {
                 Ok(()) => {}
@@ -231,17 +244,24 @@ impl NetState {
     }
 
     fn peer_table(&self) -> MutexGuard<'_, PeerTable> {
-        self.peer_table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peer_table
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the refused agents that this node has seen.
     pub fn duplicates(&self) -> MutexGuard<'_, DuplicateTable> {
-        self.duplicates.lock().unwrap_or_else(PoisonError::into_inner)
+        self.duplicates
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Logs a rejected connection as a warning, or at debug level if there were too many recently.
     pub fn log_rejection(&self, from: SocketAddr, reason: &str) {
-        let mut log_throttle = self.log_throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log_throttle = self
+            .log_throttle
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if log_throttle.allow(Instant::now()) {
             tracing::warn!(%from, "rejected a connection: {reason}");
         } else {
@@ -255,7 +275,11 @@ impl NetState {
     }
 
     /// Records `addr` as the address of `node`, and returns the preferred live link, if any.
-    pub fn update_addr_and_get_link(self: &Arc<Self>, node: NodeId, addr: SocketAddr) -> Option<Arc<Link>> {
+    pub fn update_addr_and_get_link(
+        self: &Arc<Self>,
+        node: NodeId,
+        addr: SocketAddr,
+    ) -> Option<Arc<Link>> {
         let mut peer_table = self.peer_table();
         if peer_table.closing || self.is_self_or_banned(node) {
             return None;
@@ -273,12 +297,20 @@ impl NetState {
     /// Returns the live links to `node`.
     pub fn links_to(&self, node: NodeId) -> Vec<Arc<Link>> {
         let peer_table = self.peer_table();
-        let links = peer_table.peers.get(&node).into_iter().flat_map(|peer| &peer.links);
+        let links = peer_table
+            .peers
+            .get(&node)
+            .into_iter()
+            .flat_map(|peer| &peer.links);
         links.filter(|link| link.is_live()).cloned().collect()
     }
 
     /// Dials `node`. The returned channel signals when the dial has ended or a link exists.
-    pub fn connect(self: &Arc<Self>, node: NodeId, addr: SocketAddr) -> Option<watch::Receiver<()>> {
+    pub fn connect(
+        self: &Arc<Self>,
+        node: NodeId,
+        addr: SocketAddr,
+    ) -> Option<watch::Receiver<()>> {
         let mut peer_table = self.peer_table();
         if peer_table.closing || self.is_self_or_banned(node) {
             return None;
@@ -290,7 +322,10 @@ impl NetState {
 
     /// Returns the number of registered links to `node`.
     pub fn connection_count(&self, node: NodeId) -> usize {
-        self.peer_table().peers.get(&node).map_or(0, |peer| peer.links.len())
+        self.peer_table()
+            .peers
+            .get(&node)
+            .map_or(0, |peer| peer.links.len())
     }
 
     /// Queues a message and starts the peer's send loop if necessary. Drops the message during
@@ -317,11 +352,17 @@ impl NetState {
     pub fn next_step(self: &Arc<Self>, node: NodeId) -> SendStep {
         let mut peer_table = self.peer_table();
         let closing = peer_table.closing;
-        let Some(peer) = peer_table.peers.get_mut(&node) else { return SendStep::Done };
+        let Some(peer) = peer_table.peers.get_mut(&node) else {
+            return SendStep::Done;
+        };
         let wait = match (peer.preferred_link(), peer.retry_at) {
             (Some(link), _) => match peer.queue.pop() {
                 Some(item) => {
-                    return SendStep::Send { link: LinkUse::new(link), item, in_flight: peer.in_flight.clone() };
+                    return SendStep::Send {
+                        link: LinkUse::new(link),
+                        item,
+                        in_flight: peer.in_flight.clone(),
+                    };
                 }
                 None => None,
             },
@@ -344,14 +385,24 @@ impl NetState {
     pub fn requeue(&self, node: NodeId, mut item: OutgoingMessage) {
         const MAX_ATTEMPTS: u8 = 2;
         item.failed_attempts += 1;
-        if let Some(peer) = self.peer_table().peers.get_mut(&node).filter(|_| item.failed_attempts < MAX_ATTEMPTS) {
+        if let Some(peer) = self
+            .peer_table()
+            .peers
+            .get_mut(&node)
+            .filter(|_| item.failed_attempts < MAX_ATTEMPTS)
+        {
             peer.queue.push_front(item);
         }
     }
 
     /// Returns a link for a tunnel, and dials if there is none. If `waited_for_dial` is true,
     /// reports the last dial's failure instead of dialing again.
-    pub fn link_for_tunnel(self: &Arc<Self>, node: NodeId, addr: SocketAddr, waited_for_dial: bool) -> LinkLookup {
+    pub fn link_for_tunnel(
+        self: &Arc<Self>,
+        node: NodeId,
+        addr: SocketAddr,
+        waited_for_dial: bool,
+    ) -> LinkLookup {
         let mut peer_table = self.peer_table();
         if peer_table.closing {
             return LinkLookup::Unavailable("the agent is stopping".to_owned());
@@ -365,10 +416,13 @@ impl NetState {
             return LinkLookup::Ready(LinkUse::new(link));
         }
         match &peer.failure {
-            Some(failure) if waited_for_dial && !peer.dialing => LinkLookup::Unavailable(failure.to_string()),
-            _ => self
-                .start_dial(peer, node)
-                .map_or_else(|| LinkLookup::Unavailable("no address".to_owned()), LinkLookup::Wait),
+            Some(failure) if waited_for_dial && !peer.dialing => {
+                LinkLookup::Unavailable(failure.to_string())
+            }
+            _ => self.start_dial(peer, node).map_or_else(
+                || LinkLookup::Unavailable("no address".to_owned()),
+                LinkLookup::Wait,
+            ),
         }
     }
 
@@ -382,8 +436,13 @@ impl NetState {
         if peer.addr.replace(addr).is_none_or(|old| old == addr) {
             return;
         }
-        let has_link_to_addr = peer.links.iter().any(|link| dial::canonical(link.conn.remote_address()) == addr);
-        let redialed_recently = peer.redialed_at.is_some_and(|at| at.elapsed() < REDIAL_INTERVAL);
+        let has_link_to_addr = peer
+            .links
+            .iter()
+            .any(|link| dial::canonical(link.conn.remote_address()) == addr);
+        let redialed_recently = peer
+            .redialed_at
+            .is_some_and(|at| at.elapsed() < REDIAL_INTERVAL);
         if !peer.links.is_empty() && !has_link_to_addr && !redialed_recently {
             peer.redialed_at = Some(Instant::now());
             self.start_dial(peer, node);
@@ -405,7 +464,9 @@ impl NetState {
     pub fn dial_failed(&self, node: NodeId, addr: SocketAddr, failure: ConnectFailure) {
         let mut peer_table = self.peer_table();
         let closing = peer_table.closing;
-        let Some(peer) = peer_table.peers.get_mut(&node) else { return };
+        let Some(peer) = peer_table.peers.get_mut(&node) else {
+            return;
+        };
         peer.dialing = false;
         peer.changed.send_replace(());
         if closing || peer.preferred_link().is_some() {
@@ -414,9 +475,18 @@ impl NetState {
         if failure == ConnectFailure::PortClosed {
             self.emit(NetEvent::PortClosed { node });
         }
-        let is_unreachable = matches!(failure, ConnectFailure::Unreachable(_) | ConnectFailure::PortClosed);
-        peer.retry_at =
-            Some(Instant::now() + if is_unreachable { RETRY_AFTER_UNREACHABLE } else { RETRY_AFTER_REJECTION });
+        let is_unreachable = matches!(
+            failure,
+            ConnectFailure::Unreachable(_) | ConnectFailure::PortClosed
+        );
+        peer.retry_at = Some(
+            Instant::now()
+                + if is_unreachable {
+                    RETRY_AFTER_UNREACHABLE
+                } else {
+                    RETRY_AFTER_REJECTION
+                },
+        );
         let dropped = peer.queue.clear();
         if peer.failure.as_ref() == Some(&failure) {
             tracing::debug!(%node, %addr, dropped, "still failing to connect: {failure}");
@@ -425,14 +495,24 @@ impl NetState {
         tracing::warn!(%node, %addr, dropped, "failed to connect: {failure}");
         peer.failure = Some(failure.clone());
         if !is_unreachable {
-            self.emit(NetEvent::Rejected { by: node, reason: failure.to_string() });
+            self.emit(NetEvent::Rejected {
+                by: node,
+                reason: failure.to_string(),
+            });
         }
     }
 
     /// Ends a dial to which `node` responded with this node's removal record.
     pub fn removal_received(&self, node: NodeId, addr: SocketAddr, record: Vec<u8>) {
-        self.emit(NetEvent::RemovalRecord { from: node, bytes: record });
-        self.dial_failed(node, addr, ConnectFailure::Rejected("this node was removed from the cluster".to_owned()));
+        self.emit(NetEvent::RemovalRecord {
+            from: node,
+            bytes: record,
+        });
+        self.dial_failed(
+            node,
+            addr,
+            ConnectFailure::Rejected("this node was removed from the cluster".to_owned()),
+        );
     }
 
     /// Ends a dial that `by` refused, because an older agent at `active` runs as this node. Closes
@@ -452,13 +532,21 @@ impl NetState {
 
     /// Closes all links with `code`.
     pub fn close_links(&self, code: VarInt) {
-        self.all_links().iter().for_each(|link| close_reason::close(&link.conn, code));
+        self.all_links()
+            .iter()
+            .for_each(|link| close_reason::close(&link.conn, code));
     }
 
     /// Registers a mutually authenticated connection as a link and starts its receive loop. The
     /// link replaces those to other instances of the node. Closes the connection instead during
     /// shutdown, or if the credential has become invalid since it was checked.
-    pub fn register(self: &Arc<Self>, conn: Connection, credential: Credential, opened_by: NodeId, instance: Instance) {
+    pub fn register(
+        self: &Arc<Self>,
+        conn: Connection,
+        credential: Credential,
+        opened_by: NodeId,
+        instance: Instance,
+    ) {
         let node = credential.node();
         let mut peer_table = self.peer_table();
         if opened_by == self.local_id
@@ -494,11 +582,16 @@ impl NetState {
     pub fn unregister(self: &Arc<Self>, link: &Link) {
         let mut peer_table = self.peer_table();
         let closing = peer_table.closing;
-        let Some(peer) = peer_table.peers.get_mut(&link.node) else { return };
+        let Some(peer) = peer_table.peers.get_mut(&link.node) else {
+            return;
+        };
         if peer.remove(link) && !link.is_retired() && !peer.is_up() {
             self.emit(NetEvent::LinkLost { node: link.node });
         }
-        let failure = link.conn.close_reason().map(|error| close_reason::classify(&error));
+        let failure = link
+            .conn
+            .close_reason()
+            .map(|error| close_reason::classify(&error));
         if failure == Some(ConnectFailure::Banned) && !closing {
             peer.addr.get_or_insert(link.remote_addr());
             self.start_dial(peer, link.node);
@@ -507,7 +600,12 @@ impl NetState {
 
     /// Returns every link.
     pub fn all_links(&self) -> Vec<Arc<Link>> {
-        self.peer_table().peers.values().flat_map(|peer| &peer.links).cloned().collect()
+        self.peer_table()
+            .peers
+            .values()
+            .flat_map(|peer| &peer.links)
+            .cloned()
+            .collect()
     }
 
     /// Sets the nodes whose links stay open while they are unused.
@@ -517,7 +615,8 @@ impl NetState {
 
     /// Retires the links that this node opened and no longer needs.
     pub fn retire_unneeded_links(&self) {
-        self.peer_table().retire_unneeded(self.local_id, &self.timing);
+        self.peer_table()
+            .retire_unneeded(self.local_id, &self.timing);
     }
 
     /// Bans `nodes` and closes their links.
@@ -530,7 +629,9 @@ impl NetState {
         self.roster.send_modify(|roster| roster.remove(nodes));
         let mut peer_table = self.peer_table();
         for node in &others {
-            let Some(peer) = peer_table.peers.remove(node) else { continue };
+            let Some(peer) = peer_table.peers.remove(node) else {
+                continue;
+            };
             for link in &peer.links {
                 close_reason::close(&link.conn, close_reason::BANNED);
             }
@@ -560,10 +661,14 @@ impl NetState {
 
     /// Returns true if no connected peer has queued or unacknowledged messages.
     pub fn is_flushed(&self) -> bool {
-        self.peer_table().peers.values().filter(|peer| peer.preferred_link().is_some()).all(|peer| {
-            peer.queue.is_empty()
-                && !peer.sending
-                && peer.in_flight.available_permits() == super::links::MAX_IN_FLIGHT_BYTES
-        })
+        self.peer_table()
+            .peers
+            .values()
+            .filter(|peer| peer.preferred_link().is_some())
+            .all(|peer| {
+                peer.queue.is_empty()
+                    && !peer.sending
+                    && peer.in_flight.available_permits() == super::links::MAX_IN_FLIGHT_BYTES
+            })
     }
 }

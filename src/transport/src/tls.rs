@@ -46,14 +46,18 @@ pub enum TlsError {
 
 /// Returns the credential whose key the peer has proven to have, or `None` if it presented none.
 pub fn peer_credential(conn: &quinn::Connection) -> Option<Credential> {
-    let chain = conn.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
+    let chain = conn
+        .peer_identity()?
+        .downcast::<Vec<CertificateDer<'static>>>()
+        .ok()?;
     Credential::from_certificate(chain.first()?)
 }
 
 /// Returns a secret value that only the two ends of this connection share (RFC 9266).
 pub fn channel_binding(conn: &quinn::Connection) -> Option<[u8; 32]> {
     let mut binding = [0; 32];
-    conn.export_keying_material(&mut binding, b"EXPORTER-Channel-Binding", &[]).ok()?;
+    conn.export_keying_material(&mut binding, b"EXPORTER-Channel-Binding", &[])
+        .ok()?;
     Some(binding)
 }
 
@@ -92,7 +96,10 @@ fn certificate_and_key(
     identity: &Identity,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
     let key = identity.signing_key();
-    Ok((vec![identity.credential().to_certificate(key)?], PrivateKeyDer::Pkcs8(key.to_pkcs8().into())))
+    Ok((
+        vec![identity.credential().to_certificate(key)?],
+        PrivateKeyDer::Pkcs8(key.to_pkcs8().into()),
+    ))
 }
 
 /// Verifies that the peer has the key of its certificate.
@@ -105,13 +112,22 @@ struct KeyVerifier {
 
 impl KeyVerifier {
     fn new(cluster: Option<ClusterId>) -> Arc<Self> {
-        Arc::new(Self { cluster, provider: Arc::new(rustls::crypto::ring::default_provider()) })
+        Arc::new(Self {
+            cluster,
+            provider: Arc::new(rustls::crypto::ring::default_provider()),
+        })
     }
 
     fn check(&self, cert: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let Some(cluster) = self.cluster else { return Ok(()) };
+        let Some(cluster) = self.cluster else {
+            return Ok(());
+        };
         let credential = Credential::from_certificate(cert).ok_or(CertificateError::BadEncoding)?;
-        if credential.cluster() == cluster { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
+        if credential.cluster() == cluster {
+            Ok(())
+        } else {
+            Err(CertificateError::UnknownIssuer.into())
+        }
     }
 }
 
@@ -124,7 +140,9 @@ macro_rules! signature_methods {
             _cert: &CertificateDer<'_>,
             _dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            Err(rustls::Error::General("only TLS 1.3 is supported".to_owned()))
+            Err(rustls::Error::General(
+                "only TLS 1.3 is supported".to_owned(),
+            ))
         }
 
         fn verify_tls13_signature(
@@ -133,7 +151,12 @@ macro_rules! signature_methods {
             cert: &CertificateDer<'_>,
             dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+            verify_tls13_signature(
+                message,
+                cert,
+                dss,
+                &self.provider.signature_verification_algorithms,
+            )
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -157,7 +180,8 @@ impl ClientCertVerifier for KeyVerifier {
         _intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.check(end_entity).map(|()| ClientCertVerified::assertion())
+        self.check(end_entity)
+            .map(|()| ClientCertVerified::assertion())
     }
 
     signature_methods!();
@@ -172,7 +196,8 @@ impl ServerCertVerifier for KeyVerifier {
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.check(end_entity).map(|()| ServerCertVerified::assertion())
+        self.check(end_entity)
+            .map(|()| ServerCertVerified::assertion())
     }
 
     signature_methods!();

@@ -24,11 +24,20 @@ pub struct TunnelHalf<S> {
 }
 
 /// Wraps a bidirectional stream of the link that `link_use` refers to.
-pub(crate) fn wrap(streams: (quinn::SendStream, quinn::RecvStream), link_use: LinkUse) -> (SendStream, RecvStream) {
+pub(crate) fn wrap(
+    streams: (quinn::SendStream, quinn::RecvStream),
+    link_use: LinkUse,
+) -> (SendStream, RecvStream) {
     let link_use = Arc::new(link_use);
     (
-        TunnelHalf { stream: streams.0, _link_use: link_use.clone() },
-        TunnelHalf { stream: streams.1, _link_use: link_use },
+        TunnelHalf {
+            stream: streams.0,
+            _link_use: link_use.clone(),
+        },
+        TunnelHalf {
+            stream: streams.1,
+            _link_use: link_use,
+        },
     )
 }
 
@@ -47,13 +56,21 @@ impl<S> DerefMut for TunnelHalf<S> {
 }
 
 impl AsyncRead for RecvStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         AsyncRead::poll_read(Pin::new(&mut self.stream), cx, buf)
     }
 }
 
 impl AsyncWrite for SendStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         AsyncWrite::poll_write(Pin::new(&mut self.stream), cx, bytes)
     }
 

@@ -13,7 +13,9 @@ use netlink_packet_wireguard::{
 };
 use peer_model::network::PublicKey;
 use rtnetlink::LinkWireguard;
-use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+};
 use rtnetlink::packet_route::link::InfoKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -83,36 +85,57 @@ impl KernelWireGuard {
         self.allowed_ips.clear();
         self.connected.clear();
         let mut has_key = false;
-        for attribute in self.request(WireguardCmd::GetDevice, NLM_F_DUMP, None).await? {
+        for attribute in self
+            .request(WireguardCmd::GetDevice, NLM_F_DUMP, None)
+            .await?
+        {
             match attribute {
                 DeviceAttribute::ListenPort(port) => self.port = port,
                 DeviceAttribute::PublicKey(key) => has_key = key == self.private_key.public_key(),
-                DeviceAttribute::Peers(peers) => peers.into_iter().for_each(|peer| self.load_peer(peer)),
+                DeviceAttribute::Peers(peers) => {
+                    peers.into_iter().for_each(|peer| self.load_peer(peer))
+                }
                 _ => {}
             }
         }
-        for (_, peer) in desired.peers_down_first().filter(|(_, peer)| self.connected.contains(&peer.public_key)) {
+        for (_, peer) in desired
+            .peers_down_first()
+            .filter(|(_, peer)| self.connected.contains(&peer.public_key))
+        {
             self.endpoints.insert(peer.public_key, Some(peer.endpoint));
         }
         if !has_key {
-            self.set(DeviceAttribute::PrivateKey(self.private_key.0)).await?;
+            self.set(DeviceAttribute::PrivateKey(self.private_key.0))
+                .await?;
         }
         Ok(())
     }
 
     /// Adds a dumped peer to the cache. A peer with many prefixes arrives in several parts.
     fn load_peer(&mut self, WireguardPeer(attributes): WireguardPeer) {
-        let Some(PeerAttribute::PublicKey(key)) = attributes.first().cloned() else { return };
-        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let Some(PeerAttribute::PublicKey(key)) = attributes.first().cloned() else {
+            return;
+        };
+        let now_s = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs();
         let endpoint = self.endpoints.entry(key).or_default();
         for attribute in attributes {
             match attribute {
                 PeerAttribute::Endpoint(address) => *endpoint = Some(address),
-                PeerAttribute::LastHandshake(time) if now_s.abs_diff(time.seconds as u64) < SESSION_LIFETIME_S => {
+                PeerAttribute::LastHandshake(time)
+                    if now_s.abs_diff(time.seconds as u64) < SESSION_LIFETIME_S =>
+                {
                     self.connected.insert(key);
                 }
                 PeerAttribute::AllowedIps(prefixes) => {
-                    self.allowed_ips.extend(prefixes.iter().filter_map(decode_prefix).map(|prefix| (prefix, key)));
+                    self.allowed_ips.extend(
+                        prefixes
+                            .iter()
+                            .filter_map(decode_prefix)
+                            .map(|prefix| (prefix, key)),
+                    );
                 }
                 _ => {}
             }
@@ -121,23 +144,41 @@ impl KernelWireGuard {
 
     /// Makes the installed peers and their allowed IPs match `desired`.
     pub async fn update(&mut self, desired: &DesiredState) -> io::Result<()> {
-        let endpoints = desired.peers_down_first().map(|(_, peer)| (peer.public_key, Some(peer.endpoint))).collect();
+        let endpoints = desired
+            .peers_down_first()
+            .map(|(_, peer)| (peer.public_key, Some(peer.endpoint)))
+            .collect();
         let allowed_ips = desired.allowed_ips();
         let remove = |key| peer(key, [PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)]);
 
-        let mut peers: Vec<_> = removed(&self.endpoints, &endpoints).into_iter().map(remove).collect();
+        let mut peers: Vec<_> = removed(&self.endpoints, &endpoints)
+            .into_iter()
+            .map(remove)
+            .collect();
         for (key, endpoint) in changed(&self.endpoints, &endpoints) {
             let keepalive = PeerAttribute::PersistentKeepalive(self.keepalive_s);
-            peers.push(peer(key, endpoint.map(PeerAttribute::Endpoint).into_iter().chain([keepalive])));
+            peers.push(peer(
+                key,
+                endpoint
+                    .map(PeerAttribute::Endpoint)
+                    .into_iter()
+                    .chain([keepalive]),
+            ));
         }
-        let mut additions = BTreeMap::from([(DISCARD_PEER, removed(&self.allowed_ips, &allowed_ips))]);
+        let mut additions =
+            BTreeMap::from([(DISCARD_PEER, removed(&self.allowed_ips, &allowed_ips))]);
         let has_discards = additions.values().any(|prefixes| !prefixes.is_empty());
         for (prefix, key) in changed(&self.allowed_ips, &allowed_ips) {
             additions.entry(key).or_default().push(prefix);
         }
         for (key, prefixes) in additions {
             for chunk in prefixes.chunks(CHUNK_SIZE) {
-                peers.push(peer(key, [PeerAttribute::AllowedIps(chunk.iter().map(encode_prefix).collect())]));
+                peers.push(peer(
+                    key,
+                    [PeerAttribute::AllowedIps(
+                        chunk.iter().map(encode_prefix).collect(),
+                    )],
+                ));
             }
         }
         peers.extend(has_discards.then(|| remove(DISCARD_PEER)));
@@ -150,9 +191,16 @@ impl KernelWireGuard {
     /// peers may have learned the private port, which is now blocked again.
     pub async fn announce(&mut self) -> io::Result<()> {
         let mut peers = Vec::new();
-        for key in self.connected.iter().filter(|key| self.endpoints.contains_key(*key)) {
+        for key in self
+            .connected
+            .iter()
+            .filter(|key| self.endpoints.contains_key(*key))
+        {
             // The kernel sends a keepalive when the interval changes from zero.
-            peers.extend([0, 1, self.keepalive_s].map(|s| peer(*key, [PeerAttribute::PersistentKeepalive(s)])));
+            peers.extend(
+                [0, 1, self.keepalive_s]
+                    .map(|s| peer(*key, [PeerAttribute::PersistentKeepalive(s)])),
+            );
         }
         self.set_peers(&peers).await
     }
@@ -165,7 +213,9 @@ impl KernelWireGuard {
     }
 
     async fn set(&mut self, attribute: DeviceAttribute) -> io::Result<()> {
-        self.request(WireguardCmd::SetDevice, NLM_F_ACK, Some(attribute)).await.map(drop)
+        self.request(WireguardCmd::SetDevice, NLM_F_ACK, Some(attribute))
+            .await
+            .map(drop)
     }
 
     /// Sends a request about the device, and returns the attributes of all responses.
@@ -176,16 +226,31 @@ impl KernelWireGuard {
         attribute: Option<DeviceAttribute>,
     ) -> io::Result<Vec<DeviceAttribute>> {
         const ACTION: &str = "configure the WireGuard device";
-        let attributes = [DeviceAttribute::IfName(DEVICE.into())].into_iter().chain(attribute).collect();
-        let mut message = NetlinkMessage::from(GenlMessage::from_payload(WireguardMessage { cmd, attributes }));
+        let attributes = [DeviceAttribute::IfName(DEVICE.into())]
+            .into_iter()
+            .chain(attribute)
+            .collect();
+        let mut message = NetlinkMessage::from(GenlMessage::from_payload(WireguardMessage {
+            cmd,
+            attributes,
+        }));
         message.header.flags = NLM_F_REQUEST | flags;
         let responses = self.netlink.request(message).await;
-        let mut responses = pin!(responses.map_err(|error| context(ACTION, io::Error::other(error.to_string())))?);
+        let mut responses =
+            pin!(responses.map_err(|error| context(ACTION, io::Error::other(error.to_string())))?);
         let mut attributes = Vec::new();
-        while let Some(response) = responses.try_next().await.map_err(|e| context(ACTION, io::Error::other(e)))? {
+        while let Some(response) = responses
+            .try_next()
+            .await
+            .map_err(|e| context(ACTION, io::Error::other(e)))?
+        {
             match response.payload {
-                NetlinkPayload::InnerMessage(message) => attributes.extend(message.payload.attributes),
-                NetlinkPayload::Error(error) if error.code.is_some() => return Err(context(ACTION, error.to_io())),
+                NetlinkPayload::InnerMessage(message) => {
+                    attributes.extend(message.payload.attributes)
+                }
+                NetlinkPayload::Error(error) if error.code.is_some() => {
+                    return Err(context(ACTION, error.to_io()));
+                }
                 _ => {}
             }
         }
@@ -194,7 +259,12 @@ impl KernelWireGuard {
 }
 
 fn peer(key: PublicKey, attributes: impl IntoIterator<Item = PeerAttribute>) -> WireguardPeer {
-    WireguardPeer([PeerAttribute::PublicKey(key)].into_iter().chain(attributes).collect())
+    WireguardPeer(
+        [PeerAttribute::PublicKey(key)]
+            .into_iter()
+            .chain(attributes)
+            .collect(),
+    )
 }
 
 fn encode_prefix(prefix: &Ipv4Net) -> WireguardAllowedIp {

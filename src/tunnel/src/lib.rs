@@ -8,7 +8,11 @@
 //! After an error or a restart it first reloads that cache from the kernel.
 
 #![cfg(target_os = "linux")]
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O"
+)]
 
 mod kernel;
 mod link;
@@ -71,7 +75,8 @@ pub struct TunnelConfig {
 impl TunnelConfig {
     /// Returns true if the advertised address does not belong to the calling thread's namespace.
     fn is_behind_nat(&self) -> bool {
-        UdpSocket::bind((self.advertise.ip(), 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+        UdpSocket::bind((self.advertise.ip(), 0))
+            .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
     }
 
     /// Returns the interval of WireGuard's persistent keepalive in seconds, if this node needs one.
@@ -101,7 +106,10 @@ struct DesiredState {
 
 impl DesiredState {
     fn apply(&mut self, changes: TunnelChanges) {
-        fn merge<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: impl IntoIterator<Item = (K, Option<V>)>) {
+        fn merge<K: Ord, V>(
+            map: &mut BTreeMap<K, V>,
+            changes: impl IntoIterator<Item = (K, Option<V>)>,
+        ) {
             for (key, value) in changes {
                 match value {
                     Some(value) => map.insert(key, value),
@@ -109,27 +117,52 @@ impl DesiredState {
                 };
             }
         }
-        let normalize = |peer: Peer| Peer { endpoint: canonical(peer.endpoint), ..peer };
-        merge(&mut self.peers, changes.peers.into_iter().map(|(node, peer)| (node, peer.map(normalize))));
-        merge(&mut self.routes, changes.routes.into_iter().map(|(prefix, node)| (prefix.trunc(), node)));
+        let normalize = |peer: Peer| Peer {
+            endpoint: canonical(peer.endpoint),
+            ..peer
+        };
+        merge(
+            &mut self.peers,
+            changes
+                .peers
+                .into_iter()
+                .map(|(node, peer)| (node, peer.map(normalize))),
+        );
+        merge(
+            &mut self.routes,
+            changes
+                .routes
+                .into_iter()
+                .map(|(prefix, node)| (prefix.trunc(), node)),
+        );
         merge(&mut self.mtus, changes.mtus);
     }
 
     /// Iterates over the peers, with those that are down first. A reinstalled node can share an
     /// address or a key with its former identity. In a map built in this order, the live one wins.
     fn peers_down_first(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
-        let select = |is_down| self.peers.iter().filter(move |(_, peer)| peer.is_down == is_down);
-        select(true).chain(select(false)).map(|(node, peer)| (*node, peer))
+        let select = |is_down| {
+            self.peers
+                .iter()
+                .filter(move |(_, peer)| peer.is_down == is_down)
+        };
+        select(true)
+            .chain(select(false))
+            .map(|(node, peer)| (*node, peer))
     }
 
     /// Iterates over the routes whose node is a peer.
     fn active_routes(&self) -> impl Iterator<Item = (Ipv4Net, NodeId, &Peer)> {
-        self.routes.iter().filter_map(|(prefix, node)| Some((*prefix, *node, self.peers.get(node)?)))
+        self.routes
+            .iter()
+            .filter_map(|(prefix, node)| Some((*prefix, *node, self.peers.get(node)?)))
     }
 
     /// Returns the WireGuard key that may send from and receive for each prefix.
     fn allowed_ips(&self) -> BTreeMap<Ipv4Net, PublicKey> {
-        self.active_routes().map(|(prefix, _, peer)| (prefix, peer.public_key)).collect()
+        self.active_routes()
+            .map(|(prefix, _, peer)| (prefix, peer.public_key))
+            .collect()
     }
 }
 
@@ -156,7 +189,10 @@ impl Device {
                 None => Backend::Userspace(UserspaceWireGuard::open(config, links).await?),
             },
         };
-        Ok(Self { index: links.require().await?.index, backend })
+        Ok(Self {
+            index: links.require().await?.index,
+            backend,
+        })
     }
 
     fn has_failed(&self) -> bool {
@@ -190,7 +226,10 @@ impl Tunnel {
         let mut tunnel = Self {
             routes: Routes::new(links.router.clone()),
             port_sharing: NftTable::open(port_sharing::TABLE)?,
-            config: TunnelConfig { advertise: canonical(config.advertise), ..config },
+            config: TunnelConfig {
+                advertise: canonical(config.advertise),
+                ..config
+            },
             desired: DesiredState::default(),
             links,
             device: None,
@@ -217,21 +256,33 @@ impl Tunnel {
     /// Fails if the kernel rejects a change. The next call tries again.
     pub async fn repair(&mut self) -> io::Result<()> {
         let link = self.links.find().await?;
-        self.device.take_if(|device| device.has_failed() || link.as_ref().is_none_or(|l| l.index != device.index));
+        self.device.take_if(|device| {
+            device.has_failed() || link.as_ref().is_none_or(|l| l.index != device.index)
+        });
         self.repairs_since_reload += 1;
         let entries = self.desired.peers.len() + self.desired.routes.len();
         self.needs_reload |= self.device.is_none()
             || link.is_none_or(|link| !link.is_ready)
             || self.repairs_since_reload * ENTRIES_PER_REPAIR >= entries;
         self.needs_reload |= !self.port_sharing.verify().await;
-        if self.needs_reload { self.reconcile().await } else { Ok(()) }
+        if self.needs_reload {
+            self.reconcile().await
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns `wireguard`, `wireguard-userspace` or `vxlan`.
     pub fn kind(&self) -> &'static str {
         match (self.config.transport, &self.device) {
             (Transport::Vxlan, _) => "vxlan",
-            (_, Some(Device { backend: Backend::Userspace(_), .. })) => "wireguard-userspace",
+            (
+                _,
+                Some(Device {
+                    backend: Backend::Userspace(_),
+                    ..
+                }),
+            ) => "wireguard-userspace",
             _ => "wireguard",
         }
     }
@@ -263,7 +314,10 @@ impl Tunnel {
                     self.links.bring_up().await?;
                     kernel.reload(desired).await?;
                 }
-                let rules = self.port_sharing.install(port_sharing::wireguard_rules(port, kernel.port())).await;
+                let rules = self
+                    .port_sharing
+                    .install(port_sharing::wireguard_rules(port, kernel.port()))
+                    .await;
                 kernel.update(desired).await?;
                 if matches!(rules, Ok(true)) {
                     kernel.announce().await?;
@@ -272,7 +326,10 @@ impl Tunnel {
             }
             Backend::Userspace(userspace) => {
                 userspace.update(desired);
-                let rules = self.port_sharing.install(port_sharing::wireguard_rules(port, userspace.port())).await;
+                let rules = self
+                    .port_sharing
+                    .install(port_sharing::wireguard_rules(port, userspace.port()))
+                    .await;
                 if reload {
                     self.links.bring_up().await?;
                 }
@@ -287,7 +344,9 @@ impl Tunnel {
             Backend::Vxlan(vxlan) => {
                 // The rules are the only access control, so the socket must not open without them.
                 let members = desired.peers.values().filter_map(vxlan::next_hop).collect();
-                self.port_sharing.install(port_sharing::vxlan_rules(port, vxlan.port(), &members)).await?;
+                self.port_sharing
+                    .install(port_sharing::vxlan_rules(port, vxlan.port(), &members))
+                    .await?;
                 if reload {
                     vxlan.bring_up(&self.links).await?;
                     vxlan.reload().await?;
@@ -300,8 +359,18 @@ impl Tunnel {
             self.routes.reload(*index).await?;
         }
         let routes = desired.active_routes().filter_map(|(prefix, node, peer)| {
-            let gateway = if self.config.transport == Transport::Vxlan { Some(vxlan::next_hop(peer)?) } else { None };
-            Some((prefix, Route { gateway, mtu: desired.mtus.get(&node).copied().map(u32::from) }))
+            let gateway = if self.config.transport == Transport::Vxlan {
+                Some(vxlan::next_hop(peer)?)
+            } else {
+                None
+            };
+            Some((
+                prefix,
+                Route {
+                    gateway,
+                    mtu: desired.mtus.get(&node).copied().map(u32::from),
+                },
+            ))
         });
         let routes = routes.collect();
         self.routes.update(*index, routes).await?;
@@ -319,12 +388,21 @@ fn canonical(mut address: SocketAddr) -> SocketAddr {
 
 /// Returns the keys of `old` that `new` lacks.
 fn removed<K: Ord + Copy, V>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<K> {
-    old.keys().filter(|key| !new.contains_key(key)).copied().collect()
+    old.keys()
+        .filter(|key| !new.contains_key(key))
+        .copied()
+        .collect()
 }
 
 /// Returns the entries of `new` that `old` lacks or has with another value.
-fn changed<K: Ord + Copy, V: PartialEq + Copy>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<(K, V)> {
-    new.iter().filter(|(key, value)| old.get(key) != Some(value)).map(|(key, value)| (*key, *value)).collect()
+fn changed<K: Ord + Copy, V: PartialEq + Copy>(
+    old: &BTreeMap<K, V>,
+    new: &BTreeMap<K, V>,
+) -> Vec<(K, V)> {
+    new.iter()
+        .filter(|(key, value)| old.get(key) != Some(value))
+        .map(|(key, value)| (*key, *value))
+        .collect()
 }
 
 /// Prefixes an error with the action that failed, and keeps its kind.

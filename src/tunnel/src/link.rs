@@ -4,7 +4,9 @@ use crate::{DEVICE, context};
 use futures_util::TryStreamExt;
 use peer_linux::namespace::Namespace;
 use peer_model::network::NETWORK_MTU;
-use rtnetlink::packet_route::link::{InfoData, InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::link::{
+    InfoData, InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+};
 use rtnetlink::{Handle, LinkUnspec};
 use rustix::io::Errno;
 use std::io;
@@ -44,20 +46,35 @@ impl Links {
             tokio::spawn(connection);
             Ok(handle)
         };
-        Ok(Self { host: connect()?, router: router.run(connect)?, namespace: router.clone() })
+        Ok(Self {
+            host: connect()?,
+            router: router.run(connect)?,
+            namespace: router.clone(),
+        })
     }
 
     /// Returns the device, if it exists.
     pub async fn find(&self) -> io::Result<Option<Link>> {
-        let message = match pin!(self.router.link().get().match_name(DEVICE).execute()).try_next().await {
+        let message = match pin!(self.router.link().get().match_name(DEVICE).execute())
+            .try_next()
+            .await
+        {
             Ok(Some(message)) => message,
             Ok(None) => return Ok(None),
             Err(error) if has_code(&error, Errno::NODEV) => return Ok(None),
             Err(error) => return Err(failed("inspect the tunnel device", error)),
         };
         let is_ready = message.header.flags.contains(LinkFlags::Up)
-            && message.attributes.contains(&LinkAttribute::Mtu(NETWORK_MTU.into()));
-        let mut link = Link { index: message.header.index, kind: None, data: None, address: Vec::new(), is_ready };
+            && message
+                .attributes
+                .contains(&LinkAttribute::Mtu(NETWORK_MTU.into()));
+        let mut link = Link {
+            index: message.header.index,
+            kind: None,
+            data: None,
+            address: Vec::new(),
+            is_ready,
+        };
         for attribute in message.attributes {
             match attribute {
                 LinkAttribute::Address(address) => link.address = address,
@@ -78,7 +95,9 @@ impl Links {
 
     /// Returns the device, which must exist.
     pub async fn require(&self) -> io::Result<Link> {
-        self.find().await?.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the tunnel device was deleted"))
+        self.find()
+            .await?
+            .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the tunnel device was deleted"))
     }
 
     /// Replaces any existing device. The request comes from the host's namespace, so the kernel
@@ -86,20 +105,37 @@ impl Links {
     /// lacks the device type.
     pub async fn create(&self, mut message: LinkMessage) -> io::Result<()> {
         self.delete().await?;
-        message.attributes.push(LinkAttribute::NetNsFd(self.namespace.as_fd().as_raw_fd()));
-        self.host.link().add(message).execute().await.map_err(|error| {
-            if has_code(&error, Errno::OPNOTSUPP) {
-                io::Error::new(io::ErrorKind::Unsupported, "the kernel lacks the tunnel's device type: load its module")
-            } else {
-                failed("create the tunnel device", error)
-            }
-        })
+        message
+            .attributes
+            .push(LinkAttribute::NetNsFd(self.namespace.as_fd().as_raw_fd()));
+        self.host
+            .link()
+            .add(message)
+            .execute()
+            .await
+            .map_err(|error| {
+                if has_code(&error, Errno::OPNOTSUPP) {
+                    io::Error::new(
+                        io::ErrorKind::Unsupported,
+                        "the kernel lacks the tunnel's device type: load its module",
+                    )
+                } else {
+                    failed("create the tunnel device", error)
+                }
+            })
     }
 
     /// Deletes the device, if it exists.
     pub async fn delete(&self) -> io::Result<()> {
-        let Some(link) = self.find().await? else { return Ok(()) };
-        self.router.link().del(link.index).execute().await.map_err(|error| failed("delete the tunnel device", error))
+        let Some(link) = self.find().await? else {
+            return Ok(());
+        };
+        self.router
+            .link()
+            .del(link.index)
+            .execute()
+            .await
+            .map_err(|error| failed("delete the tunnel device", error))
     }
 
     /// Sets the device's MTU and brings it up, unless that is already done.
@@ -113,7 +149,10 @@ impl Links {
             .append_extra_attribute(LinkAttribute::GsoMaxSegs(MAX_SEGMENTS as u32))
             .up();
         let request = self.router.link().set(settings.build());
-        request.execute().await.map_err(|error| failed("bring up the tunnel device", error))
+        request
+            .execute()
+            .await
+            .map_err(|error| failed("bring up the tunnel device", error))
     }
 }
 

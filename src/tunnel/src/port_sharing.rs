@@ -46,7 +46,11 @@ pub fn wireguard_rules(shared_port: u16, private_port: u16) -> String {
 pub fn vxlan_rules(shared_port: u16, private_port: u16, members: &BTreeSet<Ipv4Addr>) -> String {
     let is_vxlan = format!("@th,64,32 0x08000000 @th,96,24 {VNI:#x}");
     let members: Vec<_> = members.iter().map(Ipv4Addr::to_string).collect();
-    let elements = if members.is_empty() { String::new() } else { format!("elements = {{ {} }}", members.join(", ")) };
+    let elements = if members.is_empty() {
+        String::new()
+    } else {
+        format!("elements = {{ {} }}", members.join(", "))
+    };
     format!(
         "set members {{
             type ipv4_addr

@@ -6,7 +6,9 @@ use crate::link::{failed, has_code};
 use crate::{changed, removed};
 use futures_util::TryStreamExt;
 use ipnet::Ipv4Net;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMetric, RouteProtocol, RouteScope};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMetric, RouteProtocol, RouteScope,
+};
 use rtnetlink::{Handle, RouteMessageBuilder};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
@@ -36,22 +38,40 @@ pub struct Routes {
 impl Routes {
     /// Creates an empty cache for the namespace of `router`.
     pub fn new(router: Handle) -> Self {
-        Self { router, installed: BTreeMap::new() }
+        Self {
+            router,
+            installed: BTreeMap::new(),
+        }
     }
 
     /// Reads the routes of the device with this index from the kernel.
     pub async fn reload(&mut self, device: u32) -> io::Result<()> {
         self.installed.clear();
-        let mut dump = pin!(self.router.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute());
-        while let Some(message) = dump.try_next().await.map_err(|error| failed("list the router's routes", error))? {
-            if message.header.protocol != PROTOCOL || !message.attributes.contains(&RouteAttribute::Oif(device)) {
+        let mut dump = pin!(
+            self.router
+                .route()
+                .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
+                .execute()
+        );
+        while let Some(message) = dump
+            .try_next()
+            .await
+            .map_err(|error| failed("list the router's routes", error))?
+        {
+            if message.header.protocol != PROTOCOL
+                || !message.attributes.contains(&RouteAttribute::Oif(device))
+            {
                 continue;
             }
             let (mut destination, mut route) = (Ipv4Addr::UNSPECIFIED, Route::default());
             for attribute in message.attributes {
                 match attribute {
-                    RouteAttribute::Destination(RouteAddress::Inet(address)) => destination = address,
-                    RouteAttribute::Gateway(RouteAddress::Inet(address)) => route.gateway = Some(address),
+                    RouteAttribute::Destination(RouteAddress::Inet(address)) => {
+                        destination = address
+                    }
+                    RouteAttribute::Gateway(RouteAddress::Inet(address)) => {
+                        route.gateway = Some(address)
+                    }
                     RouteAttribute::Metrics(metrics) => {
                         route.mtu = metrics.iter().find_map(|metric| match metric {
                             RouteMetric::Mtu(mtu) => Some(*mtu),
@@ -61,7 +81,8 @@ impl Routes {
                     _ => {}
                 }
             }
-            if let Ok(prefix) = Ipv4Net::new(destination, message.header.destination_prefix_length) {
+            if let Ok(prefix) = Ipv4Net::new(destination, message.header.destination_prefix_length)
+            {
                 self.installed.insert(prefix, route);
             }
         }
@@ -69,7 +90,11 @@ impl Routes {
     }
 
     /// Makes the installed routes equal to `desired`. A rejected route does not block the others.
-    pub async fn update(&mut self, device: u32, desired: BTreeMap<Ipv4Net, Route>) -> io::Result<()> {
+    pub async fn update(
+        &mut self,
+        device: u32,
+        desired: BTreeMap<Ipv4Net, Route>,
+    ) -> io::Result<()> {
         let builder = |prefix: Ipv4Net| {
             RouteMessageBuilder::<Ipv4Addr>::new()
                 .destination_prefix(prefix.addr(), prefix.prefix_len())
@@ -83,9 +108,16 @@ impl Routes {
                 Some(gateway) => builder(prefix).gateway(gateway).onlink().build(),
                 None => builder(prefix).scope(RouteScope::Link).build(),
             };
-            message.attributes.extend(route.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
+            message.attributes.extend(
+                route
+                    .mtu
+                    .map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])),
+            );
             if let Err(error) = self.router.route().add(message).replace().execute().await {
-                result = result.and(Err(failed(&format!("route {prefix} into the tunnel"), error)));
+                result = result.and(Err(failed(
+                    &format!("route {prefix} into the tunnel"),
+                    error,
+                )));
             }
         }
         for prefix in removed(&self.installed, &desired) {

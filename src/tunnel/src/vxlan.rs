@@ -45,18 +45,41 @@ impl Vxlan {
         // Peers accept packets from the advertised address only.
         let source = (!config.is_behind_nat()).then_some(advertised);
         let mac = mac_address(config.node);
-        let port = match links.find().await?.and_then(|link| port_if_suitable(&link, source, mac)) {
+        let port = match links
+            .find()
+            .await?
+            .and_then(|link| port_if_suitable(&link, source, mac))
+        {
             Some(port) => port,
             None => {
-                let port = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| socket.local_addr());
-                let port = port.map_err(|error| context("find a free UDP port", error))?.port();
-                let device = LinkVxlan::new(DEVICE, VNI).port(port).learning(false).udp_csum(true).address(mac.into());
-                links.create(device.local(source.unwrap_or(Ipv4Addr::UNSPECIFIED)).build()).await?;
+                let port = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
+                    .and_then(|socket| socket.local_addr());
+                let port = port
+                    .map_err(|error| context("find a free UDP port", error))?
+                    .port();
+                let device = LinkVxlan::new(DEVICE, VNI)
+                    .port(port)
+                    .learning(false)
+                    .udp_csum(true)
+                    .address(mac.into());
+                links
+                    .create(
+                        device
+                            .local(source.unwrap_or(Ipv4Addr::UNSPECIFIED))
+                            .build(),
+                    )
+                    .await?;
                 port
             }
         };
         let index = links.require().await?.index;
-        Ok(Self { router: links.router.clone(), index, port, neighbours: BTreeMap::new(), forwarding: BTreeMap::new() })
+        Ok(Self {
+            router: links.router.clone(),
+            index,
+            port,
+            neighbours: BTreeMap::new(),
+            forwarding: BTreeMap::new(),
+        })
     }
 
     /// Returns the port of the device's socket.
@@ -68,7 +91,10 @@ impl Vxlan {
     /// device, so that the next repair chooses another port.
     pub async fn bring_up(&self, links: &Links) -> io::Result<()> {
         let result = links.bring_up().await;
-        if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+        if result
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        {
             links.delete().await?;
         }
         result
@@ -76,23 +102,46 @@ impl Vxlan {
 
     /// Reads the installed entries from the kernel.
     pub async fn reload(&mut self) -> io::Result<()> {
-        self.neighbours = self.dump(AddressFamily::Inet).await?.into_iter().map(|(mac, to)| (*to.ip(), mac)).collect();
-        self.forwarding = self.dump(AddressFamily::Bridge).await?.into_iter().collect();
+        self.neighbours = self
+            .dump(AddressFamily::Inet)
+            .await?
+            .into_iter()
+            .map(|(mac, to)| (*to.ip(), mac))
+            .collect();
+        self.forwarding = self
+            .dump(AddressFamily::Bridge)
+            .await?
+            .into_iter()
+            .collect();
         Ok(())
     }
 
     async fn dump(&self, family: AddressFamily) -> io::Result<Vec<(MacAddress, SocketAddrV4)>> {
         let mut entries = Vec::new();
-        let mut dump = pin!(self.router.neighbours().get().set_address_family(family).execute());
-        while let Some(message) = dump.try_next().await.map_err(|error| failed("list the VXLAN peers", error))? {
+        let mut dump = pin!(
+            self.router
+                .neighbours()
+                .get()
+                .set_address_family(family)
+                .execute()
+        );
+        while let Some(message) = dump
+            .try_next()
+            .await
+            .map_err(|error| failed("list the VXLAN peers", error))?
+        {
             if message.header.ifindex != self.index {
                 continue;
             }
             let (mut mac, mut ip, mut port) = (None, None, self.port);
             for attribute in message.attributes {
                 match attribute {
-                    NeighbourAttribute::LinkLayerAddress(bytes) => mac = MacAddress::try_from(bytes).ok(),
-                    NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => ip = Some(address),
+                    NeighbourAttribute::LinkLayerAddress(bytes) => {
+                        mac = MacAddress::try_from(bytes).ok()
+                    }
+                    NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => {
+                        ip = Some(address)
+                    }
                     NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
                         ip = <[u8; 4]>::try_from(bytes).ok().map(Ipv4Addr::from);
                     }
@@ -100,7 +149,8 @@ impl Vxlan {
                     _ => {}
                 }
             }
-            if family == AddressFamily::Bridge || message.header.state == NeighbourState::Permanent {
+            if family == AddressFamily::Bridge || message.header.state == NeighbourState::Permanent
+            {
                 entries.extend(mac.zip(ip.map(|ip| SocketAddrV4::new(ip, port))));
             }
         }
@@ -113,23 +163,51 @@ impl Vxlan {
         for (node, peer) in desired.peers_down_first() {
             let Some(ip) = next_hop(peer) else { continue };
             neighbours.insert(ip, mac_address(node));
-            forwarding.insert(mac_address(node), SocketAddrV4::new(ip, peer.endpoint.port()));
+            forwarding.insert(
+                mac_address(node),
+                SocketAddrV4::new(ip, peer.endpoint.port()),
+            );
         }
         for (mac, endpoint) in changed(&self.forwarding, &forwarding) {
             let request = self.router.neighbours().add_bridge(self.index, &mac);
-            let mut request = request.destination((*endpoint.ip()).into()).flags(NeighbourFlags::Own).replace();
-            request.message_mut().attributes.push(NeighbourAttribute::Port(endpoint.port()));
-            request.execute().await.map_err(|error| failed(&format!("add the VXLAN peer {endpoint}"), error))?;
+            let mut request = request
+                .destination((*endpoint.ip()).into())
+                .flags(NeighbourFlags::Own)
+                .replace();
+            request
+                .message_mut()
+                .attributes
+                .push(NeighbourAttribute::Port(endpoint.port()));
+            request
+                .execute()
+                .await
+                .map_err(|error| failed(&format!("add the VXLAN peer {endpoint}"), error))?;
         }
         for (ip, mac) in changed(&self.neighbours, &neighbours) {
-            let request = self.router.neighbours().add(self.index, ip.into()).link_layer_address(&mac).replace();
-            request.execute().await.map_err(|error| failed(&format!("add the VXLAN peer {ip}"), error))?;
+            let request = self
+                .router
+                .neighbours()
+                .add(self.index, ip.into())
+                .link_layer_address(&mac)
+                .replace();
+            request
+                .execute()
+                .await
+                .map_err(|error| failed(&format!("add the VXLAN peer {ip}"), error))?;
         }
         for ip in removed(&self.neighbours, &neighbours) {
-            self.delete(AddressFamily::Inet, NeighbourAttribute::Destination(NeighbourAddress::Inet(ip))).await?;
+            self.delete(
+                AddressFamily::Inet,
+                NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)),
+            )
+            .await?;
         }
         for mac in removed(&self.forwarding, &forwarding) {
-            self.delete(AddressFamily::Bridge, NeighbourAttribute::LinkLayerAddress(mac.into())).await?;
+            self.delete(
+                AddressFamily::Bridge,
+                NeighbourAttribute::LinkLayerAddress(mac.into()),
+            )
+            .await?;
         }
         (self.neighbours, self.forwarding) = (neighbours, forwarding);
         Ok(())
@@ -142,7 +220,9 @@ impl Vxlan {
         message.header.flags = NeighbourFlags::Own;
         message.attributes.push(key);
         match self.router.neighbours().del(message).execute().await {
-            Err(error) if !has_code(&error, Errno::NOENT) => Err(failed("remove a VXLAN peer", error)),
+            Err(error) if !has_code(&error, Errno::NOENT) => {
+                Err(failed("remove a VXLAN peer", error))
+            }
             _ => Ok(()),
         }
     }
@@ -164,7 +244,9 @@ fn mac_address(node: NodeId) -> MacAddress {
 
 /// Returns the port of `link` if it is a VXLAN device with these addresses.
 fn port_if_suitable(link: &Link, source: Option<Ipv4Addr>, mac: MacAddress) -> Option<u16> {
-    let Some(InfoData::Vxlan(settings)) = &link.data else { return None };
+    let Some(InfoData::Vxlan(settings)) = &link.data else {
+        return None;
+    };
     let (mut local, mut port) = (None, None);
     for setting in settings {
         match setting {
@@ -173,5 +255,7 @@ fn port_if_suitable(link: &Link, source: Option<Ipv4Addr>, mac: MacAddress) -> O
             _ => {}
         }
     }
-    port.filter(|_| local == source && link.address == mac && settings.contains(&InfoVxlan::Id(VNI)))
+    port.filter(|_| {
+        local == source && link.address == mac && settings.contains(&InfoVxlan::Id(VNI))
+    })
 }

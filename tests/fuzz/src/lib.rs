@@ -48,7 +48,11 @@ fn addr(number: u64) -> SocketAddr {
 
 /// Node 3 is a worker. The other test nodes are full nodes.
 fn role(number: u64) -> Role {
-    if number == 3 { Role::Worker } else { Role::Full }
+    if number == 3 {
+        Role::Worker
+    } else {
+        Role::Full
+    }
 }
 
 fn admission(number: u64) -> (Key, Value) {
@@ -56,7 +60,10 @@ fn admission(number: u64) -> (Key, Value) {
     let admission = Admission {
         node: id(number),
         role: role(number),
-        keys: NodeKeys { signing: PublicKey(key), encryption: encryption_public_key(&key) },
+        keys: NodeKeys {
+            signing: PublicKey(key),
+            encryption: encryption_public_key(&key),
+        },
         hostname: format!("n{number}"),
         admitted_by: id(1),
         token: None,
@@ -73,7 +80,10 @@ pub fn boot(number: u64, disk: Disk, first: Option<FirstBoot>) -> Boot {
         node: id(number),
         role: role(number),
         signing_key: PublicKey([number as u8; 32]),
-        secrets: NodeSecrets { encryption_key: [number as u8; 32], entropy: [number as u8; 32] },
+        secrets: NodeSecrets {
+            encryption_key: [number as u8; 32],
+            entropy: [number as u8; 32],
+        },
         boot_id: 42 + number,
         hostname: format!("n{number}"),
         addr: addr(number),
@@ -99,8 +109,13 @@ impl Node {
 
     /// Starts node 2 as a member that has joined through the founder.
     pub fn joined() -> Self {
-        let founder =
-            MemberEntry { node: id(1), addr: addr(1), generation: 1, incarnation: 0, state: MemberState::Alive };
+        let founder = MemberEntry {
+            node: id(1),
+            addr: addr(1),
+            generation: 1,
+            incarnation: 0,
+            state: MemberState::Alive,
+        };
         Self::first_boot(2, Some(vec![founder]))
     }
 
@@ -120,7 +135,13 @@ impl Node {
     pub fn start(boot: Boot) -> Option<Self> {
         let (disk, now) = (boot.durable.clone(), MonoTime(1_000_000));
         let core = Core::boot(boot, clocks_at(now)).ok()?;
-        let mut node = Self { core, disk, now, sent: Vec::new(), replies: Vec::new() };
+        let mut node = Self {
+            core,
+            disk,
+            now,
+            sent: Vec::new(),
+            replies: Vec::new(),
+        };
         node.apply_effects();
         Some(node)
     }
@@ -133,7 +154,11 @@ impl Node {
 
     /// Submits an API request to the core.
     pub fn request(&mut self, request: Request) {
-        self.feed(Event::Request { id: RequestId(1), actor: None, request });
+        self.feed(Event::Request {
+            id: RequestId(1),
+            actor: None,
+            request,
+        });
     }
 
     /// Advances the clock by `time` and wakes the core at each deadline in between.
@@ -186,25 +211,38 @@ impl Node {
 /// The node has no engine and so no containers. Therefore no route may have a local destination. A
 /// remote backend may be reached only through its agent or through the ingress network.
 pub fn check_routes(table: &RouteTable) {
-    assert!(table.local_targets.is_empty() && table.ingress_targets.is_empty(), "{table:?}");
+    assert!(
+        table.local_targets.is_empty() && table.ingress_targets.is_empty(),
+        "{table:?}"
+    );
     for backend in table.ports.values().flat_map(|backends| backends.iter()) {
         let BackendAddress::Remote { ingress_ip, .. } = backend.address else {
             panic!("unexpected local backend: {backend:?}")
         };
-        let is_on_ingress = |ip| table.subnets.ingress.is_some_and(|subnet| subnet.contains(&ip));
+        let is_on_ingress = |ip| {
+            table
+                .subnets
+                .ingress
+                .is_some_and(|subnet| subnet.contains(&ip))
+        };
         assert!(ingress_ip.is_none_or(is_on_ingress), "{backend:?}");
     }
 }
 
 fn clocks_at(mono: MonoTime) -> Now {
-    Now { mono, wall: WallTime(1_700_000_000_000 + mono.0 / 1_000) }
+    Now {
+        mono,
+        wall: WallTime(1_700_000_000_000 + mono.0 / 1_000),
+    }
 }
 
 /// Splits an input into `(tag, body)` frames. Each frame has a tag byte, a little-endian `u16`
 /// length and the body. A length beyond the end of the input is truncated.
 pub fn frames(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
-        let [tag, low, high, rest @ ..] = data else { return None };
+        let [tag, low, high, rest @ ..] = data else {
+            return None;
+        };
         let length = usize::from(u16::from_le_bytes([*low, *high])).min(rest.len());
         let (body, rest) = rest.split_at(length);
         data = rest;

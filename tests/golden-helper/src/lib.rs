@@ -23,7 +23,9 @@ const ADVICE: &str = "Other releases of peer depend on this format. Extend it as
 
 /// Returns the path of a file in `tests/golden`.
 pub fn path(file_name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../golden").join(file_name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../golden")
+        .join(file_name)
 }
 
 /// Runs `compare` against a golden file. Each file belongs to one test.
@@ -39,9 +41,14 @@ pub fn check(file_name: &str, compare: impl FnOnce(&mut GoldenFile)) {
     };
     let mut file = GoldenFile::parse(file_name, &content);
     compare(&mut file);
-    let GoldenFile { unchecked, missing, .. } = file;
+    let GoldenFile {
+        unchecked, missing, ..
+    } = file;
     let unchecked: Vec<_> = unchecked.into_keys().collect();
-    assert!(unchecked.is_empty(), "tests/golden/{file_name} has lines without a sample: {unchecked:?}\n{ADVICE}");
+    assert!(
+        unchecked.is_empty(),
+        "tests/golden/{file_name} has lines without a sample: {unchecked:?}\n{ADVICE}"
+    );
     if !missing.is_empty() {
         assert!(
             std::env::var(ADD_VARIABLE).is_ok_and(|value| value == "1"),
@@ -67,14 +74,25 @@ impl GoldenFile {
         let mut unchecked = BTreeMap::new();
         for line in content.lines() {
             let (name, text) = line.split_once(' ').unwrap_or((line, ""));
-            assert!(unchecked.insert(name.to_owned(), text.to_owned()).is_none(), "{file_name} has {name} twice");
+            assert!(
+                unchecked.insert(name.to_owned(), text.to_owned()).is_none(),
+                "{file_name} has {name} twice"
+            );
         }
-        Self { file_name: file_name.to_owned(), unchecked, checked: BTreeSet::new(), missing: String::new() }
+        Self {
+            file_name: file_name.to_owned(),
+            unchecked,
+            checked: BTreeSet::new(),
+            missing: String::new(),
+        }
     }
 
     /// Compares `text` with the line `name`. A name must be unique and contain no space.
     pub fn text(&mut self, name: &str, text: &str) {
-        assert!(self.checked.insert(name.to_owned()), "two samples have the name {name}");
+        assert!(
+            self.checked.insert(name.to_owned()),
+            "two samples have the name {name}"
+        );
         match self.unchecked.remove(name) {
             Some(expected) => assert!(
                 text == expected,
@@ -91,8 +109,16 @@ impl GoldenFile {
     }
 
     /// Checks that `sample` encodes to the line `name`, and that the line decodes to `sample`.
-    pub fn value<T: Serialize + DeserializeOwned + PartialEq + Debug>(&mut self, name: &str, sample: &T) {
-        assert_eq!(&self.round_trip(name, sample), sample, "{name} decodes to a different value");
+    pub fn value<T: Serialize + DeserializeOwned + PartialEq + Debug>(
+        &mut self,
+        name: &str,
+        sample: &T,
+    ) {
+        assert_eq!(
+            &self.round_trip(name, sample),
+            sample,
+            "{name} decodes to a different value"
+        );
     }
 
     /// Like [`Self::value`], but compares the encodings, for types without `PartialEq` or `Debug`.
@@ -100,14 +126,23 @@ impl GoldenFile {
     pub fn round_trip<T: Serialize + DeserializeOwned>(&mut self, name: &str, sample: &T) -> T {
         let bytes = codec::encode(sample);
         self.bytes(name, &bytes);
-        let decoded = codec::decode(&bytes, bytes.len()).unwrap_or_else(|error| panic!("{name}: {error}"));
-        assert_eq!(codec::encode(&decoded), bytes, "{name} decodes to a different value");
+        let decoded =
+            codec::decode(&bytes, bytes.len()).unwrap_or_else(|error| panic!("{name}: {error}"));
+        assert_eq!(
+            codec::encode(&decoded),
+            bytes,
+            "{name} decodes to a different value"
+        );
         decoded
     }
 
     /// Calls [`Self::round_trip`] for the named samples of an enum, and checks that every variant
     /// has a sample.
-    pub fn variants<T: Serialize + DeserializeOwned>(&mut self, enum_name: &str, samples: &[(&str, T)]) {
+    pub fn variants<T: Serialize + DeserializeOwned>(
+        &mut self,
+        enum_name: &str,
+        samples: &[(&str, T)],
+    ) {
         assert_all_variants(enum_name, samples.iter().map(|(_, sample)| sample));
         for (name, sample) in samples {
             self.round_trip(&format!("{enum_name}::{name}"), sample);
@@ -124,11 +159,20 @@ pub fn assert_all_variants<'a, T: Serialize + DeserializeOwned + 'a>(
     enum_name: &str,
     samples: impl IntoIterator<Item = &'a T>,
 ) {
-    let tags: BTreeSet<u8> = samples.into_iter().map(|sample| codec::encode_nested(sample)[0]).collect();
-    let tag = (0..=u8::MAX).find(|tag| !tags.contains(tag)).expect("the enum has too many variants");
+    let tags: BTreeSet<u8> = samples
+        .into_iter()
+        .map(|sample| codec::encode_nested(sample)[0])
+        .collect();
+    let tag = (0..=u8::MAX)
+        .find(|tag| !tags.contains(tag))
+        .expect("the enum has too many variants");
     let decoded = codec::decode_nested::<T>(&[tag]);
-    let is_unknown = matches!(decoded, Err(CodecError::Malformed(reason)) if reason.contains("variant index"));
-    assert!(is_unknown, "the variant of {enum_name} with the tag {tag} has no sample: add one to this test");
+    let is_unknown =
+        matches!(decoded, Err(CodecError::Malformed(reason)) if reason.contains("variant index"));
+    assert!(
+        is_unknown,
+        "the variant of {enum_name} with the tag {tag} has no sample: add one to this test"
+    );
 }
 
 #[cfg(test)]

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 /// Keys that Docker rejects in one service, even if they are in different files.
-const CONFLICTS: [[&str; 2]; 2] = [["deploy.mode", "deploy.replicas"], ["healthcheck.test", "healthcheck.disable"]];
+const CONFLICTS: [[&str; 2]; 2] = [
+    ["deploy.mode", "deploy.replicas"],
+    ["healthcheck.test", "healthcheck.disable"],
+];
 
 /// Keys that version 20.10 of the docker CLI merges differently from version 28.
 const MERGED_DIFFERENTLY: [&str; 9] = [
@@ -34,22 +37,38 @@ impl Generator {
     pub fn new(seed: u64, is_current_cli: bool) -> Self {
         let mut sections: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         let mut heading = None;
-        for line in include_str!("values.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        for line in include_str!("values.txt")
+            .lines()
+            .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        {
             let is_enabled = is_current_cli || !line.starts_with('+');
             let line = line.strip_prefix('+').unwrap_or(line);
             match (line.strip_prefix("== "), heading) {
                 (Some(next), _) => heading = is_enabled.then_some(next),
-                (None, Some(heading)) if is_enabled => sections.entry(heading).or_default().push(line),
+                (None, Some(heading)) if is_enabled => {
+                    sections.entry(heading).or_default().push(line)
+                }
                 _ => {}
             }
         }
-        let unused = sections.iter().flat_map(|(heading, lines)| lines.iter().map(|line| (*heading, *line))).collect();
-        Self { sections, is_current_cli, state: seed, unused }
+        let unused = sections
+            .iter()
+            .flat_map(|(heading, lines)| lines.iter().map(|line| (*heading, *line)))
+            .collect();
+        Self {
+            sections,
+            is_current_cli,
+            state: seed,
+            unused,
+        }
     }
 
     /// Returns a number below `bound`, from a linear congruential generator.
     fn below(&mut self, bound: usize) -> usize {
-        self.state = self.state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.state = self
+            .state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         usize::try_from(self.state >> 33).unwrap() % bound
     }
 
@@ -78,23 +97,38 @@ impl Generator {
         for _ in 0..self.below(6).max(usize::from(!self.is_current_cli)) {
             let value = self.value(heading);
             // Docker rejects duplicate items, and variables can make two items equal.
-            let identity = if is_list { value.split(['=', ',']).next() } else { value.split(':').next() };
+            let identity = if is_list {
+                value.split(['=', ',']).next()
+            } else {
+                value.split(':').next()
+            };
             if seen.insert(identity.unwrap().to_owned()) {
                 lines.push(if is_list { format!("- {value}") } else { value });
             }
         }
-        if seen.is_empty() { vec![heading[heading.len() - 2..].to_owned()] } else { lines }
+        if seen.is_empty() {
+            vec![heading[heading.len() - 2..].to_owned()]
+        } else {
+            lines
+        }
     }
 
     /// Returns the files of one stack, in the order in which they are merged.
     pub fn stack(&mut self) -> Vec<String> {
         let mut used_keys = BTreeSet::new();
         let count = 1 + self.below(3);
-        (0..count).map(|index| self.file(index == 0, count, &mut used_keys)).collect()
+        (0..count)
+            .map(|index| self.file(index == 0, count, &mut used_keys))
+            .collect()
     }
 
     /// Returns one of the `count` files of a stack.
-    fn file(&mut self, is_first: bool, count: usize, used_keys: &mut BTreeSet<(&'static str, &'static str)>) -> String {
+    fn file(
+        &mut self,
+        is_first: bool,
+        count: usize,
+        used_keys: &mut BTreeSet<(&'static str, &'static str)>,
+    ) -> String {
         let mut values: BTreeMap<Vec<&str>, Vec<String>> = BTreeMap::new();
         let headings: Vec<&'static str> = self.sections.keys().copied().collect();
         for service in ["one", "two", "three-3", "Four_4"] {
@@ -102,20 +136,36 @@ impl Generator {
                 continue;
             }
             for heading in &headings {
-                let Some(key) = heading.strip_prefix("service ") else { continue };
+                let Some(key) = heading.strip_prefix("service ") else {
+                    continue;
+                };
                 let key = key.trim_end_matches(['[', ']', '{', '}']);
-                let is_used = |other: &&'static str| *other != key && used_keys.contains(&(service, *other));
-                let conflicts = CONFLICTS.iter().any(|pair| pair.contains(&key) && pair.iter().any(is_used));
-                let is_comparable = count == 1 || self.is_current_cli || !MERGED_DIFFERENTLY.contains(&key);
-                if (is_first && key == "image") || (self.below(3) == 0 && !conflicts && is_comparable) {
+                let is_used =
+                    |other: &&'static str| *other != key && used_keys.contains(&(service, *other));
+                let conflicts = CONFLICTS
+                    .iter()
+                    .any(|pair| pair.contains(&key) && pair.iter().any(is_used));
+                let is_comparable =
+                    count == 1 || self.is_current_cli || !MERGED_DIFFERENTLY.contains(&key);
+                if (is_first && key == "image")
+                    || (self.below(3) == 0 && !conflicts && is_comparable)
+                {
                     used_keys.insert((service, key));
-                    values
-                        .insert(["services", service].into_iter().chain(key.split('.')).collect(), self.lines(heading));
+                    values.insert(
+                        ["services", service]
+                            .into_iter()
+                            .chain(key.split('.'))
+                            .collect(),
+                        self.lines(heading),
+                    );
                 }
             }
         }
         for heading in &headings {
-            if let Some(key) = heading.strip_prefix("resource ").filter(|_| is_first || self.below(4) == 0) {
+            if let Some(key) = heading
+                .strip_prefix("resource ")
+                .filter(|_| is_first || self.below(4) == 0)
+            {
                 values.insert(key.split('.').collect(), self.lines(heading));
             }
         }
@@ -123,7 +173,11 @@ impl Generator {
         let mut text = format!("version: '{version}'\nx-text: &text from an anchor\n");
         let mut previous: &[&str] = &[];
         for (path, lines) in &values {
-            let shared = path.iter().zip(previous).take_while(|(a, b)| a == b).count();
+            let shared = path
+                .iter()
+                .zip(previous)
+                .take_while(|(a, b)| a == b)
+                .count();
             for (depth, key) in path.iter().enumerate().skip(shared) {
                 write!(text, "\n{}{key}: ", "  ".repeat(depth)).unwrap();
             }

@@ -19,8 +19,14 @@ use std::path::Path;
 /// stack has four services and up to three files.
 const GENERATED_STACKS: usize = 80;
 
-const VARIABLES: [(&str, &str); 6] =
-    [("SET", "value"), ("EMPTY", ""), ("THREE", "3"), ("YES", "yes"), ("ODD", "a$b #'"), ("HOME", "/home/ann")];
+const VARIABLES: [(&str, &str); 6] = [
+    ("SET", "value"),
+    ("EMPTY", ""),
+    ("THREE", "3"),
+    ("YES", "yes"),
+    ("ODD", "a$b #'"),
+    ("HOME", "/home/ann"),
+];
 
 const FIRST_ENV: &str = "\u{feff}QUOTED=\"word\"\nSINGLE='open\nHASH=one #two\nDOLLARS=a$$b\nPATHLIKE=$HOME/x\n\
     BCRYPT=$2y$10$abcdefgh\n  # comment\n\n\t INDENTED= spaces \nWINDOWS=x\r\nESCAPE=a\\nb\\\nSET\nUNSET\nTHREE=\nA=file";
@@ -37,10 +43,17 @@ impl Project {
         let root = tempfile::tempdir().unwrap();
         std::fs::create_dir(root.path().join("release")).unwrap();
         std::os::unix::fs::symlink("release", root.path().join("current")).unwrap();
-        let project = Self { root, files: files.iter().map(|text| text.as_ref().to_owned()).collect() };
+        let project = Self {
+            root,
+            files: files.iter().map(|text| text.as_ref().to_owned()).collect(),
+        };
         project.write("first.env", FIRST_ENV);
         project.write("second.env", SECOND_ENV);
-        project.files.iter().enumerate().for_each(|(index, text)| project.write(&format!("{index}.yml"), text));
+        project
+            .files
+            .iter()
+            .enumerate()
+            .for_each(|(index, text)| project.write(&format!("{index}.yml"), text));
         project
     }
 
@@ -52,8 +65,16 @@ impl Project {
     async fn run(&self, program: &str, socket: &Path, subcommand: &str) -> Output {
         let dir = self.root.path().join("current");
         let mut command = command(program, &dir);
-        command.env_clear().envs(VARIABLES).env("PWD", &dir).env("DOCKER_CONFIG", &dir);
-        command.env("PATH", env_var("PATH").unwrap()).socket(socket).arg("stack").words(subcommand);
+        command
+            .env_clear()
+            .envs(VARIABLES)
+            .env("PWD", &dir)
+            .env("DOCKER_CONFIG", &dir);
+        command
+            .env("PATH", env_var("PATH").unwrap())
+            .socket(socket)
+            .arg("stack")
+            .words(subcommand);
         for index in 0..self.files.len() {
             command.arg("-c").arg(format!("{index}.yml"));
         }
@@ -64,7 +85,11 @@ impl Project {
     async fn compare(&self) -> Option<Comparison> {
         let [of_docker, of_peer] =
             ["docker.sock", "peer.sock"].map(|name| Recorder::start(&self.root.path().join(name)));
-        if !self.run("docker", &of_docker.socket, "deploy").await.success() {
+        if !self
+            .run("docker", &of_docker.socket, "deploy")
+            .await
+            .success()
+        {
             return None;
         }
         let deploy = self.run(PEER, &of_peer.socket, "deploy -d").await;
@@ -75,21 +100,41 @@ impl Project {
             self.files.join("\n# next file\n")
         );
         let mut differences = Vec::new();
-        let [expected, actual] = [&of_docker, &of_peer].map(|recorder| normalize(recorder.objects(), ""));
+        let [expected, actual] =
+            [&of_docker, &of_peer].map(|recorder| normalize(recorder.objects(), ""));
         find_differences(&expected, &actual, "", &mut differences);
-        differences
-            .retain(|(path, _)| !(path.ends_with(".Labels.com.peer.stack.deployed") && is_intended("deploy-label")));
-        let diff = self.run(PEER, &of_docker.socket, "diff").await.expect_success();
-        Some(Comparison { differences, warnings: deploy.stderr, diff })
+        differences.retain(|(path, _)| {
+            !(path.ends_with(".Labels.com.peer.stack.deployed") && is_intended("deploy-label"))
+        });
+        let diff = self
+            .run(PEER, &of_docker.socket, "diff")
+            .await
+            .expect_success();
+        Some(Comparison {
+            differences,
+            warnings: deploy.stderr,
+            diff,
+        })
     }
 
     /// Asserts that both programs create the same objects. Returns false if Docker rejects the
     /// files.
     async fn assert_same(&self) -> bool {
-        let Some(Comparison { differences, diff, .. }) = self.compare().await else { return false };
+        let Some(Comparison {
+            differences, diff, ..
+        }) = self.compare().await
+        else {
+            return false;
+        };
         let files = self.files.join("\n# next file\n");
-        assert!(differences.is_empty(), "{files}\nthe objects differ: {differences:#?}");
-        assert!(diff.is_empty(), "{files}\npeer stack diff reports changes after docker stack deploy:\n{diff}");
+        assert!(
+            differences.is_empty(),
+            "{files}\nthe objects differ: {differences:#?}"
+        );
+        assert!(
+            diff.is_empty(),
+            "{files}\npeer stack diff reports changes after docker stack deploy:\n{diff}"
+        );
         true
     }
 }
@@ -106,7 +151,11 @@ struct Comparison {
 /// Returns true if the list of intended differences has a Compose entry with this id.
 fn is_intended(id: &str) -> bool {
     let list: Value = toml::from_str(include_str!("../../differences.toml")).unwrap();
-    list["difference"].as_array().unwrap().iter().any(|entry| entry["id"] == id && entry["area"] == "compose")
+    list["difference"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .any(|entry| entry["id"] == id && entry["area"] == "compose")
 }
 
 /// Removes the differences that a Go server cannot see, such as between `false` and a missing
@@ -135,7 +184,9 @@ fn normalize(value: Value, key: &str) -> Value {
     match value {
         value if STRING_MAPS.contains(&key) => value,
         Value::Object(map) => {
-            let entries = map.into_iter().map(|(key, value)| (key.clone(), normalize(value, &key)));
+            let entries = map
+                .into_iter()
+                .map(|(key, value)| (key.clone(), normalize(value, &key)));
             let mut map: serde_json::Map<_, _> = entries.filter(is_present).collect();
             // The client library adds this field for old servers.
             map.remove("CheckDuplicate");
@@ -148,9 +199,14 @@ fn normalize(value: Value, key: &str) -> Value {
         Value::Array(list) => {
             let mut list: Vec<Value> = list.into_iter().map(|item| normalize(item, key)).collect();
             // Docker sorts these lists by one field. The order of equal entries is arbitrary.
-            let sorted_by = [("Secrets", "SecretName"), ("Configs", "ConfigName"), ("Ports", "PublishedPort")];
+            let sorted_by = [
+                ("Secrets", "SecretName"),
+                ("Configs", "ConfigName"),
+                ("Ports", "PublishedPort"),
+            ];
             if let Some((_, field)) = sorted_by.iter().find(|(list, _)| *list == key) {
-                list.chunk_by_mut(|a, b| a[field] == b[field]).for_each(|ties| ties.sort_by_key(Value::to_string));
+                list.chunk_by_mut(|a, b| a[field] == b[field])
+                    .for_each(|ties| ties.sort_by_key(Value::to_string));
             }
             Value::Array(list)
         }
@@ -172,8 +228,14 @@ fn find_differences(docker: &Value, peer: &Value, path: &str, found: &mut Vec<(S
 /// Returns true if the docker CLI has version 28 or later.
 async fn is_current_cli() -> bool {
     let dir = tempfile::tempdir().unwrap();
-    let text = docker(dir.path()).arg("--version").run().await.expect_success();
-    let major = text.split([' ', '.']).find_map(|word| word.parse::<u32>().ok());
+    let text = docker(dir.path())
+        .arg("--version")
+        .run()
+        .await
+        .expect_success();
+    let major = text
+        .split([' ', '.'])
+        .find_map(|word| word.parse::<u32>().ok());
     major.unwrap_or_else(|| panic!("no version in {text:?}")) >= 28
 }
 
@@ -194,8 +256,15 @@ async fn generated_files_give_the_same_objects() {
             generator.unused = unused;
         }
     }
-    assert!(rejected <= GENERATED_STACKS / 5, "Docker rejected {rejected} stacks");
-    assert!(generator.unused.is_empty(), "these values were never compared: {:#?}", generator.unused);
+    assert!(
+        rejected <= GENERATED_STACKS / 5,
+        "Docker rejected {rejected} stacks"
+    );
+    assert!(
+        generator.unused.is_empty(),
+        "these values were never compared: {:#?}",
+        generator.unused
+    );
 }
 
 #[tokio::test]
@@ -209,33 +278,75 @@ async fn handwritten_files_give_the_same_objects() {
         vec![service("\n---\n")],
         vec![service("command: |\n      no line feed")],
         vec![service("user: |\n      no line feed")],
-        vec![format!("\u{feff}{}", service("user: >\n      a\n      b\n").replace('\n', "\r\n"))],
-        vec![service(&format!("user: &text a\n    environment:\n{aliases}"))],
-        vec![service("ports: ['9000-9020:8000-8020', '9010:1/udp', '90-110']")],
+        vec![format!(
+            "\u{feff}{}",
+            service("user: >\n      a\n      b\n").replace('\n', "\r\n")
+        )],
+        vec![service(&format!(
+            "user: &text a\n    environment:\n{aliases}"
+        ))],
+        vec![service(
+            "ports: ['9000-9020:8000-8020', '9010:1/udp', '90-110']",
+        )],
         vec![service("network_mode: host\n    ports: ['80:80']")],
         vec![service("network_mode: host\n    networks: [default]")],
-        vec![service("credential_spec: {config: c}\nconfigs: {c: {file: first.env}}")],
+        vec![service(
+            "credential_spec: {config: c}\nconfigs: {c: {file: first.env}}",
+        )],
         vec![file("configs: {alone: {file: first.env}}")],
-        vec![service("ports: ['53:53', '53:53/udp', 80, 81]"), service("")],
-        vec![service("logging: {driver: syslog}"), service("logging: {options: {a: b}}")],
-        vec![service("environment: [A=1]"), service("env_file: first.env")],
+        vec![
+            service("ports: ['53:53', '53:53/udp', 80, 81]"),
+            service(""),
+        ],
+        vec![
+            service("logging: {driver: syslog}"),
+            service("logging: {options: {a: b}}"),
+        ],
+        vec![
+            service("environment: [A=1]"),
+            service("env_file: first.env"),
+        ],
     ];
     for example in ["prometheus", "traefik", "three-tier"] {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples").join(example).join("stack.yml");
-        let text = std::fs::read_to_string(path).unwrap().replace("external: true", "file: x");
-        let line = |line: &str| if line.starts_with("    file: ") { "    file: first.env" } else { line }.to_owned();
+        let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("examples")
+            .join(example)
+            .join("stack.yml");
+        let text = std::fs::read_to_string(path)
+            .unwrap()
+            .replace("external: true", "file: x");
+        let line = |line: &str| {
+            if line.starts_with("    file: ") {
+                "    file: first.env"
+            } else {
+                line
+            }
+            .to_owned()
+        };
         stacks.push(vec![text.lines().map(line).collect::<Vec<_>>().join("\n")]);
     }
     if is_current_cli().await {
         stacks.extend([
-            vec!["services: {a: {image: x, deploy: {mode: replicated-job, replicas: 3}}}".to_owned()],
-            vec![service("volumes: [{type: image, source: nginx, target: /a}]")],
-            vec![service("user: own\n    <<: {user: inherited, hostname: inherited}")],
-            vec![service("ports: [80]\n    dns: [1.1.1.1]"), service("ports: !reset []\n    dns: !override [8.8.8.8]")],
+            vec![
+                "services: {a: {image: x, deploy: {mode: replicated-job, replicas: 3}}}".to_owned(),
+            ],
+            vec![service(
+                "volumes: [{type: image, source: nginx, target: /a}]",
+            )],
+            vec![service(
+                "user: own\n    <<: {user: inherited, hostname: inherited}",
+            )],
+            vec![
+                service("ports: [80]\n    dns: [1.1.1.1]"),
+                service("ports: !reset []\n    dns: !override [8.8.8.8]"),
+            ],
         ]);
     }
     for files in stacks {
-        assert!(Project::new(&files).assert_same().await, "Docker rejects {files:#?}");
+        assert!(
+            Project::new(&files).assert_same().await,
+            "Docker rejects {files:#?}"
+        );
     }
 }
 
@@ -245,29 +356,65 @@ async fn keys_that_only_peer_applies_are_named_in_a_warning() {
     require_program("docker");
     assert!(is_intended("applied-keys") && is_intended("dot-env"));
     let mut cases = vec![
-        ("privileged: true", "services.a.privileged", "Labels.peer.privileged"),
-        ("devices: [/dev/fuse]", "services.a.devices", "Labels.peer.devices"),
-        ("shm_size: 1g", "services.a.shm_size", "Labels.peer.shm-size"),
-        ("security_opt: [no-new-privileges]", "services.a.security_opt", "Privileges.NoNewPrivileges"),
-        ("tmpfs: '/run:noexec,size=1m'", "services.a.tmpfs", "ContainerSpec.Mounts"),
-        ("volumes: [{type: tmpfs, target: /a, tmpfs: {mode: 0700}}]", "volumes[0].tmpfs.mode", "ContainerSpec.Mounts"),
+        (
+            "privileged: true",
+            "services.a.privileged",
+            "Labels.peer.privileged",
+        ),
+        (
+            "devices: [/dev/fuse]",
+            "services.a.devices",
+            "Labels.peer.devices",
+        ),
+        (
+            "shm_size: 1g",
+            "services.a.shm_size",
+            "Labels.peer.shm-size",
+        ),
+        (
+            "security_opt: [no-new-privileges]",
+            "services.a.security_opt",
+            "Privileges.NoNewPrivileges",
+        ),
+        (
+            "tmpfs: '/run:noexec,size=1m'",
+            "services.a.tmpfs",
+            "ContainerSpec.Mounts",
+        ),
+        (
+            "volumes: [{type: tmpfs, target: /a, tmpfs: {mode: 0700}}]",
+            "volumes[0].tmpfs.mode",
+            "ContainerSpec.Mounts",
+        ),
         (
             "volumes: [{type: bind, source: /a, target: /a, bind: {create_host_path: true}}]",
             "volumes[0].bind.create_host_path",
             "ContainerSpec.Mounts",
         ),
-        ("network_mode: host", "services.a.network_mode", "TaskTemplate.Networks"),
+        (
+            "network_mode: host",
+            "services.a.network_mode",
+            "TaskTemplate.Networks",
+        ),
         (
             "user: $FROM_FILE",
             ".env: using variables that docker stack deploy does not read, so changing tools can replace tasks: FROM_FILE",
             "ContainerSpec.User",
         ),
-        ("environment: [FROM_FILE]", "can replace tasks: FROM_FILE", "ContainerSpec.Env"),
+        (
+            "environment: [FROM_FILE]",
+            "can replace tasks: FROM_FILE",
+            "ContainerSpec.Env",
+        ),
     ];
     let mut version = "3.9";
     if is_current_cli().await {
         version = "3.13";
-        cases.push(("oom_score_adj: 100", "services.a.oom_score_adj", "ContainerSpec.OomScoreAdj"));
+        cases.push((
+            "oom_score_adj: 100",
+            "services.a.oom_score_adj",
+            "ContainerSpec.OomScoreAdj",
+        ));
     }
     for (keys, named, changed) in cases {
         // The second service keeps the default network in use.
@@ -275,8 +422,15 @@ async fn keys_that_only_peer_applies_are_named_in_a_warning() {
             "{{version: '{version}', services: {{a: {{image: x, {keys}}}, b: {{image: x}}}}}}"
         )]);
         project.write(".env", "FROM_FILE=1\nUNUSED=2\n");
-        let Comparison { differences, warnings, diff } = project.compare().await.unwrap();
-        assert!(matches!(&differences[..], [(path, _)] if path.ends_with(changed)), "{keys}: {differences:#?}");
+        let Comparison {
+            differences,
+            warnings,
+            diff,
+        } = project.compare().await.unwrap();
+        assert!(
+            matches!(&differences[..], [(path, _)] if path.ends_with(changed)),
+            "{keys}: {differences:#?}"
+        );
         let is_named = |line: &str| line.contains("docker stack deploy") && line.ends_with(named);
         assert!(warnings.lines().any(is_named), "{keys}: {warnings}");
         assert!(diff.starts_with("~ service st_a\n"), "{keys}: {diff}");
@@ -320,18 +474,40 @@ async fn changing_tools_replaces_no_task() {
     for peer_is_first in [false, true] {
         let cli = CliHarness::start(PEER, 1).await;
         let socket = cli.demo.socket(0);
-        let (program, deploy) = if peer_is_first { (PEER, "deploy -d") } else { ("docker", "deploy") };
+        let (program, deploy) = if peer_is_first {
+            (PEER, "deploy -d")
+        } else {
+            ("docker", "deploy")
+        };
         project.run(program, &socket, deploy).await.expect_success();
         let first = cli.wait_for_running("st_web", 1).await.remove(0);
-        project.run("docker", &socket, "deploy").await.expect_success();
-        assert_eq!(project.run(PEER, &socket, "diff").await.expect_success(), "");
-        let output = project.run(PEER, &socket, "deploy -d").await.expect_success();
-        assert_eq!(output, "Unchanged service st_outside\nUnchanged service st_web\n");
+        project
+            .run("docker", &socket, "deploy")
+            .await
+            .expect_success();
+        assert_eq!(
+            project.run(PEER, &socket, "diff").await.expect_success(),
+            ""
+        );
+        let output = project
+            .run(PEER, &socket, "deploy -d")
+            .await
+            .expect_success();
+        assert_eq!(
+            output,
+            "Unchanged service st_outside\nUnchanged service st_web\n"
+        );
         // A new replica has the current spec, so it shows whether the first one would be replaced.
         cli.run(0, "service scale -d st_web=2").await;
         let tasks = cli.wait_for_running("st_web", 2).await;
         assert!(tasks.iter().any(|task| task.task.id == first.task.id));
-        assert!(tasks.iter().all(|task| !task.spec.as_ref().unwrap().needs_replacement(first.spec.as_ref().unwrap())));
+        assert!(tasks.iter().all(|task| {
+            !task
+                .spec
+                .as_ref()
+                .unwrap()
+                .needs_replacement(first.spec.as_ref().unwrap())
+        }));
         cli.demo.shutdown().await;
     }
 }

@@ -32,13 +32,19 @@ impl Recorder {
         let server = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let objects = shared.clone();
-                let service = hyper::service::service_fn(move |request| handle(request, objects.clone()));
+                let service =
+                    hyper::service::service_fn(move |request| handle(request, objects.clone()));
                 tokio::spawn(
-                    hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service),
+                    hyper::server::conn::http1::Builder::new()
+                        .serve_connection(TokioIo::new(stream), service),
                 );
             }
         });
-        Self { socket: socket.to_owned(), objects, _server: AbortOnDropHandle::new(server) }
+        Self {
+            socket: socket.to_owned(),
+            objects,
+            _server: AbortOnDropHandle::new(server),
+        }
     }
 
     /// Returns the created objects, by collection and then by name.
@@ -47,16 +53,27 @@ impl Recorder {
     }
 }
 
-async fn handle(request: Request<Incoming>, objects: Arc<Mutex<Objects>>) -> hyper::Result<Response<Full<Bytes>>> {
+async fn handle(
+    request: Request<Incoming>,
+    objects: Arc<Mutex<Objects>>,
+) -> hyper::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
     let body = serde_json::from_slice(&body.collect().await?.to_bytes()).unwrap_or_default();
-    let path: Vec<&str> = head.uri.path().split('/').skip(1).skip_while(|part| part.starts_with("v1.")).collect();
+    let path: Vec<&str> = head
+        .uri
+        .path()
+        .split('/')
+        .skip(1)
+        .skip_while(|part| part.starts_with("v1."))
+        .collect();
     let (status, body) = match respond(&path, body, &mut objects.lock().unwrap()) {
         Some(body) => (200, body),
         None => (404, json!({ "message": "not found" })),
     };
-    let response =
-        Response::builder().status(status).header("api-version", "1.47").header("content-type", "application/json");
+    let response = Response::builder()
+        .status(status)
+        .header("api-version", "1.47")
+        .header("content-type", "application/json");
     Ok(response.body(Full::from(body.to_string())).unwrap())
 }
 
@@ -82,10 +99,16 @@ fn respond(path: &[&str], body: Value, objects: &mut Objects) -> Option<Value> {
         [kind, "create"] => {
             let name = body["Name"].as_str()?.to_owned();
             let id = json!({ if kind == "networks" { "Id" } else { "ID" }: format!("id-{name}") });
-            objects.entry(kind.to_owned()).or_default().insert(name, body);
+            objects
+                .entry(kind.to_owned())
+                .or_default()
+                .insert(name, body);
             id
         }
-        [kind] => existing(kind).iter().map(|(name, spec)| describe(kind, name, spec)).collect(),
+        [kind] => existing(kind)
+            .iter()
+            .map(|(name, spec)| describe(kind, name, spec))
+            .collect(),
         [kind, name] => describe(kind, name, existing(kind).get(name)?),
         ["peer", "secrets", id, "compare"] => {
             json!({ "Same": created("secrets").get(id.strip_prefix("id-")?)?["Data"] == body["Data"] })

@@ -10,14 +10,26 @@ use tokio::time::timeout;
 
 /// Returns the address and token of a node's dashboard.
 pub fn dashboard_link(demo: &DemoCluster, node: usize) -> (SocketAddr, String) {
-    let link = demo.agent(node).unwrap().dashboard_url.clone().expect("the demo should serve a dashboard");
-    let (addr, token) = link.strip_prefix("http://").unwrap().split_once("/#token=").unwrap();
+    let link = demo
+        .agent(node)
+        .unwrap()
+        .dashboard_url
+        .clone()
+        .expect("the demo should serve a dashboard");
+    let (addr, token) = link
+        .strip_prefix("http://")
+        .unwrap()
+        .split_once("/#token=")
+        .unwrap();
     (addr.parse().unwrap(), token.to_owned())
 }
 
 /// Requests an action, such as scaling a service.
 pub async fn post_action(addr: SocketAddr, token: &str, action: Value) -> Response {
-    http::post("/actions", &action).token(token).send(addr).await
+    http::post("/actions", &action)
+        .token(token)
+        .send(addr)
+        .await
 }
 
 /// Client of the `GET /stream` endpoint, with the state accumulated from it.
@@ -35,14 +47,22 @@ impl DashboardStream {
     /// Connects and reads the initial snapshot.
     pub async fn open(addr: SocketAddr) -> Self {
         let response = http::get("/stream").stream(addr).await;
-        let mut stream = Self { response, text: String::new(), state: BTreeMap::new(), events: Vec::new() };
+        let mut stream = Self {
+            response,
+            text: String::new(),
+            state: BTreeMap::new(),
+            events: Vec::new(),
+        };
         assert!(stream.next().await);
         stream
     }
 
     /// Returns the entries whose key starts with `prefix`.
     pub fn entries_with_prefix(&self, prefix: &str) -> impl Iterator<Item = &Value> {
-        self.state.iter().filter(move |(key, _)| key.starts_with(prefix)).map(|(_, value)| value)
+        self.state
+            .iter()
+            .filter(move |(key, _)| key.starts_with(prefix))
+            .map(|(_, value)| value)
     }
 
     /// Reads and applies one server-sent event. Returns `false` at the end of the stream.
@@ -54,7 +74,9 @@ impl DashboardStream {
                 name = event.to_owned();
             } else if let Some(data) = line.strip_prefix("data: ") {
                 match name.as_str() {
-                    "events" => self.events.extend(serde_json::from_str::<Vec<Value>>(data).unwrap()),
+                    "events" => self
+                        .events
+                        .extend(serde_json::from_str::<Vec<Value>>(data).unwrap()),
                     name => self.apply(name == "snapshot", data),
                 }
                 return true;
@@ -71,14 +93,19 @@ impl DashboardStream {
             }
         };
         let result = timeout(TIMEOUT, read).await;
-        assert!(result.is_ok(), "timed out waiting for: {description}\n{:#?}", self.state);
+        assert!(
+            result.is_ok(),
+            "timed out waiting for: {description}\n{:#?}",
+            self.state
+        );
     }
 
     fn apply(&mut self, is_snapshot: bool, data: &str) {
         if is_snapshot {
             self.state.clear();
         }
-        let entries: BTreeMap<String, Value> = serde_json::from_str(data).unwrap_or_else(|e| panic!("{e}: {data}"));
+        let entries: BTreeMap<String, Value> =
+            serde_json::from_str(data).unwrap_or_else(|e| panic!("{e}: {data}"));
         for (key, value) in entries {
             match value {
                 Value::Null => drop(self.state.remove(&key)),

@@ -22,8 +22,15 @@ const CHANGE_INTERVAL: Duration = Duration::from_millis(500);
 async fn usage(addr: SocketAddr) -> (f64, f64) {
     let http::Response { status, body: text } = http::get("/metrics").send(addr).await;
     assert_eq!(status, 200);
-    let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok()).unwrap();
-    (value("peer_process_cpu_seconds_total "), value("peer_process_resident_memory_bytes "))
+    let value = |name: &str| {
+        text.lines()
+            .find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok())
+            .unwrap()
+    };
+    (
+        value("peer_process_cpu_seconds_total "),
+        value("peer_process_resident_memory_bytes "),
+    )
 }
 
 /// Repeatedly scales the service down and up. Returns the agent's usage as a fraction of one CPU,
@@ -48,18 +55,38 @@ async fn measure_while_scaling(addr: SocketAddr, token: &str, service: &str) -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn cpu_and_memory_are_reported_for_twenty_dashboard_clients() {
     let dir = tempfile::tempdir().unwrap();
-    let agent = AgentProcess::start(dir.path(), 1, &format!("--dashboard 127.0.0.1:{}", free_port())).await;
+    let agent = AgentProcess::start(
+        dir.path(),
+        1,
+        &format!("--dashboard 127.0.0.1:{}", free_port()),
+    )
+    .await;
     let link = agent.peer("dashboard").run().await.expect_success();
-    let (addr, token) = link.trim().strip_prefix("http://").unwrap().split_once("/#token=").unwrap();
+    let (addr, token) = link
+        .trim()
+        .strip_prefix("http://")
+        .unwrap()
+        .split_once("/#token=")
+        .unwrap();
     let addr: SocketAddr = addr.parse().unwrap();
-    let create = format!("service create -d --name web --replicas {TASKS} --no-resolve-image demo/greeter:1");
+    let create = format!(
+        "service create -d --name web --replicas {TASKS} --no-resolve-image demo/greeter:1"
+    );
     agent.peer(&create).run().await.expect_success();
     let mut stream = DashboardStream::open(addr).await;
     let running = |stream: &DashboardStream| {
-        stream.entries_with_prefix("task/").filter(|task: &&Value| task["phase"] == "running").count()
+        stream
+            .entries_with_prefix("task/")
+            .filter(|task: &&Value| task["phase"] == "running")
+            .count()
     };
-    stream.read_until("all tasks run", |stream| running(stream) >= TASKS as usize).await;
-    let service = stream.entries_with_prefix("service/").next().unwrap()["id"].as_str().unwrap().to_owned();
+    stream
+        .read_until("all tasks run", |stream| running(stream) >= TASKS as usize)
+        .await;
+    let service = stream.entries_with_prefix("service/").next().unwrap()["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     drop(stream);
 
     let without_clients = measure_while_scaling(addr, token, &service).await;

@@ -17,8 +17,13 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
     let (addr, token) = dashboard_link(&demo, 0);
     let stack = "com.docker.stack.namespace";
     let network = json!({"Name": "shop_front", "Driver": "overlay", "Labels": {stack: "shop"}});
-    let network = http::post("/networks/create", &network).send(&demo.socket(0)).await.expect_json(201)["Id"].clone();
-    let mount = json!({"Type": "volume", "Source": "shop_pages", "Target": "/pages", "ReadOnly": true});
+    let network = http::post("/networks/create", &network)
+        .send(&demo.socket(0))
+        .await
+        .expect_json(201)["Id"]
+        .clone();
+    let mount =
+        json!({"Type": "volume", "Source": "shop_pages", "Target": "/pages", "ReadOnly": true});
     let spec = json!({
         "Name": "shop_web",
         "Mode": {"Replicated": {"Replicas": 2}},
@@ -28,38 +33,93 @@ async fn canary_of_stack_service_is_shown_promoted_and_aborted() {
             "Networks": [{"Target": "shop_front"}],
         },
     });
-    let create = Request::CreateService { spec_json: spec.to_string(), auth: None };
-    let id = demo.agent(0).unwrap().handle.request(create).await.unwrap().id;
+    let create = Request::CreateService {
+        spec_json: spec.to_string(),
+        auth: None,
+    };
+    let id = demo
+        .agent(0)
+        .unwrap()
+        .handle
+        .request(create)
+        .await
+        .unwrap()
+        .id;
     let (key, path) = (format!("service/{id}"), format!("/canary/{id}"));
     let mut stream = DashboardStream::open(addr).await;
-    stream.read_until("the service runs", |s| s.state.get(&key).is_some_and(|service| service["running"] == 2)).await;
+    stream
+        .read_until("the service runs", |s| {
+            s.state
+                .get(&key)
+                .is_some_and(|service| service["running"] == 2)
+        })
+        .await;
     let service = &stream.state[&key];
     assert_eq!(
         [&service["stack"], &service["networks"], &service["volumes"]],
         [&json!("shop"), &json!([network]), &json!(["shop_pages"])]
     );
-    assert!(service["virtualIps"][network.as_str().unwrap()].is_string(), "{service}");
-    assert_eq!(stream.state[&format!("network/{}", network.as_str().unwrap())]["stack"], "shop");
+    assert!(
+        service["virtualIps"][network.as_str().unwrap()].is_string(),
+        "{service}"
+    );
+    assert_eq!(
+        stream.state[&format!("network/{}", network.as_str().unwrap())]["stack"],
+        "shop"
+    );
     assert_eq!(http::get(&path).send(addr).await.status, 404);
 
     let update = json!({"action": "update-image", "service": id, "image": "demo/greeter:2"});
     post_action(addr, &token, update).await.expect_json(200);
     let waits_at = |s: &DashboardStream, percent: u8| {
-        s.state[&key]["canary"]["Percent"] == percent && s.state[&key]["canary"]["State"] == "waiting"
+        s.state[&key]["canary"]["Percent"] == percent
+            && s.state[&key]["canary"]["State"] == "waiting"
     };
-    stream.read_until("the first step", |s| waits_at(s, 10)).await;
+    stream
+        .read_until("the first step", |s| waits_at(s, 10))
+        .await;
     let is_canary = |task: &Value| task["canary"] == true && task["image"] == "demo/greeter:2";
-    stream.read_until("a canary task", |s| s.entries_with_prefix("task/").any(is_canary)).await;
+    stream
+        .read_until("a canary task", |s| {
+            s.entries_with_prefix("task/").any(is_canary)
+        })
+        .await;
     for action in ["promote", "abort"] {
-        assert_eq!(http::post("/actions", &json!({"action": action, "service": id})).send(addr).await.status, 401);
+        assert_eq!(
+            http::post("/actions", &json!({"action": action, "service": id}))
+                .send(addr)
+                .await
+                .status,
+            401
+        );
     }
-    post_action(addr, &token, json!({"action": "promote", "service": id, "step": 0})).await.expect_json(200);
-    stream.read_until("the second step", |s| waits_at(s, 50)).await;
-    post_action(addr, &token, json!({"action": "abort", "service": id})).await.expect_json(200);
-    stream.read_until("the abort", |s| s.state[&key]["canary"]["State"] == "aborted").await;
+    post_action(
+        addr,
+        &token,
+        json!({"action": "promote", "service": id, "step": 0}),
+    )
+    .await
+    .expect_json(200);
+    stream
+        .read_until("the second step", |s| waits_at(s, 50))
+        .await;
+    post_action(addr, &token, json!({"action": "abort", "service": id}))
+        .await
+        .expect_json(200);
+    stream
+        .read_until("the abort", |s| {
+            s.state[&key]["canary"]["State"] == "aborted"
+        })
+        .await;
     let release = http::get(&path).send(addr).await.expect_json(200);
-    assert_eq!(release["StableRevision"], json!({"Number": 1, "Image": "demo/greeter:1"}));
-    assert_eq!(release["CanaryRevision"], json!({"Number": 2, "Image": "demo/greeter:2"}));
+    assert_eq!(
+        release["StableRevision"],
+        json!({"Number": 1, "Image": "demo/greeter:1"})
+    );
+    assert_eq!(
+        release["CanaryRevision"],
+        json!({"Number": 2, "Image": "demo/greeter:2"})
+    );
     assert_eq!(http::get(&path).token("wrong").send(addr).await.status, 401);
     demo.shutdown().await;
 }
@@ -71,7 +131,13 @@ async fn usage_history_sums_nodes_and_names_missing_ones() {
     let id = deploy(&demo, 2).await;
     let path = format!("/usage/services/{id}");
     let chart = async |path: &str| http::get(path).send(addr).await.expect_json(200);
-    let newest = |chart: &Value, name: &str| chart[name].as_array().unwrap().last().and_then(Value::as_u64);
+    let newest = |chart: &Value, name: &str| {
+        chart[name]
+            .as_array()
+            .unwrap()
+            .last()
+            .and_then(Value::as_u64)
+    };
     // The built-in engine reports 12 MiB for an idle container.
     wait_until("the memory of both tasks", async || {
         let chart = chart(&path).await;
@@ -82,10 +148,22 @@ async fn usage_history_sums_nodes_and_names_missing_ones() {
         }
     })
     .await;
-    let other = demo.agent(1).unwrap().handle.query(|core| core.query().cluster().node).await.unwrap();
+    let other = demo
+        .agent(1)
+        .unwrap()
+        .handle
+        .query(|core| core.query().cluster().node)
+        .await
+        .unwrap();
     let machine = chart(&format!("/usage/nodes/{other}")).await;
-    assert!(newest(&machine, "memory").unwrap() <= machine["memoryTotal"].as_u64().unwrap(), "{machine}");
-    assert_eq!((&machine["simulated"], &machine["missing"]), (&json!(false), &json!([])));
+    assert!(
+        newest(&machine, "memory").unwrap() <= machine["memoryTotal"].as_u64().unwrap(),
+        "{machine}"
+    );
+    assert_eq!(
+        (&machine["simulated"], &machine["missing"]),
+        (&json!(false), &json!([]))
+    );
 
     demo.kill(1).await;
     let partial = chart(&path).await;
@@ -104,8 +182,13 @@ async fn read_starts(logs: &mut ResponseStream, count: usize) {
     let mut tasks = BTreeSet::new();
     while tasks.len() < count {
         let line = logs.next_line().await.expect("the stream should stay open");
-        let rows: Vec<Value> = serde_json::from_str(line.strip_prefix("data: ").unwrap_or("[]")).unwrap();
-        let starts = rows.iter().filter(|row| row["text"].as_str().is_some_and(|text| text.contains("listening")));
+        let rows: Vec<Value> =
+            serde_json::from_str(line.strip_prefix("data: ").unwrap_or("[]")).unwrap();
+        let starts = rows.iter().filter(|row| {
+            row["text"]
+                .as_str()
+                .is_some_and(|text| text.contains("listening"))
+        });
         tasks.extend(starts.map(|row| row["task"].to_string()));
     }
 }
@@ -116,26 +199,52 @@ async fn followed_logs_include_new_tasks_and_are_limited() {
     let (addr, token) = dashboard_link(&demo, 0);
     let id = deploy(&demo, 2).await;
     let mut stream = DashboardStream::open(addr).await;
-    let running = |s: &DashboardStream| s.entries_with_prefix("task/").filter(|t| t["phase"] == "running").count();
+    let running = |s: &DashboardStream| {
+        s.entries_with_prefix("task/")
+            .filter(|t| t["phase"] == "running")
+            .count()
+    };
     stream.read_until("two replicas", |s| running(s) == 2).await;
     let path = format!("/logs/{id}/follow");
     assert_eq!(http::get(&path).send(addr).await.status, 401);
-    assert_eq!(http::get(&format!("/logs/{UNKNOWN_ID}/follow")).token(&token).send(addr).await.status, 404);
+    assert_eq!(
+        http::get(&format!("/logs/{UNKNOWN_ID}/follow"))
+            .token(&token)
+            .send(addr)
+            .await
+            .status,
+        404
+    );
     let follow = async || http::get(&path).token(&token).stream(addr).await;
     let mut logs = follow().await;
-    timeout(TIMEOUT, read_starts(&mut logs, 2)).await.expect("the lines of both nodes");
-    post_action(addr, &token, json!({"action": "scale", "service": id, "replicas": 3})).await.expect_json(200);
-    timeout(TIMEOUT, read_starts(&mut logs, 1)).await.expect("the line of the new task");
+    timeout(TIMEOUT, read_starts(&mut logs, 2))
+        .await
+        .expect("the lines of both nodes");
+    post_action(
+        addr,
+        &token,
+        json!({"action": "scale", "service": id, "replicas": 3}),
+    )
+    .await
+    .expect_json(200);
+    timeout(TIMEOUT, read_starts(&mut logs, 1))
+        .await
+        .expect("the line of the new task");
 
     let mut others = Vec::new();
     for _ in 1..32 {
         others.push(follow().await);
     }
-    assert_eq!((others.last().unwrap().status, follow().await.status), (200, 503));
+    assert_eq!(
+        (others.last().unwrap().status, follow().await.status),
+        (200, 503)
+    );
     drop(others);
-    wait_until("a client can follow again", async || match follow().await.status {
-        200 => Ok(()),
-        status => Err(status.to_string()),
+    wait_until("a client can follow again", async || {
+        match follow().await.status {
+            200 => Ok(()),
+            status => Err(status.to_string()),
+        }
     })
     .await;
     demo.shutdown().await;

@@ -31,14 +31,28 @@ impl Browser {
     pub async fn start(width: u32, height: u32) -> Self {
         require_program("chromedriver");
         let mut command = Command::new("chromedriver");
-        let command = command.arg("--port=0").stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
+        let command = command
+            .arg("--port=0")
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .process_group(0);
         let mut driver = command.spawn().unwrap();
         let lines = BufReader::new(driver.stdout.take().unwrap()).lines();
         let port = lines
             .map_while(Result::ok)
-            .find_map(|line| line.split("successfully on port ").nth(1)?.trim_end_matches('.').parse::<u16>().ok())
+            .find_map(|line| {
+                line.split("successfully on port ")
+                    .nth(1)?
+                    .trim_end_matches('.')
+                    .parse::<u16>()
+                    .ok()
+            })
             .expect("chromedriver should print its port");
-        let mut browser = Self { driver, addr: ([127, 0, 0, 1], port).into(), session: String::new() };
+        let mut browser = Self {
+            driver,
+            addr: ([127, 0, 0, 1], port).into(),
+            session: String::new(),
+        };
         let options = json!({
             "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-background-networking",
                      format!("--window-size={width},{height}")],
@@ -57,18 +71,29 @@ impl Browser {
     }
 
     pub async fn open(&self, url: &str) {
-        self.call("POST", &format!("{}/url", self.session), json!({"url": url})).await;
+        self.call(
+            "POST",
+            &format!("{}/url", self.session),
+            json!({"url": url}),
+        )
+        .await;
     }
 
     /// Runs `body` as a JavaScript function in the current document and returns its result.
     pub async fn eval(&self, body: &str) -> Value {
-        self.call("POST", &format!("{}/execute/sync", self.session), json!({"script": body, "args": []})).await
+        self.call(
+            "POST",
+            &format!("{}/execute/sync", self.session),
+            json!({"script": body, "args": []}),
+        )
+        .await
     }
 
     /// Sends a Chrome DevTools Protocol command and returns its result.
     pub async fn devtools(&self, command: &str, params: Value) -> Value {
         let body = json!({"cmd": command, "params": params});
-        self.call("POST", &format!("{}/goog/cdp/execute", self.session), body).await
+        self.call("POST", &format!("{}/goog/cdp/execute", self.session), body)
+            .await
     }
 
     /// Polls until the JavaScript expression is truthy.
@@ -79,7 +104,10 @@ impl Browser {
                 return Ok(());
             }
             let text = self.eval("return document.body.innerText").await;
-            Err(format!("the dashboard shows:\n{}", text.as_str().unwrap_or_default()))
+            Err(format!(
+                "the dashboard shows:\n{}",
+                text.as_str().unwrap_or_default()
+            ))
         })
         .await;
     }
@@ -89,41 +117,61 @@ impl Browser {
     pub async fn wait_for_text(&self, css: &str, pattern: &str) {
         let text = format!("document.querySelector({})?.innerText ?? ''", json!(css));
         let matches = format!("new RegExp({}).test({text})", json!(pattern));
-        self.wait_until(&format!("/{pattern}/ in {css}"), &matches).await;
+        self.wait_until(&format!("/{pattern}/ in {css}"), &matches)
+            .await;
     }
 
     async fn element(&self, css: &str) -> String {
         let response = self
-            .call("POST", &format!("{}/element", self.session), json!({"using": "css selector", "value": css}))
+            .call(
+                "POST",
+                &format!("{}/element", self.session),
+                json!({"using": "css selector", "value": css}),
+            )
             .await;
-        let id = response.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+        let id = response
+            .as_object()
+            .unwrap()
+            .values()
+            .next()
+            .unwrap()
+            .as_str()
+            .unwrap();
         format!("{}/element/{id}", self.session)
     }
 
     pub async fn click(&self, css: &str) {
         let element = self.element(css).await;
-        self.call("POST", &format!("{element}/click"), json!({})).await;
+        self.call("POST", &format!("{element}/click"), json!({}))
+            .await;
     }
 
     /// Clears the input field and types `text` into it.
     pub async fn type_text(&self, css: &str, text: &str) {
         let element = self.element(css).await;
-        self.call("POST", &format!("{element}/clear"), json!({})).await;
-        self.call("POST", &format!("{element}/value"), json!({"text": text})).await;
+        self.call("POST", &format!("{element}/clear"), json!({}))
+            .await;
+        self.call("POST", &format!("{element}/value"), json!({"text": text}))
+            .await;
     }
 
     /// Presses and releases a key on the focused element.
     pub async fn press(&self, key: &str) {
         let keys = json!([{"type": "keyDown", "value": key}, {"type": "keyUp", "value": key}]);
         let actions = json!({"actions": [{"type": "key", "id": "keyboard", "actions": keys}]});
-        self.call("POST", &format!("{}/actions", self.session), actions).await;
+        self.call("POST", &format!("{}/actions", self.session), actions)
+            .await;
     }
 
     /// Saves a screenshot under Cargo's temporary target directory.
     pub async fn screenshot(&self, name: &str) {
         use base64::Engine;
-        let image = self.call("GET", &format!("{}/screenshot", self.session), Value::Null).await;
-        let image = base64::engine::general_purpose::STANDARD.decode(image.as_str().unwrap()).unwrap();
+        let image = self
+            .call("GET", &format!("{}/screenshot", self.session), Value::Null)
+            .await;
+        let image = base64::engine::general_purpose::STANDARD
+            .decode(image.as_str().unwrap())
+            .unwrap();
         let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join(format!("{name}.png")), image).unwrap();
@@ -132,10 +180,21 @@ impl Browser {
     /// Returns the console errors and warnings since the last call, except those that contain
     /// `ignored`.
     pub async fn console_errors(&self, ignored: Option<&str>) -> Vec<String> {
-        let log = self.call("POST", &format!("{}/se/log", self.session), json!({"type": "browser"})).await;
-        let severe =
-            log.as_array().unwrap().iter().filter(|line| line["level"] == "SEVERE" || line["level"] == "WARNING");
+        let log = self
+            .call(
+                "POST",
+                &format!("{}/se/log", self.session),
+                json!({"type": "browser"}),
+            )
+            .await;
+        let severe = log
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|line| line["level"] == "SEVERE" || line["level"] == "WARNING");
         let lines = severe.map(|line| line["message"].as_str().unwrap_or_default().to_owned());
-        lines.filter(|line| ignored.is_none_or(|ignored| !line.contains(ignored))).collect()
+        lines
+            .filter(|line| ignored.is_none_or(|ignored| !line.contains(ignored)))
+            .collect()
     }
 }

@@ -28,16 +28,34 @@ async fn agent_on_golden_data_dir_runs_its_service() {
     let data_dir = cli.demo.configs[0].data_dir.clone();
     fs::remove_dir_all(&data_dir).unwrap();
     let archive = File::open(peer_golden::path(ARCHIVE)).unwrap();
-    tar::Archive::new(GzDecoder::new(archive)).unpack(&data_dir).unwrap();
-    cli.demo.restart(0).await.expect("the agent must open the data directory of an earlier build");
+    tar::Archive::new(GzDecoder::new(archive))
+        .unpack(&data_dir)
+        .unwrap();
+    cli.demo
+        .restart(0)
+        .await
+        .expect("the agent must open the data directory of an earlier build");
     // A record that cannot be decoded does not prevent the start.
-    assert_eq!(cli.query(0, |core| core.inspect().store().unknown_count()).await, 0);
+    assert_eq!(
+        cli.query(0, |core| core.inspect().store().unknown_count())
+            .await,
+        0
+    );
 
     for (kind, name) in [("service", "web"), ("secret", "token"), ("config", "motd")] {
-        assert_eq!(cli.run(0, &format!("{kind} ls --format {{{{.Name}}}}")).await.trim(), name);
+        assert_eq!(
+            cli.run(0, &format!("{kind} ls --format {{{{.Name}}}}"))
+                .await
+                .trim(),
+            name
+        );
     }
     assert!(cli.run(0, "network inspect back").await.contains(SUBNET));
-    assert!(cli.run(0, "service inspect web").await.contains("NAME=value"));
+    assert!(
+        cli.run(0, "service inspect web")
+            .await
+            .contains("NAME=value")
+    );
     // The engine starts empty, so the agent must decrypt the secret and create a new container.
     wait_for_containers(&cli, 1).await;
     // A write needs a leader, which needs the stored lease state.
@@ -54,29 +72,55 @@ async fn regenerate_data_dir() {
     cli.write_file("motd", CONFIG);
     cli.run(0, "secret create token token").await;
     cli.run(0, "config create motd motd").await;
-    cli.run(0, &format!("network create --subnet {SUBNET} back")).await;
+    cli.run(0, &format!("network create --subnet {SUBNET} back"))
+        .await;
     let flags = "--secret token --config motd --network back -e NAME=value --restart-delay 10ms";
-    cli.run(0, &format!("service create -d --name web {flags} demo/greeter:1")).await;
+    cli.run(
+        0,
+        &format!("service create -d --name web {flags} demo/greeter:1"),
+    )
+    .await;
     cli.wait_for_running("web", 1).await;
     cli.demo.stop(0).await;
-    fs::write(peer_golden::path(ARCHIVE), pack(&cli.demo.configs[0].data_dir)).unwrap();
+    fs::write(
+        peer_golden::path(ARCHIVE),
+        pack(&cli.demo.configs[0].data_dir),
+    )
+    .unwrap();
 }
 
 /// Waits until `count` live tasks have a container with the secret and the config.
 async fn wait_for_containers(cli: &CliHarness, count: usize) {
-    wait_until(&format!("{count} containers with the secret and the config"), async || {
-        let tasks = cli.query(0, |core| core.query().tasks()).await;
-        let has_file = |task, target, content: &str| cli.demo.engine.file(task, target) == Some(content.into());
-        let has_files = |task| has_file(task, "/run/secrets/token", SECRET) && has_file(task, "/motd", CONFIG);
-        let found = tasks.iter().filter(|view| view.task.desired.is_live() && has_files(view.task.id)).count();
-        if found == count { Ok(()) } else { Err(format!("{tasks:#?}")) }
-    })
+    wait_until(
+        &format!("{count} containers with the secret and the config"),
+        async || {
+            let tasks = cli.query(0, |core| core.query().tasks()).await;
+            let has_file = |task, target, content: &str| {
+                cli.demo.engine.file(task, target) == Some(content.into())
+            };
+            let has_files = |task| {
+                has_file(task, "/run/secrets/token", SECRET) && has_file(task, "/motd", CONFIG)
+            };
+            let found = tasks
+                .iter()
+                .filter(|view| view.task.desired.is_live() && has_files(view.task.id))
+                .count();
+            if found == count {
+                Ok(())
+            } else {
+                Err(format!("{tasks:#?}"))
+            }
+        },
+    )
     .await;
 }
 
 /// Returns a compressed archive of the regular files in `dir`, without their owners and times.
 fn pack(dir: &Path) -> Vec<u8> {
-    let mut paths: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut paths: Vec<_> = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     paths.sort();
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::best()));
     for path in paths.iter().filter(|path| path.is_file()) {
@@ -84,7 +128,9 @@ fn pack(dir: &Path) -> Vec<u8> {
         let mut header = tar::Header::new_gnu();
         header.set_size(content.len() as u64);
         header.set_mode(0o600);
-        archive.append_data(&mut header, path.file_name().unwrap(), content.as_slice()).unwrap();
+        archive
+            .append_data(&mut header, path.file_name().unwrap(), content.as_slice())
+            .unwrap();
     }
     archive.into_inner().unwrap().finish().unwrap()
 }

@@ -30,8 +30,15 @@ const NODE: NodeId = NodeId::from_u128(id(0xa1));
 const OTHER_NODE: NodeId = NodeId::from_u128(id(0xa2));
 const TASK: TaskId = TaskId::from_u128(id(0xb1));
 const OTHER_TASK: TaskId = TaskId::from_u128(id(0xb2));
-const TERM: Term = Term { round: 301, node: OTHER_NODE };
-const STAMP: Stamp = Stamp { term: TERM, hlc: hlc(1), author: NODE };
+const TERM: Term = Term {
+    round: 301,
+    node: OTHER_NODE,
+};
+const STAMP: Stamp = Stamp {
+    term: TERM,
+    hlc: hlc(1),
+    author: NODE,
+};
 
 const fn wall(offset_ms: u64) -> WallTime {
     WallTime(1_700_000_000_000 + offset_ms)
@@ -42,10 +49,29 @@ const fn hlc(offset_ms: u64) -> Hlc {
 }
 
 fn lineage() -> Lineage {
-    Lineage::new(WriteId { hlc: hlc(3), author: NODE }, &[WriteId { hlc: hlc(2), author: OTHER_NODE }])
+    Lineage::new(
+        WriteId {
+            hlc: hlc(3),
+            author: NODE,
+        },
+        &[WriteId {
+            hlc: hlc(2),
+            author: OTHER_NODE,
+        }],
+    )
 }
 
 fn voter_set() -> VoterSet {
-    let id = VoterSetId { epoch: 2, term: Term { round: 300, node: NODE }, version: 3 };
-    VoterSet { id, voters: [NODE, OTHER_NODE].into() }
+    let id = VoterSetId {
+        epoch: 2,
+        term: Term {
+            round: 300,
+            node: NODE,
+        },
+        version: 3,
+    };
+    VoterSet {
+        id,
+        voters: [NODE, OTHER_NODE].into(),
+    }
 }

@@ -5,13 +5,15 @@ use peer_model::access::{ApiCa, ApiClient, ClientCertificate, ClientRole};
 use peer_model::audit::{Actor, AuditEntry, AuditOutcome};
 use peer_model::backup::FormerNode;
 use peer_model::canary::{
-    Canary, CanaryCommand, CanaryOutcome, CanaryPhase, CanaryReport, Sample, TrafficSummary, Verdict,
+    Canary, CanaryCommand, CanaryOutcome, CanaryPhase, CanaryReport, Sample, TrafficSummary,
+    Verdict,
 };
 use peer_model::disk::DiskSpace;
 use peer_model::ids::{ObjectId, PublicId, ServiceId, TokenId};
 use peer_model::lineage::{Lineage, WriteId};
 use peer_model::network::{
-    Attachments, NetworkSettings, NetworkSupport, NodeBlocks, NodeNetwork, StandaloneContainer, Subnet, VirtualIps,
+    Attachments, NetworkSettings, NetworkSupport, NodeBlocks, NodeNetwork, StandaloneContainer,
+    Subnet, VirtualIps,
 };
 use peer_model::node::{Availability, EngineState, NodeDescription, NodeSpec};
 use peer_model::object::{Object, ObjectKind};
@@ -37,11 +39,21 @@ const CONFIG: ObjectId = ObjectId::from_u128(id(0xd2));
 
 /// Returns a record without a lineage.
 pub fn record(key: Key, value: Option<Value>) -> Record {
-    Record { key, value, extension: None, stamp: STAMP, seq: 0x0102_0304_0000_0005, lineage: Lineage::default() }
+    Record {
+        key,
+        value,
+        extension: None,
+        stamp: STAMP,
+        seq: 0x0102_0304_0000_0005,
+        lineage: Lineage::default(),
+    }
 }
 
 fn revision(offset_ms: u64) -> RevisionId {
-    RevisionId { hlc: hlc(offset_ms), author: OTHER_NODE }
+    RevisionId {
+        hlc: hlc(offset_ms),
+        author: OTHER_NODE,
+    }
 }
 
 fn labels() -> BTreeMap<String, String> {
@@ -66,15 +78,37 @@ fn object(kind: ObjectKind, id: ObjectId) -> Object {
 }
 
 fn actor() -> Actor {
-    Actor { client: "alice".into(), source: "192.0.2.9".into() }
+    Actor {
+        client: "alice".into(),
+        source: "192.0.2.9".into(),
+    }
 }
 
 fn cluster_samples() -> Vec<(Key, Value)> {
-    let token_generations = TokenGenerations { full: 3_010, worker: 3_011 };
-    let cluster = ClusterSettings { created: wall(20), token_generations, node_key_generation: 3_012 };
-    let swarm = SwarmSettings { spec_json: r#"{"Name":"default"}"#.into(), data_path_port: 4_790 };
-    let hold = VolumeHold { node: OTHER_NODE, boot_id: 3_001, purpose: HoldPurpose::Import };
-    let volume = VolumeBinding { name: "data".into(), node: NODE, hold: Some(hold), is_automatic: true };
+    let token_generations = TokenGenerations {
+        full: 3_010,
+        worker: 3_011,
+    };
+    let cluster = ClusterSettings {
+        created: wall(20),
+        token_generations,
+        node_key_generation: 3_012,
+    };
+    let swarm = SwarmSettings {
+        spec_json: r#"{"Name":"default"}"#.into(),
+        data_path_port: 4_790,
+    };
+    let hold = VolumeHold {
+        node: OTHER_NODE,
+        boot_id: 3_001,
+        purpose: HoldPurpose::Import,
+    };
+    let volume = VolumeBinding {
+        name: "data".into(),
+        node: NODE,
+        hold: Some(hold),
+        is_automatic: true,
+    };
     let version = |id: &str, size| ImageVersion {
         id: id.into(),
         size,
@@ -83,15 +117,28 @@ fn cluster_samples() -> Vec<(Key, Value)> {
         pushed: wall(21),
         nodes: [NODE, OTHER_NODE].into(),
     };
-    let (current, previous) = (version("sha256:02", 3_014), vec![version("sha256:01", 3_015)]);
-    let image = PushedImage { name: "app:1".into(), current, previous };
+    let (current, previous) = (
+        version("sha256:02", 3_014),
+        vec![version("sha256:01", 3_015)],
+    );
+    let image = PushedImage {
+        name: "app:1".into(),
+        current,
+        previous,
+    };
     vec![
         (Key::Cluster, Value::Cluster(cluster)),
         (Key::VoterSet, Value::VoterSet(voter_set())),
         (Key::SwarmSettings, Value::SwarmSettings(swarm)),
         (Key::TaskHistoryLimit, Value::TaskHistoryLimit(3_002)),
-        (Key::RebalancePolicy, Value::RebalancePolicy(RebalancePolicy::Even)),
-        (Key::Object(ObjectKind::Config, CONFIG), Value::Object(object(ObjectKind::Config, CONFIG))),
+        (
+            Key::RebalancePolicy,
+            Value::RebalancePolicy(RebalancePolicy::Even),
+        ),
+        (
+            Key::Object(ObjectKind::Config, CONFIG),
+            Value::Object(object(ObjectKind::Config, CONFIG)),
+        ),
         (Key::Volume("data".into()), Value::Volume(volume)),
         (Key::MinProtocol(3_013), Value::MinProtocol(())),
         (Key::PushedImage("app:1".into()), Value::PushedImage(image)),
@@ -122,14 +169,34 @@ fn node_samples() -> Vec<(Key, Value)> {
             routes: vec!["192.0.2.0/24".parse().unwrap()],
         }),
     };
-    let spec = NodeSpec { id: NODE, availability: Availability::Drain, labels: labels(), removed: true };
-    let removal = WriteId { hlc: hlc(31), author: NODE };
+    let spec = NodeSpec {
+        id: NODE,
+        availability: Availability::Drain,
+        labels: labels(),
+        removed: true,
+    };
+    let removal = WriteId {
+        hlc: hlc(31),
+        author: NODE,
+    };
     vec![
-        (Key::NodeDescription(NODE), Value::NodeDescription(description)),
+        (
+            Key::NodeDescription(NODE),
+            Value::NodeDescription(description),
+        ),
         (Key::NodeSpec(NODE), Value::NodeSpec(spec)),
         (Key::NodeName(NODE), Value::NodeName("alias".into())),
-        (Key::DiskPressure(NODE), Value::DiskPressure(DiskSpace { available_bytes: 3_020, total_bytes: 1 << 40 })),
-        (Key::RemovedNodes(removal), Value::RemovedNodes([OTHER_NODE].into())),
+        (
+            Key::DiskPressure(NODE),
+            Value::DiskPressure(DiskSpace {
+                available_bytes: 3_020,
+                total_bytes: 1 << 40,
+            }),
+        ),
+        (
+            Key::RemovedNodes(removal),
+            Value::RemovedNodes([OTHER_NODE].into()),
+        ),
     ]
 }
 
@@ -176,10 +243,17 @@ fn service_samples() -> Vec<(Key, Value)> {
         created: wall(45),
         author: Some(actor()),
     };
-    let rebalance = Rebalance { service: SERVICE, moves: [(TASK, NODE)].into(), is_automatic: true };
+    let rebalance = Rebalance {
+        service: SERVICE,
+        moves: [(TASK, NODE)].into(),
+        is_automatic: true,
+    };
     vec![
         (Key::Service(SERVICE), Value::Service(service)),
-        (Key::Revision(SERVICE, revision(44)), Value::Revision(current)),
+        (
+            Key::Revision(SERVICE, revision(44)),
+            Value::Revision(current),
+        ),
         (Key::Rollout(SERVICE), Value::Rollout(rollout())),
         (Key::Rebalance(SERVICE), Value::Rebalance(rebalance)),
     ]
@@ -193,9 +267,19 @@ fn canary_samples() -> Vec<(Key, Value)> {
         connections: first + 2,
         failed_connections: first + 3,
     };
-    let summary = |total| TrafficSummary { total, failed: total + 1, median_us: Some(total + 2), p95_us: None };
-    let sample =
-        Sample { at: wall(49), interval_ms: 3_030, percent: 10, stable: summary(3_031), canary: summary(3_034) };
+    let summary = |total| TrafficSummary {
+        total,
+        failed: total + 1,
+        median_us: Some(total + 2),
+        p95_us: None,
+    };
+    let sample = Sample {
+        at: wall(49),
+        interval_ms: 3_030,
+        percent: 10,
+        stable: summary(3_031),
+        canary: summary(3_034),
+    };
     let report = CanaryReport {
         service: SERVICE,
         canary: revision(44),
@@ -207,10 +291,18 @@ fn canary_samples() -> Vec<(Key, Value)> {
         canary_counts: counts(3_050),
         samples: vec![sample],
     };
-    let command = CanaryCommand { service: SERVICE, canary: revision(44), promoted_steps: 2, abort: true };
+    let command = CanaryCommand {
+        service: SERVICE,
+        canary: revision(44),
+        promoted_steps: 2,
+        abort: true,
+    };
     vec![
         (Key::CanaryCommand(SERVICE), Value::CanaryCommand(command)),
-        (Key::CanaryReport(SERVICE, revision(44)), Value::CanaryReport(Box::new(report))),
+        (
+            Key::CanaryReport(SERVICE, revision(44)),
+            Value::CanaryReport(Box::new(report)),
+        ),
     ]
 }
 
@@ -255,7 +347,10 @@ fn task_samples() -> Vec<(Key, Value)> {
         closed_ports: [8_443].into(),
         chosen_ports: vec![30_001, 30_000],
     };
-    vec![(Key::Task(TASK), Value::Task(task)), (Key::TaskStatus(TASK), Value::TaskStatus(status))]
+    vec![
+        (Key::Task(TASK), Value::Task(task)),
+        (Key::TaskStatus(TASK), Value::TaskStatus(status)),
+    ]
 }
 
 fn network_samples() -> Vec<(Key, Value)> {
@@ -277,17 +372,29 @@ fn network_samples() -> Vec<(Key, Value)> {
         internal: true,
         attachable: false,
     };
-    let virtual_ips = VirtualIps { service: SERVICE, addresses: [(NETWORK, ip(5))].into() };
-    let blocks = NodeBlocks { node: NODE, blocks: [(NETWORK, Some("10.1.2.32/27".parse().unwrap()))].into() };
+    let virtual_ips = VirtualIps {
+        service: SERVICE,
+        addresses: [(NETWORK, ip(5))].into(),
+    };
+    let blocks = NodeBlocks {
+        node: NODE,
+        blocks: [(NETWORK, Some("10.1.2.32/27".parse().unwrap()))].into(),
+    };
     let container = StandaloneContainer {
         name: "debug".into(),
         networks: [(NETWORK, (ip(33), vec!["shell".into()]))].into(),
         forwards_dns: true,
     };
-    let attachments = Attachments { networks: [NETWORK].into(), containers: vec![container] };
+    let attachments = Attachments {
+        networks: [NETWORK].into(),
+        containers: vec![container],
+    };
     vec![
         (Key::NetworkSettings, Value::NetworkSettings(settings)),
-        (Key::IngressNetwork, Value::IngressNetwork(Some(object(ObjectKind::Network, NETWORK)))),
+        (
+            Key::IngressNetwork,
+            Value::IngressNetwork(Some(object(ObjectKind::Network, NETWORK))),
+        ),
         (Key::Subnet(NETWORK), Value::Subnet(subnet)),
         (Key::VirtualIps(SERVICE), Value::VirtualIps(virtual_ips)),
         (Key::NodeBlocks(NODE), Value::NodeBlocks(blocks)),
@@ -299,7 +406,10 @@ fn trust_samples() -> Vec<(Key, Value)> {
     let admission = Admission {
         node: NODE,
         role: Role::Worker,
-        keys: NodeKeys { signing: PublicKey([1; 32]), encryption: PublicKey([2; 32]) },
+        keys: NodeKeys {
+            signing: PublicKey([1; 32]),
+            encryption: PublicKey([2; 32]),
+        },
         hostname: "node1".into(),
         admitted_by: OTHER_NODE,
         token: Some(TokenId::from_u128(id(0xe1))),
@@ -317,12 +427,27 @@ fn trust_samples() -> Vec<(Key, Value)> {
         used_by: [NODE].into(),
         is_revoked: true,
     };
-    let certificate = ClientCertificate { fingerprint: [4; 32], role: ClientRole::Admin, expires: wall(73) };
-    let client =
-        ApiClient { name: "alice".into(), certificates: vec![certificate], created: wall(74), updated: wall(75) };
-    let ca = ApiCa { cert_pem: "new".into(), cross_signed_pem: vec!["crossed".into()], key: Sealed(b"key".to_vec()) };
+    let certificate = ClientCertificate {
+        fingerprint: [4; 32],
+        role: ClientRole::Admin,
+        expires: wall(73),
+    };
+    let client = ApiClient {
+        name: "alice".into(),
+        certificates: vec![certificate],
+        created: wall(74),
+        updated: wall(75),
+    };
+    let ca = ApiCa {
+        cert_pem: "new".into(),
+        cross_signed_pem: vec!["crossed".into()],
+        key: Sealed(b"key".to_vec()),
+    };
     let entry = AuditEntry {
-        id: WriteId { hlc: hlc(76), author: NODE },
+        id: WriteId {
+            hlc: hlc(76),
+            author: NODE,
+        },
         time: wall(78),
         hostname: "node1".into(),
         actor: actor(),
@@ -330,7 +455,13 @@ fn trust_samples() -> Vec<(Key, Value)> {
         object: "web".into(),
         revision: Some(3_016),
         outcome: AuditOutcome::Conflict,
-        proposals: vec![(Key::Service(SERVICE), WriteId { hlc: hlc(77), author: OTHER_NODE })],
+        proposals: vec![(
+            Key::Service(SERVICE),
+            WriteId {
+                hlc: hlc(77),
+                author: OTHER_NODE,
+            },
+        )],
     };
     let former = FormerNode {
         hostname: "node0".into(),
@@ -360,14 +491,23 @@ fn key_samples() -> Vec<(Key, Value)> {
         older_ids: [KeyId(3_018)].into(),
         older_keys: Sealed(b"older keys".to_vec()),
     };
-    let metrics_token = MetricsToken { hash: [5; 32], token: Sealed(b"token".to_vec()) };
+    let metrics_token = MetricsToken {
+        hash: [5; 32],
+        token: Sealed(b"token".to_vec()),
+    };
     vec![
         (Key::ClusterKey(id), Value::ClusterKey(key)),
-        (Key::KeyGrant(id, NODE), Value::KeyGrant(KeyGrant(b"later grant".to_vec()))),
+        (
+            Key::KeyGrant(id, NODE),
+            Value::KeyGrant(KeyGrant(b"later grant".to_vec())),
+        ),
         (Key::CurrentKey, Value::CurrentKey(id)),
         (Key::KeyRotation, Value::KeyRotation(3_019)),
         (Key::MetricsToken, Value::MetricsToken(metrics_token)),
-        (Key::UnlockKey, Value::UnlockKey(Some(Sealed(b"unlock key".to_vec())))),
+        (
+            Key::UnlockKey,
+            Value::UnlockKey(Some(Sealed(b"unlock key".to_vec()))),
+        ),
     ]
 }
 
@@ -387,7 +527,8 @@ fn every_record_kind_matches_golden_bytes() {
     peer_golden::check("records.txt", |golden| {
         for (kind, name) in KINDS {
             let sample = samples.iter().find(|(key, _)| key.kind() == *kind).cloned();
-            let (key, value) = sample.unwrap_or_else(|| panic!("the kind {name} has no sample: add one to this test"));
+            let (key, value) = sample
+                .unwrap_or_else(|| panic!("the kind {name} has no sample: add one to this test"));
             golden.value(name, &record(key, Some(value)));
         }
         let canary = Canary {
@@ -399,20 +540,47 @@ fn every_record_kind_matches_golden_bytes() {
             since: wall(48),
             outcome: Some(CanaryOutcome::RolledBack),
         };
-        let with_canary = Value::Rollout(Rollout { canary: Some(canary), ..rollout() });
-        golden.value("Rollout-2", &record(Key::Rollout(SERVICE), Some(with_canary)));
+        let with_canary = Value::Rollout(Rollout {
+            canary: Some(canary),
+            ..rollout()
+        });
+        golden.value(
+            "Rollout-2",
+            &record(Key::Rollout(SERVICE), Some(with_canary)),
+        );
     });
 }
 
 #[test]
 fn every_form_of_envelope_matches_golden_bytes() {
     let known = record(Key::TaskHistoryLimit, Some(Value::TaskHistoryLimit(3_009)));
-    let later_value = Box::new(RawValue { version: 60_000, bytes: vec![4, 5, 255] });
-    let unknown_key = Key::Unknown(Box::new(RawKey { kind: 255, bytes: vec![1, 2, 3] }));
+    let later_value = Box::new(RawValue {
+        version: 60_000,
+        bytes: vec![4, 5, 255],
+    });
+    let unknown_key = Key::Unknown(Box::new(RawKey {
+        kind: 255,
+        bytes: vec![1, 2, 3],
+    }));
     peer_golden::check("envelopes.txt", |golden| {
         golden.value("tombstone", &record(Key::Task(TASK), None));
-        golden.value("proposal", &Record { lineage: lineage(), ..known.clone() });
-        golden.value("extended-value", &Record { extension: Some(later_value.clone()), ..known });
-        golden.value("unknown-kind", &record(unknown_key, Some(Value::Unknown(later_value))));
+        golden.value(
+            "proposal",
+            &Record {
+                lineage: lineage(),
+                ..known.clone()
+            },
+        );
+        golden.value(
+            "extended-value",
+            &Record {
+                extension: Some(later_value.clone()),
+                ..known
+            },
+        );
+        golden.value(
+            "unknown-kind",
+            &record(unknown_key, Some(Value::Unknown(later_value))),
+        );
     });
 }

@@ -20,7 +20,9 @@ use peer_model::task::{DesiredState, Slot, TaskPhase};
 use peer_model::trust::Role;
 use peer_model::volume::HoldPurpose;
 use peer_model::wire::message::{LeaseMessage, MemberState, Message, RecoveryState, Scope};
-use serde_reflection::{ContainerFormat, Format, Named, Registry, Tracer, TracerConfig, VariantFormat};
+use serde_reflection::{
+    ContainerFormat, Format, Named, Registry, Tracer, TracerConfig, VariantFormat,
+};
 use std::net::{IpAddr, SocketAddr};
 
 fn trace() -> Registry {
@@ -29,11 +31,43 @@ fn trace() -> Registry {
         ($($name:ty),+) => { $(tracer.trace_simple_type::<$name>().unwrap();)+ };
     }
     // The tracer finds structs by itself, but it visits all variants only of the listed enums.
-    trace_enums!(SocketAddr, MemberState, RecoveryState, Scope, LeaseMessage, Message);
-    trace_enums!(Availability, EngineState, NetworkSupport, ObjectKind, RebalancePolicy, HoldPurpose);
-    trace_enums!(IpAddr, Role, ClientRole, AuditOutcome, CanaryPhase, CanaryOutcome, Verdict);
-    trace_enums!(Protocol, PublishMode, RolloutState, DesiredState, Slot, TaskPhase, Value);
-    let mut registry = tracer.registry().expect("every enum must be listed in this function");
+    trace_enums!(
+        SocketAddr,
+        MemberState,
+        RecoveryState,
+        Scope,
+        LeaseMessage,
+        Message
+    );
+    trace_enums!(
+        Availability,
+        EngineState,
+        NetworkSupport,
+        ObjectKind,
+        RebalancePolicy,
+        HoldPurpose
+    );
+    trace_enums!(
+        IpAddr,
+        Role,
+        ClientRole,
+        AuditOutcome,
+        CanaryPhase,
+        CanaryOutcome,
+        Verdict
+    );
+    trace_enums!(
+        Protocol,
+        PublishMode,
+        RolloutState,
+        DesiredState,
+        Slot,
+        TaskPhase,
+        Value
+    );
+    let mut registry = tracer
+        .registry()
+        .expect("every enum must be listed in this function");
     // The envelope encodes a kind instead of the tag of `Value`.
     registry.remove("Value");
     registry
@@ -52,11 +86,17 @@ fn describe(format: &Format) -> String {
 }
 
 fn describe_tuple(items: &[Format]) -> String {
-    format!("({})", items.iter().map(describe).collect::<Vec<_>>().join(", "))
+    format!(
+        "({})",
+        items.iter().map(describe).collect::<Vec<_>>().join(", ")
+    )
 }
 
 fn describe_fields(fields: &[Named<Format>]) -> String {
-    let fields: Vec<_> = fields.iter().map(|field| format!("{}: {}", field.name, describe(&field.value))).collect();
+    let fields: Vec<_> = fields
+        .iter()
+        .map(|field| format!("{}: {}", field.name, describe(&field.value)))
+        .collect();
     format!("{{ {} }}", fields.join(", "))
 }
 
@@ -75,12 +115,17 @@ fn every_nested_type_matches_golden_schema() {
         for (name, container) in trace() {
             match container {
                 ContainerFormat::UnitStruct => golden.text(&name, "()"),
-                ContainerFormat::NewTypeStruct(inner) => golden.text(&name, &describe_tuple(&[*inner])),
+                ContainerFormat::NewTypeStruct(inner) => {
+                    golden.text(&name, &describe_tuple(&[*inner]))
+                }
                 ContainerFormat::TupleStruct(items) => golden.text(&name, &describe_tuple(&items)),
                 ContainerFormat::Struct(fields) => golden.text(&name, &describe_fields(&fields)),
                 ContainerFormat::Enum(variants) => {
                     for (tag, variant) in variants {
-                        golden.text(&format!("{name}::{}", variant.name), &describe_variant(tag, &variant.value));
+                        golden.text(
+                            &format!("{name}::{}", variant.name),
+                            &describe_variant(tag, &variant.value),
+                        );
                     }
                 }
             }

@@ -36,12 +36,20 @@ const READABLE: &str = "/_ping /version /info /swarm /nodes /nodes/x /services /
 /// Returns the configuration of a node with a TCP API and a dashboard that is not on loopback.
 fn node_config(dir: &Path, number: usize, join: Option<JoinTarget>) -> AgentConfig {
     let dashboard = DashboardChoice::On(SocketAddr::from(([0, 0, 0, 0], 0)));
-    AgentConfig { join, dashboard, api: Some(free_tcp_addr(address(number)).unwrap()), ..config(dir, number).unwrap() }
+    AgentConfig {
+        join,
+        dashboard,
+        api: Some(free_tcp_addr(address(number)).unwrap()),
+        ..config(dir, number).unwrap()
+    }
 }
 
 async fn found(dir: &Path) -> RunningAgent {
     let node = start_with_config(node_config(dir, 1, None)).await;
-    node.wait_until("the node leads", |core| core.query().cluster().leader.is_some()).await;
+    node.wait_until("the node leads", |core| {
+        core.query().cluster().leader.is_some()
+    })
+    .await;
     node
 }
 
@@ -49,37 +57,73 @@ fn api(node: &RunningAgent) -> SocketAddr {
     node.config.api.unwrap()
 }
 
-async fn wait_for_status(client: &Credentials, node: &RunningAgent, path: &str, status: u16) -> http::Response {
-    wait_until(&format!("GET {path} returns {status}"), async || match client.send(api(node), http::get(path)).await {
-        Ok(response) if response.status == status => Ok(response),
-        other => Err(format!("{other:?}")),
-    })
+async fn wait_for_status(
+    client: &Credentials,
+    node: &RunningAgent,
+    path: &str,
+    status: u16,
+) -> http::Response {
+    wait_until(
+        &format!("GET {path} returns {status}"),
+        async || match client.send(api(node), http::get(path)).await {
+            Ok(response) if response.status == status => Ok(response),
+            other => Err(format!("{other:?}")),
+        },
+    )
     .await
 }
 
 /// Returns the path of every route in the API's source code, with `x` for each parameter.
 fn agent_routes() -> BTreeSet<String> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/api/src");
-    let handlers = std::fs::read_dir(source.join("handlers")).unwrap().map(|entry| entry.unwrap().path());
+    let handlers = std::fs::read_dir(source.join("handlers"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     let mut routes = BTreeSet::new();
     for file in handlers.chain([source.join("router.rs")]) {
-        let prefixes: &[&str] = if file.ends_with("object.rs") { &["/secrets", "/configs"] } else { &[""] };
+        let prefixes: &[&str] = if file.ends_with("object.rs") {
+            &["/secrets", "/configs"]
+        } else {
+            &[""]
+        };
         for line in std::fs::read_to_string(&file).unwrap().lines() {
             let methods = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"];
-            let Some((_, rest)) = methods.iter().find_map(|method| line.split_once(&format!("\"{method}\", ["))) else {
+            let Some((_, rest)) = methods
+                .iter()
+                .find_map(|method| line.split_once(&format!("\"{method}\", [")))
+            else {
                 continue;
             };
-            let mut paths: Vec<String> = prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
-            for segment in rest.split(']').next().unwrap().split(", ").filter(|segment| !segment.is_empty()) {
-                let names =
-                    segment.split(" | ").map(|name| name.strip_prefix('"').map_or("x", |n| n.trim_matches('"')));
-                paths = names.flat_map(|name| paths.iter().map(move |path| format!("{path}/{name}"))).collect();
+            let mut paths: Vec<String> =
+                prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
+            for segment in rest
+                .split(']')
+                .next()
+                .unwrap()
+                .split(", ")
+                .filter(|segment| !segment.is_empty())
+            {
+                let names = segment
+                    .split(" | ")
+                    .map(|name| name.strip_prefix('"').map_or("x", |n| n.trim_matches('"')));
+                paths = names
+                    .flat_map(|name| paths.iter().map(move |path| format!("{path}/{name}")))
+                    .collect();
             }
             routes.extend(paths);
         }
     }
-    for known in ["/swarm/join", "/services/x/update", "/secrets/create", "/networks/prune", "/peer/volumes/x/import"] {
-        assert!(routes.contains(known), "the routes were not parsed: {routes:?}");
+    for known in [
+        "/swarm/join",
+        "/services/x/update",
+        "/secrets/create",
+        "/networks/prune",
+        "/peer/volumes/x/import",
+    ] {
+        assert!(
+            routes.contains(known),
+            "the routes were not parsed: {routes:?}"
+        );
     }
     routes
 }
@@ -97,18 +141,41 @@ async fn revoked_client_loses_requests_and_open_streams() {
     let mut open = ann.open(api(&node)).await.unwrap();
     assert_eq!(open.send(http::get("/nodes")).await.unwrap().status, 200);
     let mut events = ann.connect(api(&node), "localhost").await.unwrap();
-    events.write_all(b"GET /events HTTP/1.1\r\nHost: peer\r\n\r\n").await.unwrap();
+    events
+        .write_all(b"GET /events HTTP/1.1\r\nHost: peer\r\n\r\n")
+        .await
+        .unwrap();
     let mut status = [0; 12];
     events.read_exact(&mut status).await.unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");
 
-    bob.send(api(&node), http::post("/peer/certs/ann/revoke", &json!({}))).await.unwrap().expect_json(200);
-    assert!(!open.send(http::get("/nodes")).await.is_ok_and(|response| response.status != 403));
+    bob.send(api(&node), http::post("/peer/certs/ann/revoke", &json!({})))
+        .await
+        .unwrap()
+        .expect_json(200);
+    assert!(
+        !open
+            .send(http::get("/nodes"))
+            .await
+            .is_ok_and(|response| response.status != 403)
+    );
     let refused = ann.send(api(&node), http::get("/nodes")).await.unwrap();
-    assert!(refused.status == 403 && refused.body.contains("was revoked"), "{refused:?}");
-    let _ = timeout(TIMEOUT, events.read_to_end(&mut Vec::new())).await.expect("the event stream is closed");
-    let audit = bob.send(api(&node), http::get("/peer/audit")).await.unwrap().body;
-    assert!(audit.contains("\"bob\"") && audit.contains("\"uid "), "{audit}");
+    assert!(
+        refused.status == 403 && refused.body.contains("was revoked"),
+        "{refused:?}"
+    );
+    let _ = timeout(TIMEOUT, events.read_to_end(&mut Vec::new()))
+        .await
+        .expect("the event stream is closed");
+    let audit = bob
+        .send(api(&node), http::get("/peer/audit"))
+        .await
+        .unwrap()
+        .body;
+    assert!(
+        audit.contains("\"bob\"") && audit.contains("\"uid "),
+        "{audit}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,10 +186,28 @@ async fn certificate_signed_with_stolen_ca_key_is_refused() {
     let ca = node.query(|core| core.query().api_ca()).await.unwrap();
     for name in ["ann", "mallory"] {
         let minted = certs::issue_client(&ca, name, wall()).unwrap().certified;
-        let minted = Credentials { ca: ca.cert_pem.clone(), cert: minted.chain_pem, key: minted.key_pem };
-        assert_eq!(minted.send(api(&node), http::get("/_ping")).await.unwrap().status, 403, "{name}");
+        let minted = Credentials {
+            ca: ca.cert_pem.clone(),
+            cert: minted.chain_pem,
+            key: minted.key_pem,
+        };
+        assert_eq!(
+            minted
+                .send(api(&node), http::get("/_ping"))
+                .await
+                .unwrap()
+                .status,
+            403,
+            "{name}"
+        );
     }
-    assert_eq!(ann.send(api(&node), http::get("/_ping")).await.unwrap().status, 200);
+    assert_eq!(
+        ann.send(api(&node), http::get("/_ping"))
+            .await
+            .unwrap()
+            .status,
+        200
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,64 +218,129 @@ async fn read_only_client_changes_nothing_and_reads_no_secret() {
     let encoded = BASE64_STANDARD.encode(PASSWORD);
     for kind in ["secrets", "configs"] {
         let object = json!({ "Name": "x", "Data": encoded });
-        http::post(&format!("/{kind}/create"), &object).send(socket).await.expect_json(201);
+        http::post(&format!("/{kind}/create"), &object)
+            .send(socket)
+            .await
+            .expect_json(201);
     }
     let spec = |tag: u32| {
-        service_spec("x", &json!({ "Image": format!("demo/greeter:{tag}"), "Env": [format!("PASSWORD={PASSWORD}")] }))
+        service_spec(
+            "x",
+            &json!({ "Image": format!("demo/greeter:{tag}"), "Env": [format!("PASSWORD={PASSWORD}")] }),
+        )
     };
-    http::post("/services/create", &spec(1)).send(socket).await.expect_json(201);
+    http::post("/services/create", &spec(1))
+        .send(socket)
+        .await
+        .expect_json(201);
     let version = http::get("/services/x").send(socket).await.json()["Version"]["Index"].clone();
-    http::post(&format!("/services/x/update?version={version}"), &spec(2)).send(socket).await.expect_json(200);
+    http::post(&format!("/services/x/update?version={version}"), &spec(2))
+        .send(socket)
+        .await
+        .expect_json(200);
     let task = wait_until("the service has a task", async || {
-        http::get("/tasks").send(socket).await.json()[0]["ID"].as_str().map(str::to_owned).ok_or("no task")
+        http::get("/tasks").send(socket).await.json()[0]["ID"]
+            .as_str()
+            .map(str::to_owned)
+            .ok_or("no task")
     })
     .await;
-    for (path, secret) in [("/services/x", PASSWORD), ("/configs/x", &encoded), ("/swarm", "PEERTKN")] {
-        assert!(http::get(path).send(socket).await.body.contains(secret), "an administrator reads {path}");
+    for (path, secret) in [
+        ("/services/x", PASSWORD),
+        ("/configs/x", &encoded),
+        ("/swarm", "PEERTKN"),
+    ] {
+        assert!(
+            http::get(path).send(socket).await.body.contains(secret),
+            "an administrator reads {path}"
+        );
     }
 
     let reader = Credentials::issue(socket, "monitor", "read").await;
     let mut connection = reader.open(api(&node)).await.unwrap();
     let readable: BTreeSet<&str> = READABLE.split_whitespace().collect();
-    let routes = agent_routes().into_iter().chain(ENGINE_ROUTES.split_whitespace().map(str::to_owned));
-    for path in routes.chain([format!("/tasks/{task}"), "/events?since=0&until=1".to_owned()]) {
+    let routes = agent_routes()
+        .into_iter()
+        .chain(ENGINE_ROUTES.split_whitespace().map(str::to_owned));
+    for path in routes.chain([
+        format!("/tasks/{task}"),
+        "/events?since=0&until=1".to_owned(),
+    ]) {
         for method in ["POST", "PUT", "PATCH", "DELETE"] {
-            let response = connection.send(http::request(method, &format!("/v1.47{path}"), Some(&spec(3)))).await;
+            let response = connection
+                .send(http::request(
+                    method,
+                    &format!("/v1.47{path}"),
+                    Some(&spec(3)),
+                ))
+                .await;
             assert_eq!(response.unwrap().status, 403, "{method} {path}");
         }
         let response = connection.send(http::get(&path)).await.unwrap();
         // A path such as `/services/create` names an object when it is read.
-        let as_object = path.rsplit_once('/').map(|(parent, _)| format!("{parent}/x")).unwrap();
-        let is_readable = readable.contains(&*path) || readable.contains(&*as_object) || path.starts_with("/events");
-        let expected: &[u16] = if is_readable && !path.contains('%') { &[200, 404] } else { &[403] };
-        assert!(expected.contains(&response.status), "GET {path}: {response:?}");
+        let as_object = path
+            .rsplit_once('/')
+            .map(|(parent, _)| format!("{parent}/x"))
+            .unwrap();
+        let is_readable = readable.contains(&*path)
+            || readable.contains(&*as_object)
+            || path.starts_with("/events");
+        let expected: &[u16] = if is_readable && !path.contains('%') {
+            &[200, 404]
+        } else {
+            &[403]
+        };
+        assert!(
+            expected.contains(&response.status),
+            "GET {path}: {response:?}"
+        );
         for secret in [PASSWORD, &encoded, "PEERTKN", "PRIVATE KEY", "#token="] {
             assert!(!response.body.contains(secret), "GET {path}: {response:?}");
         }
     }
-    let service = connection.send(http::get("/services/x")).await.unwrap().expect_json(200);
+    let service = connection
+        .send(http::get("/services/x"))
+        .await
+        .unwrap()
+        .expect_json(200);
     let container = &service["Spec"]["TaskTemplate"]["ContainerSpec"];
-    assert_eq!((&container["Image"], &container["Env"]), (&json!("demo/greeter:2"), &json!(["PASSWORD=<redacted>"])));
+    assert_eq!(
+        (&container["Image"], &container["Env"]),
+        (&json!("demo/greeter:2"), &json!(["PASSWORD=<redacted>"]))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn key_rotation_fails_no_request_of_an_old_client() {
     let dir = tempfile::tempdir().unwrap();
     let first = found(dir.path()).await;
-    let second = start_with_config(node_config(dir.path(), 2, Some(first.join_target().await))).await;
+    let second =
+        start_with_config(node_config(dir.path(), 2, Some(first.join_target().await))).await;
     let old = Credentials::issue(&first.config.socket, "ann", "admin").await;
     wait_for_status(&old, &second, "/nodes", 200).await;
     let load = async {
         for round in 0.. {
             for node in [&first, &second] {
-                assert_eq!(old.send(api(node), http::get("/nodes")).await.unwrap().status, 200, "round {round}");
+                assert_eq!(
+                    old.send(api(node), http::get("/nodes"))
+                        .await
+                        .unwrap()
+                        .status,
+                    200,
+                    "round {round}"
+                );
             }
         }
     };
     let rotating = async {
         let mut roots = BTreeSet::from([old.ca.clone()]);
         for node in [&first, &second] {
-            peer(dir.path()).socket(&node.config.socket).words("cluster rotate-keys").run().await.expect_success();
+            peer(dir.path())
+                .socket(&node.config.socket)
+                .words("cluster rotate-keys")
+                .run()
+                .await
+                .expect_success();
             let ca = node.query(|core| core.query().cluster().trust_root).await;
             assert!(roots.insert(ca.clone()), "the CA has changed");
             // The old certificate also works with only the new CA.
@@ -205,7 +355,10 @@ async fn key_rotation_fails_no_request_of_an_old_client() {
         () = rotating => {}
     }
     let create = http::post("/secrets/create", &json!({ "Name": "x", "Data": "eA==" }));
-    old.send(api(&second), create).await.unwrap().expect_json(201);
+    old.send(api(&second), create)
+        .await
+        .unwrap()
+        .expect_json(201);
 }
 
 /// A full node and a worker, each with a TCP API.
@@ -223,30 +376,62 @@ impl Pair {
         let full = found(dir.path()).await;
         let config = node_config(dir.path(), 2, Some(full.join_target_as(Role::Worker).await));
         let worker_engine = DemoEngine::new().on_host(&config.hostname);
-        let agent = Agent::start(config.clone(), AnyEngine::Demo(worker_engine.clone())).await.unwrap();
+        let agent = Agent::start(config.clone(), AnyEngine::Demo(worker_engine.clone()))
+            .await
+            .unwrap();
         let worker = RunningAgent { config, agent };
         let admin = Credentials::issue(&full.config.socket, "ann", "admin").await;
         wait_for_status(&admin, &worker, "/nodes/node2", 200).await;
-        Self { dir, full, worker, worker_engine, admin }
+        Self {
+            dir,
+            full,
+            worker,
+            worker_engine,
+            admin,
+        }
     }
 
     /// Runs a `peer` command on the full node.
     async fn run(&self, args: &str) -> String {
-        peer(self.dir.path()).socket(&self.full.config.socket).words(args).run().await.expect_success()
+        peer(self.dir.path())
+            .socket(&self.full.config.socket)
+            .words(args)
+            .run()
+            .await
+            .expect_success()
     }
 
     async fn wait_for_socket_status(&self, status: u16) {
-        let has_status = async || http::get("/services").send(&self.worker.config.socket).await.status == status;
+        let has_status = async || {
+            http::get("/services")
+                .send(&self.worker.config.socket)
+                .await
+                .status
+                == status
+        };
         wait_until("the worker's socket follows its role", has_status).await;
     }
 }
 
 /// Sends `GET path` with the token to a node's dashboard, whose certificate must have `name`.
-async fn get_dashboard(client: &Credentials, node: &RunningAgent, name: &str, path: &str) -> anyhow::Result<u16> {
+async fn get_dashboard(
+    client: &Credentials,
+    node: &RunningAgent,
+    name: &str,
+    path: &str,
+) -> anyhow::Result<u16> {
     let link = node.agent.dashboard_url.as_deref().unwrap();
-    let (addr, token) = link.strip_prefix("https://").unwrap().split_once("/#token=").unwrap();
+    let (addr, token) = link
+        .strip_prefix("https://")
+        .unwrap()
+        .split_once("/#token=")
+        .unwrap();
     let addr: SocketAddr = addr.parse()?;
-    assert_eq!(http::get(path).token(token).send(addr).await.status, 400, "plain HTTP is refused");
+    assert_eq!(
+        http::get(path).token(token).send(addr).await.status,
+        400,
+        "plain HTTP is refused"
+    );
     let mut connection = Connection::over(client.connect(addr, name).await?, name).await?;
     Ok(connection.send(http::get(path).token(token)).await?.status)
 }
@@ -254,54 +439,135 @@ async fn get_dashboard(client: &Credentials, node: &RunningAgent, name: &str, pa
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_relays_cluster_commands_of_listed_clients() {
     let pair = Pair::start().await;
-    let Pair { full, worker, admin, .. } = &pair;
-    let create = || http::post("/services/create", &service_spec("web", &json!({ "Image": "demo/greeter:1" })));
+    let Pair {
+        full,
+        worker,
+        admin,
+        ..
+    } = &pair;
+    let create = || {
+        http::post(
+            "/services/create",
+            &service_spec("web", &json!({ "Image": "demo/greeter:1" })),
+        )
+    };
     let reader = Credentials::issue(&full.config.socket, "monitor", "read").await;
-    assert_eq!(reader.send(api(worker), create()).await.unwrap().status, 403);
-    admin.send(api(worker), create()).await.unwrap().expect_json(201);
+    assert_eq!(
+        reader.send(api(worker), create()).await.unwrap().status,
+        403
+    );
+    admin
+        .send(api(worker), create())
+        .await
+        .unwrap()
+        .expect_json(201);
     assert!(pair.run("audit").await.contains("via worker"));
-    let info = admin.send(api(worker), http::get("/info")).await.unwrap().expect_json(200);
+    let info = admin
+        .send(api(worker), http::get("/info"))
+        .await
+        .unwrap()
+        .expect_json(200);
     assert_eq!(info["Swarm"]["NodeID"], worker.id().to_string());
     assert_eq!(info["Swarm"]["ControlAvailable"], true);
-    let local_node = admin.send(api(worker), http::get("/nodes/self")).await.unwrap().expect_json(200);
+    let local_node = admin
+        .send(api(worker), http::get("/nodes/self"))
+        .await
+        .unwrap()
+        .expect_json(200);
     assert_eq!(local_node["ID"], worker.id().to_string());
     for path in ["/peer/stop", "/swarm/leave?force=1", "/containers/create"] {
-        let refused = admin.send(api(worker), http::post(path, &json!({}))).await.unwrap();
-        assert!(refused.status == 501 && refused.body.contains("TCP API of a worker"), "{path}: {refused:?}");
+        let refused = admin
+            .send(api(worker), http::post(path, &json!({})))
+            .await
+            .unwrap();
+        assert!(
+            refused.status == 501 && refused.body.contains("TCP API of a worker"),
+            "{path}: {refused:?}"
+        );
     }
     pair.run("cert revoke ann").await;
-    assert_eq!(admin.send(api(worker), http::get("/nodes")).await.unwrap().status, 403);
+    assert_eq!(
+        admin
+            .send(api(worker), http::get("/nodes"))
+            .await
+            .unwrap()
+            .status,
+        403
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_socket_and_dashboard_grant_nothing_until_promotion() {
     let pair = Pair::start().await;
-    let Pair { full, worker, admin, .. } = &pair;
+    let Pair {
+        full,
+        worker,
+        admin,
+        ..
+    } = &pair;
     let local = "/_ping /version /info /peer/status /peer/dashboard /peer/stop /swarm/init /swarm/join /swarm/leave \
         /swarm/unlock /peer/doctor";
-    let is_local = |path: &String| local.split_whitespace().any(|local| local == path) || path.starts_with("/networks");
+    let is_local = |path: &String| {
+        local.split_whitespace().any(|local| local == path) || path.starts_with("/networks")
+    };
     for path in agent_routes().into_iter().filter(|path| !is_local(path)) {
         for method in ["GET", "POST", "DELETE"] {
-            let response = http::request(method, &path, Some(&json!({}))).send(&worker.config.socket).await;
-            assert!(response.status == 503 && response.body.contains("not a swarm manager"), "{path}: {response:?}");
+            let response = http::request(method, &path, Some(&json!({})))
+                .send(&worker.config.socket)
+                .await;
+            assert!(
+                response.status == 503 && response.body.contains("not a swarm manager"),
+                "{path}: {response:?}"
+            );
         }
     }
-    let overlay = http::post("/networks/create", &json!({ "Name": "net", "Driver": "overlay" }));
-    assert_eq!(overlay.send(&worker.config.socket).await.status, 501, "only the engine gets the request");
+    let overlay = http::post(
+        "/networks/create",
+        &json!({ "Name": "net", "Driver": "overlay" }),
+    );
+    assert_eq!(
+        overlay.send(&worker.config.socket).await.status,
+        501,
+        "only the engine gets the request"
+    );
     for path in ["/_ping", "/version", "/info", "/peer/status"] {
-        assert_eq!(http::get(path).send(&worker.config.socket).await.status, 200, "{path}");
+        assert_eq!(
+            http::get(path).send(&worker.config.socket).await.status,
+            200,
+            "{path}"
+        );
     }
     for (node, checked_nodes) in [(worker, 1), (full, 2)] {
-        let diagnosis = http::get("/peer/doctor").send(&node.config.socket).await.expect_json(200);
+        let diagnosis = http::get("/peer/doctor")
+            .send(&node.config.socket)
+            .await
+            .expect_json(200);
         assert_eq!(diagnosis["CheckedNodes"], checked_nodes, "{diagnosis}");
     }
-    assert_eq!(get_dashboard(admin, full, "127.0.0.1", "/").await.unwrap(), 200);
+    assert_eq!(
+        get_dashboard(admin, full, "127.0.0.1", "/").await.unwrap(),
+        200
+    );
     for node in [full, worker] {
-        assert_eq!(get_dashboard(admin, node, DASHBOARD_NAME, "/metrics").await.unwrap(), 200);
+        assert_eq!(
+            get_dashboard(admin, node, DASHBOARD_NAME, "/metrics")
+                .await
+                .unwrap(),
+            200
+        );
     }
-    assert_eq!(get_dashboard(admin, worker, DASHBOARD_NAME, "/stream").await.unwrap(), 503);
-    let impersonation = get_dashboard(admin, worker, &api(worker).ip().to_string(), "/metrics").await;
-    assert!(impersonation.is_err(), "a worker must not have a certificate that is valid for the API");
+    assert_eq!(
+        get_dashboard(admin, worker, DASHBOARD_NAME, "/stream")
+            .await
+            .unwrap(),
+        503
+    );
+    let impersonation =
+        get_dashboard(admin, worker, &api(worker).ip().to_string(), "/metrics").await;
+    assert!(
+        impersonation.is_err(),
+        "a worker must not have a certificate that is valid for the API"
+    );
 
     pair.run("node promote node2").await;
     pair.wait_for_socket_status(200).await;
@@ -320,17 +586,27 @@ async fn full_node_reads_logs_and_moves_volumes_of_a_worker() {
             let phase = task.status.as_ref().map(|status| status.phase.as_str());
             task.task.node == Some(id) && task.task.desired.is_live() && phase == Some("running")
         };
-        pair.full.wait_until("the task runs", move |core| core.query().tasks().iter().any(is_running)).await;
+        pair.full
+            .wait_until("the task runs", move |core| {
+                core.query().tasks().iter().any(is_running)
+            })
+            .await;
     };
     pair.run("service create -d --name db --constraint node.hostname==node2 --mount src=data,dst=/data demo/greeter:1")
         .await;
     wait_for_task_on(&pair.worker).await;
-    wait_until("the task's logs arrive", async || pair.run("service logs db").await.contains("node2")).await;
-    pair.run("service update -d --constraint-rm node.hostname==node2 db").await;
+    wait_until("the task's logs arrive", async || {
+        pair.run("service logs db").await.contains("node2")
+    })
+    .await;
+    pair.run("service update -d --constraint-rm node.hostname==node2 db")
+        .await;
     let mut builder = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
     header.set_size(3 << 20);
-    builder.append_data(&mut header, "rows", vec![1; 3 << 20].as_slice()).unwrap();
+    builder
+        .append_data(&mut header, "rows", vec![1; 3 << 20].as_slice())
+        .unwrap();
     let archive = builder.into_inner().unwrap();
     pair.worker_engine.set_volume("data", &archive);
 
@@ -355,11 +631,20 @@ async fn worker_cannot_open_stats_volume_or_container_streams() {
     for (role, is_served) in [(Role::Worker, false), (Role::Full, true)] {
         let hostile = node.start_hostile(role).await;
         for request in [&vec![11], &stats, &volumes, &containers] {
-            let (mut send, mut recv) = hostile.net.open_tunnel(node.id(), node.agent.addr).await.unwrap();
+            let (mut send, mut recv) = hostile
+                .net
+                .open_tunnel(node.id(), node.agent.addr)
+                .await
+                .unwrap();
             let _ = AsyncWriteExt::write_all(&mut send, request).await;
             let _ = send.finish();
             let response = timeout(TIMEOUT, recv.read_u8()).await.unwrap();
-            assert_eq!(response.is_ok(), is_served, "{role:?} with stream kind {}", request[0]);
+            assert_eq!(
+                response.is_ok(),
+                is_served,
+                "{role:?} with stream kind {}",
+                request[0]
+            );
         }
     }
 }

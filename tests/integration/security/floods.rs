@@ -32,11 +32,23 @@ const MAX_GROWTH_KIB: u64 = 96 * 1024;
 fn max_flood_size() -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    );
     let descriptor_limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let flood_size = FLOOD_SIZE.min(usize::try_from(descriptor_limit).unwrap_or(FLOOD_SIZE).saturating_sub(1_000));
+    let flood_size = FLOOD_SIZE.min(
+        usize::try_from(descriptor_limit)
+            .unwrap_or(FLOOD_SIZE)
+            .saturating_sub(1_000),
+    );
     if flood_size < FLOOD_SIZE {
-        println!("the descriptor limit is {descriptor_limit}: using {flood_size} connections instead of {FLOOD_SIZE}");
+        println!(
+            "the descriptor limit is {descriptor_limit}: using {flood_size} connections instead of {FLOOD_SIZE}"
+        );
     }
     flood_size
 }
@@ -50,7 +62,10 @@ async fn start_stalling_proxy(server: SocketAddr) -> (SocketAddr, Arc<AtomicUsiz
     const PACKETS_PER_CONNECTION: u32 = 2;
     let downstream = UdpSocket::bind(loopback()).await.unwrap();
     let upstream = UdpSocket::bind(loopback()).await.unwrap();
-    let (addr, retries) = (downstream.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
+    let (addr, retries) = (
+        downstream.local_addr().unwrap(),
+        Arc::new(AtomicUsize::new(0)),
+    );
     let count = retries.clone();
     tokio::spawn(async move {
         let mut client = None;
@@ -96,7 +111,11 @@ async fn half_open_connection_flood_does_not_block_members_or_joins() {
     let first = AgentProcess::start(dir.path(), 1, "--dashboard none").await;
     let (join_addr, token) = (first.join_addr().await, first.join_token().await);
     let spawn_member = async |number: usize| {
-        let mut command = AgentProcess::command(dir.path(), number, &format!("--dashboard none --join {join_addr}"));
+        let mut command = AgentProcess::command(
+            dir.path(),
+            number,
+            &format!("--dashboard none --join {join_addr}"),
+        );
         AgentProcess::spawn(command.env("PEER_TOKEN", &token), dir.path(), number).await
     };
     let second = spawn_member(2).await;
@@ -108,8 +127,15 @@ async fn half_open_connection_flood_does_not_block_members_or_joins() {
     let start_handshake = || {
         let rogue = rogue.clone();
         tokio::spawn(async move {
-            let result = timeout(Duration::from_secs(1), rogue.dial(NodeId::from_u128(1), proxy_addr)).await;
-            assert!(result.is_err(), "the proxy must not let a handshake finish: {result:?}");
+            let result = timeout(
+                Duration::from_secs(1),
+                rogue.dial(NodeId::from_u128(1), proxy_addr),
+            )
+            .await;
+            assert!(
+                result.is_err(),
+                "the proxy must not let a handshake finish: {result:?}"
+            );
         })
     };
     let mut third = None;
@@ -135,7 +161,10 @@ async fn half_open_connection_flood_does_not_block_members_or_joins() {
     // The number of Retry packets depends on the speed of this machine, so it is only printed.
     // `handshake_flood_triggers_address_validation_and_member_still_connects` checks that they are
     // sent.
-    let (growth, retries) = (peak_kib.saturating_sub(before), retries.load(Ordering::Relaxed));
+    let (growth, retries) = (
+        peak_kib.saturating_sub(before),
+        retries.load(Ordering::Relaxed),
+    );
     let second_half_growth = peak_kib - halfway_kib;
     println!(
         "{FLOOD_SIZE} half-open connections, {retries} Retry packets: {before} KiB before, peak growth {growth} KiB, {second_half_growth} KiB of it in the second half"
@@ -158,8 +187,13 @@ async fn handshake_flood_triggers_address_validation_and_member_still_connects()
         let rogue = rogue.clone();
         tokio::spawn(async move { rogue.dial(server_id, proxy_addr).await });
     }
-    wait_until("the server requires address validation", async || retries.load(Ordering::Relaxed) > 0).await;
-    RogueClient::new(Some(&member_of(&founder)), b"peer/1").connect_as_member(&server).await;
+    wait_until("the server requires address validation", async || {
+        retries.load(Ordering::Relaxed) > 0
+    })
+    .await;
+    RogueClient::new(Some(&member_of(&founder)), b"peer/1")
+        .connect_as_member(&server)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,7 +208,9 @@ async fn silent_join_connections_are_evicted_for_client_with_valid_token() {
     node.try_join(&node.token().await).await.unwrap();
     // The server closed the oldest connection and sent a reason.
     match closed(&silent[0]).await {
-        ConnectionError::ApplicationClosed(close) => assert_eq!(close.reason, b"busy, try again"[..]),
+        ConnectionError::ApplicationClosed(close) => {
+            assert_eq!(close.reason, b"busy, try again"[..])
+        }
         other => panic!("{other:?}"),
     }
     // The rate limit for wrong tokens also applies during a flood.
@@ -182,21 +218,44 @@ async fn silent_join_connections_are_evicted_for_client_with_valid_token() {
     for _ in 0..5 {
         node.try_join(&guess).await.unwrap_err();
     }
-    assert!(node.try_join(&node.token().await).await.unwrap_err().to_string().contains("too many wrong tokens"));
+    assert!(
+        node.try_join(&node.token().await)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("too many wrong tokens")
+    );
 }
 
 /// Requests `/_ping` with a client certificate, as the Docker CLI does.
 async fn ping_with_certificate(certs: &Path, addr: SocketAddr) -> u16 {
-    crate::support::tls::Credentials::read(certs).send(addr, http::get("/_ping")).await.unwrap().status
+    crate::support::tls::Credentials::read(certs)
+        .send(addr, http::get("/_ping"))
+        .await
+        .unwrap()
+        .status
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connection_flood_does_not_block_api_or_dashboard() {
     let dir = tempfile::tempdir().unwrap();
-    let (api, dashboard) = (free_tcp_addr(address(1)).unwrap(), free_tcp_addr(address(1)).unwrap());
-    let agent = AgentProcess::start(dir.path(), 1, &format!("--dashboard {dashboard} --api tcp://{api}")).await;
+    let (api, dashboard) = (
+        free_tcp_addr(address(1)).unwrap(),
+        free_tcp_addr(address(1)).unwrap(),
+    );
+    let agent = AgentProcess::start(
+        dir.path(),
+        1,
+        &format!("--dashboard {dashboard} --api tcp://{api}"),
+    )
+    .await;
     let certs = dir.path().join("ann");
-    agent.peer("cert issue --client ann --out").arg(&certs).run().await.expect_success();
+    agent
+        .peer("cert issue --client ann --out")
+        .arg(&certs)
+        .run()
+        .await
+        .expect_success();
     assert_eq!(ping_with_certificate(&certs, api).await, 200);
     let (before, flood_size) = (agent.resident_kib(), max_flood_size());
     for addr in [api, dashboard] {
@@ -205,14 +264,21 @@ async fn silent_connection_flood_does_not_block_api_or_dashboard() {
             silent.push(TcpStream::connect(addr).await.unwrap());
             if number % 1_000 == 999 {
                 assert_eq!(
-                    timeout(TIMEOUT, ping_with_certificate(&certs, api)).await.expect("the request timed out"),
+                    timeout(TIMEOUT, ping_with_certificate(&certs, api))
+                        .await
+                        .expect("the request timed out"),
                     200
                 );
                 assert_eq!(http::get("/metrics").send(dashboard).await.status, 200);
             }
         }
-        let (open, growth) = (agent.descriptors(), agent.resident_kib().saturating_sub(before));
-        println!("{flood_size} silent connections to {addr}: {open} descriptors, memory grew by {growth} KiB");
+        let (open, growth) = (
+            agent.descriptors(),
+            agent.resident_kib().saturating_sub(before),
+        );
+        println!(
+            "{flood_size} silent connections to {addr}: {open} descriptors, memory grew by {growth} KiB"
+        );
         assert!(open < 1_000, "{open} descriptors");
         assert!(growth < MAX_GROWTH_KIB, "memory grew by {growth} KiB");
     }

@@ -39,26 +39,47 @@ fn long_header(packet: &[u8]) -> Option<LongHeader<'_>> {
     }
     // quinn always encodes the length in two bytes.
     let length = usize::from(u16::from_be_bytes(rest.split_off(..2)?.try_into().ok()?) & 0x3fff);
-    Some(LongHeader { is_initial, destination, source, size: packet.len() - rest.len() + length })
+    Some(LongHeader {
+        is_initial,
+        destination,
+        source,
+        size: packet.len() - rest.len() + length,
+    })
 }
 
 /// Builds a server's Initial packet that closes the connection. Its keys depend only on the
 /// connection id in the client's first packet.
 fn forged_close(first_destination: &[u8], server_header: &LongHeader<'_>) -> Vec<u8> {
     const PACKET_NUMBER: u8 = 9;
-    let suite = TLS13_AES_128_GCM_SHA256.tls13().unwrap().quic_suite().unwrap();
-    let keys = suite.keys(first_destination, Side::Server, Version::V1).local;
+    let suite = TLS13_AES_128_GCM_SHA256
+        .tls13()
+        .unwrap()
+        .quic_suite()
+        .unwrap();
+    let keys = suite
+        .keys(first_destination, Side::Server, Version::V1)
+        .local;
     let mut payload = CLOSE_AS_REVOKED.to_vec();
     let mut header = vec![0xc0, 0, 0, 0, 1];
     for id in [server_header.destination, server_header.source, &[]] {
         header.push(u8::try_from(id.len()).unwrap());
         header.extend(id);
     }
-    header.extend([u8::try_from(1 + payload.len() + keys.packet.tag_len()).unwrap(), PACKET_NUMBER]);
-    let tag = keys.packet.encrypt_in_place(PACKET_NUMBER.into(), &header, &mut payload).unwrap();
+    header.extend([
+        u8::try_from(1 + payload.len() + keys.packet.tag_len()).unwrap(),
+        PACKET_NUMBER,
+    ]);
+    let tag = keys
+        .packet
+        .encrypt_in_place(PACKET_NUMBER.into(), &header, &mut payload)
+        .unwrap();
     payload.extend(tag.as_ref());
-    let [first, .., number] = &mut header[..] else { unreachable!() };
-    keys.header.encrypt_in_place(&payload[3..19], first, std::slice::from_mut(number)).unwrap();
+    let [first, .., number] = &mut header[..] else {
+        unreachable!()
+    };
+    keys.header
+        .encrypt_in_place(&payload[3..19], first, std::slice::from_mut(number))
+        .unwrap();
     [header, payload].concat()
 }
 
@@ -103,13 +124,30 @@ async fn forged_initial_close_does_not_remove_node() {
     let dir = tempfile::tempdir().unwrap();
     let downstream = UdpSocket::bind(loopback()).await.unwrap();
     let advertise = Some(downstream.local_addr().unwrap());
-    let node1 = start_with_config(AgentConfig { advertise, ..peer_demo::config(dir.path(), 1).unwrap() }).await;
+    let node1 = start_with_config(AgentConfig {
+        advertise,
+        ..peer_demo::config(dir.path(), 1).unwrap()
+    })
+    .await;
     let (attacked, attack) = oneshot::channel();
     tokio::spawn(relay(downstream, node1.config.listen, attacked));
-    let join = JoinTarget { host: node1.config.listen.to_string(), ..node1.join_target().await };
+    let join = JoinTarget {
+        host: node1.config.listen.to_string(),
+        ..node1.join_target().await
+    };
     let victim = start(dir.path(), 2, Some(join)).await;
-    timeout(TIMEOUT, attack).await.expect("the victim must dial through the relay").unwrap();
+    timeout(TIMEOUT, attack)
+        .await
+        .expect("the victim must dial through the relay")
+        .unwrap();
 
-    victim.wait_until("the victim has connected again", |core| core.query().has_settings()).await;
-    victim.request(Request::RotateMetricsToken).await.expect("the victim must still be a member");
+    victim
+        .wait_until("the victim has connected again", |core| {
+            core.query().has_settings()
+        })
+        .await;
+    victim
+        .request(Request::RotateMetricsToken)
+        .await
+        .expect("the victim must still be a member");
 }

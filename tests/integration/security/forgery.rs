@@ -13,7 +13,9 @@ use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
 use peer_model::task::{DesiredState, TaskPhase, TaskStatus};
 use peer_model::trust::Role;
 use peer_model::wire::codec;
-use peer_model::wire::message::{LeaseMessage, MemberEntry, MemberState, Message, Scope, VersionVector};
+use peer_model::wire::message::{
+    LeaseMessage, MemberEntry, MemberState, Message, Scope, VersionVector,
+};
 use peer_transport::NetEvent;
 use quinn::ConnectionError;
 use std::collections::BTreeMap;
@@ -34,7 +36,15 @@ struct Attacker {
 async fn start_pair_and_attacker(dir: &Path) -> (RunningAgent, RunningAgent, Attacker) {
     let (node1, node2) = start_pair(dir).await;
     let identity = node1.try_join(&node1.token().await).await.unwrap().identity;
-    (node1, node2, Attacker { node: start_transport_only(identity), generation: 1, records_written: 0 })
+    (
+        node1,
+        node2,
+        Attacker {
+            node: start_transport_only(identity),
+            generation: 1,
+            records_written: 0,
+        },
+    )
 }
 
 impl Attacker {
@@ -43,17 +53,26 @@ impl Attacker {
     }
 
     fn send(&self, to: &RunningAgent, message: &Message) {
-        self.node.net.send(to.id(), to.agent.addr, codec::encode(message), false);
+        self.node
+            .net
+            .send(to.id(), to.agent.addr, codec::encode(message), false);
     }
 
     /// Builds a record that this member authors, with the next sequence number of its log.
     fn new_record(&mut self, key: Key, value: Value, term: Term, hlc: Hlc) -> Record {
         self.records_written += 1;
-        let log = LogId { author: self.id(), generation: self.generation };
+        let log = LogId {
+            author: self.id(),
+            generation: self.generation,
+        };
         Record {
             key,
             value: Some(value),
-            stamp: Stamp { term, hlc, author: self.id() },
+            stamp: Stamp {
+                term,
+                hlc,
+                author: self.id(),
+            },
             seq: log.seq(self.records_written),
             extension: None,
             lineage: Default::default(),
@@ -64,10 +83,22 @@ impl Attacker {
     /// announces itself as a member, so that the node has an address for the response.
     async fn fetch_version_vector(&mut self, from: &RunningAgent) -> VersionVector {
         let (node, addr) = (self.id(), self.node.addr);
-        let own_entry = MemberEntry { node, addr, generation: 1, incarnation: 0, state: MemberState::Alive };
+        let own_entry = MemberEntry {
+            node,
+            addr,
+            generation: 1,
+            incarnation: 0,
+            state: MemberState::Alive,
+        };
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
-            self.send(from, &Message::Members { members: vec![own_entry.clone()], reply_requested: false });
+            self.send(
+                from,
+                &Message::Members {
+                    members: vec![own_entry.clone()],
+                    reply_requested: false,
+                },
+            );
             self.send(
                 from,
                 &Message::DeltaRequest {
@@ -78,10 +109,18 @@ impl Attacker {
                 },
             );
             // The request may arrive before the announcement, so the outer loop retries.
-            while let Ok(Some(event)) = timeout(Duration::from_millis(300), self.node.events.recv()).await {
-                let NetEvent::Message { bytes, .. } = event else { continue };
-                if let Ok(Message::Delta { nonce: 7, up_to, has_more: false, .. }) =
-                    codec::decode(&bytes, MAX_MESSAGE_BYTES)
+            while let Ok(Some(event)) =
+                timeout(Duration::from_millis(300), self.node.events.recv()).await
+            {
+                let NetEvent::Message { bytes, .. } = event else {
+                    continue;
+                };
+                if let Ok(Message::Delta {
+                    nonce: 7,
+                    up_to,
+                    has_more: false,
+                    ..
+                }) = codec::decode(&bytes, MAX_MESSAGE_BYTES)
                 {
                     return up_to;
                 }
@@ -95,13 +134,23 @@ impl Attacker {
     async fn push_and_wait(&mut self, receiver: &RunningAgent, forged_records: Vec<Record>) {
         let (id, label) = (self.id(), format!("{}", self.generation));
         let labels = BTreeMap::from([("marker".to_owned(), label.clone())]);
-        let spec = NodeSpec { labels, ..NodeSpec::new(id) };
-        let marker = self.new_record(Key::NodeSpec(id), Value::NodeSpec(spec), Term::ZERO, next_timestamp());
+        let spec = NodeSpec {
+            labels,
+            ..NodeSpec::new(id)
+        };
+        let marker = self.new_record(
+            Key::NodeSpec(id),
+            Value::NodeSpec(spec),
+            Term::ZERO,
+            next_timestamp(),
+        );
         let records = forged_records.into_iter().chain([marker]).collect();
         self.send(receiver, &Message::Push { records });
         receiver
             .wait_until("the marker record is applied", move |core| {
-                core.query().node(id).is_some_and(|node| node.spec.labels.get("marker") == Some(&label))
+                core.query()
+                    .node(id)
+                    .is_some_and(|node| node.spec.labels.get("marker") == Some(&label))
             })
             .await;
         (self.generation, self.records_written) = (self.generation + 1, 0);
@@ -114,7 +163,10 @@ fn next_timestamp() -> Hlc {
     static CALLS: AtomicU64 = AtomicU64::new(0);
     let now = peer_io_util::clock::wall();
     let minutes = CALLS.fetch_add(1, Ordering::Relaxed);
-    Hlc::new(peer_model::time::WallTime(now.0 + (60 + minutes) * 60 * 1_000), 0)
+    Hlc::new(
+        peer_model::time::WallTime(now.0 + (60 + minutes) * 60 * 1_000),
+        0,
+    )
 }
 
 async fn create_running_service(node: &RunningAgent, replicas: u32) {
@@ -123,9 +175,18 @@ async fn create_running_service(node: &RunningAgent, replicas: u32) {
         "TaskTemplate": {"ContainerSpec": {"Image": "demo/greeter:1"}},
         "Mode": {"Replicated": {"Replicas": replicas}},
     });
-    node.request(Request::CreateService { spec_json: spec.to_string(), auth: None }).await.unwrap();
+    node.request(Request::CreateService {
+        spec_json: spec.to_string(),
+        auth: None,
+    })
+    .await
+    .unwrap();
     node.wait_until("all tasks run", move |core| {
-        let running = |t: &peer_core::view::TaskView| t.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running);
+        let running = |t: &peer_core::view::TaskView| {
+            t.status
+                .as_ref()
+                .is_some_and(|s| s.phase == TaskPhase::Running)
+        };
         core.query().tasks().iter().filter(|t| running(t)).count() == replicas as usize
     })
     .await;
@@ -135,7 +196,12 @@ async fn create_running_service(node: &RunningAgent, replicas: u32) {
 async fn task_of(node: &RunningAgent) -> (TaskId, TaskStatus) {
     let id = node.id();
     node.query(move |core| {
-        let task = core.query().tasks().into_iter().find(|t| t.task.node == Some(id)).expect("the node has a task");
+        let task = core
+            .query()
+            .tasks()
+            .into_iter()
+            .find(|t| t.task.node == Some(id))
+            .expect("the node has a task");
         (task.task.id, task.status.expect("the task has a status"))
     })
     .await
@@ -147,13 +213,26 @@ async fn certificate_with_another_nodes_id_is_rejected() {
     let (node1, node2, attacker) = start_pair_and_attacker(dir.path()).await;
     let identity: &Identity = &attacker.node.identity;
     // As a full node, the attacker can endorse any key. That does not replace a listed node's key.
-    assert_not_a_member(&endorsed_by(identity, Some(node2.id()), Role::Full), node1.id(), node1.agent.addr).await;
+    assert_not_a_member(
+        &endorsed_by(identity, Some(node2.id()), Role::Full),
+        node1.id(),
+        node1.agent.addr,
+    )
+    .await;
     // A copy of the other node's credential is useless without its key.
     let copy = certificate(node2.agent.identity.credential(), identity);
-    let result = RogueClient::with_certificate(Some(copy), b"peer/1").request_link(node1.id(), node1.agent.addr).await;
-    assert!(matches!(result, Err(ConnectionError::ConnectionClosed(_))), "{result:?}");
+    let result = RogueClient::with_certificate(Some(copy), b"peer/1")
+        .request_link(node1.id(), node1.agent.addr)
+        .await;
+    assert!(
+        matches!(result, Err(ConnectionError::ConnectionClosed(_))),
+        "{result:?}"
+    );
     // The same steps succeed with the attacker's own id.
-    RogueClient::new(Some(identity), b"peer/1").request_link(node1.id(), node1.agent.addr).await.unwrap();
+    RogueClient::new(Some(identity), b"peer/1")
+        .request_link(node1.id(), node1.agent.addr)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,17 +241,41 @@ async fn records_owned_by_another_writer_are_rejected() {
     let (node1, node2, mut attacker) = start_pair_and_attacker(dir.path()).await;
     create_running_service(&node1, 4).await;
     let id = node2.id();
-    let description = node1.query(move |core| core.query().node(id).unwrap().description.unwrap()).await;
+    let description = node1
+        .query(move |core| core.query().node(id).unwrap().description.unwrap())
+        .await;
     let (task, status) = task_of(&node2).await;
-    let record =
-        node1.query(move |core| core.query().tasks().into_iter().find(|t| t.task.id == task).unwrap().task).await;
-    let term = node1.query(|core| core.query().cluster().leader.unwrap().1).await;
-    let rejected_before = node1.query(|core| core.query().cluster().rejected_records).await;
+    let record = node1
+        .query(move |core| {
+            core.query()
+                .tasks()
+                .into_iter()
+                .find(|t| t.task.id == task)
+                .unwrap()
+                .task
+        })
+        .await;
+    let term = node1
+        .query(|core| core.query().cluster().leader.unwrap().1)
+        .await;
+    let rejected_before = node1
+        .query(|core| core.query().cluster().rejected_records)
+        .await;
 
-    let forged_description =
-        peer_model::node::NodeDescription { hostname: "elsewhere".into(), nano_cpus: 1, ..description.clone() };
-    let failed = TaskStatus { phase: TaskPhase::Failed, error: "forged".into(), ..status.clone() };
-    let stopped = peer_model::task::Task { desired: DesiredState::Shutdown, ..record.clone() };
+    let forged_description = peer_model::node::NodeDescription {
+        hostname: "elsewhere".into(),
+        nano_cpus: 1,
+        ..description.clone()
+    };
+    let failed = TaskStatus {
+        phase: TaskPhase::Failed,
+        error: "forged".into(),
+        ..status.clone()
+    };
+    let stopped = peer_model::task::Task {
+        desired: DesiredState::Shutdown,
+        ..record.clone()
+    };
     let forged_records = vec![
         attacker.new_record(
             Key::NodeDescription(id),
@@ -180,16 +283,50 @@ async fn records_owned_by_another_writer_are_rejected() {
             Term::ZERO,
             next_timestamp(),
         ),
-        attacker.new_record(Key::TaskStatus(task), Value::TaskStatus(failed), Term::ZERO, next_timestamp()),
+        attacker.new_record(
+            Key::TaskStatus(task),
+            Value::TaskStatus(failed),
+            Term::ZERO,
+            next_timestamp(),
+        ),
         // Forge the assignment once with the leader's term and once without a term.
-        attacker.new_record(Key::Task(task), Value::Task(stopped.clone()), term, next_timestamp()),
-        attacker.new_record(Key::Task(task), Value::Task(stopped), Term::ZERO, next_timestamp()),
+        attacker.new_record(
+            Key::Task(task),
+            Value::Task(stopped.clone()),
+            term,
+            next_timestamp(),
+        ),
+        attacker.new_record(
+            Key::Task(task),
+            Value::Task(stopped),
+            Term::ZERO,
+            next_timestamp(),
+        ),
     ];
     attacker.push_and_wait(&node1, forged_records).await;
-    let rejected_after = node1.query(|core| core.query().cluster().rejected_records).await;
-    assert_eq!(rejected_after - rejected_before, 4, "every forged record must be counted as rejected");
-    assert_eq!(node1.query(move |core| core.query().node(id).unwrap().description).await, Some(description));
-    let current = node1.query(move |core| core.query().tasks().into_iter().find(|t| t.task.id == task).unwrap()).await;
+    let rejected_after = node1
+        .query(|core| core.query().cluster().rejected_records)
+        .await;
+    assert_eq!(
+        rejected_after - rejected_before,
+        4,
+        "every forged record must be counted as rejected"
+    );
+    assert_eq!(
+        node1
+            .query(move |core| core.query().node(id).unwrap().description)
+            .await,
+        Some(description)
+    );
+    let current = node1
+        .query(move |core| {
+            core.query()
+                .tasks()
+                .into_iter()
+                .find(|t| t.task.id == task)
+                .unwrap()
+        })
+        .await;
     assert_eq!((current.task, current.status), (record, Some(status)));
 }
 
@@ -200,18 +337,37 @@ async fn forged_task_status_is_corrected_by_assigned_node() {
     create_running_service(&node1, 4).await;
     let (task, status) = task_of(&node2).await;
     // The status claims that the task runs on the attacker's node.
-    let forged_status =
-        TaskStatus { node: attacker.id(), phase: TaskPhase::Failed, error: "forged".into(), ..status.clone() };
-    let forged_record =
-        attacker.new_record(Key::TaskStatus(task), Value::TaskStatus(forged_status), Term::ZERO, next_timestamp());
-    attacker.send(&node2, &Message::Push { records: vec![forged_record.clone()] });
+    let forged_status = TaskStatus {
+        node: attacker.id(),
+        phase: TaskPhase::Failed,
+        error: "forged".into(),
+        ..status.clone()
+    };
+    let forged_record = attacker.new_record(
+        Key::TaskStatus(task),
+        Value::TaskStatus(forged_status),
+        Term::ZERO,
+        next_timestamp(),
+    );
+    attacker.send(
+        &node2,
+        &Message::Push {
+            records: vec![forged_record.clone()],
+        },
+    );
     attacker.push_and_wait(&node1, vec![forged_record]).await;
     let assigned_node = node2.id();
     for node in [&node1, &node2] {
         node.wait_until("the assigned node's status wins", move |core| {
-            let task =
-                core.query().tasks().into_iter().find(|t| t.task.id == task).expect("the task is still assigned");
-            task.status.is_some_and(|status| status.node == assigned_node && status.phase == TaskPhase::Running)
+            let task = core
+                .query()
+                .tasks()
+                .into_iter()
+                .find(|t| t.task.id == task)
+                .expect("the task is still assigned");
+            task.status.is_some_and(|status| {
+                status.node == assigned_node && status.phase == TaskPhase::Running
+            })
         })
         .await;
     }
@@ -222,12 +378,21 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2, mut attacker) = start_pair_and_attacker(dir.path()).await;
     let id = node2.id();
-    let description = node2.query(move |core| core.query().node(id).unwrap().description.unwrap()).await;
-    let forged_description = peer_model::node::NodeDescription { hostname: "elsewhere".into(), ..description.clone() };
+    let description = node2
+        .query(move |core| core.query().node(id).unwrap().description.unwrap())
+        .await;
+    let forged_description = peer_model::node::NodeDescription {
+        hostname: "elsewhere".into(),
+        ..description.clone()
+    };
     let forged = |log: LogId, number: u32| Record {
         key: Key::NodeDescription(id),
         value: Some(Value::NodeDescription(forged_description.clone())),
-        stamp: Stamp { term: Term::ZERO, hlc: next_timestamp(), author: id },
+        stamp: Stamp {
+            term: Term::ZERO,
+            hlc: next_timestamp(),
+            author: id,
+        },
         seq: log.seq(number),
         extension: None,
         lineage: Default::default(),
@@ -235,13 +400,39 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
     // Forge a record in the log of the node's current generation. The node is the only writer of
     // that log, so it rejects the record.
     let version_vector = attacker.fetch_version_vector(&node2).await;
-    let (log, last) = version_vector.into_iter().find(|(log, _)| log.author == id).expect("the node has a log");
-    attacker.send(&node2, &Message::Push { records: vec![forged(log, last + 1)] });
-    let (base, up_to) = (VersionVector::from([(log, last)]), VersionVector::from([(log, u32::MAX)]));
+    let (log, last) = version_vector
+        .into_iter()
+        .find(|(log, _)| log.author == id)
+        .expect("the node has a log");
+    attacker.send(
+        &node2,
+        &Message::Push {
+            records: vec![forged(log, last + 1)],
+        },
+    );
+    let (base, up_to) = (
+        VersionVector::from([(log, last)]),
+        VersionVector::from([(log, u32::MAX)]),
+    );
     let records = vec![forged(log, last + 1)];
-    attacker.send(&node2, &Message::Delta { nonce: 0, scope: Scope::All, base, records, up_to, has_more: false });
+    attacker.send(
+        &node2,
+        &Message::Delta {
+            nonce: 0,
+            scope: Scope::All,
+            base,
+            records,
+            up_to,
+            has_more: false,
+        },
+    );
     attacker.push_and_wait(&node2, Vec::new()).await;
-    assert_eq!(node2.query(move |core| core.query().node(id).unwrap().description).await, Some(description.clone()));
+    assert_eq!(
+        node2
+            .query(move |core| core.query().node(id).unwrap().description)
+            .await,
+        Some(description.clone())
+    );
     // The forged record must not affect the sequence numbers of the node's own writes.
     let update = Request::UpdateNode {
         id,
@@ -260,9 +451,17 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
         .await;
     // Forge a record in the log of another generation. The node cannot rule out that this
     // generation existed, so it overwrites the record with its real description.
-    let other_log = LogId { author: id, generation: log.generation.wrapping_add(1) };
+    let other_log = LogId {
+        author: id,
+        generation: log.generation.wrapping_add(1),
+    };
     for node in [&node1, &node2] {
-        attacker.send(node, &Message::Push { records: vec![forged(other_log, 1)] });
+        attacker.send(
+            node,
+            &Message::Push {
+                records: vec![forged(other_log, 1)],
+            },
+        );
     }
     attacker.push_and_wait(&node1, Vec::new()).await;
     for node in [&node1, &node2] {
@@ -283,10 +482,23 @@ async fn forged_version_vector_has_no_effect_after_author_restarts() {
     let (node1, node2, mut attacker) = start_pair_and_attacker(dir.path()).await;
     let id = node2.id();
     let version_vector = attacker.fetch_version_vector(&node1).await;
-    let (log, last) = version_vector.into_iter().find(|(log, _)| log.author == id).expect("the node has a log");
+    let (log, last) = version_vector
+        .into_iter()
+        .find(|(log, _)| log.author == id)
+        .expect("the node has a log");
     for base in [last, u32::MAX, u32::MAX] {
-        let (base, up_to) = (VersionVector::from([(log, base)]), VersionVector::from([(log, u32::MAX)]));
-        let claim = Message::Delta { nonce: 0, scope: Scope::All, base, records: Vec::new(), up_to, has_more: false };
+        let (base, up_to) = (
+            VersionVector::from([(log, base)]),
+            VersionVector::from([(log, u32::MAX)]),
+        );
+        let claim = Message::Delta {
+            nonce: 0,
+            scope: Scope::All,
+            base,
+            records: Vec::new(),
+            up_to,
+            has_more: false,
+        };
         attacker.send(&node1, &claim);
         attacker.push_and_wait(&node1, Vec::new()).await;
     }
@@ -314,16 +526,35 @@ async fn node_refutes_false_down_report() {
     create_running_service(&node1, 4).await;
     let (task, _) = task_of(&node2).await;
     let id = node2.id();
-    let entry = node1.query(move |core| core.query().member_table().into_iter().find(|m| m.node == id).unwrap()).await;
+    let entry = node1
+        .query(move |core| {
+            core.query()
+                .member_table()
+                .into_iter()
+                .find(|m| m.node == id)
+                .unwrap()
+        })
+        .await;
     for increment in 0..20 {
-        let down_entry =
-            MemberEntry { state: MemberState::Down, incarnation: entry.incarnation + increment, ..entry.clone() };
-        attacker.send(&node1, &Message::Members { members: vec![down_entry], reply_requested: false });
+        let down_entry = MemberEntry {
+            state: MemberState::Down,
+            incarnation: entry.incarnation + increment,
+            ..entry.clone()
+        };
+        attacker.send(
+            &node1,
+            &Message::Members {
+                members: vec![down_entry],
+                reply_requested: false,
+            },
+        );
     }
     attacker.push_and_wait(&node1, Vec::new()).await;
     node1
         .wait_until("the node that was reported down is alive", move |core| {
-            core.query().node(id).is_some_and(|node| node.liveness == Liveness::Alive)
+            core.query()
+                .node(id)
+                .is_some_and(|node| node.liveness == Liveness::Alive)
         })
         .await;
     node1
@@ -341,19 +572,41 @@ async fn ballot_forged_for_another_node_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2, mut attacker) = start_pair_and_attacker(dir.path()).await;
     let leader = node1.query(|core| core.query().cluster().leader).await;
-    let voter_set = node1.query(|core| core.inspect().lease().voter_set().clone()).await;
+    let voter_set = node1
+        .query(|core| core.inspect().lease().voter_set().clone())
+        .await;
     for node in [&node1, &node2] {
-        let ballot = Term { round: 1 << 40, node: node2.id() };
+        let ballot = Term {
+            round: 1 << 40,
+            node: node2.id(),
+        };
         for message in [
-            LeaseMessage::Prepare { ballot, voter_set: voter_set.clone() },
-            LeaseMessage::Propose { ballot, seq: 1, voter_set: voter_set.clone() },
-            LeaseMessage::Release { ballot: leader.unwrap().1 },
+            LeaseMessage::Prepare {
+                ballot,
+                voter_set: voter_set.clone(),
+            },
+            LeaseMessage::Propose {
+                ballot,
+                seq: 1,
+                voter_set: voter_set.clone(),
+            },
+            LeaseMessage::Release {
+                ballot: leader.unwrap().1,
+            },
         ] {
             attacker.send(node, &Message::Lease(message));
         }
     }
     attacker.push_and_wait(&node1, Vec::new()).await;
     attacker.push_and_wait(&node2, Vec::new()).await;
-    assert_eq!(node1.query(|core| core.query().cluster().leader).await, leader);
-    assert_eq!(node1.query(|core| core.inspect().lease().voter_set().clone()).await, voter_set);
+    assert_eq!(
+        node1.query(|core| core.query().cluster().leader).await,
+        leader
+    );
+    assert_eq!(
+        node1
+            .query(|core| core.inspect().lease().voter_set().clone())
+            .await,
+        voter_set
+    );
 }

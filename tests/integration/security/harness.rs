@@ -24,7 +24,11 @@ pub struct RunningAgent {
 }
 
 pub async fn start(dir: &Path, number: usize, join: Option<JoinTarget>) -> RunningAgent {
-    start_with_config(AgentConfig { join, ..config(dir, number).unwrap() }).await
+    start_with_config(AgentConfig {
+        join,
+        ..config(dir, number).unwrap()
+    })
+    .await
 }
 
 pub async fn start_with_config(config: AgentConfig) -> RunningAgent {
@@ -45,7 +49,9 @@ pub async fn start_pair(dir: &Path) -> (RunningAgent, RunningAgent) {
                     .iter()
                     .filter(|n| n.liveness == Liveness::Alive && n.description.is_some())
                     .count();
-                alive == 2 && core.query().cluster().leader.is_some() && core.query().standing_token(Role::Full).is_ok()
+                alive == 2
+                    && core.query().cluster().leader.is_some()
+                    && core.query().standing_token(Role::Full).is_ok()
             })
             .await;
     }
@@ -60,7 +66,9 @@ pub async fn start_trio(dir: &Path) -> [RunningAgent; 3] {
     for node in &nodes {
         node.wait_until("three nodes vote", |core| {
             let cluster = core.query().cluster();
-            cluster.voters.len() == 3 && cluster.leader.is_some() && core.query().standing_token(Role::Full).is_ok()
+            cluster.voters.len() == 3
+                && cluster.leader.is_some()
+                && core.query().standing_token(Role::Full).is_ok()
         })
         .await;
     }
@@ -77,39 +85,67 @@ impl RunningAgent {
     }
 
     pub async fn join_target(&self) -> JoinTarget {
-        JoinTarget { host: self.agent.addr.to_string(), token: self.agent.token().await.unwrap() }
+        JoinTarget {
+            host: self.agent.addr.to_string(),
+            token: self.agent.token().await.unwrap(),
+        }
     }
 
     /// Issues a token without a use limit.
     pub async fn issue_token(&self, role: Role) -> Token {
-        self.issue_token_with(role, DEFAULT_TOKEN_LIFETIME, None).await
+        self.issue_token_with(role, DEFAULT_TOKEN_LIFETIME, None)
+            .await
     }
 
-    pub async fn issue_token_with(&self, role: Role, lifetime: Duration, max_uses: Option<u32>) -> Token {
+    pub async fn issue_token_with(
+        &self,
+        role: Role,
+        lifetime: Duration,
+        max_uses: Option<u32>,
+    ) -> Token {
         let (token, secret) = Token::generate(self.agent.identity.cluster()).unwrap();
-        self.commit(Request::CreateToken { secret, role, lifetime, max_uses }).await;
+        self.commit(Request::CreateToken {
+            secret,
+            role,
+            lifetime,
+            max_uses,
+        })
+        .await;
         token
     }
 
     /// Returns the token that Docker's API shows for `role`.
     pub async fn standing_token(&self, role: Role) -> Token {
-        let query = async || self.query(move |core| core.query().standing_token(role)).await;
-        Token::new(self.agent.identity.cluster(), wait_until("the node has the cluster key", query).await)
+        let query = async || {
+            self.query(move |core| core.query().standing_token(role))
+                .await
+        };
+        Token::new(
+            self.agent.identity.cluster(),
+            wait_until("the node has the cluster key", query).await,
+        )
     }
 
     pub async fn join_target_as(&self, role: Role) -> JoinTarget {
-        JoinTarget { host: self.agent.addr.to_string(), token: self.issue_token(role).await.to_string() }
+        JoinTarget {
+            host: self.agent.addr.to_string(),
+            token: self.issue_token(role).await.to_string(),
+        }
     }
 
     /// Admits a node that runs no agent.
     pub async fn join_as(&self, role: Role) -> Identity {
-        self.try_join(&self.issue_token(role).await).await.unwrap().identity
+        self.try_join(&self.issue_token(role).await)
+            .await
+            .unwrap()
+            .identity
     }
 
     /// Admits a node and starts only its transport, which accepts all current members.
     pub async fn start_hostile(&self, role: Role) -> Node {
         let node = start_transport_only(self.join_as(role).await);
-        node.net.update_roster(self.query(|core| core.query().roster()).await);
+        node.net
+            .update_roster(self.query(|core| core.query().roster()).await);
         node
     }
 
@@ -126,7 +162,10 @@ impl RunningAgent {
         timeout(TIMEOUT, joining).await.expect("the join timed out")
     }
 
-    pub async fn query<T: Send + 'static>(&self, read: impl FnOnce(&Core) -> T + Send + 'static) -> T {
+    pub async fn query<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Core) -> T + Send + 'static,
+    ) -> T {
         self.agent.handle.query(read).await.unwrap()
     }
 
@@ -134,13 +173,21 @@ impl RunningAgent {
         self.agent.handle.request(request).await
     }
 
-    pub async fn wait_until(&self, description: &str, condition: impl Fn(&Core) -> bool + Send + Clone + 'static) {
+    pub async fn wait_until(
+        &self,
+        description: &str,
+        condition: impl Fn(&Core) -> bool + Send + Clone + 'static,
+    ) {
         wait_for_core(&self.agent, description, condition).await;
     }
 
     pub async fn restart(self) -> RunningAgent {
         self.agent.kill().await;
-        start_with_config(AgentConfig { join: None, ..self.config }).await
+        start_with_config(AgentConfig {
+            join: None,
+            ..self.config
+        })
+        .await
     }
 }
 

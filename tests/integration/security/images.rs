@@ -23,14 +23,28 @@ async fn worker_cannot_find_read_or_write_other_images() {
             (codec::encode(&(1u32, &image)), expected),
             (codec::encode(&(2u32, &image, 1u64)), expected),
             (codec::encode(&(1u32, "app:1")), DENIED),
-            (codec::encode(&(1u32, format!("../containers/{image}"))), DENIED),
+            (
+                codec::encode(&(1u32, format!("../containers/{image}"))),
+                DENIED,
+            ),
         ] {
-            let (mut send, mut recv) = hostile.net.open_tunnel(node.id(), node.agent.addr).await.unwrap();
+            let (mut send, mut recv) = hostile
+                .net
+                .open_tunnel(node.id(), node.agent.addr)
+                .await
+                .unwrap();
             let bytes = [&[10][..], &(request.len() as u16).to_be_bytes(), &request].concat();
             AsyncWriteExt::write_all(&mut send, &bytes).await.unwrap();
             let mut response = Vec::new();
-            timeout(TIMEOUT, AsyncReadExt::read_to_end(&mut recv, &mut response)).await.unwrap().unwrap();
-            assert_eq!(response[2..], codec::encode(&expected), "{role:?}: {request:?}");
+            timeout(TIMEOUT, AsyncReadExt::read_to_end(&mut recv, &mut response))
+                .await
+                .unwrap()
+                .unwrap();
+            assert_eq!(
+                response[2..],
+                codec::encode(&expected),
+                "{role:?}: {request:?}"
+            );
         }
     }
 }

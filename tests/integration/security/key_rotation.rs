@@ -12,20 +12,30 @@ use peer_model::object::ObjectKind;
 use peer_model::trust::{PublicKey, Role};
 
 async fn listed_key(observer: &RunningAgent, node: NodeId) -> Option<PublicKey> {
-    observer.query(move |core| Some(core.query().roster().get(&node)?.key)).await
+    observer
+        .query(move |core| Some(core.query().roster().get(&node)?.key))
+        .await
 }
 
 /// Waits until each node lists all of them as alive, with their keys of this generation.
 async fn wait_for_keys(nodes: &[&RunningAgent], generation: u64) {
     for node in nodes {
         let (id, on_disk) = (node.id(), || identity_on_disk(&node.config.data_dir));
-        wait_until("the node has saved a new key", async || on_disk().key_generation() == generation).await;
+        wait_until("the node has saved a new key", async || {
+            on_disk().key_generation() == generation
+        })
+        .await;
         let key = Some(on_disk().credential().key());
         for observer in nodes {
-            wait_until("the new key is listed", async || listed_key(observer, id).await == key).await;
+            wait_until("the new key is listed", async || {
+                listed_key(observer, id).await == key
+            })
+            .await;
             observer
                 .wait_until("the node is alive", move |core| {
-                    core.query().node(id).is_some_and(|node| node.liveness == Liveness::Alive)
+                    core.query()
+                        .node(id)
+                        .is_some_and(|node| node.liveness == Liveness::Alive)
                 })
                 .await;
         }
@@ -50,7 +60,11 @@ async fn stolen_key_is_useless_after_rotation() {
     node2.commit(create_config("after-rotation")).await;
 
     // The old key can neither connect, nor endorse a successor or another node.
-    let forged = [stolen.rotated(2).unwrap(), endorsed_by(&stolen, None, Role::Full), stolen];
+    let forged = [
+        stolen.rotated(2).unwrap(),
+        endorsed_by(&stolen, None, Role::Full),
+        stolen,
+    ];
     let mut node1 = node1;
     for _ in 0..2 {
         for identity in &forged {
@@ -70,12 +84,21 @@ async fn node_that_was_down_during_joins_and_rotations_catches_up() {
     node1.commit(Request::RotateNodeKeys).await;
     wait_for_keys(&[&node1, &node2], 1).await;
     let node4 = start(dir.path(), 4, Some(node2.join_target().await)).await;
-    let worker = start(dir.path(), 5, Some(node2.join_target_as(Role::Worker).await)).await;
+    let worker = start(
+        dir.path(),
+        5,
+        Some(node2.join_target_as(Role::Worker).await),
+    )
+    .await;
     node1.commit(Request::RotateNodeKeys).await;
     wait_for_keys(&[&node1, &node2, &node4, &worker], 2).await;
 
     // No key that node 3 has listed is still in use.
-    let node3 = start_with_config(AgentConfig { join: None, ..node3.config }).await;
+    let node3 = start_with_config(AgentConfig {
+        join: None,
+        ..node3.config
+    })
+    .await;
     wait_for_keys(&[&node1, &node2, &node3, &node4, &worker], 2).await;
     node3.commit(create_config("after-return")).await;
 }

@@ -10,13 +10,25 @@ use std::path::Path;
 use tokio::time::timeout;
 
 fn assert_erased(data_dir: &Path) {
-    let files: Vec<_> = std::fs::read_dir(data_dir).unwrap().map(|file| file.unwrap().file_name()).collect();
+    let files: Vec<_> = std::fs::read_dir(data_dir)
+        .unwrap()
+        .map(|file| file.unwrap().file_name())
+        .collect();
     let harmless = ["left-cluster", "lock", "settings.json", "dashboard-addr"];
-    assert!(files.iter().all(|file| harmless.iter().any(|name| file == name)), "{files:?}");
+    assert!(
+        files
+            .iter()
+            .all(|file| harmless.iter().any(|name| file == name)),
+        "{files:?}"
+    );
 }
 
 async fn exit_code(agent: &mut AgentProcess) -> Option<i32> {
-    wait_until("the agent exits", async || agent.child.try_wait().unwrap().ok_or("running")).await.code()
+    wait_until("the agent exits", async || {
+        agent.child.try_wait().unwrap().ok_or("running")
+    })
+    .await
+    .code()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -24,7 +36,11 @@ async fn node_that_left_is_erased_and_neither_rejoins_nor_creates_a_cluster() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
     let mut node1 = AgentProcess::start(dir, 1, "").await;
-    let join = format!("--join {} --token {}", node1.join_addr().await, node1.join_token().await);
+    let join = format!(
+        "--join {} --token {}",
+        node1.join_addr().await,
+        node1.join_token().await
+    );
     let mut node2 = AgentProcess::start(dir, 2, &join).await;
     node1.wait_for_ready_nodes(2).await;
     node2.wait_for_ready_nodes(2).await;
@@ -34,19 +50,29 @@ async fn node_that_left_is_erased_and_neither_rejoins_nor_creates_a_cluster() {
     assert_eq!(exit_code(&mut node2).await, Some(3));
     // After a reboot, a service manager runs the same command again.
     for args in [join.as_str(), ""] {
-        let output = AgentProcess::command(dir, 2, args).stderr(std::process::Stdio::piped()).run().await;
+        let output = AgentProcess::command(dir, 2, args)
+            .stderr(std::process::Stdio::piped())
+            .run()
+            .await;
         assert_eq!(output.code, Some(3));
         output.expect_error("data2/left-cluster");
         assert_erased(&dir.join("data2"));
     }
 
     node1.wait_for_ready_nodes(1).await;
-    node1.peer("node rm --force node1").run().await.expect_error("is the last node");
+    node1
+        .peer("node rm --force node1")
+        .run()
+        .await
+        .expect_error("is the last node");
     node1.peer("leave --force").run().await.expect_success();
     assert_erased(&dir.join("data1"));
     assert_eq!(exit_code(&mut node1).await, Some(3));
     std::fs::remove_file(dir.join("data1/left-cluster")).unwrap();
-    AgentProcess::start(dir, 1, "").await.wait_for_ready_nodes(1).await;
+    AgentProcess::start(dir, 1, "")
+        .await
+        .wait_for_ready_nodes(1)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -55,9 +81,15 @@ async fn node_removed_while_stopped_is_erased_at_next_start() {
     let (node1, node2) = start_pair(dir.path()).await;
     let id = node2.id();
     node2.agent.stop().await;
-    node1.request(Request::RemoveNode { id, force: true }).await.unwrap();
+    node1
+        .request(Request::RemoveNode { id, force: true })
+        .await
+        .unwrap();
     let node2 = start_with_config(node2.config).await;
-    assert_eq!(timeout(TIMEOUT, node2.agent.wait()).await.unwrap(), ExitReason::Removed);
+    assert_eq!(
+        timeout(TIMEOUT, node2.agent.wait()).await.unwrap(),
+        ExitReason::Removed
+    );
     assert_erased(&node2.config.data_dir);
 }
 
@@ -66,8 +98,19 @@ async fn removal_after_rejected_self_removal_is_not_reported_as_leave() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2) = start_pair(dir.path()).await;
     let id = node2.id();
-    let rejected = node2.request(Request::RemoveNode { id, force: false }).await;
-    assert!(matches!(rejected, Err(RequestError::NodeNotDown { .. })), "{rejected:?}");
-    node1.request(Request::RemoveNode { id, force: true }).await.unwrap();
-    assert_eq!(timeout(TIMEOUT, node2.agent.wait()).await.unwrap(), ExitReason::Removed);
+    let rejected = node2
+        .request(Request::RemoveNode { id, force: false })
+        .await;
+    assert!(
+        matches!(rejected, Err(RequestError::NodeNotDown { .. })),
+        "{rejected:?}"
+    );
+    node1
+        .request(Request::RemoveNode { id, force: true })
+        .await
+        .unwrap();
+    assert_eq!(
+        timeout(TIMEOUT, node2.agent.wait()).await.unwrap(),
+        ExitReason::Removed
+    );
 }

@@ -3,7 +3,9 @@
 use super::harness::{RunningAgent, start, start_pair, start_transport_only, start_trio};
 use super::joining::assert_token_rejected;
 use crate::support::agent_process::identity_on_disk;
-use crate::support::net::{RogueClient, assert_not_a_member, closed, connect_as_removed, endorsed_by};
+use crate::support::net::{
+    RogueClient, assert_not_a_member, closed, connect_as_removed, endorsed_by,
+};
 use crate::support::wait_until;
 use peer_core::io::Request;
 use peer_crypto::{ClusterSecret, Keyring};
@@ -21,21 +23,32 @@ use std::net::SocketAddr;
 
 /// Asserts that the node rejects `identity` during the TLS handshake.
 async fn assert_rejected(identity: &Identity, node: NodeId, addr: SocketAddr) {
-    let error = match RogueClient::new(Some(identity), b"peer/1").dial(node, addr).await {
+    let error = match RogueClient::new(Some(identity), b"peer/1")
+        .dial(node, addr)
+        .await
+    {
         Ok(conn) => closed(&conn).await,
         Err(error) => error,
     };
-    assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
+    assert!(
+        matches!(error, ConnectionError::ConnectionClosed(_)),
+        "{error:?}"
+    );
 }
 
 /// Asserts that `node` responds to a removed node with that node's removal record.
 async fn assert_sends_removal_record(removed: &Identity, node: &RunningAgent) {
     let id = removed.node();
-    let record = node.query(move |core| core.query().removal_records().remove(&id)).await.unwrap();
+    let record = node
+        .query(move |core| core.query().removal_records().remove(&id))
+        .await
+        .unwrap();
     let client = RogueClient::new(Some(removed), b"peer/1");
     // The ban follows when the record is durable.
     wait_until("the node responds with the removal record", async || {
-        connect_as_removed(&client, node.id(), node.agent.addr).await.ends_with(&record)
+        connect_as_removed(&client, node.id(), node.agent.addr)
+            .await
+            .ends_with(&record)
     })
     .await;
 }
@@ -44,13 +57,26 @@ async fn assert_sends_removal_record(removed: &Identity, node: &RunningAgent) {
 fn drain_message(node: NodeId, author: NodeId) -> Vec<u8> {
     let record = Record {
         key: Key::NodeSpec(node),
-        value: Some(Value::NodeSpec(NodeSpec { availability: Availability::Drain, ..NodeSpec::new(node) })),
-        stamp: Stamp { term: Term::ZERO, hlc: Hlc::new(wall(), u16::MAX), author },
-        seq: LogId { author, generation: 1 }.seq(1),
+        value: Some(Value::NodeSpec(NodeSpec {
+            availability: Availability::Drain,
+            ..NodeSpec::new(node)
+        })),
+        stamp: Stamp {
+            term: Term::ZERO,
+            hlc: Hlc::new(wall(), u16::MAX),
+            author,
+        },
+        seq: LogId {
+            author,
+            generation: 1,
+        }
+        .seq(1),
         extension: None,
         lineage: Default::default(),
     };
-    codec::encode(&Message::Push { records: vec![record] })
+    codec::encode(&Message::Push {
+        records: vec![record],
+    })
 }
 
 /// Returns the secrets in `records` whose cluster key an attacker with `identity` can get from them.
@@ -63,14 +89,21 @@ fn readable_secrets(identity: &Identity, records: &[Record]) -> Vec<String> {
             (Key::KeyGrant(id, _), Some(Value::KeyGrant(grant))) => (*id, vec![grant]),
             _ => continue,
         };
-        let keys = grants.into_iter().filter_map(|grant| ClusterSecret::from_grant(id, grant, &encryption_key).ok());
+        let keys = grants
+            .into_iter()
+            .filter_map(|grant| ClusterSecret::from_grant(id, grant, &encryption_key).ok());
         keys.for_each(|key| keyring.insert(key));
     }
     let readable = |record: &Record| match &record.value {
-        Some(Value::Object(object)) => keyring.data_key(b"", &object.data).ok().map(|_| object.name.clone()),
+        Some(Value::Object(object)) => keyring
+            .data_key(b"", &object.data)
+            .ok()
+            .map(|_| object.name.clone()),
         _ => None,
     };
-    std::collections::BTreeSet::from_iter(records.iter().filter_map(readable)).into_iter().collect()
+    std::collections::BTreeSet::from_iter(records.iter().filter_map(readable))
+        .into_iter()
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,22 +116,38 @@ async fn disk_of_removed_node_gives_no_link_identity_token_write_or_new_secret()
         data: b"hunter2".to_vec(),
     };
     let records_of = async |node: &RunningAgent| {
-        node.query(|core| core.inspect().store().records().cloned().collect::<Vec<_>>()).await
+        node.query(|core| {
+            core.inspect()
+                .store()
+                .records()
+                .cloned()
+                .collect::<Vec<_>>()
+        })
+        .await
     };
     node3.commit(create_secret("old")).await;
     // The attacker has everything that the node can derive from its disk.
-    let tokens = [node3.standing_token(Role::Full).await, node3.standing_token(Role::Worker).await];
+    let tokens = [
+        node3.standing_token(Role::Full).await,
+        node3.standing_token(Role::Worker).await,
+    ];
     let (id, mut records) = (node3.id(), records_of(&node3).await);
     node3.agent.stop().await;
     let stolen = identity_on_disk(&node3.config.data_dir);
     // Before the removal, the node is accepted, and so is a key that it endorses.
     let minted = endorsed_by(&stolen, None, Role::Full);
-    let early = RogueClient::new(Some(&minted), b"peer/1").request_link(node1.id(), node1.agent.addr).await.unwrap();
+    let early = RogueClient::new(Some(&minted), b"peer/1")
+        .request_link(node1.id(), node1.agent.addr)
+        .await
+        .unwrap();
 
     node1.commit(Request::RemoveNode { id, force: true }).await;
     closed(&early).await;
     for (node, token) in [&node1, &node2].into_iter().zip(&tokens) {
-        node.wait_until("the removal has replicated", move |core| core.query().is_removed(id)).await;
+        node.wait_until("the removal has replicated", move |core| {
+            core.query().is_removed(id)
+        })
+        .await;
         assert_sends_removal_record(&stolen, node).await;
         let new_key = endorsed_by(&stolen, Some(node2.id()), Role::Full);
         for forged in [&minted, &endorsed_by(&minted, None, Role::Full), &new_key] {
@@ -108,17 +157,27 @@ async fn disk_of_removed_node_gives_no_link_identity_token_write_or_new_secret()
     }
 
     let mut attacker = start_transport_only(stolen.clone());
-    attacker.net.send(node1.id(), node1.agent.addr, drain_message(node2.id(), id), false);
+    attacker.net.send(
+        node1.id(),
+        node1.agent.addr,
+        drain_message(node2.id(), id),
+        false,
+    );
     attacker.removal_record().await;
     node1.commit(create_secret("new")).await;
     let target = node2.id();
-    let availability = node1.query(move |core| core.query().node(target).unwrap().spec.availability).await;
+    let availability = node1
+        .query(move |core| core.query().node(target).unwrap().spec.availability)
+        .await;
     assert_eq!(availability, Availability::Active);
 
     // Even with a later copy of all records, the attacker reads only the earlier secret.
     records.extend(records_of(&node1).await);
     assert_eq!(readable_secrets(&stolen, &records), ["old"]);
-    assert_eq!(readable_secrets(&node2.agent.identity, &records), ["new", "old"]);
+    assert_eq!(
+        readable_secrets(&node2.agent.identity, &records),
+        ["new", "old"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,17 +187,27 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
     let joined = node1.try_join(&node1.token().await).await.unwrap();
     let mut removed_node = start_transport_only(joined.identity.clone());
     let id = removed_node.id();
-    removed_node.net.send(node1.id(), node1.agent.addr, drain_message(id, id), false);
+    removed_node
+        .net
+        .send(node1.id(), node1.agent.addr, drain_message(id, id), false);
     node1
         .wait_until("the member's write is applied", move |core| {
-            core.query().node(id).is_some_and(|node| node.spec.availability == Availability::Drain)
+            core.query()
+                .node(id)
+                .is_some_and(|node| node.spec.availability == Availability::Drain)
         })
         .await;
-    let remove_request = Request::RemoveNode { id: removed_node.id(), force: true };
+    let remove_request = Request::RemoveNode {
+        id: removed_node.id(),
+        force: true,
+    };
     node1.request(remove_request).await.unwrap();
     removed_node.link_lost(node1.id()).await;
     for node in [&node1, &node2] {
-        node.wait_until("the removal has replicated", move |core| core.query().is_removed(id)).await;
+        node.wait_until("the removal has replicated", move |core| {
+            core.query().is_removed(id)
+        })
+        .await;
         assert_sends_removal_record(&joined.identity, node).await;
     }
     let node2 = node2.restart().await;

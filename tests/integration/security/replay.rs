@@ -25,7 +25,10 @@ struct RecordingProxy {
 async fn start_recording_proxy(server: SocketAddr) -> RecordingProxy {
     let downstream = Arc::new(UdpSocket::bind(loopback()).await.unwrap());
     let upstream = Arc::new(UdpSocket::bind(loopback()).await.unwrap());
-    let (addr, recorded) = (downstream.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
+    let (addr, recorded) = (
+        downstream.local_addr().unwrap(),
+        Arc::new(Mutex::new(Vec::new())),
+    );
     let (recording, server_side) = (recorded.clone(), upstream.clone());
     tokio::spawn(async move {
         let mut client = None;
@@ -45,21 +48,35 @@ async fn start_recording_proxy(server: SocketAddr) -> RecordingProxy {
             }
         }
     });
-    RecordingProxy { addr, upstream, recorded }
+    RecordingProxy {
+        addr,
+        upstream,
+        recorded,
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replayed_datagrams_deliver_no_duplicate_messages() {
     let founder = founder();
-    let (mut server, sender, other_member) =
-        (start(&founder), start(&member_of(&founder)), start(&member_of(&founder)));
+    let (mut server, sender, other_member) = (
+        start(&founder),
+        start(&member_of(&founder)),
+        start(&member_of(&founder)),
+    );
     let proxy = start_recording_proxy(server.addr).await;
-    sender.net.send(server.id(), proxy.addr, b"on a stream".to_vec(), false);
+    sender
+        .net
+        .send(server.id(), proxy.addr, b"on a stream".to_vec(), false);
     assert_eq!(server.text_from(&sender).await, "on a stream");
-    sender.net.send(server.id(), proxy.addr, b"in a datagram".to_vec(), true);
+    sender
+        .net
+        .send(server.id(), proxy.addr, b"in a datagram".to_vec(), true);
     assert_eq!(server.text_from(&sender).await, "in a datagram");
     let recorded = proxy.recorded.lock().unwrap().clone();
-    assert!(recorded.len() >= 4, "expected a recorded handshake and two messages");
+    assert!(
+        recorded.len() >= 4,
+        "expected a recorded handshake and two messages"
+    );
     // Replay from the original address and from another one, in both forward and reverse order.
     let other_socket = UdpSocket::bind(loopback()).await.unwrap();
     for socket in [&*proxy.upstream, &other_socket] {
@@ -72,13 +89,18 @@ async fn replayed_datagrams_deliver_no_duplicate_messages() {
     loop {
         other_member.send(&server, "still there", false);
         let (from, text) = server.message().await;
-        assert_eq!((from, text.as_slice()), (other_member.id(), &b"still there"[..]));
+        assert_eq!(
+            (from, text.as_slice()),
+            (other_member.id(), &b"still there"[..])
+        );
         if server.net.is_connected(other_member.id()) {
             break;
         }
     }
     assert_eq!(server.net.connection_count(sender.id()), 1);
-    sender.net.send(server.id(), proxy.addr, b"new".to_vec(), false);
+    sender
+        .net
+        .send(server.id(), proxy.addr, b"new".to_vec(), false);
     let wait = tokio::time::timeout(TIMEOUT, async {
         loop {
             let (from, text) = server.message().await;
@@ -87,7 +109,10 @@ async fn replayed_datagrams_deliver_no_duplicate_messages() {
             }
         }
     });
-    assert_eq!(wait.await.expect("timed out waiting for the message"), b"new");
+    assert_eq!(
+        wait.await.expect("timed out waiting for the message"),
+        b"new"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,7 +122,9 @@ async fn replayed_datagrams_open_no_connection_after_server_restart() {
     let (node_runtime, mut server) = start_killable(&identity, loopback());
     let sender = start(&founder);
     let proxy = start_recording_proxy(server.addr).await;
-    sender.net.send(server.id(), proxy.addr, b"before".to_vec(), false);
+    sender
+        .net
+        .send(server.id(), proxy.addr, b"before".to_vec(), false);
     assert_eq!(server.text_from(&sender).await, "before");
     let recorded = proxy.recorded.lock().unwrap().clone();
     let addr = server.addr;
@@ -113,12 +140,28 @@ async fn replayed_datagrams_open_no_connection_after_server_restart() {
     assert_eq!(server.net.connection_count(sender.id()), 0);
 }
 
-fn node_spec_record(node: NodeId, author: NodeId, number: u32, availability: Availability, hlc: Hlc) -> Record {
-    let log = LogId { author, generation: 7 };
+fn node_spec_record(
+    node: NodeId,
+    author: NodeId,
+    number: u32,
+    availability: Availability,
+    hlc: Hlc,
+) -> Record {
+    let log = LogId {
+        author,
+        generation: 7,
+    };
     Record {
         key: Key::NodeSpec(node),
-        value: Some(Value::NodeSpec(NodeSpec { availability, ..NodeSpec::new(node) })),
-        stamp: Stamp { term: Term::ZERO, hlc, author },
+        value: Some(Value::NodeSpec(NodeSpec {
+            availability,
+            ..NodeSpec::new(node)
+        })),
+        stamp: Stamp {
+            term: Term::ZERO,
+            hlc,
+            author,
+        },
         seq: log.seq(number),
         extension: None,
         lineage: Default::default(),
@@ -126,7 +169,9 @@ fn node_spec_record(node: NodeId, author: NodeId, number: u32, availability: Ava
 }
 
 async fn availability(node: NodeId, observer: &RunningAgent) -> Availability {
-    observer.query(move |core| core.query().node(node).unwrap().spec.availability).await
+    observer
+        .query(move |core| core.query().node(node).unwrap().spec.availability)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,8 +180,20 @@ async fn replayed_message_does_not_undo_later_write() {
     let (node1, node2) = start_pair(dir.path()).await;
     let member = start_transport_only(node1.try_join(&node1.token().await).await.unwrap().identity);
     let (id, hlc) = (node2.id(), Hlc::new(peer_io_util::clock::wall(), 0));
-    let first = Message::Push { records: vec![node_spec_record(id, member.id(), 1, Availability::Drain, hlc)] };
-    let send = |message: &Message| member.net.send(node1.id(), node1.agent.addr, codec::encode(message), false);
+    let first = Message::Push {
+        records: vec![node_spec_record(
+            id,
+            member.id(),
+            1,
+            Availability::Drain,
+            hlc,
+        )],
+    };
+    let send = |message: &Message| {
+        member
+            .net
+            .send(node1.id(), node1.agent.addr, codec::encode(message), false)
+    };
     send(&first);
     node1
         .wait_until("the record is applied", move |core| {
@@ -158,15 +215,34 @@ async fn replayed_message_does_not_undo_later_write() {
     }
     // Send the old record again with a new marker record. Once the marker is applied, the replay
     // has been processed.
-    let marker = node_spec_record(member.id(), member.id(), 2, Availability::Pause, Hlc(hlc.0 + 1));
-    send(&Message::Push { records: vec![node_spec_record(id, member.id(), 1, Availability::Drain, hlc), marker] });
+    let marker = node_spec_record(
+        member.id(),
+        member.id(),
+        2,
+        Availability::Pause,
+        Hlc(hlc.0 + 1),
+    );
+    send(&Message::Push {
+        records: vec![
+            node_spec_record(id, member.id(), 1, Availability::Drain, hlc),
+            marker,
+        ],
+    });
     let member_id = member.id();
     node1
         .wait_until("the marker record is applied", move |core| {
-            core.query().node(member_id).is_some_and(|n| n.spec.availability == Availability::Pause)
+            core.query()
+                .node(member_id)
+                .is_some_and(|n| n.spec.availability == Availability::Pause)
         })
         .await;
     assert_eq!(availability(id, &node1).await, Availability::Active);
-    assert_eq!(node1.query(|core| core.query().cluster().records).await, records + 1);
-    wait_until("the member is connected", async || member.net.is_connected(node1.id())).await;
+    assert_eq!(
+        node1.query(|core| core.query().cluster().records).await,
+        records + 1
+    );
+    wait_until("the member is connected", async || {
+        member.net.is_connected(node1.id())
+    })
+    .await;
 }

@@ -48,13 +48,26 @@ async fn endless_requests_are_aborted_and_other_clients_are_served() {
     let filler = vec![b'a'; 64 * 1024];
 
     let (bytes_sent, response) = send_endless_request(&agent, "GET /", &filler);
-    assert!(bytes_sent < 8 * MIB, "the agent accepted a request line of {bytes_sent} bytes");
-    assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{response}");
+    assert!(
+        bytes_sent < 8 * MIB,
+        "the agent accepted a request line of {bytes_sent} bytes"
+    );
+    assert!(
+        response.is_empty() || response.starts_with("HTTP/1.1 4"),
+        "{response}"
+    );
 
     let header: Vec<u8> = b"X-More: and more\r\n".repeat(1_000);
-    let (bytes_sent, response) = send_endless_request(&agent, "GET /_ping HTTP/1.1\r\nHost: peer\r\n", &header);
-    assert!(bytes_sent < 8 * MIB, "the agent accepted {bytes_sent} bytes of headers");
-    assert!(response.is_empty() || response.starts_with("HTTP/1.1 431"), "{response}");
+    let (bytes_sent, response) =
+        send_endless_request(&agent, "GET /_ping HTTP/1.1\r\nHost: peer\r\n", &header);
+    assert!(
+        bytes_sent < 8 * MIB,
+        "the agent accepted {bytes_sent} bytes of headers"
+    );
+    assert!(
+        response.is_empty() || response.starts_with("HTTP/1.1 431"),
+        "{response}"
+    );
 
     let chunk = [b"10000\r\n", filler.as_slice(), b"\r\n"].concat();
     let (bytes_sent, response) = send_endless_request(
@@ -62,15 +75,34 @@ async fn endless_requests_are_aborted_and_other_clients_are_served() {
         "POST /services/create HTTP/1.1\r\nHost: peer\r\nTransfer-Encoding: chunked\r\n\r\n",
         &chunk,
     );
-    assert!(bytes_sent < 16 * MIB, "the agent accepted a body of {bytes_sent} bytes");
-    assert!(response.is_empty() || response.starts_with("HTTP/1.1 413"), "{response}");
+    assert!(
+        bytes_sent < 16 * MIB,
+        "the agent accepted a body of {bytes_sent} bytes"
+    );
+    assert!(
+        response.is_empty() || response.starts_with("HTTP/1.1 413"),
+        "{response}"
+    );
 
-    let head = format!("POST /services/create HTTP/1.1\r\nHost: peer\r\nContent-Length: {}\r\n\r\n", usize::MAX / 2);
+    let head = format!(
+        "POST /services/create HTTP/1.1\r\nHost: peer\r\nContent-Length: {}\r\n\r\n",
+        usize::MAX / 2
+    );
     let (bytes_sent, response) = send_endless_request(&agent, &head, &filler);
-    assert!(bytes_sent < 16 * MIB, "the agent accepted a body of {bytes_sent} bytes");
-    assert!(response.is_empty() || response.starts_with("HTTP/1.1 413"), "{response}");
+    assert!(
+        bytes_sent < 16 * MIB,
+        "the agent accepted a body of {bytes_sent} bytes"
+    );
+    assert!(
+        response.is_empty() || response.starts_with("HTTP/1.1 413"),
+        "{response}"
+    );
 
-    let (_, response) = send_endless_request(&agent, "\u{16}\u{3}\u{1}\u{2}\u{0} not HTTP at all\r\n\r\n", b"");
+    let (_, response) = send_endless_request(
+        &agent,
+        "\u{16}\u{3}\u{1}\u{2}\u{0} not HTTP at all\r\n\r\n",
+        b"",
+    );
     assert!(response.starts_with("HTTP/1.1 400"), "{response}");
 
     agent.peer("node ls").run().await.expect_success();
@@ -83,7 +115,9 @@ async fn invalid_tunnels_are_closed_and_block_no_messages() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 1, None).await;
     let identity = node.try_join(&node.token().await).await.unwrap().identity;
-    let conn = RogueClient::new(Some(&identity), b"peer/1").dial_as_member(node.id(), node.agent.addr).await;
+    let conn = RogueClient::new(Some(&identity), b"peer/1")
+        .dial_as_member(node.id(), node.agent.addr)
+        .await;
     let mut streams = Vec::new();
     for kind in 0..=255u8 {
         // This stream never sends a header. QUIC opens it on the agent as soon as a later stream
@@ -99,15 +133,39 @@ async fn invalid_tunnels_are_closed_and_block_no_messages() {
     }
     // The open streams must not block messages from other members.
     let other = start_transport_only(node.try_join(&node.token().await).await.unwrap().identity);
-    let rejected_before = node.query(|core| core.query().cluster().rejected_records).await;
-    other.net.send(node.id(), node.agent.addr, codec::encode(&Message::CompareHash { hash: 1 }), false);
-    wait_until("the other member is connected", async || other.net.is_connected(node.id())).await;
-    assert_eq!(node.query(|core| core.query().cluster().rejected_records).await, rejected_before);
+    let rejected_before = node
+        .query(|core| core.query().cluster().rejected_records)
+        .await;
+    other.net.send(
+        node.id(),
+        node.agent.addr,
+        codec::encode(&Message::CompareHash { hash: 1 }),
+        false,
+    );
+    wait_until("the other member is connected", async || {
+        other.net.is_connected(node.id())
+    })
+    .await;
+    assert_eq!(
+        node.query(|core| core.query().cluster().rejected_records)
+            .await,
+        rejected_before
+    );
     for (kind, _send, mut recv) in streams {
         let read = timeout(TIMEOUT, recv.read_to_end(1_000));
-        let result = read.await.unwrap_or_else(|_| panic!("the agent never closed a stream of kind {kind}"));
+        let result = read
+            .await
+            .unwrap_or_else(|_| panic!("the agent never closed a stream of kind {kind}"));
         // Some streams get a short error response, such as "no such replica" or "no such task".
-        assert!(result.is_err() || result.is_ok_and(|bytes| bytes.len() < 200), "kind {kind}");
+        assert!(
+            result.is_err() || result.is_ok_and(|bytes| bytes.len() < 200),
+            "kind {kind}"
+        );
     }
-    assert!(timeout(Duration::from_millis(1), conn.closed()).await.is_err(), "the connection must stay open");
+    assert!(
+        timeout(Duration::from_millis(1), conn.closed())
+            .await
+            .is_err(),
+        "the connection must stay open"
+    );
 }

@@ -19,18 +19,44 @@ fn assert_snapshot(name: &str, text: &str) {
 async fn transcript(dir: &Path, host: &str, commands: &[&str]) -> String {
     let mut text = String::new();
     for args in commands {
-        let output = peer(dir).words(args).env_clear().env("HOME", dir).env("PEER_HOST", host).run().await;
-        writeln!(text, "$ peer {args}\n{}[exit {}]\n", output.text(), output.code.unwrap()).unwrap();
+        let output = peer(dir)
+            .words(args)
+            .env_clear()
+            .env("HOME", dir)
+            .env("PEER_HOST", host)
+            .run()
+            .await;
+        writeln!(
+            text,
+            "$ peer {args}\n{}[exit {}]\n",
+            output.text(),
+            output.code.unwrap()
+        )
+        .unwrap();
     }
-    text.replace(host, "[host]").replace(dir.to_str().unwrap(), "[dir]")
+    text.replace(host, "[host]")
+        .replace(dir.to_str().unwrap(), "[dir]")
 }
 
 /// Appends `command` and all its subcommands to `pages`, each with its help.
 async fn collect_help(command: &str, pages: &mut Vec<(String, String)>) {
-    let help = peer(Path::new("/")).words(command).arg("--help").env_clear().run().await.stdout;
+    let help = peer(Path::new("/"))
+        .words(command)
+        .arg("--help")
+        .env_clear()
+        .run()
+        .await
+        .stdout;
     pages.push((format!("peer {command}").trim().to_owned(), help.clone()));
-    let listing = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
-    for name in listing.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next()) {
+    let listing = help
+        .lines()
+        .skip_while(|line| *line != "Commands:")
+        .skip(1)
+        .take_while(|line| !line.is_empty());
+    for name in listing
+        .filter(|line| !line.starts_with("   "))
+        .filter_map(|line| line.split_whitespace().next())
+    {
         if name != "help" {
             Box::pin(collect_help(format!("{command} {name}").trim(), pages)).await;
         }
@@ -41,7 +67,10 @@ async fn collect_help(command: &str, pages: &mut Vec<(String, String)>) {
 async fn help_matches_snapshot() {
     let mut pages = Vec::new();
     collect_help("", &mut pages).await;
-    let help: String = pages.iter().map(|(command, help)| format!("$ {command} --help\n{help}\n")).collect();
+    let help: String = pages
+        .iter()
+        .map(|(command, help)| format!("$ {command} --help\n{help}\n"))
+        .collect();
     assert_snapshot("help", &help);
 }
 
@@ -49,10 +78,16 @@ async fn help_matches_snapshot() {
 async fn cli_reference_matches_help() {
     let mut pages = Vec::new();
     collect_help("", &mut pages).await;
-    let mut reference = String::from("# CLI reference\n\nThis page is generated from the `--help` of each command.\n");
+    let mut reference = String::from(
+        "# CLI reference\n\nThis page is generated from the `--help` of each command.\n",
+    );
     for (command, help) in pages {
         let heading = "#".repeat(command.split(' ').count().max(2));
-        let help = help.lines().map(str::trim_end).collect::<Vec<_>>().join("\n");
+        let help = help
+            .lines()
+            .map(str::trim_end)
+            .collect::<Vec<_>>()
+            .join("\n");
         write!(reference, "\n{heading} {command}\n\n```text\n{help}\n```\n").unwrap();
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/cli.md");
@@ -60,15 +95,27 @@ async fn cli_reference_matches_help() {
         std::fs::write(&path, &reference).unwrap();
     }
     let is_current = std::fs::read_to_string(&path).unwrap() == reference;
-    assert!(is_current, "{} is out of date; run this test with INSTA_UPDATE=always", path.display());
+    assert!(
+        is_current,
+        "{} is out of date; run this test with INSTA_UPDATE=always",
+        path.display()
+    );
 }
 
 #[tokio::test]
 async fn errors_without_agent_match_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("typo.yml"), "services:\n  web:\n    imag: nginx\n").unwrap();
+    std::fs::write(
+        dir.path().join("typo.yml"),
+        "services:\n  web:\n    imag: nginx\n",
+    )
+    .unwrap();
     std::fs::write(dir.path().join("broken.yml"), "services:\n  web: [\n").unwrap();
-    std::fs::write(dir.path().join("unset.yml"), "services:\n  web:\n    image: ${IMAGE:?set it}\n").unwrap();
+    std::fs::write(
+        dir.path().join("unset.yml"),
+        "services:\n  web:\n    image: ${IMAGE:?set it}\n",
+    )
+    .unwrap();
     let commands = [
         "status",
         "-H tcp://127.0.0.1:2375 status",
@@ -96,13 +143,19 @@ async fn errors_without_agent_match_snapshot() {
         "start --log-level loud",
         "demo --nodes 0",
     ];
-    assert_snapshot("errors_without_agent", &transcript(dir.path(), "unix:///nonexistent/peer.sock", &commands).await);
+    assert_snapshot(
+        "errors_without_agent",
+        &transcript(dir.path(), "unix:///nonexistent/peer.sock", &commands).await,
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_from_agent_match_snapshot() {
     let demo = start_cluster(1).await;
-    let (dir, host) = (tempfile::tempdir().unwrap(), format!("unix://{}", demo.socket(0).display()));
+    let (dir, host) = (
+        tempfile::tempdir().unwrap(),
+        format!("unix://{}", demo.socket(0).display()),
+    );
     std::fs::write(dir.path().join("password"), "secret").unwrap();
     std::fs::write(dir.path().join("empty"), "").unwrap();
     let commands = [

@@ -37,10 +37,15 @@ impl AgentProcess {
         let ip = address(number);
         let listen = SocketAddr::new(ip, free_udp_port(ip).unwrap());
         let mut command = peer(dir);
-        command.words(&format!("start --engine demo --mesh userspace --hostname node{number}"));
+        command.words(&format!(
+            "start --engine demo --mesh userspace --hostname node{number}"
+        ));
         command.words(&format!("--listen-addr {listen} --publish-addr {ip}"));
         command.arg("--socket").arg(socket_path(dir, number));
-        command.arg("--data-dir").arg(dir.join(format!("data{number}"))).words(extra_args);
+        command
+            .arg("--data-dir")
+            .arg(dir.join(format!("data{number}")))
+            .words(extra_args);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         command
     }
@@ -49,7 +54,10 @@ impl AgentProcess {
     ///
     /// If the command's output is piped, the pipes are closed at once.
     pub async fn spawn(command: &mut Command, dir: &Path, number: usize) -> Self {
-        let mut agent = Self { child: command.as_std_mut().spawn().unwrap(), socket: socket_path(dir, number) };
+        let mut agent = Self {
+            child: command.as_std_mut().spawn().unwrap(),
+            socket: socket_path(dir, number),
+        };
         drop((agent.child.stdout.take(), agent.child.stderr.take()));
         wait_until("the agent's socket accepts connections", async || {
             assert_eq!(agent.child.try_wait().unwrap(), None, "the agent exited");
@@ -73,7 +81,10 @@ impl AgentProcess {
 
     /// Returns the address at which other nodes join this one.
     pub async fn join_addr(&self) -> String {
-        self.get("/peer/status").await["Node"]["Addr"].as_str().unwrap().to_owned()
+        self.get("/peer/status").await["Node"]["Addr"]
+            .as_str()
+            .unwrap()
+            .to_owned()
     }
 
     /// Issues a join token for full nodes.
@@ -87,20 +98,35 @@ impl AgentProcess {
     }
 
     async fn issue_token(&self, role: &str) -> String {
-        let response = http::post("/peer/tokens", &serde_json::json!({ "Role": role })).send(&self.socket).await;
-        response.expect_json(200)["Token"].as_str().unwrap().to_owned()
+        let response = http::post("/peer/tokens", &serde_json::json!({ "Role": role }))
+            .send(&self.socket)
+            .await;
+        response.expect_json(200)["Token"]
+            .as_str()
+            .unwrap()
+            .to_owned()
     }
 
     /// Returns the token in the dashboard's link.
     pub async fn dashboard_token(&self) -> String {
-        self.get("/peer/dashboard").await["Link"].as_str().unwrap().split("token=").nth(1).unwrap().to_owned()
+        self.get("/peer/dashboard").await["Link"]
+            .as_str()
+            .unwrap()
+            .split("token=")
+            .nth(1)
+            .unwrap()
+            .to_owned()
     }
 
     /// Waits until the agent reports exactly `count` ready nodes.
     pub async fn wait_for_ready_nodes(&self, count: usize) {
         wait_until(&format!("{count} ready nodes"), async || {
             let status = self.get("/peer/status").await;
-            if status["Nodes"]["Ready"] == count { Ok(()) } else { Err(status) }
+            if status["Nodes"]["Ready"] == count {
+                Ok(())
+            } else {
+                Err(status)
+            }
         })
         .await;
     }
@@ -127,15 +153,31 @@ pub fn identity_on_disk(data_dir: &Path) -> Identity {
     for name in ["identity.json", NODE_KEYS] {
         std::fs::copy(data_dir.join(name), copy.path().join(name)).unwrap();
     }
-    DataDir::open(copy.path()).unwrap().load().unwrap().expect("the directory has an identity")
+    DataDir::open(copy.path())
+        .unwrap()
+        .load()
+        .unwrap()
+        .expect("the directory has an identity")
 }
 
 /// Returns a node's private keys as they could appear in output: in hexadecimal, and as `Debug` lists.
 pub fn private_key_texts(data_dir: &Path) -> Vec<String> {
     let identity = identity_on_disk(data_dir);
-    let signing = *identity.signing_key().to_pkcs8().last_chunk::<32>().unwrap();
-    let texts = |key: [u8; 32]| [key.map(|byte| format!("{byte:02x}")).concat(), format!("{key:?}")];
-    [signing, identity.secrets().unwrap().encryption_key].into_iter().flat_map(texts).collect()
+    let signing = *identity
+        .signing_key()
+        .to_pkcs8()
+        .last_chunk::<32>()
+        .unwrap();
+    let texts = |key: [u8; 32]| {
+        [
+            key.map(|byte| format!("{byte:02x}")).concat(),
+            format!("{key:?}"),
+        ]
+    };
+    [signing, identity.secrets().unwrap().encryption_key]
+        .into_iter()
+        .flat_map(texts)
+        .collect()
 }
 
 fn socket_path(dir: &Path, number: usize) -> PathBuf {
@@ -145,11 +187,16 @@ fn socket_path(dir: &Path, number: usize) -> PathBuf {
 /// Returns the resident memory of a process in KiB.
 pub fn resident_kib(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .unwrap();
     line.trim().trim_end_matches(" kB").trim().parse().unwrap()
 }
 
 /// Returns the number of open file descriptors of a process.
 pub fn descriptors(pid: u32) -> usize {
-    std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()
+    std::fs::read_dir(format!("/proc/{pid}/fd"))
+        .unwrap()
+        .count()
 }

@@ -24,7 +24,11 @@ pub fn command(program: impl AsRef<OsStr>, dir: &Path) -> Command {
     for variable in ["DOCKER_CONTEXT", "DOCKER_HOST", "PEER_HOST", "PEER_TOKEN"] {
         command.env_remove(variable);
     }
-    command.env("DOCKER_CONFIG", dir).current_dir(dir).stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .env("DOCKER_CONFIG", dir)
+        .current_dir(dir)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     command
 }
 
@@ -52,7 +56,8 @@ pub trait CliCommand {
 
 impl CliCommand for Command {
     fn socket(&mut self, socket: &Path) -> &mut Self {
-        self.arg("--host").arg(format!("unix://{}", socket.display()))
+        self.arg("--host")
+            .arg(format!("unix://{}", socket.display()))
     }
 
     fn words(&mut self, args: &str) -> &mut Self {
@@ -61,11 +66,20 @@ impl CliCommand for Command {
 
     async fn run(&mut self) -> Output {
         let words = std::iter::once(self.as_std().get_program()).chain(self.as_std().get_args());
-        let line = words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ");
-        let output = timeout(TIMEOUT, self.output()).await.unwrap_or_else(|_| panic!("{line} timed out"));
+        let line = words
+            .map(OsStr::to_string_lossy)
+            .collect::<Vec<_>>()
+            .join(" ");
+        let output = timeout(TIMEOUT, self.output())
+            .await
+            .unwrap_or_else(|_| panic!("{line} timed out"));
         let output = output.unwrap_or_else(|error| panic!("{line}: {error}"));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let output = Output { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) };
+        let output = Output {
+            code: output.status.code(),
+            stdout: text(&output.stdout),
+            stderr: text(&output.stderr),
+        };
         println!("$ {line}\n{}", output.text());
         output
     }
@@ -109,7 +123,10 @@ impl Output {
     #[track_caller]
     pub fn expect_error(self, expected: &str) {
         let error = self.expect_failure();
-        assert!(error.contains(expected), "expected {expected:?} in: {error}");
+        assert!(
+            error.contains(expected),
+            "expected {expected:?} in: {error}"
+        );
     }
 }
 
@@ -118,7 +135,11 @@ impl Output {
 pub async fn wait_for_output(command: &mut Command, predicate: impl Fn(&str) -> bool) -> String {
     wait_until("the expected output of the command", async || {
         let output = command.run().await;
-        if output.success() && predicate(&output.stdout) { Ok(output.stdout) } else { Err(output.text()) }
+        if output.success() && predicate(&output.stdout) {
+            Ok(output.stdout)
+        } else {
+            Err(output.text())
+        }
     })
     .await
 }
@@ -138,11 +159,20 @@ impl RunningCommand {
     pub fn spawn(command: &mut Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { child, output: Vec::new(), timeout: TIMEOUT, lines }
+        Self {
+            child,
+            output: Vec::new(),
+            timeout: TIMEOUT,
+            lines,
+        }
     }
 
     /// Reads lines until one satisfies `predicate`, and returns that line.
-    pub async fn wait_for_line(&mut self, description: &str, predicate: impl Fn(&str) -> bool) -> String {
+    pub async fn wait_for_line(
+        &mut self,
+        description: &str,
+        predicate: impl Fn(&str) -> bool,
+    ) -> String {
         let find_line = async {
             while let Some(line) = self.lines.next_line().await.unwrap() {
                 self.output.push(line.clone());
@@ -157,7 +187,10 @@ impl RunningCommand {
             Ok(None) => "the output ended before",
             Err(_) => "timed out waiting for",
         };
-        panic!("{problem} {description}; output:\n{}", self.output.join("\n"))
+        panic!(
+            "{problem} {description}; output:\n{}",
+            self.output.join("\n")
+        )
     }
 }
 
@@ -172,7 +205,11 @@ pub struct CliHarness {
 impl CliHarness {
     /// Starts a cluster that `program` will connect to.
     pub async fn start(program: &'static str, nodes: usize) -> Self {
-        Self { program, demo: start_cluster(nodes).await, dir: tempfile::tempdir().unwrap() }
+        Self {
+            program,
+            demo: start_cluster(nodes).await,
+            dir: tempfile::tempdir().unwrap(),
+        }
     }
 
     /// Writes a file in the CLI's working directory.
@@ -204,13 +241,28 @@ impl CliHarness {
 
     /// Repeats a command until its output satisfies `predicate`, for example until a write has
     /// replicated to `node`.
-    pub async fn wait_for_output(&self, node: usize, args: &str, predicate: impl Fn(&str) -> bool) -> String {
+    pub async fn wait_for_output(
+        &self,
+        node: usize,
+        args: &str,
+        predicate: impl Fn(&str) -> bool,
+    ) -> String {
         wait_for_output(&mut self.command(node, args), predicate).await
     }
 
     /// Reads from a node's core.
-    pub async fn query<T: Send + 'static>(&self, node: usize, query_fn: impl FnOnce(&Core) -> T + Send + 'static) -> T {
-        self.demo.agent(node).unwrap().handle.query(query_fn).await.unwrap()
+    pub async fn query<T: Send + 'static>(
+        &self,
+        node: usize,
+        query_fn: impl FnOnce(&Core) -> T + Send + 'static,
+    ) -> T {
+        self.demo
+            .agent(node)
+            .unwrap()
+            .handle
+            .query(query_fn)
+            .await
+            .unwrap()
     }
 
     /// Waits until the service has exactly `count` live tasks, all running, and returns them.
@@ -218,8 +270,16 @@ impl CliHarness {
         wait_until(&format!("{count} running tasks of {service}"), async || {
             let mut tasks = self.query(0, |core| core.query().tasks()).await;
             tasks.retain(|t| t.service_name == service && t.task.desired.is_live());
-            let is_running = |t: &TaskView| t.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running);
-            if tasks.len() == count && tasks.iter().all(is_running) { Ok(tasks) } else { Err(format!("{tasks:#?}")) }
+            let is_running = |t: &TaskView| {
+                t.status
+                    .as_ref()
+                    .is_some_and(|s| s.phase == TaskPhase::Running)
+            };
+            if tasks.len() == count && tasks.iter().all(is_running) {
+                Ok(tasks)
+            } else {
+                Err(format!("{tasks:#?}"))
+            }
         })
         .await
     }
@@ -227,6 +287,9 @@ impl CliHarness {
     /// Like [`Self::wait_for_running`], but returns the image of each task.
     pub async fn running_images(&self, service: &'static str, count: usize) -> Vec<String> {
         let tasks = self.wait_for_running(service, count).await;
-        tasks.iter().map(|t| t.spec.as_ref().unwrap().task.container.image.clone()).collect()
+        tasks
+            .iter()
+            .map(|t| t.spec.as_ref().unwrap().task.container.image.clone())
+            .collect()
     }
 }

@@ -36,8 +36,17 @@ pub async fn deploy_with_monitor(demo: &DemoCluster, replicas: u32, monitor: Dur
         "Mode": {"Replicated": {"Replicas": replicas}},
         "UpdateConfig": {"Parallelism": 2, "Order": "start-first", "Monitor": monitor.as_nanos()},
     });
-    let create = Request::CreateService { spec_json: spec.to_string(), auth: None };
-    demo.agent(0).unwrap().handle.request(create).await.unwrap().id
+    let create = Request::CreateService {
+        spec_json: spec.to_string(),
+        auth: None,
+    };
+    demo.agent(0)
+        .unwrap()
+        .handle
+        .request(create)
+        .await
+        .unwrap()
+        .id
 }
 
 /// Waits until the agent's core satisfies `condition`. A timeout shows the nodes and tasks.
@@ -48,7 +57,13 @@ pub async fn wait_for_core(
 ) {
     wait_until(description, async || {
         let condition = condition.clone();
-        let check = move |core: &Core| if condition(core) { Ok(()) } else { Err(describe(core)) };
+        let check = move |core: &Core| {
+            if condition(core) {
+                Ok(())
+            } else {
+                Err(describe(core))
+            }
+        };
         agent.handle.query(check).await.unwrap()
     })
     .await;
@@ -56,15 +71,25 @@ pub async fn wait_for_core(
 
 /// Formats the core's view of all nodes and tasks, for failure messages.
 pub fn describe(core: &Core) -> String {
-    let names: BTreeMap<_, _> =
-        core.query().nodes().into_iter().filter_map(|n| Some((n.id, n.description?.hostname))).collect();
-    let nodes = core
+    let names: BTreeMap<_, _> = core
         .query()
         .nodes()
         .into_iter()
-        .map(|n| format!("{:?} {:?} leader {} voter {}", names.get(&n.id), n.liveness, n.is_leader, n.is_voter));
+        .filter_map(|n| Some((n.id, n.description?.hostname)))
+        .collect();
+    let nodes = core.query().nodes().into_iter().map(|n| {
+        format!(
+            "{:?} {:?} leader {} voter {}",
+            names.get(&n.id),
+            n.liveness,
+            n.is_leader,
+            n.is_voter
+        )
+    });
     let tasks = core.query().tasks().into_iter().map(|t| {
-        let status = t.status.map(|s| format!("{} attempt {} {}", s.phase.as_str(), s.attempt, s.error));
+        let status = t
+            .status
+            .map(|s| format!("{} attempt {} {}", s.phase.as_str(), s.attempt, s.error));
         format!(
             "{:?} on {:?}: desired {} actual {status:?} {}",
             t.task.slot,

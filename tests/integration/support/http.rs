@@ -47,7 +47,10 @@ pub fn post(path: &str, body: &Value) -> Request {
 /// Builds a request with any method and an optional JSON body.
 pub fn request(method: &str, path: &str, body: Option<&Value>) -> Request {
     let body = Full::from(body.map(Value::to_string).unwrap_or_default());
-    let builder = hyper::Request::builder().method(method).uri(path).header("content-type", "application/json");
+    let builder = hyper::Request::builder()
+        .method(method)
+        .uri(path)
+        .header("content-type", "application/json");
     Request(builder.body(body).unwrap())
 }
 
@@ -68,7 +71,12 @@ impl Request {
 
     /// Sends the request on a new connection, as the Docker CLI does, and reads the response.
     pub async fn send(self, server: impl Into<Server>) -> Response {
-        Connection::open(server).await.unwrap().send(self).await.unwrap()
+        Connection::open(server)
+            .await
+            .unwrap()
+            .send(self)
+            .await
+            .unwrap()
     }
 
     /// Sends the request on a new connection and returns as soon as the headers have arrived.
@@ -96,7 +104,11 @@ impl Response {
     /// Parses the body. An empty body is `null`.
     #[track_caller]
     pub fn json(&self) -> Value {
-        let body = if self.body.is_empty() { "null" } else { &self.body };
+        let body = if self.body.is_empty() {
+            "null"
+        } else {
+            &self.body
+        };
         serde_json::from_str(body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
@@ -121,7 +133,9 @@ pub struct ResponseStream {
 impl ResponseStream {
     /// Returns the next part of the body, or `None` if the body has ended or the connection broke.
     pub async fn next_chunk(&mut self) -> Option<Bytes> {
-        let frame = timeout(TIMEOUT, self.body.frame()).await.expect("timed out waiting for the response body");
+        let frame = timeout(TIMEOUT, self.body.frame())
+            .await
+            .expect("timed out waiting for the response body");
         frame?.ok()?.into_data().ok()
     }
 
@@ -151,7 +165,9 @@ impl Connection {
     pub async fn open(server: impl Into<Server>) -> anyhow::Result<Self> {
         match server.into() {
             Server::Unix(socket) => Self::over(UnixStream::connect(socket).await?, "peer").await,
-            Server::Tcp(addr) => Self::over(TcpStream::connect(addr).await?, &addr.to_string()).await,
+            Server::Tcp(addr) => {
+                Self::over(TcpStream::connect(addr).await?, &addr.to_string()).await
+            }
         }
     }
 
@@ -160,21 +176,30 @@ impl Connection {
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         host: &str,
     ) -> anyhow::Result<Self> {
-        let (sender, connection) =
-            http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream)).await?;
+        let (sender, connection) = http1::Builder::new()
+            .title_case_headers(true)
+            .handshake(TokioIo::new(stream))
+            .await?;
         let task = tokio::spawn(async move {
             let mut stream = connection.without_shutdown().await?.io.into_inner();
             stream.read_to_end(&mut Vec::new()).await?;
             Ok(())
         });
-        Ok(Self { sender, host: host.to_owned(), task: AbortOnDropHandle::new(task) })
+        Ok(Self {
+            sender,
+            host: host.to_owned(),
+            task: AbortOnDropHandle::new(task),
+        })
     }
 
     /// Sends a request and reads the whole response.
     pub async fn send(&mut self, request: Request) -> anyhow::Result<Response> {
         let (head, body) = self.read_head(request).await?.into_parts();
         let body = timeout(TIMEOUT, body.collect()).await??.to_bytes();
-        Ok(Response { status: head.status.as_u16(), body: String::from_utf8(body.into())? })
+        Ok(Response {
+            status: head.status.as_u16(),
+            body: String::from_utf8(body.into())?,
+        })
     }
 
     /// Waits until the server closes the connection. Fails if the server resets it.

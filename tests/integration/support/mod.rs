@@ -15,7 +15,10 @@ pub use wait::{TIMEOUT, wait_until, wait_until_blocking};
 pub fn require_program(program: &str) {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_installed = std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
-    assert!(is_installed, "this test needs `{program}` in PATH; `scripts/test` installs it");
+    assert!(
+        is_installed,
+        "this test needs `{program}` in PATH; `scripts/test` installs it"
+    );
 }
 
 /// Returns the value of an environment variable that `scripts/test` sets. Panics if it is missing.
@@ -34,5 +37,9 @@ pub fn env_var(name: &str) -> Option<String> {
 
 /// Returns a TCP port that is currently free on all local addresses.
 pub fn free_port() -> u16 {
-    std::net::TcpListener::bind("0.0.0.0:0").unwrap().local_addr().unwrap().port()
+    std::net::TcpListener::bind("0.0.0.0:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
 }

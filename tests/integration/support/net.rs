@@ -23,7 +23,12 @@ use tokio::time::timeout;
 /// never caused by a timeout, even on a slow machine.
 pub fn long_timeouts() -> Timing {
     let (idle, handshake) = (TIMEOUT * 4, TIMEOUT * 2);
-    Timing { idle, handshake, linger: Duration::from_millis(500), ..Timing::default() }
+    Timing {
+        idle,
+        handshake,
+        linger: Duration::from_millis(500),
+        ..Timing::default()
+    }
 }
 
 pub fn loopback() -> SocketAddr {
@@ -47,18 +52,37 @@ pub fn endorsed_by(sponsor: &Identity, node: Option<NodeId>, role: Role) -> Iden
     let key = keys.public().signing;
     let credential = sponsor.endorse(node.unwrap_or_else(|| node_id_from_key(&key)), key, role);
     let full_nodes = BTreeMap::from([(sponsor.node(), sponsor.credential().key())]);
-    Identity::new(keys, Enrollment { credential, full_nodes, key_generation: 0 }, wall()).unwrap()
+    Identity::new(
+        keys,
+        Enrollment {
+            credential,
+            full_nodes,
+            key_generation: 0,
+        },
+        wall(),
+    )
+    .unwrap()
 }
 
 /// Returns the configuration of a node that has received its own admission. It therefore accepts the
 /// full nodes that its sponsor has endorsed.
 fn net_config(listen: SocketAddr, identity: &Arc<Identity>) -> NetConfig {
     let members = BTreeMap::from([(identity.node(), identity.roster_entry())]);
-    NetConfig { timing: long_timeouts(), members, ..NetConfig::new(listen, identity.clone()) }
+    NetConfig {
+        timing: long_timeouts(),
+        members,
+        ..NetConfig::new(listen, identity.clone())
+    }
 }
 
 pub fn reject_all_joins() -> JoinService {
-    Arc::new(|_| Box::pin(async { Err(JoinRejection::Other("joins are disabled in this test".to_owned())) }))
+    Arc::new(|_| {
+        Box::pin(async {
+            Err(JoinRejection::Other(
+                "joins are disabled in this test".to_owned(),
+            ))
+        })
+    })
 }
 
 /// A node's transport, without a core.
@@ -73,12 +97,21 @@ pub fn start(identity: &Arc<Identity>) -> Node {
     start_with(identity, |_| {}, reject_all_joins())
 }
 
-pub fn start_with(identity: &Arc<Identity>, configure: impl FnOnce(&mut NetConfig), join: JoinService) -> Node {
+pub fn start_with(
+    identity: &Arc<Identity>,
+    configure: impl FnOnce(&mut NetConfig),
+    join: JoinService,
+) -> Node {
     let mut config = net_config(loopback(), identity);
     configure(&mut config);
     let (net, events) = Net::start(config, join).unwrap();
     let addr = net.local_addr().unwrap();
-    Node { net, events, identity: identity.clone(), addr }
+    Node {
+        net,
+        events,
+        identity: identity.clone(),
+        addr,
+    }
 }
 
 impl Node {
@@ -87,7 +120,8 @@ impl Node {
     }
 
     pub fn send(&self, to: &Node, text: &str, datagram: bool) {
-        self.net.send(to.id(), to.addr, text.as_bytes().to_vec(), datagram);
+        self.net
+            .send(to.id(), to.addr, text.as_bytes().to_vec(), datagram);
     }
 
     pub async fn next(&mut self, description: &str) -> NetEvent {
@@ -98,7 +132,11 @@ impl Node {
     }
 
     /// Returns the first event for which `filter` returns `Some`, and discards earlier ones.
-    pub async fn wait<T>(&mut self, description: &str, mut filter: impl FnMut(NetEvent) -> Option<T>) -> T {
+    pub async fn wait<T>(
+        &mut self,
+        description: &str,
+        mut filter: impl FnMut(NetEvent) -> Option<T>,
+    ) -> T {
         let matching = async {
             loop {
                 let event = self.events.recv().await.expect("the transport is running");
@@ -107,7 +145,9 @@ impl Node {
                 }
             }
         };
-        timeout(TIMEOUT, matching).await.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
+        timeout(TIMEOUT, matching)
+            .await
+            .unwrap_or_else(|_| panic!("timed out waiting for {description}"))
     }
 
     pub async fn message(&mut self) -> (NodeId, Vec<u8>) {
@@ -125,7 +165,8 @@ impl Node {
     }
 
     pub async fn link_lost(&mut self, peer_id: NodeId) {
-        let lost = |event| matches!(event, NetEvent::LinkLost { node } if node == peer_id).then_some(());
+        let lost =
+            |event| matches!(event, NetEvent::LinkLost { node } if node == peer_id).then_some(());
         self.wait("a link to be lost", lost).await;
     }
 
@@ -154,11 +195,17 @@ impl Node {
         loop {
             match self.next("the expected sender's message").await {
                 NetEvent::Message { from, bytes } => {
-                    assert_eq!(from, sender.id(), "received a message from an unexpected node");
+                    assert_eq!(
+                        from,
+                        sender.id(),
+                        "received a message from an unexpected node"
+                    );
                     assert_eq!(bytes, b"still there");
                     return;
                 }
-                NetEvent::LinkUp { node } => assert_eq!(node, sender.id(), "an unexpected node has a link"),
+                NetEvent::LinkUp { node } => {
+                    assert_eq!(node, sender.id(), "an unexpected node has a link")
+                }
                 other => panic!("{other:?}"),
             }
         }
@@ -184,14 +231,26 @@ impl Drop for NodeRuntime {
 
 /// Starts a node on its own runtime. Drop both values to simulate a crash.
 pub fn start_killable(identity: &Arc<Identity>, listen: SocketAddr) -> (NodeRuntime, Node) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     // The previous runtime may take a moment to release the socket.
     let (net, events) = wait_until_blocking("the port is free", || {
         let _guard = runtime.enter();
         Net::start(net_config(listen, identity), reject_all_joins())
     });
     let addr = net.local_addr().unwrap();
-    (NodeRuntime(Some(runtime)), Node { net, events, identity: identity.clone(), addr })
+    (
+        NodeRuntime(Some(runtime)),
+        Node {
+            net,
+            events,
+            identity: identity.clone(),
+            addr,
+        },
+    )
 }
 
 /// The removal record in [`ban_of`].
@@ -205,7 +264,12 @@ pub fn ban_of(node: NodeId) -> BTreeMap<NodeId, Vec<u8>> {
 /// Returns an encoded member's hello: the variant's index, an instance id and an uptime that
 /// exceeds that of every real node.
 pub fn hello() -> Vec<u8> {
-    codec::encode(&(0u32, 7u64, u64::MAX, peer_model::wire::version::VersionRange::CURRENT))
+    codec::encode(&(
+        0u32,
+        7u64,
+        u64::MAX,
+        peer_model::wire::version::VersionRange::CURRENT,
+    ))
 }
 
 /// Returns a certificate with `credential` for the signing key of `owner`, and that key.
@@ -214,7 +278,10 @@ pub fn certificate(
     owner: &Identity,
 ) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
     let key = owner.signing_key();
-    (vec![credential.to_certificate(key).unwrap()], PrivateKeyDer::Pkcs8(key.to_pkcs8().into()))
+    (
+        vec![credential.to_certificate(key).unwrap()],
+        PrivateKeyDer::Pkcs8(key.to_pkcs8().into()),
+    )
 }
 
 /// A client that accepts any server certificate and presents any given certificate and ALPN
@@ -227,7 +294,10 @@ pub struct RogueClient {
 
 impl RogueClient {
     pub fn new(credentials: Option<&Identity>, alpn: &[u8]) -> Self {
-        Self::with_certificate(credentials.map(|identity| certificate(identity.credential(), identity)), alpn)
+        Self::with_certificate(
+            credentials.map(|identity| certificate(identity.credential(), identity)),
+            alpn,
+        )
     }
 
     pub fn with_certificate(
@@ -246,27 +316,45 @@ impl RogueClient {
         };
         tls.alpn_protocols = vec![alpn.to_vec()];
         let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
-        Self { endpoint: Endpoint::client(loopback()).unwrap(), config }
+        Self {
+            endpoint: Endpoint::client(loopback()).unwrap(),
+            config,
+        }
     }
 
     pub async fn connect(&self, to: &Node) -> Result<Connection, ConnectionError> {
         self.dial(to.id(), to.addr).await
     }
 
-    pub async fn dial(&self, node: NodeId, addr: SocketAddr) -> Result<Connection, ConnectionError> {
+    pub async fn dial(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+    ) -> Result<Connection, ConnectionError> {
         let name = format!("{node}.peer.internal");
-        let connecting = self.endpoint.connect_with(self.config.clone(), addr, &name).unwrap();
-        timeout(TIMEOUT, connecting).await.expect("the handshake timed out")
+        let connecting = self
+            .endpoint
+            .connect_with(self.config.clone(), addr, &name)
+            .unwrap();
+        timeout(TIMEOUT, connecting)
+            .await
+            .expect("the handshake timed out")
     }
 
     /// Requests a link as a member does. Returns the server's reason if it sends no hello.
-    pub async fn request_link(&self, node: NodeId, addr: SocketAddr) -> Result<Connection, ConnectionError> {
+    pub async fn request_link(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+    ) -> Result<Connection, ConnectionError> {
         let conn = self.dial(node, addr).await?;
         // A write fails only if the connection is closed, which the next step reports.
         let mut stream = conn.open_uni().await?;
         let _ = stream.write_all(&hello()).await;
         let _ = stream.finish();
-        timeout(TIMEOUT, conn.accept_uni()).await.expect("the server did not respond")?;
+        timeout(TIMEOUT, conn.accept_uni())
+            .await
+            .expect("the server did not respond")?;
         Ok(conn)
     }
 
@@ -278,7 +366,12 @@ impl RogueClient {
     pub async fn dial_as_member(&self, node: NodeId, addr: SocketAddr) -> Connection {
         let conn = self.dial(node, addr).await.unwrap();
         send_uni(&conn, &hello()).await;
-        conn.accept_uni().await.expect("a hello").read_to_end(100).await.unwrap();
+        conn.accept_uni()
+            .await
+            .expect("a hello")
+            .read_to_end(100)
+            .await
+            .unwrap();
         conn
     }
 }
@@ -291,14 +384,25 @@ pub async fn connect_as_removed(client: &RogueClient, node: NodeId, addr: Socket
     conn.send_datagram("a message".into()).unwrap();
     let (mut tunnel, _) = conn.open_bi().await.unwrap();
     tunnel.write_all(b"a tunnel").await.unwrap();
-    conn.accept_uni().await.unwrap().read_to_end(10_000).await.unwrap()
+    conn.accept_uni()
+        .await
+        .unwrap()
+        .read_to_end(10_000)
+        .await
+        .unwrap()
 }
 
 /// Asserts that a node refuses a link because the key of `identity` belongs to no member.
 pub async fn assert_not_a_member(identity: &Identity, node: NodeId, addr: SocketAddr) {
-    match RogueClient::new(Some(identity), b"peer/1").request_link(node, addr).await {
+    match RogueClient::new(Some(identity), b"peer/1")
+        .request_link(node, addr)
+        .await
+    {
         Err(ConnectionError::ApplicationClosed(close)) => {
-            assert!(String::from_utf8_lossy(&close.reason).contains("list of members"), "{close:?}");
+            assert!(
+                String::from_utf8_lossy(&close.reason).contains("list of members"),
+                "{close:?}"
+            );
         }
         other => panic!("expected a refusal, but got {other:?}"),
     }
@@ -312,7 +416,9 @@ pub async fn send_uni(conn: &Connection, bytes: &[u8]) {
 
 /// Waits until the connection is closed and returns the reason.
 pub async fn closed(conn: &Connection) -> ConnectionError {
-    timeout(TIMEOUT, conn.closed()).await.expect("timed out waiting for the connection to close")
+    timeout(TIMEOUT, conn.closed())
+        .await
+        .expect("timed out waiting for the connection to close")
 }
 
 #[derive(Debug)]

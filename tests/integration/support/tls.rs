@@ -21,29 +21,50 @@ pub struct Credentials {
 impl Credentials {
     /// Issues a certificate through an agent's socket.
     pub async fn issue(socket: &Path, name: &str, role: &str) -> Self {
-        let issued = http::post("/peer/certs", &json!({ "Name": name, "Role": role })).send(socket).await;
+        let issued = http::post("/peer/certs", &json!({ "Name": name, "Role": role }))
+            .send(socket)
+            .await;
         let issued = issued.expect_json(200);
         let field = |name: &str| issued[name].as_str().unwrap().to_owned();
-        Self { ca: field("CA"), cert: field("Cert"), key: field("Key") }
+        Self {
+            ca: field("CA"),
+            cert: field("Cert"),
+            key: field("Key"),
+        }
     }
 
     /// Reads the files that `peer cert issue` wrote.
     pub fn read(dir: &Path) -> Self {
         let read = |file: &str| std::fs::read_to_string(dir.join(file)).unwrap();
-        Self { ca: read("ca.pem"), cert: read("cert.pem"), key: read("key.pem") }
+        Self {
+            ca: read("ca.pem"),
+            cert: read("cert.pem"),
+            key: read("key.pem"),
+        }
     }
 
     /// Connects to `addr` and verifies that the server's certificate has `name`.
-    pub async fn connect(&self, addr: SocketAddr, name: &str) -> anyhow::Result<TlsStream<TcpStream>> {
+    pub async fn connect(
+        &self,
+        addr: SocketAddr,
+        name: &str,
+    ) -> anyhow::Result<TlsStream<TcpStream>> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.ca.as_bytes())?)?;
         let chain = vec![CertificateDer::from_pem_slice(self.cert.as_bytes())?];
-        let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(self.key.as_bytes())?)?;
-        let (name, tcp) = (ServerName::try_from(name.to_owned())?, TcpStream::connect(addr).await?);
-        Ok(tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await?)
+        let config = rustls::ClientConfig::builder_with_provider(Arc::new(
+            rustls::crypto::ring::default_provider(),
+        ))
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_root_certificates(roots)
+        .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(self.key.as_bytes())?)?;
+        let (name, tcp) = (
+            ServerName::try_from(name.to_owned())?,
+            TcpStream::connect(addr).await?,
+        );
+        Ok(tokio_rustls::TlsConnector::from(Arc::new(config))
+            .connect(name, tcp)
+            .await?)
     }
 
     /// Opens an HTTP connection, as the Docker CLI does.

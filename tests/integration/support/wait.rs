@@ -35,7 +35,10 @@ impl<T, E: Display> CheckResult for Result<T, E> {
 }
 
 /// Repeats `check` until it succeeds and returns its value. Panics after [`TIMEOUT`].
-pub async fn wait_until<R: CheckResult>(description: &str, mut check: impl AsyncFnMut() -> R) -> R::Value {
+pub async fn wait_until<R: CheckResult>(
+    description: &str,
+    mut check: impl AsyncFnMut() -> R,
+) -> R::Value {
     let start = Instant::now();
     loop {
         if let Some(value) = evaluate(check().await, start, description) {
@@ -46,7 +49,10 @@ pub async fn wait_until<R: CheckResult>(description: &str, mut check: impl Async
 }
 
 /// Like [`wait_until`], but blocks the thread.
-pub fn wait_until_blocking<R: CheckResult>(description: &str, mut check: impl FnMut() -> R) -> R::Value {
+pub fn wait_until_blocking<R: CheckResult>(
+    description: &str,
+    mut check: impl FnMut() -> R,
+) -> R::Value {
     let start = Instant::now();
     loop {
         if let Some(value) = evaluate(check(), start, description) {

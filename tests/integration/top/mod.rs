@@ -29,7 +29,10 @@ impl Terminal {
         let dir = tempfile::tempdir().unwrap();
         let size = [width.to_string(), height.to_string()];
         let working_dir = dir.path().display().to_string();
-        let terminal = Self { socket: dir.path().join("tmux"), _dir: dir };
+        let terminal = Self {
+            socket: dir.path().join("tmux"),
+            _dir: dir,
+        };
         terminal.tmux(&[
             "-f",
             "/dev/null",
@@ -50,8 +53,19 @@ impl Terminal {
     fn tmux(&self, args: &[&str]) -> String {
         let mut command = Command::new("tmux");
         // `-u` enables UTF-8 regardless of the machine's locale.
-        let output = command.arg("-u").arg("-S").arg(&self.socket).args(args).env("TERM", "xterm").output().unwrap();
-        assert!(output.status.success(), "tmux {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = command
+            .arg("-u")
+            .arg("-S")
+            .arg(&self.socket)
+            .args(args)
+            .env("TERM", "xterm")
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "tmux {args:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -75,20 +89,30 @@ impl Terminal {
         wait_until_blocking(description, || {
             let screen = self.screen();
             // The terminal draws line by line. Two equal captures show that drawing has finished.
-            if predicate(&screen) && self.screen() == screen { Ok(screen) } else { Err(screen) }
+            if predicate(&screen) && self.screen() == screen {
+                Ok(screen)
+            } else {
+                Err(screen)
+            }
         })
     }
 }
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        let _ = Command::new("tmux").arg("-S").arg(&self.socket).arg("kill-server").output();
+        let _ = Command::new("tmux")
+            .arg("-S")
+            .arg(&self.socket)
+            .arg("kill-server")
+            .output();
     }
 }
 
 /// Asserts that `screen` equals the snapshot called `name`.
 fn assert_snapshot(name: &str, screen: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/integration/top").join(format!("{name}.txt"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/integration/top")
+        .join(format!("{name}.txt"));
     if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, format!("{screen}\n")).unwrap();
@@ -130,7 +154,14 @@ fn fake_response(path: &str) -> Value {
             "Endpoint": {"Ports": []},
         })
     };
-    let task = |n: u32, service: &str, slot: u32, node: u32, image: &str, desired: &str, state: &str, error: &str| {
+    let task = |n: u32,
+                service: &str,
+                slot: u32,
+                node: u32,
+                image: &str,
+                desired: &str,
+                state: &str,
+                error: &str| {
         json!({
             "ID": format!("task{n}00000000000000000000"), "ServiceID": service, "Slot": slot, "CreatedAt": timestamp_ago(600),
             "NodeID": format!("node{node}000000000000000000000"), "Spec": {"ContainerSpec": {"Image": image}},
@@ -142,13 +173,26 @@ fn fake_response(path: &str) -> Value {
         task(2, "web", 2, 3, "shop:2", "running", "starting", ""),
         task(3, "web", 3, 1, "shop:1", "running", "running", ""),
         task(4, "web", 1, 3, "shop:1", "shutdown", "shutdown", ""),
-        task(5, "api", 1, 1, "api:bad", "running", "failed", "task: non-zero exit (3)"),
+        task(
+            5,
+            "api",
+            1,
+            1,
+            "api:bad",
+            "running",
+            "failed",
+            "task: non-zero exit (3)",
+        ),
     ];
     match path {
         _ if path.contains("_up-to-date") => json!([tasks[0], tasks[1], tasks[4]]),
         _ if path.starts_with("/tasks") => json!(tasks),
         _ if path.starts_with("/nodes") => {
-            json!([node(1, "ready", true), node(2, "ready", false), node(3, "down", false)])
+            json!([
+                node(1, "ready", true),
+                node(2, "ready", false),
+                node(3, "down", false)
+            ])
         }
         _ if path.starts_with("/services/api") => fake_response("/services")[0].take(),
         _ if path.starts_with("/services/web") => fake_response("/services")[1].take(),
@@ -190,8 +234,13 @@ fn spawn_fake_agent(dir: &Path) -> PathBuf {
             let mut stream = stream.unwrap();
             std::thread::spawn(move || {
                 let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
-                let Some(Ok(request_line)) = lines.next() else { return };
-                while lines.next().is_some_and(|line| line.is_ok_and(|line| !line.is_empty())) {}
+                let Some(Ok(request_line)) = lines.next() else {
+                    return;
+                };
+                while lines
+                    .next()
+                    .is_some_and(|line| line.is_ok_and(|line| !line.is_empty()))
+                {}
                 let path = request_line.split(' ').nth(1).unwrap();
                 if path.starts_with("/events") {
                     // 2026-01-01 09:00:00 UTC.
@@ -199,7 +248,9 @@ fn spawn_fake_agent(dir: &Path) -> PathBuf {
                         "Type": "task", "Action": "update", "scope": "swarm", "timeNano": 1_767_258_000_000_000_000u64,
                         "Actor": {"ID": "t", "Attributes": {"name": "web.2", "state.old": "preparing", "state.new": "starting"}},
                     });
-                    let text = format!("HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n{event}\n");
+                    let text = format!(
+                        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n{event}\n"
+                    );
                     let _ = stream.write_all(text.as_bytes());
                     // Keep the stream open, without more events, until the client disconnects.
                     let _ = lines.next();
@@ -222,12 +273,16 @@ fn top_and_tables_match_snapshots() {
     let terminal = Terminal::open(110, 40);
     let dir = tempfile::tempdir().unwrap();
     let host = format!("unix://{}", spawn_fake_agent(dir.path()).display());
-    terminal.run(&format!("clear; export PEER_HOST={host}; alias p={PEER}; clear"));
+    terminal.run(&format!(
+        "clear; export PEER_HOST={host}; alias p={PEER}; clear"
+    ));
     terminal.run("p top");
     let screen = terminal.wait_until("the whole screen", |screen| screen.contains("task update"));
     assert_snapshot("screen", &screen);
     terminal.press_key("Tab");
-    terminal.wait_until("the services pane to be selected", |screen| screen.contains(">Services"));
+    terminal.wait_until("the services pane to be selected", |screen| {
+        screen.contains(">Services")
+    });
     terminal.press_key("Enter");
     assert_snapshot(
         "services-alone",
@@ -237,9 +292,16 @@ fn top_and_tables_match_snapshots() {
     terminal.press_key("Enter");
     terminal.press_key("Tab");
     terminal.press_key("Tab");
-    assert_snapshot("small", &terminal.wait_until("all panes in a small window", |screen| screen.contains(">Tasks")));
+    assert_snapshot(
+        "small",
+        &terminal.wait_until("all panes in a small window", |screen| {
+            screen.contains(">Tasks")
+        }),
+    );
     terminal.press_key("q");
-    terminal.wait_until("the prompt again", |screen| screen.trim_end().ends_with('$'));
+    terminal.wait_until("the prompt again", |screen| {
+        screen.trim_end().ends_with('$')
+    });
     terminal.tmux(&["resize-window", "-x", "160", "-y", "40"]);
     for (name, line) in [
         ("once", "p top --once"),
@@ -249,7 +311,9 @@ fn top_and_tables_match_snapshots() {
     ] {
         let end_marker = format!("end of {name}");
         terminal.run(&format!("clear; {line} 2>&1 | cat; echo {end_marker}"));
-        let screen = terminal.wait_until("the table", |screen| screen.lines().any(|line| line == end_marker));
+        let screen = terminal.wait_until("the table", |screen| {
+            screen.lines().any(|line| line == end_marker)
+        });
         assert_snapshot(name, screen.split(&end_marker).next().unwrap());
     }
 }
@@ -260,15 +324,23 @@ async fn top_shows_live_cluster_and_restores_terminal_on_exit() {
     let demo = start_cluster(2).await;
     let host = format!("unix://{}", demo.socket(1).display());
     tokio::task::block_in_place(|| {
-        terminal.run(&format!("clear; export PEER_HOST={host}; alias p={PEER}; stty -a > before; clear"));
+        terminal.run(&format!(
+            "clear; export PEER_HOST={host}; alias p={PEER}; stty -a > before; clear"
+        ));
         terminal.run("p top");
         terminal.wait_until("both nodes", |screen| screen.contains("2 of 2 nodes ready"));
-        terminal.wait_until("the hint for an empty cluster", |screen| screen.contains("peer service create"));
+        terminal.wait_until("the hint for an empty cluster", |screen| {
+            screen.contains("peer service create")
+        });
     });
     deploy(&demo, 2).await;
     tokio::task::block_in_place(|| {
-        terminal.wait_until("the tasks", |screen| screen.contains("2 tasks running") && screen.contains("greeters.2"));
-        terminal.wait_until("the creation event", |screen| screen.contains("service create"));
+        terminal.wait_until("the tasks", |screen| {
+            screen.contains("2 tasks running") && screen.contains("greeters.2")
+        });
+        terminal.wait_until("the creation event", |screen| {
+            screen.contains("service create")
+        });
         // Every way of exiting must restore the terminal.
         let before = terminal.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]);
         assert_eq!(before.trim(), "1 0", "top should use the alternate screen");
@@ -277,15 +349,26 @@ async fn top_shows_live_cluster_and_restores_terminal_on_exit() {
             ("Ctrl-C", &|| terminal.press_key("C-c")),
             ("SIGTERM", &|| {
                 let shell_pid = terminal.tmux(&["display-message", "-p", "#{pane_pid}"]);
-                let ps_output = Command::new("ps").args(["-o", "pid=", "--ppid", shell_pid.trim()]).output().unwrap();
+                let ps_output = Command::new("ps")
+                    .args(["-o", "pid=", "--ppid", shell_pid.trim()])
+                    .output()
+                    .unwrap();
                 let pid = String::from_utf8(ps_output.stdout).unwrap();
-                assert!(Command::new("kill").arg(pid.trim()).status().unwrap().success());
+                assert!(
+                    Command::new("kill")
+                        .arg(pid.trim())
+                        .status()
+                        .unwrap()
+                        .success()
+                );
             }),
         ];
         for (name, exit) in exit_methods {
             terminal.wait_until("top to be drawn", |screen| screen.contains("q quit"));
             exit();
-            terminal.wait_until(name, |screen| !screen.contains("q quit") && screen.trim_end().ends_with('$'));
+            terminal.wait_until(name, |screen| {
+                !screen.contains("q quit") && screen.trim_end().ends_with('$')
+            });
             let flags = terminal.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]);
             assert_eq!(flags.trim(), "0 1", "after {name}");
             terminal.run("clear; stty -a > after; cmp before after && echo same");

@@ -3,7 +3,9 @@
 
 use crate::conformance::net::{LinkEvent, NetDriver};
 use crate::support::TIMEOUT;
-use crate::support::net::{Node, NodeRuntime, ban_of, founder, loopback, member_of, start_killable};
+use crate::support::net::{
+    Node, NodeRuntime, ban_of, founder, loopback, member_of, start_killable,
+};
 use peer_transport::NetEvent;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
@@ -22,30 +24,52 @@ impl LoopbackCluster {
     fn new() -> Self {
         let founder = founder();
         let identities = [founder.clone(), member_of(&founder), member_of(&founder)];
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        Self { nodes: identities.iter().map(|id| as_running(start_killable(id, loopback()))).collect(), runtime }
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        Self {
+            nodes: identities
+                .iter()
+                .map(|id| as_running(start_killable(id, loopback())))
+                .collect(),
+            runtime,
+        }
     }
 
     fn index_of(&self, id: peer_model::ids::NodeId) -> usize {
-        self.nodes.iter().position(|(_, node)| node.id() == id).expect("the id belongs to a test node")
+        self.nodes
+            .iter()
+            .position(|(_, node)| node.id() == id)
+            .expect("the id belongs to a test node")
     }
 }
 
 impl NetDriver for LoopbackCluster {
     fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: &[u8]) {
         let (to, (node_runtime, node)) = (&self.nodes[to].1, &self.nodes[from]);
-        let _runtime_guard = node_runtime.as_ref().expect("the sending node is running").enter();
+        let _runtime_guard = node_runtime
+            .as_ref()
+            .expect("the sending node is running")
+            .enter();
         node.net.send(to.id(), to.addr, bytes.to_vec(), datagram);
     }
 
     fn next(&mut self, receiver: usize) -> LinkEvent {
         loop {
-            let event = self.runtime.block_on(async { timeout(TIMEOUT, self.nodes[receiver].1.events.recv()).await });
+            let event = self
+                .runtime
+                .block_on(async { timeout(TIMEOUT, self.nodes[receiver].1.events.recv()).await });
             match event
                 .unwrap_or_else(|_| panic!("node {receiver} received no event"))
                 .expect("the transport is running")
             {
-                NetEvent::Message { from, bytes } => return LinkEvent::Message { from: self.index_of(from), bytes },
+                NetEvent::Message { from, bytes } => {
+                    return LinkEvent::Message {
+                        from: self.index_of(from),
+                        bytes,
+                    };
+                }
                 NetEvent::LinkLost { node } => return LinkEvent::Lost(self.index_of(node)),
                 NetEvent::LinkUp { .. }
                 | NetEvent::PortClosed { .. }
@@ -69,12 +93,20 @@ impl NetDriver for LoopbackCluster {
         let (_, old) = self.nodes.remove(node);
         let (identity, addr) = (old.identity.clone(), old.addr);
         drop(old);
-        self.nodes.insert(node, as_running(start_killable(&identity, addr)));
+        self.nodes
+            .insert(node, as_running(start_killable(&identity, addr)));
     }
 
     fn ban(&mut self, banning_node: usize, node: usize) {
-        let _runtime_guard = self.nodes[banning_node].0.as_ref().expect("the banning node is running").enter();
-        self.nodes[banning_node].1.net.ban(ban_of(self.nodes[node].1.id()));
+        let _runtime_guard = self.nodes[banning_node]
+            .0
+            .as_ref()
+            .expect("the banning node is running")
+            .enter();
+        self.nodes[banning_node]
+            .1
+            .net
+            .ban(ban_of(self.nodes[node].1.id()));
     }
 }
 

@@ -7,7 +7,9 @@ use peer_io_util::clock::wall;
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_model::wire::message::{MemberEntry, MemberState};
-use peer_transport::{JoinApproval, JoinAttempt, JoinError, JoinOutcome, JoinParams, JoinRejection, JoinService, join};
+use peer_transport::{
+    JoinApproval, JoinAttempt, JoinError, JoinOutcome, JoinParams, JoinRejection, JoinService, join,
+};
 use quinn::ConnectionError;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
@@ -60,17 +62,32 @@ fn start_join_server() -> JoinServer {
             }
         })
     });
-    JoinServer { node: start_with(&identity, |_| {}, service), token, attempts }
+    JoinServer {
+        node: start_with(&identity, |_| {}, service),
+        token,
+        attempts,
+    }
 }
 
-async fn join_as(hostname: &str, addr: SocketAddr, token: &Token) -> Result<JoinOutcome, JoinError> {
-    timeout(TIMEOUT, join(&[addr], JoinParams::new(token, hostname), wall())).await.expect("the join timed out")
+async fn join_as(
+    hostname: &str,
+    addr: SocketAddr,
+    token: &Token,
+) -> Result<JoinOutcome, JoinError> {
+    timeout(
+        TIMEOUT,
+        join(&[addr], JoinParams::new(token, hostname), wall()),
+    )
+    .await
+    .expect("the join timed out")
 }
 
 #[tokio::test]
 async fn valid_token_admits_node() {
     let mut server = start_join_server();
-    let joined = join_as("box", server.node.addr, &server.token).await.unwrap();
+    let joined = join_as("box", server.node.addr, &server.token)
+        .await
+        .unwrap();
     assert_eq!(joined.identity.cluster(), server.node.identity.cluster());
     assert_eq!(joined.members.len(), 1);
     assert_eq!(joined.members[0].node, server.node.id());
@@ -108,8 +125,18 @@ async fn token_of_other_cluster_is_rejected() {
     let server = start_join_server();
     let token = Token::generate(founder().cluster()).unwrap().0;
     let error = join_as("box", server.node.addr, &token).await.unwrap_err();
-    assert_eq!(error, JoinError::OtherCluster { addr: server.node.addr });
-    assert!(error.to_string().contains("this token belongs to another cluster"), "{error}");
+    assert_eq!(
+        error,
+        JoinError::OtherCluster {
+            addr: server.node.addr
+        }
+    );
+    assert!(
+        error
+            .to_string()
+            .contains("this token belongs to another cluster"),
+        "{error}"
+    );
     assert!(server.attempts.lock().unwrap().is_empty());
 }
 
@@ -117,22 +144,41 @@ async fn token_of_other_cluster_is_rejected() {
 async fn server_that_does_not_know_the_token_cannot_admit_node() {
     let impostor = start_join_server();
     let token = Token::generate(impostor.token.cluster()).unwrap().0;
-    let error = join_as("victim", impostor.node.addr, &token).await.unwrap_err();
-    assert!(matches!(&error, JoinError::InvalidResponse { reason, .. } if reason.contains("did not prove")), "{error}");
+    let error = join_as("victim", impostor.node.addr, &token)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(&error, JoinError::InvalidResponse { reason, .. } if reason.contains("did not prove")),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn truncated_token_is_rejected_locally() {
     let text = start_join_server().token.to_string();
-    assert!(matches!(Token::parse(&text[..text.len() - 3]), Err(TokenError::Truncated { part: "secret", .. })));
-    assert!(matches!(Token::parse(&text[..30]), Err(TokenError::Truncated { part: "cluster id", .. })));
+    assert!(matches!(
+        Token::parse(&text[..text.len() - 3]),
+        Err(TokenError::Truncated { part: "secret", .. })
+    ));
+    assert!(matches!(
+        Token::parse(&text[..30]),
+        Err(TokenError::Truncated {
+            part: "cluster id",
+            ..
+        })
+    ));
 }
 
 #[tokio::test]
 async fn rejection_reason_reaches_joining_node() {
     let server = start_join_server();
-    let error = join_as("twin", server.node.addr, &server.token).await.unwrap_err();
-    assert_eq!(error.to_string(), format!("refused by {}: there is a twin already", server.node.addr));
+    let error = join_as("twin", server.node.addr, &server.token)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        format!("refused by {}: there is a twin already", server.node.addr)
+    );
 }
 
 #[tokio::test]
@@ -140,11 +186,18 @@ async fn repeated_wrong_tokens_block_even_correct_token() {
     let server = start_join_server();
     let wrong_token = Token::generate(server.token.cluster()).unwrap().0;
     for _ in 0..5 {
-        let error = join_as("box", server.node.addr, &wrong_token).await.unwrap_err();
+        let error = join_as("box", server.node.addr, &wrong_token)
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("wrong token"), "{error}");
     }
-    let error = join_as("box", server.node.addr, &server.token).await.unwrap_err();
-    assert!(error.to_string().contains("too many wrong tokens"), "{error}");
+    let error = join_as("box", server.node.addr, &server.token)
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("too many wrong tokens"),
+        "{error}"
+    );
     assert_eq!(server.attempts.lock().unwrap().len(), 5);
 }
 
@@ -155,14 +208,24 @@ async fn unreachable_address_is_skipped_unless_it_is_the_last() {
     let silent_addr = silent_socket.local_addr().unwrap();
     let params = JoinParams::new(&server.token, "box");
     let addrs = [silent_addr, server.node.addr];
-    let (with_fallback, without_fallback) =
-        tokio::join!(join(&addrs, params, wall()), join(&addrs[..1], params, wall()),);
+    let (with_fallback, without_fallback) = tokio::join!(
+        join(&addrs, params, wall()),
+        join(&addrs[..1], params, wall()),
+    );
     with_fallback.unwrap();
     let error = without_fallback.unwrap_err();
-    assert!(matches!(&error, JoinError::Unreachable { addr, .. } if *addr == silent_addr), "{error}");
+    assert!(
+        matches!(&error, JoinError::Unreachable { addr, .. } if *addr == silent_addr),
+        "{error}"
+    );
     drop(silent_socket);
     let closed_port_error = join(&addrs[..1], params, wall()).await.unwrap_err();
-    assert!(closed_port_error.to_string().contains("no agent is listening"), "{closed_port_error}");
+    assert!(
+        closed_port_error
+            .to_string()
+            .contains("no agent is listening"),
+        "{closed_port_error}"
+    );
     let no_address_error = join(&[], params, wall()).await.unwrap_err();
     assert_eq!(no_address_error, JoinError::NoAddress);
 }
@@ -192,7 +255,11 @@ async fn joins_from_one_address_do_not_evict_admissions_in_progress() {
     let addrs = [server.node.addr];
     let joins = (0..NODES).map(|_| join(&addrs, JoinParams::new(&server.token, "slow"), wall()));
     futures_util::future::try_join_all(joins).await.unwrap();
-    assert_eq!(server.attempts.lock().unwrap().len(), NODES, "an admission was repeated");
+    assert_eq!(
+        server.attempts.lock().unwrap().len(),
+        NODES,
+        "an admission was repeated"
+    );
 }
 
 #[tokio::test]
@@ -208,14 +275,25 @@ async fn join_server_rejects_messages_and_malformed_or_oversized_requests() {
     let (mut send, mut recv) = conn.open_bi().await.unwrap();
     send.write_all(b"garbage").await.unwrap();
     send.finish().unwrap();
-    let response = timeout(TIMEOUT, recv.read_to_end(10_000)).await.expect("timed out waiting for a response").unwrap();
-    assert!(String::from_utf8_lossy(&response).contains("cannot read the request"), "{response:?}");
+    let response = timeout(TIMEOUT, recv.read_to_end(10_000))
+        .await
+        .expect("timed out waiting for a response")
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&response).contains("cannot read the request"),
+        "{response:?}"
+    );
     conn.close(0u32.into(), b"");
     // An oversized request is not read completely.
     let conn = rogue.connect(&server.node).await.unwrap();
     let (mut send, _recv) = conn.open_bi().await.unwrap();
-    let _ = timeout(TIMEOUT, send.write_all(&[0; 200_000])).await.expect("the write timed out");
-    assert!(matches!(closed(&conn).await, ConnectionError::ApplicationClosed(_)));
+    let _ = timeout(TIMEOUT, send.write_all(&[0; 200_000]))
+        .await
+        .expect("the write timed out");
+    assert!(matches!(
+        closed(&conn).await,
+        ConnectionError::ApplicationClosed(_)
+    ));
     assert!(server.attempts.lock().unwrap().is_empty());
     let member = start(&member_of(&server.node.identity));
     server.node.assert_receives_only_from(&member).await;

@@ -46,7 +46,8 @@ async fn messages_of_all_sizes_are_delivered_in_both_directions() {
 #[tokio::test]
 async fn oversized_message_is_not_sent() {
     let (a, mut b) = pair();
-    a.net.send(b.id(), b.addr, vec![0; MAX_MESSAGE_BYTES + 1], false);
+    a.net
+        .send(b.id(), b.addr, vec![0; MAX_MESSAGE_BYTES + 1], false);
     b.assert_receives_only_from(&a).await;
 }
 
@@ -149,7 +150,10 @@ async fn restart_on_new_address_is_admitted_when_old_address_is_silent() {
     assert_eq!(a.text_from(&b).await, "before");
     let addr = b.addr;
     drop((runtime, b));
-    let _silent = wait_until("the old port can be bound", async || std::net::UdpSocket::bind(addr)).await;
+    let _silent = wait_until("the old port can be bound", async || {
+        std::net::UdpSocket::bind(addr)
+    })
+    .await;
     let b = start(&identity);
     b.send(&a, "moved", false);
     assert_eq!(a.text_from(&b).await, "moved");
@@ -165,7 +169,11 @@ async fn older_agent_keeps_identity_whichever_connects_first() {
         // The uptimes must differ by more than the delay of a hello on a busy machine.
         tokio::time::sleep(Duration::from_millis(500)).await;
         let copy = start(&identity);
-        for node in if copy_is_first { vec![&copy, &original] } else { vec![&original] } {
+        for node in if copy_is_first {
+            vec![&copy, &original]
+        } else {
+            vec![&original]
+        } {
             node.send(&a, "hello", false);
             assert_eq!(a.text_from(node).await, "hello");
         }
@@ -176,7 +184,10 @@ async fn older_agent_keeps_identity_whichever_connects_first() {
         .await;
         assert_eq!((refusal.by, refusal.active), (a.id(), original.addr));
         assert_eq!(a.net.duplicates(), [(copy.id(), copy.addr)]);
-        assert_eq!((a.net.remote_addr(original.id()), original.net.refusal()), (Some(original.addr), None));
+        assert_eq!(
+            (a.net.remote_addr(original.id()), original.net.refusal()),
+            (Some(original.addr), None)
+        );
     }
 }
 
@@ -189,13 +200,17 @@ async fn refusal_by_a_worker_does_not_stop_an_agent() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     let mut victim = start(&founder);
     for node in [&original, &victim] {
-        node.net.update_roster([(identity.node(), identity.roster_entry())].into());
+        node.net
+            .update_roster([(identity.node(), identity.roster_entry())].into());
     }
     original.send(&worker, "hello", false);
     assert_eq!(worker.text_from(&original).await, "hello");
     victim.send(&worker, "hello", false);
     let (by, reason) = victim.refused().await;
-    assert!(by == worker.id() && reason.contains("another agent"), "{reason}");
+    assert!(
+        by == worker.id() && reason.contains("another agent"),
+        "{reason}"
+    );
     assert_eq!(victim.net.refusal(), None);
 }
 
@@ -270,7 +285,10 @@ async fn node_of_other_cluster_is_rejected_by_both_sides() {
         Ok(conn) => closed(&conn).await,
         Err(error) => error,
     };
-    assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
+    assert!(
+        matches!(error, ConnectionError::ConnectionClosed(_)),
+        "{error:?}"
+    );
     a.assert_receives_only_from(&member).await;
 }
 
@@ -295,7 +313,8 @@ async fn worker_gets_a_link_only_when_listed_and_endorses_no_node() {
     let mut a = start(&founder);
     let worker = Arc::new(endorsed_by(&founder, None, Role::Worker));
     assert_not_a_member(&worker, a.id(), a.addr).await;
-    a.net.update_roster([(worker.node(), worker.roster_entry())].into());
+    a.net
+        .update_roster([(worker.node(), worker.roster_entry())].into());
     assert_not_a_member(&member_of(&worker), a.id(), a.addr).await;
     a.assert_receives_only_from(&start(&worker)).await;
 }
@@ -303,19 +322,27 @@ async fn worker_gets_a_link_only_when_listed_and_endorses_no_node() {
 #[tokio::test]
 async fn client_without_certificate_is_rejected_with_reason() {
     let (mut a, member) = pair();
-    let conn = RogueClient::new(None, ALPN_MEMBER).connect(&a).await.unwrap();
+    let conn = RogueClient::new(None, ALPN_MEMBER)
+        .connect(&a)
+        .await
+        .unwrap();
     // Data that is sent before the rejection must not be delivered.
     let early_write = async {
         let mut stream = conn.open_uni().await.ok()?;
         stream.write_all(&hello()).await.ok()?;
         stream.finish().ok()
     };
-    let _ = timeout(TIMEOUT, early_write).await.expect("the write timed out");
+    let _ = timeout(TIMEOUT, early_write)
+        .await
+        .expect("the write timed out");
     let _ = conn.send_datagram("psst".into());
     match closed(&conn).await {
         ConnectionError::ApplicationClosed(close) => {
             assert_eq!(close.error_code, VarInt::from_u32(2));
-            assert!(String::from_utf8_lossy(&close.reason).contains("certificate"), "{close:?}");
+            assert!(
+                String::from_utf8_lossy(&close.reason).contains("certificate"),
+                "{close:?}"
+            );
         }
         other => panic!("{other:?}"),
     }
@@ -325,15 +352,25 @@ async fn client_without_certificate_is_rejected_with_reason() {
 #[tokio::test]
 async fn unknown_alpn_is_rejected_in_handshake() {
     let (mut a, member) = pair();
-    let error = RogueClient::new(Some(&member.identity), b"peer/2").connect(&a).await.unwrap_err();
-    assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
+    let error = RogueClient::new(Some(&member.identity), b"peer/2")
+        .connect(&a)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(error, ConnectionError::ConnectionClosed(_)),
+        "{error:?}"
+    );
     a.assert_receives_only_from(&member).await;
 }
 
 #[tokio::test]
 async fn banned_node_is_disconnected_and_cannot_reconnect() {
     let founder = founder();
-    let (mut a, mut b, member) = (start(&founder), start(&member_of(&founder)), start(&member_of(&founder)));
+    let (mut a, mut b, member) = (
+        start(&founder),
+        start(&member_of(&founder)),
+        start(&member_of(&founder)),
+    );
     b.send(&a, "hello", false);
     assert_eq!(a.text_from(&b).await, "hello");
     let rogue = RogueClient::new(Some(&b.identity), ALPN_MEMBER);
@@ -341,17 +378,31 @@ async fn banned_node_is_disconnected_and_cannot_reconnect() {
     a.net.ban(ban_of(b.id()));
     a.link_lost(b.id()).await;
     b.link_lost(a.id()).await;
-    assert!(matches!(closed(&rogue_conn).await, ConnectionError::ApplicationClosed(_)));
+    assert!(matches!(
+        closed(&rogue_conn).await,
+        ConnectionError::ApplicationClosed(_)
+    ));
     // The banned node receives its removal record when it reconnects.
     b.send(&a, "hello?", false);
     assert_eq!(b.removal_record().await, (a.id(), REMOVAL_RECORD.to_vec()));
     // Reuse the client configuration that succeeded before. Session resumption must not bypass the
     // ban.
-    assert!(connect_as_removed(&rogue, a.id(), a.addr).await.ends_with(REMOVAL_RECORD));
+    assert!(
+        connect_as_removed(&rogue, a.id(), a.addr)
+            .await
+            .ends_with(REMOVAL_RECORD)
+    );
     // The banning node does not dial the banned node either.
     a.send(&b, "gone", false);
     a.send(&b, "gone", true);
-    assert!(a.net.open_tunnel(b.id(), b.addr).await.unwrap_err().reason.contains("removed"));
+    assert!(
+        a.net
+            .open_tunnel(b.id(), b.addr)
+            .await
+            .unwrap_err()
+            .reason
+            .contains("removed")
+    );
     assert_eq!(a.net.connection_count(b.id()), 0);
     a.assert_receives_only_from(&member).await;
 }
@@ -374,7 +425,11 @@ async fn node_banned_at_startup_cannot_connect() {
     let founder = founder();
     let mut b = start(&member_of(&founder));
     let id = b.id();
-    let a = start_with(&founder, |config| config.banned = ban_of(id), reject_all_joins());
+    let a = start_with(
+        &founder,
+        |config| config.banned = ban_of(id),
+        reject_all_joins(),
+    );
     b.send(&a, "hello", false);
     assert_eq!(b.removal_record().await.0, a.id());
     assert!(!a.net.is_connected(id));
@@ -385,11 +440,23 @@ async fn unexpected_node_at_address_is_rejected() {
     let founder = founder();
     let (mut a, mut b) = (start(&founder), start(&member_of(&founder)));
     let expected_node = member_of(&founder);
-    a.net.send(expected_node.node(), b.addr, b"for you alone".to_vec(), false);
+    a.net.send(
+        expected_node.node(),
+        b.addr,
+        b"for you alone".to_vec(),
+        false,
+    );
     let (by, reason) = a.refused().await;
     assert_eq!(by, expected_node.node());
-    assert!(reason.contains("different node") && reason.contains(&b.id().to_string()), "{reason}");
-    let error = a.net.open_tunnel(expected_node.node(), b.addr).await.unwrap_err();
+    assert!(
+        reason.contains("different node") && reason.contains(&b.id().to_string()),
+        "{reason}"
+    );
+    let error = a
+        .net
+        .open_tunnel(expected_node.node(), b.addr)
+        .await
+        .unwrap_err();
     assert!(error.reason.contains("different node"), "{error}");
     b.assert_receives_only_from(&a).await;
 }
@@ -399,16 +466,19 @@ async fn rotated_key_is_accepted_at_once_and_old_key_until_new_one_is_listed() {
     let founder = founder();
     let old = member_of(&founder);
     let (mut a, mut b) = (start(&founder), start(&old));
-    a.net.update_roster([(old.node(), old.roster_entry())].into());
+    a.net
+        .update_roster([(old.node(), old.roster_entry())].into());
     let rotated = Arc::new(old.rotated(1).unwrap());
     b.net.replace_identity(rotated.clone()).unwrap();
     a.assert_receives_only_from(&b).await;
-    a.net.update_roster([(rotated.node(), rotated.roster_entry())].into());
+    a.net
+        .update_roster([(rotated.node(), rotated.roster_entry())].into());
     assert_not_a_member(&old, a.id(), a.addr).await;
     a.assert_receives_only_from(&b).await;
     // The new key is also used for incoming connections.
     let c = start(&member_of(&founder));
-    c.net.update_roster([(rotated.node(), rotated.roster_entry())].into());
+    c.net
+        .update_roster([(rotated.node(), rotated.roster_entry())].into());
     c.send(&b, "hello", false);
     assert_eq!(b.text_from(&c).await, "hello");
 }
@@ -416,7 +486,9 @@ async fn rotated_key_is_accepted_at_once_and_old_key_until_new_one_is_listed() {
 #[tokio::test]
 async fn oversized_stream_is_stopped_and_link_stays_open() {
     let (mut a, member) = pair();
-    let conn = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER).connect_as_member(&a).await;
+    let conn = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER)
+        .connect_as_member(&a)
+        .await;
     let mut stream = conn.open_uni().await.unwrap();
     let flood = vec![0; 4 * MAX_MESSAGE_BYTES];
     let error = timeout(TIMEOUT, stream.write_all(&flood))
@@ -434,14 +506,20 @@ async fn oversized_stream_is_stopped_and_link_stays_open() {
 #[tokio::test]
 async fn slow_stream_is_stopped_without_blocking_other_messages() {
     let founder = founder();
-    let short_timeouts = |config: &mut NetConfig| config.timing.message = Duration::from_millis(400);
+    let short_timeouts =
+        |config: &mut NetConfig| config.timing.message = Duration::from_millis(400);
     let mut a = start_with(&founder, short_timeouts, reject_all_joins());
-    let conn = RogueClient::new(Some(&member_of(&founder)), ALPN_MEMBER).connect_as_member(&a).await;
+    let conn = RogueClient::new(Some(&member_of(&founder)), ALPN_MEMBER)
+        .connect_as_member(&a)
+        .await;
     let mut slow = conn.open_uni().await.unwrap();
     slow.write_all(b"and then").await.unwrap();
     send_uni(&conn, b"quick").await;
     assert_eq!(a.message().await.1, b"quick");
-    let code = timeout(TIMEOUT, slow.stopped()).await.expect("timed out waiting for the stream to be stopped").unwrap();
+    let code = timeout(TIMEOUT, slow.stopped())
+        .await
+        .expect("timed out waiting for the stream to be stopped")
+        .unwrap();
     assert_eq!(code, Some(VarInt::from_u32(2)));
     send_uni(&conn, b"again").await;
     assert_eq!(a.message().await.1, b"again");
@@ -452,13 +530,21 @@ async fn malformed_packets_and_hellos_do_not_affect_other_links() {
     let (mut a, member) = pair();
     let socket = UdpSocket::bind(loopback()).unwrap();
     for len in [0, 1, 20, 1_199, 1_200, 1_400, 9_000] {
-        let bytes: Vec<u8> = (0..len).map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+        let bytes: Vec<u8> = (0..len)
+            .map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 13) as u8)
+            .collect();
         socket.send_to(&bytes, a.addr).unwrap();
         let initial = [&[0xc3, 0, 0, 0, 1, 8], bytes.as_slice()].concat();
         socket.send_to(&initial, a.addr).unwrap();
     }
     let rogue = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER);
-    for hello in [&b""[..], b"garbage", &[0xb2, peer_model::wire::codec::VERSION], &[0xb2, 9, 7], &[0; 5_000]] {
+    for hello in [
+        &b""[..],
+        b"garbage",
+        &[0xb2, peer_model::wire::codec::VERSION],
+        &[0xb2, 9, 7],
+        &[0; 5_000],
+    ] {
         let conn = rogue.connect(&a).await.unwrap();
         let mut stream = conn.open_uni().await.unwrap();
         let _ = stream.write_all(hello).await;
@@ -475,11 +561,15 @@ async fn malformed_packets_and_hellos_do_not_affect_other_links() {
 #[tokio::test]
 async fn member_without_hello_is_disconnected() {
     let founder = founder();
-    let short_timeouts = |config: &mut NetConfig| config.timing.handshake = Duration::from_millis(300);
+    let short_timeouts =
+        |config: &mut NetConfig| config.timing.handshake = Duration::from_millis(300);
     let a = start_with(&founder, short_timeouts, reject_all_joins());
     let rogue = RogueClient::new(Some(&member_of(&founder)), ALPN_MEMBER);
     let conn = rogue.connect(&a).await.unwrap();
-    assert!(matches!(closed(&conn).await, ConnectionError::ApplicationClosed(_)));
+    assert!(matches!(
+        closed(&conn).await,
+        ConnectionError::ApplicationClosed(_)
+    ));
 }
 
 #[tokio::test]
@@ -503,7 +593,13 @@ async fn tunnel_is_bidirectional_and_identifies_its_opener() {
     assert_eq!(recv.read_to_end(100).await.unwrap(), b"ping");
     send.write_all(b"pong").await.unwrap();
     send.finish().unwrap();
-    assert_eq!(timeout(TIMEOUT, opened).await.expect("timed out waiting for the response").unwrap(), b"pong");
+    assert_eq!(
+        timeout(TIMEOUT, opened)
+            .await
+            .expect("timed out waiting for the response")
+            .unwrap(),
+        b"pong"
+    );
 }
 
 /// Starts `count` nodes that retire a link at the first check that finds it idle.
@@ -518,9 +614,16 @@ async fn unused_link_is_closed_unless_it_is_kept_or_has_a_tunnel() {
     let [mut a, mut kept, mut tunneled, mut unused] = nodes_without_idle_links();
     a.net.keep_links(BTreeSet::from([kept.id()]));
     kept.assert_receives_only_from(&a).await;
-    let tunnel = a.net.open_tunnel(tunneled.id(), tunneled.addr).await.unwrap();
+    let tunnel = a
+        .net
+        .open_tunnel(tunneled.id(), tunneled.addr)
+        .await
+        .unwrap();
     unused.assert_receives_only_from(&a).await;
-    wait_until("the unused link is closed", async || a.net.link_count() + unused.net.link_count() == 2).await;
+    wait_until("the unused link is closed", async || {
+        a.net.link_count() + unused.net.link_count() == 2
+    })
+    .await;
     assert!(a.net.is_connected(kept.id()) && a.net.is_connected(tunneled.id()));
     drop(tunnel);
     wait_until("the tunnel's link is closed", async || {
@@ -560,7 +663,9 @@ async fn closing_unused_links_loses_no_message() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(2 * TIMEOUT, exchange).await.expect("timed out waiting for links to be replaced");
+    timeout(2 * TIMEOUT, exchange)
+        .await
+        .expect("timed out waiting for links to be replaced");
 }
 
 #[tokio::test]
@@ -579,7 +684,11 @@ async fn tunnel_limit_grows_to_thousands_of_open_tunnels() {
         let opening = timeout(TIMEOUT, a.net.open_tunnel(b.id(), b.addr));
         let (mut send, recv) = opening.await.expect("the limit did not grow").unwrap();
         send.write_all(b"x").await.unwrap();
-        let accepted = b.wait("a tunnel", |event| matches!(event, NetEvent::Tunnel { .. }).then_some(event)).await;
+        let accepted = b
+            .wait("a tunnel", |event| {
+                matches!(event, NetEvent::Tunnel { .. }).then_some(event)
+            })
+            .await;
         open.push((send, recv, accepted));
     }
 }
@@ -587,7 +696,8 @@ async fn tunnel_limit_grows_to_thousands_of_open_tunnels() {
 #[tokio::test]
 async fn unreachable_node_fails_tunnel_and_drops_messages_silently() {
     let founder = founder();
-    let short_timeouts = |config: &mut NetConfig| config.timing.handshake = Duration::from_millis(500);
+    let short_timeouts =
+        |config: &mut NetConfig| config.timing.handshake = Duration::from_millis(500);
     let mut a = start_with(&founder, short_timeouts, reject_all_joins());
     let absent = member_of(&founder).node();
     let silent = UdpSocket::bind(loopback()).unwrap();

@@ -9,13 +9,20 @@ use std::sync::Arc;
 
 /// Starts a node of a later release. It supports the versions from `min` to 9.
 fn start_later(identity: &Arc<Identity>, min: u16) -> Node {
-    start_with(identity, |config| config.protocol = VersionRange { min, max: 9 }, reject_all_joins())
+    start_with(
+        identity,
+        |config| config.protocol = VersionRange { min, max: 9 },
+        reject_all_joins(),
+    )
 }
 
 #[tokio::test]
 async fn nodes_with_overlapping_versions_connect() {
     let founder = founder();
-    let (mut old, mut new) = (start(&founder), start_later(&member_of(&founder), VersionRange::CURRENT.max));
+    let (mut old, mut new) = (
+        start(&founder),
+        start_later(&member_of(&founder), VersionRange::CURRENT.max),
+    );
     old.send(&new, "request", false);
     assert_eq!(new.text_from(&old).await, "request");
     new.send(&old, "response", false);
@@ -28,10 +35,16 @@ async fn nodes_without_common_version_name_the_node_to_upgrade() {
     let (mut old, mut new) = (start(&founder), start_later(&member_of(&founder), 8));
     old.send(&new, "request", false);
     let (_, reason) = old.refused().await;
-    assert!(reason.ends_with("versions 8 to 9: upgrade peer on this node"), "{reason}");
+    assert!(
+        reason.ends_with("versions 8 to 9: upgrade peer on this node"),
+        "{reason}"
+    );
     new.send(&old, "request", false);
     let (_, reason) = new.refused().await;
-    assert!(reason.ends_with("upgrade peer on the other node"), "{reason}");
+    assert!(
+        reason.ends_with("upgrade peer on the other node"),
+        "{reason}"
+    );
 }
 
 #[tokio::test]
@@ -39,7 +52,8 @@ async fn join_without_common_version_is_refused() {
     let founder = founder();
     let server = start_later(&founder, 8);
     let token = Token::generate(founder.cluster()).unwrap().0;
-    let result = peer_transport::join(&[server.addr], JoinParams::new(&token, "node2"), wall()).await;
+    let result =
+        peer_transport::join(&[server.addr], JoinParams::new(&token, "node2"), wall()).await;
     let error = result.unwrap_err().to_string();
     assert!(error.contains("upgrade peer on this node"), "{error}");
 }

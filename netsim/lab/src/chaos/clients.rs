@@ -50,7 +50,13 @@ impl Clients {
                 Ok(()) => drop(self.succeeded.fetch_add(1, Ordering::Relaxed)),
                 Err(error) => {
                     let reason = error.to_string();
-                    let failure = Failure { started_ms, ended_ms: wall_ms(), node, port: *port, reason };
+                    let failure = Failure {
+                        started_ms,
+                        ended_ms: wall_ms(),
+                        node,
+                        port: *port,
+                        reason,
+                    };
                     let mut failures = locked(&self.failures);
                     if failures.len() < MAX_RECORDED_FAILURES {
                         failures.push(failure);
@@ -68,18 +74,31 @@ impl Clients {
 
     /// Returns the failed requests that both started and ended within one of `spans`.
     pub fn failures_within(&self, spans: &[Range<u64>]) -> Vec<Failure> {
-        let within = |f: &&Failure| spans.iter().any(|s| s.contains(&f.started_ms) && s.contains(&f.ended_ms));
-        locked(&self.failures).iter().filter(within).cloned().collect()
+        let within = |f: &&Failure| {
+            spans
+                .iter()
+                .any(|s| s.contains(&f.started_ms) && s.contains(&f.ended_ms))
+        };
+        locked(&self.failures)
+            .iter()
+            .filter(within)
+            .cloned()
+            .collect()
     }
 }
 
 /// Sends one request from outside the cluster. Succeeds on a complete response from any replica of
 /// `service`.
 pub fn request(node: usize, port: u16, service: &str) -> Result<(), RequestError> {
-    let ip = address(node).parse().map_err(|error| RequestError::new(FailureKind::Connect, error))?;
+    let ip = address(node)
+        .parse()
+        .map_err(|error| RequestError::new(FailureKind::Connect, error))?;
     let body = http::get(SocketAddr::new(ip, port), REQUEST_TIMEOUT)?;
     if body.starts_with("Hello from greeter ") && body.ends_with(&format!(" of {service}\n")) {
         return Ok(());
     }
-    Err(RequestError::new(FailureKind::WrongResponse, format!("unexpected response {body:?}")))
+    Err(RequestError::new(
+        FailureKind::WrongResponse,
+        format!("unexpected response {body:?}"),
+    ))
 }

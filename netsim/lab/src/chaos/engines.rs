@@ -22,7 +22,9 @@ pub fn running_tasks(lab: &Lab, node: usize) -> Result<Vec<TaskId>> {
     let list = list.as_array().context("no list of containers")?;
     list.iter()
         .map(|c| {
-            let label = c["Labels"]["peer.task"].as_str().context("a container has no peer.task label")?;
+            let label = c["Labels"]["peer.task"]
+                .as_str()
+                .context("a container has no peer.task label")?;
             Ok(label.parse()?)
         })
         .collect()
@@ -40,7 +42,12 @@ impl EngineMonitor {
     pub fn run(&self, lab: &Lab, events: &EventLog, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
             let all: Vec<(usize, TaskId)> = (1..=lab.config.nodes)
-                .flat_map(|n| running_tasks(lab, n).unwrap_or_default().into_iter().map(move |task| (n, task)))
+                .flat_map(|n| {
+                    running_tasks(lab, n)
+                        .unwrap_or_default()
+                        .into_iter()
+                        .map(move |task| (n, task))
+                })
                 .collect();
             let mut reported = Vec::new();
             for (n, task) in &all {

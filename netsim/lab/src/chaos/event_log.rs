@@ -13,7 +13,10 @@ pub struct EventLog {
 impl EventLog {
     /// Creates a log whose timestamps are relative to now.
     pub fn start() -> Self {
-        Self { started_at: Instant::now(), violations: Mutex::new(Vec::new()) }
+        Self {
+            started_at: Instant::now(),
+            violations: Mutex::new(Vec::new()),
+        }
     }
 
     /// Prints an event. `source` is a short label, such as `n3` or `operator`.
@@ -31,7 +34,10 @@ impl EventLog {
 
     /// Prints and records a violation.
     pub fn record_violation(&self, violation: &Violation) {
-        self.log("VIOLATION", &format!("{}: {}", violation.invariant, violation.message));
+        self.log(
+            "VIOLATION",
+            &format!("{}: {}", violation.invariant, violation.message),
+        );
         locked(&self.violations).push(format!("{}: {}", violation.invariant, violation.message));
     }
 
@@ -48,5 +54,7 @@ pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Returns the time in Unix milliseconds, the unit that the agents' traces use.
 pub fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_millis() as u64)
 }

@@ -25,13 +25,20 @@ impl<'a> FaultInjector<'a> {
     /// Creates an injector with no active faults.
     pub fn new(lab: &'a Lab, events: &'a EventLog) -> Self {
         let all_false = || Mutex::new(vec![false; lab.config.nodes + 1]);
-        Self { lab, events, has_fault: all_false(), unavailable: all_false() }
+        Self {
+            lab,
+            events,
+            has_fault: all_false(),
+            unavailable: all_false(),
+        }
     }
 
     /// Returns the nodes whose agents can receive requests.
     pub fn available_nodes(&self) -> Vec<usize> {
         let unavailable = locked(&self.unavailable);
-        (1..=self.lab.config.nodes).filter(|n| !unavailable[*n]).collect()
+        (1..=self.lab.config.nodes)
+            .filter(|n| !unavailable[*n])
+            .collect()
     }
 
     /// Excludes a node from [`FaultInjector::available_nodes`] until
@@ -55,7 +62,11 @@ impl<'a> FaultInjector<'a> {
                 thread::sleep(planned.start.saturating_sub(started_at.elapsed()));
                 faults.push(scope.spawn(|| self.run_fault(planned)));
             }
-            faults.into_iter().filter_map(|fault| fault.join().ok()).filter(|injected| *injected).count()
+            faults
+                .into_iter()
+                .filter_map(|fault| fault.join().ok())
+                .filter(|injected| *injected)
+                .count()
         })
     }
 
@@ -80,10 +91,14 @@ impl<'a> FaultInjector<'a> {
         }
         let source = node.map_or("net".to_owned(), |node| format!("n{node}"));
         let fault = &planned.fault;
-        self.events.log(&source, &format!("{fault}, for {:.1} s", planned.duration.as_secs_f64()));
+        self.events.log(
+            &source,
+            &format!("{fault}, for {:.1} s", planned.duration.as_secs_f64()),
+        );
         let injected = self.inject(fault, node.unwrap_or(0));
         if let Err(error) = &injected {
-            self.events.log(&source, &format!("(injection failed: {error:#})"));
+            self.events
+                .log(&source, &format!("(injection failed: {error:#})"));
         }
         thread::sleep(planned.duration);
         match self.revert(fault, node.unwrap_or(0)) {
@@ -92,9 +107,19 @@ impl<'a> FaultInjector<'a> {
             Err(error) => {
                 // An agent that cannot restart from its own disk violates the `boot` invariant.
                 // Any other failure also fails the run, because the fault may still be active.
-                let restarts_agent = matches!(fault, Fault::KillAgent(_) | Fault::StopAgent(_) | Fault::PowerOff(_));
-                let invariant = if restarts_agent { "boot" } else { "fault-revert" };
-                self.events.record_violation(&Violation::new(invariant, format!("{source}: after {fault}: {error:#}")))
+                let restarts_agent = matches!(
+                    fault,
+                    Fault::KillAgent(_) | Fault::StopAgent(_) | Fault::PowerOff(_)
+                );
+                let invariant = if restarts_agent {
+                    "boot"
+                } else {
+                    "fault-revert"
+                };
+                self.events.record_violation(&Violation::new(
+                    invariant,
+                    format!("{source}: after {fault}: {error:#}"),
+                ))
             }
         }
         if let Some(node) = node {
@@ -138,14 +163,23 @@ impl<'a> FaultInjector<'a> {
     fn kill_container(&self, node: usize) -> Result<()> {
         let socket = self.lab.engine_socket(node);
         let list = http::request_json(&socket, "GET", super::engines::LIST_RUNNING, None)?;
-        let first = list.as_array().and_then(|all| all.first()).context("no container runs on this node")?;
+        let first = list
+            .as_array()
+            .and_then(|all| all.first())
+            .context("no container runs on this node")?;
         let id = first["Id"].as_str().context("a container without an id")?;
         http::request(&socket, "POST", &format!("/containers/{id}/kill"), None).map(drop)
     }
 
     /// Returns the leader, as reported by the first available node that lists a leader.
     pub fn leader(&self) -> Option<usize> {
-        let number = |node: &Value| node["Description"]["Hostname"].as_str()?.strip_prefix("node")?.parse().ok();
+        let number = |node: &Value| {
+            node["Description"]["Hostname"]
+                .as_str()?
+                .strip_prefix("node")?
+                .parse()
+                .ok()
+        };
         let is_leader = |node: &&Value| node["ManagerStatus"]["Leader"].as_bool() == Some(true);
         self.available_nodes().into_iter().find_map(|node| {
             let nodes = http::request_json(&self.lab.socket(node), "GET", "/nodes", None).ok()?;
@@ -157,12 +191,19 @@ impl<'a> FaultInjector<'a> {
 /// Returns the `(sender, receiver)` pairs whose packets the fault drops.
 fn blocked_pairs(fault: &Fault) -> Box<dyn Iterator<Item = (usize, usize)> + '_> {
     match fault {
-        Fault::DropPackets { from, to, bidirectional } => {
-            Box::new([(*from, *to)].into_iter().chain(bidirectional.then_some((*to, *from))))
-        }
-        Fault::Partition(left, right) => {
-            Box::new(left.iter().flat_map(|a| right.iter().flat_map(move |b| [(*a, *b), (*b, *a)])))
-        }
+        Fault::DropPackets {
+            from,
+            to,
+            bidirectional,
+        } => Box::new(
+            [(*from, *to)]
+                .into_iter()
+                .chain(bidirectional.then_some((*to, *from))),
+        ),
+        Fault::Partition(left, right) => Box::new(
+            left.iter()
+                .flat_map(|a| right.iter().flat_map(move |b| [(*a, *b), (*b, *a)])),
+        ),
         _ => Box::new(std::iter::empty()),
     }
 }

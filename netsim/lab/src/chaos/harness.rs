@@ -88,7 +88,9 @@ impl<'a> Harness<'a> {
             no_failure_periods: Vec::new(),
             stalls: Vec::new(),
             restored_nodes: BTreeSet::new(),
-            traces: (1..=lab.config.nodes).map(|n| TraceReader::new(lab, n)).collect(),
+            traces: (1..=lab.config.nodes)
+                .map(|n| TraceReader::new(lab, n))
+                .collect(),
             hung_engines: Vec::new(),
         }
     }
@@ -103,21 +105,36 @@ impl<'a> Harness<'a> {
             lab.peer_ok(1, &args.iter().map(String::as_str).collect::<Vec<_>>())?;
         }
         for node in 1..=nodes {
-            let run = ["docker", "run", "-d", "--restart", "always", "--name", UNMANAGED_CONTAINER, &image("1")];
+            let run = [
+                "docker",
+                "run",
+                "-d",
+                "--restart",
+                "always",
+                "--name",
+                UNMANAGED_CONTAINER,
+                &image("1"),
+            ];
             let output = lab.exec(node, &run.map(str::to_owned))?;
             ensure!(output.status.success(), "n{node}: {output:?}");
         }
         for node in 1..=nodes {
             for (name, port) in SERVICES {
                 let responds = || clients::request(node, port, name).is_ok();
-                wait_until(&format!("n{node} responds on port {port}"), TIMEOUT, responds)?;
+                wait_until(
+                    &format!("n{node} responds on port {port}"),
+                    TIMEOUT,
+                    responds,
+                )?;
             }
         }
         let running = |name: &str| {
             lab.peer_ok(1, &["service", "ls", "--format", "{{.Name}} {{.Replicas}}"])
                 .is_ok_and(|table| table.contains(&format!("{name} 3/3")))
         };
-        wait_until("all replicas run", TIMEOUT, || SERVICES.iter().all(|(name, _)| running(name)))
+        wait_until("all replicas run", TIMEOUT, || {
+            SERVICES.iter().all(|(name, _)| running(name))
+        })
     }
 
     /// Waits until every node sees every node as ready. On timeout, the error includes each node's
@@ -126,15 +143,26 @@ impl<'a> Harness<'a> {
         let nodes = self.lab.config.nodes;
         let table = |n| self.lab.peer_with_timeout(n, 10, &["node", "ls"]);
         wait_until("all nodes are ready", TIMEOUT, || {
-            (1..=nodes)
-                .all(|n| table(n).is_ok_and(|o| String::from_utf8_lossy(&o.stdout).matches(" Ready ").count() == nodes))
+            (1..=nodes).all(|n| {
+                table(n).is_ok_and(|o| {
+                    String::from_utf8_lossy(&o.stdout)
+                        .matches(" Ready ")
+                        .count()
+                        == nodes
+                })
+            })
         })
         .with_context(|| {
             let outputs = (1..=nodes).map(|n| match table(n) {
-                Ok(o) => [&o.stdout, &o.stderr].map(|text| String::from_utf8_lossy(text).into_owned()).concat(),
+                Ok(o) => [&o.stdout, &o.stderr]
+                    .map(|text| String::from_utf8_lossy(text).into_owned())
+                    .concat(),
                 Err(error) => format!("{error:#}\n"),
             });
-            (1..=nodes).zip(outputs).map(|(n, output)| format!("{}\n{output}", self.log_tail(n))).collect::<String>()
+            (1..=nodes)
+                .zip(outputs)
+                .map(|(n, output)| format!("{}\n{output}", self.log_tail(n)))
+                .collect::<String>()
         })
     }
 
@@ -143,34 +171,59 @@ impl<'a> Harness<'a> {
         let log = fs::read_to_string(self.lab.log_file(node)).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         let last = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
-        format!("n{node}: {}", if last.is_empty() { "(empty log)" } else { &last })
+        format!(
+            "n{node}: {}",
+            if last.is_empty() {
+                "(empty log)"
+            } else {
+                &last
+            }
+        )
     }
 
     /// Waits until `node` sees exactly `count` nodes as down.
     pub fn wait_down(&self, node: usize, count: usize) -> Result<()> {
-        wait_until(&format!("n{node} sees {count} others down"), TIMEOUT, || {
-            self.lab.peer_ok(node, &["node", "ls"]).is_ok_and(|table| table.matches(" Down ").count() == count)
-        })
+        wait_until(
+            &format!("n{node} sees {count} others down"),
+            TIMEOUT,
+            || {
+                self.lab
+                    .peer_ok(node, &["node", "ls"])
+                    .is_ok_and(|table| table.matches(" Down ").count() == count)
+            },
+        )
     }
 
     /// Waits until `node` reports `count` voters. A new node becomes a voter only after a delay.
     pub fn wait_voters(&self, node: usize, count: usize) -> Result<()> {
         wait_until(&format!("{count} nodes vote"), TIMEOUT, || {
             let status = http::request_json(&self.lab.socket(node), "GET", "/peer/status", None);
-            status.is_ok_and(|status| status["Voters"].as_array().is_some_and(|voters| voters.len() == count))
+            status.is_ok_and(|status| {
+                status["Voters"]
+                    .as_array()
+                    .is_some_and(|voters| voters.len() == count)
+            })
         })
     }
 
     /// Returns the tasks whose containers run on a node's engine.
     pub fn running_tasks(&self, node: usize) -> Result<BTreeSet<TaskId>> {
-        Ok(engines::running_tasks(self.lab, node)?.into_iter().collect())
+        Ok(engines::running_tasks(self.lab, node)?
+            .into_iter()
+            .collect())
     }
 
     /// Returns how many seconds the agent's wall clock is ahead, based on its latest trace entry.
     pub fn clock_offset_secs(&mut self, node: usize) -> Result<i64> {
-        let trace = self.traces.get_mut(node - 1).with_context(|| format!("there is no n{node}"))?;
+        let trace = self
+            .traces
+            .get_mut(node - 1)
+            .with_context(|| format!("there is no n{node}"))?;
         trace.read_new()?;
-        let last = trace.entries.last().with_context(|| format!("the trace of n{node} is empty"))?;
+        let last = trace
+            .entries
+            .last()
+            .with_context(|| format!("the trace of n{node} is empty"))?;
         Ok((last.wall.0 as i64 - wall_ms() as i64) / 1_000)
     }
 
@@ -178,7 +231,10 @@ impl<'a> Harness<'a> {
     /// background.
     pub fn with_load<T>(&mut self, action: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let (lab, events, stop) = (self.lab, self.events, AtomicBool::new(false));
-        let (monitor, clients) = (std::mem::take(&mut self.monitor), std::mem::take(&mut self.clients));
+        let (monitor, clients) = (
+            std::mem::take(&mut self.monitor),
+            std::mem::take(&mut self.clients),
+        );
         let stalls = Mutex::default();
         let result = thread::scope(|scope| {
             scope.spawn(|| monitor.run(lab, events, &stop));
@@ -198,7 +254,10 @@ impl<'a> Harness<'a> {
 
     /// Makes planned changes for `duration`. No client request may fail during that time.
     pub fn run_fault_free_phase(&mut self, rng: &mut Rng, duration: Duration) {
-        self.events.log("all", &format!("fault-free phase of {} s starts", duration.as_secs()));
+        self.events.log(
+            "all",
+            &format!("fault-free phase of {} s starts", duration.as_secs()),
+        );
         let started_ms = wall_ms();
         self.with_operators(rng, false, |_| thread::sleep(duration));
         self.fault_free_periods.push(started_ms..wall_ms());
@@ -206,10 +265,24 @@ impl<'a> Harness<'a> {
 
     /// Runs `action` while operators run commands in the background: any command if `disruptive`,
     /// and otherwise only planned changes.
-    pub fn with_operators<T>(&self, rng: &mut Rng, disruptive: bool, action: impl FnOnce(&Self) -> T) -> T {
+    pub fn with_operators<T>(
+        &self,
+        rng: &mut Rng,
+        disruptive: bool,
+        action: impl FnOnce(&Self) -> T,
+    ) -> T {
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {
-            scope.spawn(|| self.operators.run(self.lab, self.events, &self.injector, rng, disruptive, &stop));
+            scope.spawn(|| {
+                self.operators.run(
+                    self.lab,
+                    self.events,
+                    &self.injector,
+                    rng,
+                    disruptive,
+                    &stop,
+                )
+            });
             let result = action(self);
             stop.store(true, Ordering::Relaxed);
             result
@@ -217,7 +290,10 @@ impl<'a> Harness<'a> {
     }
 
     /// Runs `action` and records that no client request may fail during it.
-    pub fn expect_no_failures<T>(&mut self, action: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    pub fn expect_no_failures<T>(
+        &mut self,
+        action: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<T> {
         let started_ms = wall_ms();
         let result = action(self);
         self.no_failure_periods.push(started_ms..wall_ms());
@@ -234,7 +310,10 @@ impl<'a> Harness<'a> {
     /// converge is recorded as a violation.
     pub fn heal_and_converge(&mut self) -> Result<()> {
         self.lab.heal()?;
-        self.events.log("all", "faults healed; restoring node availability and service specs");
+        self.events.log(
+            "all",
+            "faults healed; restoring node availability and service specs",
+        );
         for args in self.operators.restore_commands(self.lab.config.nodes) {
             wait_until(&format!("{args:?} is acknowledged"), TIMEOUT, || {
                 self.operators.execute(self.lab, self.events, 1, &args) == CommandOutcome::Accepted
@@ -246,15 +325,25 @@ impl<'a> Harness<'a> {
         }
         match converged {
             Ok(elapsed) => {
-                self.events.log("all", &format!("converged after {:.1} s", elapsed.as_secs_f64()));
+                self.events.log(
+                    "all",
+                    &format!("converged after {:.1} s", elapsed.as_secs_f64()),
+                );
                 self.convergence_times.push(elapsed);
-                let usages: Vec<AgentUsage> =
-                    (1..=self.lab.config.nodes).map(|node| self.lab.agent_usage(node)).collect::<Result<_>>()?;
-                let lines = usages.iter().zip(1..).map(|(usage, node)| format!("n{node}'s agent: {usage}"));
-                self.events.log("all", &lines.collect::<Vec<_>>().join("\n"));
+                let usages: Vec<AgentUsage> = (1..=self.lab.config.nodes)
+                    .map(|node| self.lab.agent_usage(node))
+                    .collect::<Result<_>>()?;
+                let lines = usages
+                    .iter()
+                    .zip(1..)
+                    .map(|(usage, node)| format!("n{node}'s agent: {usage}"));
+                self.events
+                    .log("all", &lines.collect::<Vec<_>>().join("\n"));
                 self.agent_usage.push(usages);
             }
-            Err(error) => self.events.record_violation(&Violation::new("convergence", format!("{error:#}"))),
+            Err(error) => self
+                .events
+                .record_violation(&Violation::new("convergence", format!("{error:#}"))),
         }
         Ok(())
     }
@@ -265,8 +354,13 @@ impl<'a> Harness<'a> {
     fn restart_hung_engines(&mut self) -> Result<bool> {
         let before = self.hung_engines.len();
         for node in 1..=self.lab.config.nodes {
-            let Some(stacks) = self.lab.dump_stacks_if_hung(node)? else { continue };
-            self.events.log(&format!("n{node}"), "engine is hung; saved its stack dump and restarting it");
+            let Some(stacks) = self.lab.dump_stacks_if_hung(node)? else {
+                continue;
+            };
+            self.events.log(
+                &format!("n{node}"),
+                "engine is hung; saved its stack dump and restarting it",
+            );
             self.hung_engines.push((node, stacks));
             self.lab.kill_engine(node)?;
             self.lab.start_engine(node)?;
@@ -280,11 +374,29 @@ impl<'a> Harness<'a> {
         for trace in &mut self.traces {
             trace.read_new()?;
         }
-        let entries: Vec<_> = self.traces.iter_mut().map(|trace| std::mem::take(&mut trace.entries)).collect();
+        let entries: Vec<_> = self
+            .traces
+            .iter_mut()
+            .map(|trace| std::mem::take(&mut trace.entries))
+            .collect();
         let restored_nodes = self.restored_nodes.iter().map(|node| node - 1).collect();
-        let replay = Replay::run_with_restored_disks(&entries, self.fault_free_periods.clone(), restored_nodes);
-        for (wall, Violation { invariant, message: text }) in &replay.violations {
-            self.events.record_violation(&Violation::new(invariant, format!("{text} (at {} ms)", wall % 10_000_000)));
+        let replay = Replay::run_with_restored_disks(
+            &entries,
+            self.fault_free_periods.clone(),
+            restored_nodes,
+        );
+        for (
+            wall,
+            Violation {
+                invariant,
+                message: text,
+            },
+        ) in &replay.violations
+        {
+            self.events.record_violation(&Violation::new(
+                invariant,
+                format!("{text} (at {} ms)", wall % 10_000_000),
+            ));
         }
         for violation in replay.check_final_state() {
             self.events.record_violation(&violation);
@@ -294,8 +406,10 @@ impl<'a> Harness<'a> {
                 "a request to n{} on port {} failed although no fault was active: {}",
                 failure.node, failure.port, failure.reason
             );
-            self.events
-                .record_violation(&Violation::new("E1", format!("{text} (at {} ms)", failure.started_ms % 10_000_000)));
+            self.events.record_violation(&Violation::new(
+                "E1",
+                format!("{text} (at {} ms)", failure.started_ms % 10_000_000),
+            ));
         }
         self.check_marker_services()?;
         self.check_unmanaged_containers();
@@ -304,10 +418,14 @@ impl<'a> Harness<'a> {
 
     /// Returns the requests that failed when no failure was allowed.
     fn unexpected_failures(&self) -> Vec<clients::Failure> {
-        let mut failed =
-            self.clients.failures_within(&[&self.fault_free_periods[..], &self.no_failure_periods].concat());
+        let mut failed = self
+            .clients
+            .failures_within(&[&self.fault_free_periods[..], &self.no_failure_periods].concat());
         failed.retain(|failure| {
-            !self.stalls.iter().any(|stall| failure.started_ms < stall.end && stall.start < failure.ended_ms)
+            !self
+                .stalls
+                .iter()
+                .any(|stall| failure.started_ms < stall.end && stall.start < failure.ended_ms)
         });
         failed
     }
@@ -320,13 +438,17 @@ impl<'a> Harness<'a> {
     /// Returns the start of the first fault-free phase in Unix milliseconds, or 0 if there was
     /// none.
     pub fn start_ms(&self) -> u64 {
-        self.fault_free_periods.first().map_or(0, |period| period.start)
+        self.fault_free_periods
+            .first()
+            .map_or(0, |period| period.start)
     }
 
     /// Checks S3 through the CLI: every node lists every marker service that was accepted.
     fn check_marker_services(&self) -> Result<()> {
         for node in 1..=self.lab.config.nodes {
-            let table = self.lab.peer_ok(node, &["service", "ls", "--format", "{{.Name}}"])?;
+            let table = self
+                .lab
+                .peer_ok(node, &["service", "ls", "--format", "{{.Name}}"])?;
             let lost = |marker: &&String| !table.lines().any(|name| name == marker.as_str());
             for marker in locked(&self.operators.marker_services).iter().filter(lost) {
                 self.events.record_violation(&Violation::new(
@@ -342,8 +464,13 @@ impl<'a> Harness<'a> {
     fn check_unmanaged_containers(&self) {
         for node in 1..=self.lab.config.nodes {
             let path = format!("/containers/{UNMANAGED_CONTAINER}/json");
-            if let Err(error) = http::request_json(&self.lab.engine_socket(node), "GET", &path, None) {
-                self.events.record_violation(&Violation::new("unmanaged container", format!("n{node}: {error:#}")));
+            if let Err(error) =
+                http::request_json(&self.lab.engine_socket(node), "GET", &path, None)
+            {
+                self.events.record_violation(&Violation::new(
+                    "unmanaged container",
+                    format!("n{node}: {error:#}"),
+                ));
             }
         }
     }
@@ -352,12 +479,29 @@ impl<'a> Harness<'a> {
     pub fn save_artifacts(&self, out: &Path) -> Result<()> {
         fs::create_dir_all(out)?;
         let lab = self.lab;
-        let files = |node| [lab.trace_file(node), lab.log_file(node), lab.engine_log(node)].map(|file| (node, file));
-        for (node, file) in (1..=lab.config.nodes).flat_map(files).chain(self.hung_engines.iter().cloned()) {
-            let name = file.file_name().context("a file without a name")?.to_string_lossy();
-            fs::copy(&file, out.join(format!("n{node}-{name}"))).with_context(|| file.display().to_string())?;
+        let files = |node| {
+            [
+                lab.trace_file(node),
+                lab.log_file(node),
+                lab.engine_log(node),
+            ]
+            .map(|file| (node, file))
+        };
+        for (node, file) in (1..=lab.config.nodes)
+            .flat_map(files)
+            .chain(self.hung_engines.iter().cloned())
+        {
+            let name = file
+                .file_name()
+                .context("a file without a name")?
+                .to_string_lossy();
+            fs::copy(&file, out.join(format!("n{node}-{name}")))
+                .with_context(|| file.display().to_string())?;
         }
-        println!("The traces and logs of agents and engines are in {}", out.display());
+        println!(
+            "The traces and logs of agents and engines are in {}",
+            out.display()
+        );
         Ok(())
     }
 }
@@ -369,7 +513,10 @@ fn detect_stalls(stalls: &Mutex<Vec<Range<u64>>>, events: &EventLog, stop: &Atom
         thread::sleep(Duration::from_millis(100));
         let now = wall_ms();
         if now.saturating_sub(last) > STALL_THRESHOLD_MS {
-            events.log("all", &format!("the machine stalled for {:.1} s", (now - last) as f64 / 1e3));
+            events.log(
+                "all",
+                &format!("the machine stalled for {:.1} s", (now - last) as f64 / 1e3),
+            );
             locked(stalls).push(last..now);
         }
         last = now;

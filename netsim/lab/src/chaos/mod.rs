@@ -65,16 +65,38 @@ pub struct ChaosOutcome {
 
 /// Runs a chaos test in a new lab and prints events as they occur.
 pub fn run(config: &ChaosConfig) -> Result<ChaosOutcome> {
-    ensure!((3..=9).contains(&config.nodes), "--nodes {}: must be 3 to 9", config.nodes);
-    println!("Chaos with seed {} for {} s on {} nodes ...", config.seed, config.duration.as_secs(), config.nodes);
+    ensure!(
+        (3..=9).contains(&config.nodes),
+        "--nodes {}: must be 3 to 9",
+        config.nodes
+    );
+    println!(
+        "Chaos with seed {} for {} s on {} nodes ...",
+        config.seed,
+        config.duration.as_secs(),
+        config.nodes
+    );
     let peer = Some(config.peer.clone());
-    let agents = AgentOptions { traced: true, ..AgentOptions::default() };
-    let mut lab = Lab::up_with(LabConfig { nodes: config.nodes, dir: config.dir.clone(), peer }, agents)?;
+    let agents = AgentOptions {
+        traced: true,
+        ..AgentOptions::default()
+    };
+    let mut lab = Lab::up_with(
+        LabConfig {
+            nodes: config.nodes,
+            dir: config.dir.clone(),
+            peer,
+        },
+        agents,
+    )?;
     let events = EventLog::start();
     let mut harness = Harness::new(&lab, &events);
     let outcome = run_and_check(config, &mut harness);
     if let Some(artifacts_dir) = &config.artifacts_dir
-        && (!harness.hung_engines.is_empty() || outcome.as_ref().map_or(true, |outcome| !outcome.violations.is_empty()))
+        && (!harness.hung_engines.is_empty()
+            || outcome
+                .as_ref()
+                .map_or(true, |outcome| !outcome.violations.is_empty()))
     {
         harness.save_artifacts(artifacts_dir)?;
     }
@@ -89,17 +111,28 @@ fn run_and_check(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<Chao
     let replay = harness.check_invariants()?;
     for (wall, n, term) in &replay.terms {
         let since = wall.saturating_sub(harness.start_ms()) / 1_000;
-        println!("          term {} of n{} from about {since} s on", term.round, n + 1);
+        println!(
+            "          term {} of n{} from about {since} s on",
+            term.round,
+            n + 1
+        );
     }
     let violations = harness.events.violations();
     let summary = summary(config, harness, &replay, fault_count, violations.is_empty());
     println!("{summary}");
-    Ok(ChaosOutcome { violations, summary })
+    Ok(ChaosOutcome {
+        violations,
+        summary,
+    })
 }
 
 /// Runs all rounds and returns the number of faults injected.
 fn run_rounds(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<usize> {
-    let count = config.duration.as_millis().div_ceil(MAX_ROUND_DURATION.as_millis()).max(1) as u32;
+    let count = config
+        .duration
+        .as_millis()
+        .div_ceil(MAX_ROUND_DURATION.as_millis())
+        .max(1) as u32;
     let round = config.duration / count;
     let fault_free_duration = (round / 4).clamp(FAULT_FREE_DURATION.start, FAULT_FREE_DURATION.end);
     let mut fault_rng = Rng::for_purpose(config.seed, "lab faults");
@@ -109,8 +142,13 @@ fn run_rounds(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<usize> 
         harness.run_fault_free_phase(&mut operator_rng, fault_free_duration);
         let fault_duration = round.saturating_sub(fault_free_duration);
         let plan = plan::generate(&mut fault_rng, config.nodes, fault_duration);
-        harness.events.log("all", &format!("fault phase of {} s starts", fault_duration.as_secs()));
-        injected += harness.with_operators(&mut operator_rng, true, |harness| harness.injector.run_plan(&plan));
+        harness.events.log(
+            "all",
+            &format!("fault phase of {} s starts", fault_duration.as_secs()),
+        );
+        injected += harness.with_operators(&mut operator_rng, true, |harness| {
+            harness.injector.run_plan(&plan)
+        });
         harness.heal_and_converge()?;
     }
     harness.run_fault_free_phase(&mut operator_rng, FINAL_FAULT_FREE_DURATION);
@@ -121,12 +159,21 @@ fn run_rounds(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<usize> 
 /// Describes the peak resource use across all agents at the first and the last convergence.
 fn describe_growth(usage: &[Vec<AgentUsage>]) -> String {
     let largest = |usage: &Vec<AgentUsage>| {
-        let max_of = |field: fn(&AgentUsage) -> u64| usage.iter().map(field).max().unwrap_or_default();
+        let max_of =
+            |field: fn(&AgentUsage) -> u64| usage.iter().map(field).max().unwrap_or_default();
         let (resident_mib, open_files) = (max_of(|u| u.resident_mib), max_of(|u| u.open_files));
-        AgentUsage { resident_mib, open_files, disk_kib: max_of(|u| u.disk_kib) }
+        AgentUsage {
+            resident_mib,
+            open_files,
+            disk_kib: max_of(|u| u.disk_kib),
+        }
     };
     match usage {
-        [first, .., last] => format!("; largest agent: {} at the start, {} at the end", largest(first), largest(last)),
+        [first, .., last] => format!(
+            "; largest agent: {} at the start, {} at the end",
+            largest(first),
+            largest(last)
+        ),
         _ => String::new(),
     }
 }
@@ -139,9 +186,19 @@ fn describe_hung_engines(engines: usize) -> String {
     }
 }
 
-fn summary(config: &ChaosConfig, harness: &Harness<'_>, replay: &Replay, fault_count: usize, passed: bool) -> String {
+fn summary(
+    config: &ChaosConfig,
+    harness: &Harness<'_>,
+    replay: &Replay,
+    fault_count: usize,
+    passed: bool,
+) -> String {
     let (ops, clients) = (&harness.operators, &harness.clients);
-    let slowest = harness.convergence_times.iter().max().map_or(0.0, Duration::as_secs_f64);
+    let slowest = harness
+        .convergence_times
+        .iter()
+        .max()
+        .map_or(0.0, Duration::as_secs_f64);
     let count = |n: &std::sync::atomic::AtomicU64| n.load(Ordering::Relaxed);
     format!(
         "seed {}: {} faults in {} s; operators: {} acknowledged, {} pending, {} rejected; clients: {} requests succeeded, {} failed during faults; {} terms; {} engine polls; {} planned stops checked; {} acknowledged writes; converged within {slowest:.1} s{}{}\n{}",
@@ -159,6 +216,10 @@ fn summary(config: &ChaosConfig, harness: &Harness<'_>, replay: &Replay, fault_c
         replay.acknowledged(),
         describe_growth(&harness.agent_usage),
         describe_hung_engines(harness.hung_engines.len()),
-        if passed { "ALL INVARIANTS HELD" } else { "INVARIANTS WERE VIOLATED" }
+        if passed {
+            "ALL INVARIANTS HELD"
+        } else {
+            "INVARIANTS WERE VIOLATED"
+        }
     )
 }

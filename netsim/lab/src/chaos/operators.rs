@@ -99,7 +99,11 @@ impl Operators {
         stop: &AtomicBool,
     ) {
         loop {
-            let (low, high) = if disruptive { (300, 3_000) } else { (800, 3_000) };
+            let (low, high) = if disruptive {
+                (300, 3_000)
+            } else {
+                (800, 3_000)
+            };
             let next = Instant::now() + Duration::from_millis(rng.between(low, high));
             while Instant::now() < next {
                 if stop.load(Ordering::Relaxed) {
@@ -108,21 +112,31 @@ impl Operators {
                 thread::sleep(POLL_INTERVAL);
             }
             let available = injector.available_nodes();
-            let Some(node) = rng.pick(&available).copied() else { continue };
+            let Some(node) = rng.pick(&available).copied() else {
+                continue;
+            };
             let args = if disruptive {
                 self.any_command(rng, lab.config.nodes)
             } else {
                 self.planned_command(rng, lab.config.nodes)
             };
             let outcome = self.execute(lab, events, node, &args);
-            if outcome != CommandOutcome::Rejected && args.iter().any(|arg| arg.starts_with("note")) {
-                locked(&self.marker_services).extend(args.into_iter().filter(|arg| arg.starts_with("note")));
+            if outcome != CommandOutcome::Rejected && args.iter().any(|arg| arg.starts_with("note"))
+            {
+                locked(&self.marker_services)
+                    .extend(args.into_iter().filter(|arg| arg.starts_with("note")));
             }
         }
     }
 
     /// Runs one command on `node`, then counts and logs its outcome.
-    pub fn execute(&self, lab: &Lab, events: &EventLog, node: usize, args: &[String]) -> CommandOutcome {
+    pub fn execute(
+        &self,
+        lab: &Lab,
+        events: &EventLog,
+        node: usize,
+        args: &[String],
+    ) -> CommandOutcome {
         let argv: Vec<&str> = args.iter().map(String::as_str).collect();
         let output = lab.peer_with_timeout(node, COMMAND_TIMEOUT_SECS, &argv);
         let (outcome, stderr) = match output {
@@ -142,24 +156,44 @@ impl Operators {
             CommandOutcome::Rejected => (&self.rejected, "rejected"),
         };
         count.fetch_add(1, Ordering::Relaxed);
-        let reason = stderr.lines().next().filter(|_| outcome != CommandOutcome::Accepted).unwrap_or_default();
+        let reason = stderr
+            .lines()
+            .next()
+            .filter(|_| outcome != CommandOutcome::Accepted)
+            .unwrap_or_default();
         let is_relevant = |arg: &&str| !matches!(*arg, "-d" | "-q");
-        let argv = argv.into_iter().filter(is_relevant).map(|arg| arg.rsplit('/').next().unwrap_or(arg));
+        let argv = argv
+            .into_iter()
+            .filter(is_relevant)
+            .map(|arg| arg.rsplit('/').next().unwrap_or(arg));
         let short: Vec<&str> = argv.take(LOGGED_ARGS).collect();
-        events.log("operator", format!("via n{node}: {}: {label} {reason}", short.join(" ")).trim_end());
+        events.log(
+            "operator",
+            format!("via n{node}: {}: {label} {reason}", short.join(" ")).trim_end(),
+        );
         outcome
     }
 
     /// Returns a random planned change, which must not cause a client request to fail.
     fn planned_command(&self, rng: &mut Rng, nodes: usize) -> Vec<String> {
         let (name, _) = SERVICES[rng.index(SERVICES.len())];
-        let update = |extra_args: &[&str]| to_args(&[&["service", "update", "-d", "-q"], extra_args, &[name]].concat());
+        let update = |extra_args: &[&str]| {
+            to_args(&[&["service", "update", "-d", "-q"], extra_args, &[name]].concat())
+        };
         match rng.below(100) {
             0..=29 => update(&["--image", &image(if rng.permille(500) { "1" } else { "2" })]),
             30..=39 => update(&["--force"]),
-            40..=49 => update(&["--image", &image(if rng.permille(500) { "crash" } else { "sick" })]),
+            40..=49 => update(&[
+                "--image",
+                &image(if rng.permille(500) { "crash" } else { "sick" }),
+            ]),
             50..=59 => to_args(&["service", "rollback", "-d", "-q", name]),
-            60..=79 => to_args(&["service", "scale", "-d", &format!("{name}={}", rng.between(2, MAX_REPLICAS))]),
+            60..=79 => to_args(&[
+                "service",
+                "scale",
+                "-d",
+                &format!("{name}={}", rng.between(2, MAX_REPLICAS)),
+            ]),
             _ => self.availability_command(rng, nodes, false),
         }
     }
@@ -171,11 +205,26 @@ impl Operators {
             40..=59 => {
                 let number = self.counter.fetch_add(1, Ordering::Relaxed);
                 let name = format!("note{number}");
-                to_args(&["service", "create", "-d", "-q", "--replicas", "0", "--name", &name, &image("1")])
+                to_args(&[
+                    "service",
+                    "create",
+                    "-d",
+                    "-q",
+                    "--replicas",
+                    "0",
+                    "--name",
+                    &name,
+                    &image("1"),
+                ])
             }
             60..=69 => create_args(TRANSIENT_SERVICE.0, TRANSIENT_SERVICE.1, "start-first"),
             70..=76 => to_args(&["service", "rm", TRANSIENT_SERVICE.0]),
-            77..=84 => to_args(&["service", "scale", "-d", &format!("{}={}", TRANSIENT_SERVICE.0, rng.between(0, 4))]),
+            77..=84 => to_args(&[
+                "service",
+                "scale",
+                "-d",
+                &format!("{}={}", TRANSIENT_SERVICE.0, rng.between(0, 4)),
+            ]),
             _ => self.availability_command(rng, nodes, true),
         }
     }
@@ -195,16 +244,40 @@ impl Operators {
                 (reactivated, "active")
             }
         };
-        to_args(&["node", "update", "--availability", change.1, &format!("node{}", change.0)])
+        to_args(&[
+            "node",
+            "update",
+            "--availability",
+            change.1,
+            &format!("node{}", change.0),
+        ])
     }
 
     /// Returns the commands that restore a state that can converge: all nodes are active, and the
     /// permanent services use a working image.
     pub fn restore_commands(&self, nodes: usize) -> Vec<Vec<String>> {
         locked(&self.drained).clear();
-        let active = |n| to_args(&["node", "update", "--availability", "active", &format!("node{n}")]);
+        let active = |n| {
+            to_args(&[
+                "node",
+                "update",
+                "--availability",
+                "active",
+                &format!("node{n}"),
+            ])
+        };
         let restore_service = |(name, _): (&str, u16)| {
-            to_args(&["service", "update", "-d", "-q", "--replicas", "3", "--image", &image("2"), name])
+            to_args(&[
+                "service",
+                "update",
+                "-d",
+                "-q",
+                "--replicas",
+                "3",
+                "--image",
+                &image("2"),
+                name,
+            ])
         };
         let mut all: Vec<Vec<String>> = (1..=nodes).map(active).collect();
         all.extend(SERVICES.map(restore_service));

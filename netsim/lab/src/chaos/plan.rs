@@ -62,8 +62,16 @@ pub fn generate(rng: &mut Rng, nodes: usize, phase: Duration) -> Vec<PlannedFaul
     while start < phase_ms {
         let fault = random_fault(rng, nodes);
         let instantaneous = matches!(fault, Fault::KillContainer(_));
-        let random_ms = if rng.permille(600) { rng.between(200, 4_000) } else { rng.between(4_000, 20_000) };
-        let duration = if instantaneous { 0 } else { random_ms.min(phase_ms - start) };
+        let random_ms = if rng.permille(600) {
+            rng.between(200, 4_000)
+        } else {
+            rng.between(4_000, 20_000)
+        };
+        let duration = if instantaneous {
+            0
+        } else {
+            random_ms.min(phase_ms - start)
+        };
         plan.push(PlannedFault {
             start: Duration::from_millis(start),
             duration: Duration::from_millis(duration),
@@ -75,7 +83,11 @@ pub fn generate(rng: &mut Rng, nodes: usize, phase: Duration) -> Vec<PlannedFaul
 }
 
 fn random_fault(rng: &mut Rng, nodes: usize) -> Fault {
-    let target = if rng.permille(300) { Target::Leader } else { Target::Node(1 + rng.index(nodes)) };
+    let target = if rng.permille(300) {
+        Target::Leader
+    } else {
+        Target::Node(1 + rng.index(nodes))
+    };
     match rng.below(100) {
         0..=21 => Fault::KillAgent(target),
         22..=29 => Fault::StopAgent(target),
@@ -84,7 +96,11 @@ fn random_fault(rng: &mut Rng, nodes: usize) -> Fault {
         56..=67 => {
             let from = 1 + rng.index(nodes);
             let to = 1 + (from + rng.index(nodes.max(2) - 1)) % nodes;
-            Fault::DropPackets { from, to, bidirectional: rng.permille(600) }
+            Fault::DropPackets {
+                from,
+                to,
+                bidirectional: rng.permille(600),
+            }
         }
         68..=73 => {
             let mut all: Vec<usize> = (1..=nodes).collect();
@@ -118,7 +134,10 @@ impl Fault {
 
     /// Returns true if the target's agent cannot respond during the fault.
     pub fn disables_agent(&self) -> bool {
-        matches!(self, Self::KillAgent(_) | Self::StopAgent(_) | Self::PauseAgent(_) | Self::PowerOff(_))
+        matches!(
+            self,
+            Self::KillAgent(_) | Self::StopAgent(_) | Self::PauseAgent(_) | Self::PowerOff(_)
+        )
     }
 }
 
@@ -129,8 +148,16 @@ impl fmt::Display for Fault {
             Self::StopAgent(_) => f.write_str("agent stopped (SIGTERM)"),
             Self::PauseAgent(_) => f.write_str("agent paused (SIGSTOP)"),
             Self::LinkDown(_) => f.write_str("link down"),
-            Self::DropPackets { from, to, bidirectional: true } => write!(f, "partition between n{from} and n{to}"),
-            Self::DropPackets { from, to, bidirectional: false } => write!(f, "packets from n{from} to n{to} dropped"),
+            Self::DropPackets {
+                from,
+                to,
+                bidirectional: true,
+            } => write!(f, "partition between n{from} and n{to}"),
+            Self::DropPackets {
+                from,
+                to,
+                bidirectional: false,
+            } => write!(f, "packets from n{from} to n{to} dropped"),
             Self::Partition(left, right) => write!(f, "partition between {left:?} and {right:?}"),
             Self::PowerOff(_) => f.write_str("power cut"),
             Self::KillEngine(_) => f.write_str("engine killed with its containers"),
@@ -145,7 +172,13 @@ mod tests {
 
     #[test]
     fn plan_is_deterministic_and_within_bounds() {
-        let generate = |seed| generate(&mut Rng::for_purpose(seed, "faults"), 5, Duration::from_secs(600));
+        let generate = |seed| {
+            generate(
+                &mut Rng::for_purpose(seed, "faults"),
+                5,
+                Duration::from_secs(600),
+            )
+        };
         assert_eq!(generate(7), generate(7));
         assert_ne!(generate(7), generate(8));
         let plan = generate(7);

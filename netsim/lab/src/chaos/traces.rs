@@ -21,7 +21,12 @@ pub struct TraceReader {
 impl TraceReader {
     /// Creates a reader at the start of a node's trace.
     pub fn new(lab: &Lab, node: usize) -> Self {
-        Self { path: lab.trace_file(node), offset: 0, entries: Vec::new(), state: NodeState::default() }
+        Self {
+            path: lab.trace_file(node),
+            offset: 0,
+            entries: Vec::new(),
+            state: NodeState::default(),
+        }
     }
 
     /// Reads the entries appended since the last call. Returns true if any of them changed a
@@ -33,9 +38,15 @@ impl TraceReader {
         let mut text = Vec::new();
         file.read_to_end(&mut text)?;
         // The last line may be only partly written.
-        let complete_len = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+        let complete_len = text
+            .iter()
+            .rposition(|byte| *byte == b'\n')
+            .map_or(0, |end| end + 1);
         let mut changed = false;
-        for line in text[..complete_len].split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
+        for line in text[..complete_len]
+            .split(|byte| *byte == b'\n')
+            .filter(|line| !line.is_empty())
+        {
             let entry: TraceEntry = match serde_json::from_slice(line) {
                 Ok(entry) => entry,
                 // SIGKILL truncated an entry, and the next generation appended its first entry to
@@ -59,7 +70,9 @@ impl TraceReader {
 /// Parses the last entry of a line that starts with a truncated entry.
 fn parse_after_truncation(line: &[u8]) -> Option<TraceEntry> {
     const ENTRY_PREFIX: &[u8] = b"{\"at\":";
-    let start = line.windows(ENTRY_PREFIX.len()).rposition(|window| window == ENTRY_PREFIX)?;
+    let start = line
+        .windows(ENTRY_PREFIX.len())
+        .rposition(|window| window == ENTRY_PREFIX)?;
     serde_json::from_slice(&line[start..]).ok()
 }
 
@@ -72,6 +85,9 @@ mod tests {
         let complete = br#"{"at":5,"wall":6,"events":["SizeLimitReached"]}"#;
         let both = [&complete[..20], &complete[..]].concat();
         assert_eq!(parse_after_truncation(&both).map(|entry| entry.at), Some(5));
-        assert_eq!(parse_after_truncation(&complete[..20]).map(|entry| entry.at), None);
+        assert_eq!(
+            parse_after_truncation(&complete[..20]).map(|entry| entry.at),
+            None
+        );
     }
 }

@@ -13,15 +13,29 @@ const FAULT_DURATION: Duration = Duration::from_secs(12);
 /// Shifts the wall clocks of the leader and of one other node by an hour. No request may fail.
 pub fn clock(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     let nodes = harness.lab.config.nodes;
-    let leader = harness.injector.leader().context("the cluster has no leader")?;
+    let leader = harness
+        .injector
+        .leader()
+        .context("the cluster has no leader")?;
     let other = 1 + (leader - 1 + rng.between(1, nodes as u64 - 1) as usize) % nodes;
     harness.expect_no_failures(|harness| {
-        for (node, offset) in [(leader, HOUR_SECS), (leader, 0), (other, -HOUR_SECS), (other, 0)] {
+        for (node, offset) in [
+            (leader, HOUR_SECS),
+            (leader, 0),
+            (other, -HOUR_SECS),
+            (other, 0),
+        ] {
             harness.lab.set_clock(node, offset)?;
-            harness.events.log(&format!("n{node}"), &format!("clock offset set to {offset} s"));
+            harness.events.log(
+                &format!("n{node}"),
+                &format!("clock offset set to {offset} s"),
+            );
             harness.with_operators(rng, false, |_| thread::sleep(FAULT_DURATION));
             let measured = harness.clock_offset_secs(node)?;
-            ensure!((measured - offset).abs() < 60, "the clock offset of n{node} is {measured} s, expected {offset} s");
+            ensure!(
+                (measured - offset).abs() < 60,
+                "the clock offset of n{node} is {measured} s, expected {offset} s"
+            );
         }
         Ok(())
     })?;
@@ -42,11 +56,19 @@ pub fn disk_full(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
         harness.lab.fill_disk(node)?;
         harness.events.log(&format!("n{node}"), "disk is full");
         harness.with_operators(rng, false, |_| thread::sleep(FAULT_DURATION));
-        let output =
-            harness.lab.peer_with_timeout(node, 30, &marker_service_args("full").each_ref().map(String::as_str))?;
+        let output = harness.lab.peer_with_timeout(
+            node,
+            30,
+            &marker_service_args("full").each_ref().map(String::as_str),
+        )?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        harness.events.log("operator", &format!("via n{node}: {}", stderr.trim()));
-        ensure!(!output.status.success(), "n{node} accepted a change although its disk is full: {stderr}");
+        harness
+            .events
+            .log("operator", &format!("via n{node}: {}", stderr.trim()));
+        ensure!(
+            !output.status.success(),
+            "n{node} accepted a change although its disk is full: {stderr}"
+        );
         harness.lab.free_disk(node)?;
         harness.events.log(&format!("n{node}"), "disk space freed");
         Ok(())
@@ -54,15 +76,32 @@ pub fn disk_full(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     wait_until(&format!("n{node} accepts changes again"), TIMEOUT, || {
         harness
             .lab
-            .peer(node, &marker_service_args("roomy").each_ref().map(String::as_str))
+            .peer(
+                node,
+                &marker_service_args("roomy").each_ref().map(String::as_str),
+            )
             .is_ok_and(|o| o.status.success())
     })?;
-    Ok(format!("the disk of n{node} full for {} s", FAULT_DURATION.as_secs()))
+    Ok(format!(
+        "the disk of n{node} full for {} s",
+        FAULT_DURATION.as_secs()
+    ))
 }
 
 /// Returns the `peer` arguments that create a service with no replicas, as a test write.
 fn marker_service_args(name: &str) -> [String; 9] {
-    ["service", "create", "-d", "-q", "--replicas", "0", "--name", name, &image("1")].map(str::to_owned)
+    [
+        "service",
+        "create",
+        "-d",
+        "-q",
+        "--replicas",
+        "0",
+        "--name",
+        name,
+        &image("1"),
+    ]
+    .map(str::to_owned)
 }
 
 /// Pauses one engine, hides the socket of a second, and kills a third, one after the other.

@@ -88,7 +88,9 @@ pub struct ScenarioResult {
 impl Scenario {
     /// Returns the scenario's name on the command line.
     pub fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.to_possible_value()
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default()
     }
 
     fn nodes(self) -> usize {
@@ -100,7 +102,12 @@ impl Scenario {
     }
 
     /// Injects the scenario's faults and returns a description of them.
-    fn inject(self, harness: &mut Harness<'_>, rng: &mut Rng, config: &FaultsConfig) -> Result<String> {
+    fn inject(
+        self,
+        harness: &mut Harness<'_>,
+        rng: &mut Rng,
+        config: &FaultsConfig,
+    ) -> Result<String> {
         match self {
             Self::Kills => agents::kills(harness, rng, config.times),
             Self::Upgrade => agents::upgrade(harness, rng, config),
@@ -129,9 +136,13 @@ pub fn run(config: &FaultsConfig, scenarios: &[Scenario]) -> Result<Vec<Scenario
 
 fn run_scenario(config: &FaultsConfig, scenario: Scenario) -> Result<ScenarioResult> {
     let nodes = scenario.nodes();
-    let old_binary = config.old_binary.iter().filter(|_| scenario == Scenario::Upgrade);
-    let binary_overrides =
-        old_binary.flat_map(|old_binary| (1..=nodes).map(move |node| (node, old_binary.clone()))).collect();
+    let old_binary = config
+        .old_binary
+        .iter()
+        .filter(|_| scenario == Scenario::Upgrade);
+    let binary_overrides = old_binary
+        .flat_map(|old_binary| (1..=nodes).map(move |node| (node, old_binary.clone())))
+        .collect();
     let adjustable_clocks = scenario == Scenario::Clock;
     let agents = AgentOptions {
         traced: true,
@@ -139,12 +150,21 @@ fn run_scenario(config: &FaultsConfig, scenario: Scenario) -> Result<ScenarioRes
         binary_overrides: Mutex::new(binary_overrides),
         ..AgentOptions::default()
     };
-    let mut lab = Lab::up_with(LabConfig { nodes, dir: config.dir.clone(), peer: Some(config.peer.clone()) }, agents)?;
+    let mut lab = Lab::up_with(
+        LabConfig {
+            nodes,
+            dir: config.dir.clone(),
+            peer: Some(config.peer.clone()),
+        },
+        agents,
+    )?;
     let events = EventLog::start();
     let mut harness = Harness::new(&lab, &events);
     let result = run_and_check(config, scenario, &mut harness);
     if let Some(artifacts_dir) = &config.artifacts_dir
-        && result.as_ref().map_or(true, |result| !result.violations.is_empty())
+        && result
+            .as_ref()
+            .map_or(true, |result| !result.violations.is_empty())
     {
         harness.save_artifacts(&artifacts_dir.join(scenario.name()))?;
     }
@@ -153,7 +173,11 @@ fn run_scenario(config: &FaultsConfig, scenario: Scenario) -> Result<ScenarioRes
     result
 }
 
-fn run_and_check(config: &FaultsConfig, scenario: Scenario, harness: &mut Harness<'_>) -> Result<ScenarioResult> {
+fn run_and_check(
+    config: &FaultsConfig,
+    scenario: Scenario,
+    harness: &mut Harness<'_>,
+) -> Result<ScenarioResult> {
     let mut rng = Rng::for_purpose(config.seed, &scenario.name());
     if scenario == Scenario::Joins {
         // The last node keeps leaving the cluster, so clients must not use its ports.
@@ -161,11 +185,15 @@ fn run_and_check(config: &FaultsConfig, scenario: Scenario, harness: &mut Harnes
     }
     harness.prepare()?;
     let description = harness.with_load(|harness| {
-        let description = scenario.inject(harness, &mut rng, config).unwrap_or_else(|error| {
-            // Record the error and continue, so that the remaining checks and scenarios still run.
-            harness.events.record_violation(&Violation::new("scenario", format!("{error:#}")));
-            "aborted".to_owned()
-        });
+        let description = scenario
+            .inject(harness, &mut rng, config)
+            .unwrap_or_else(|error| {
+                // Record the error and continue, so that the remaining checks and scenarios still run.
+                harness
+                    .events
+                    .record_violation(&Violation::new("scenario", format!("{error:#}")));
+                "aborted".to_owned()
+            });
         harness.heal_and_converge()?;
         harness.run_fault_free_phase(&mut rng, FINAL_FAULT_FREE_DURATION);
         harness.heal_and_converge()?;
@@ -180,10 +208,19 @@ fn run_and_check(config: &FaultsConfig, scenario: Scenario, harness: &mut Harnes
         succeeded: count(&harness.clients.succeeded),
         failed: harness.failures_during_faults(),
         commands: [&operators.accepted, &operators.pending, &operators.rejected].map(count),
-        convergence_time: harness.convergence_times.iter().max().copied().unwrap_or_default(),
+        convergence_time: harness
+            .convergence_times
+            .iter()
+            .max()
+            .copied()
+            .unwrap_or_default(),
         violations: harness.events.violations(),
     };
-    let status = if result.violations.is_empty() { "all invariants held" } else { "INVARIANTS WERE VIOLATED" };
+    let status = if result.violations.is_empty() {
+        "all invariants held"
+    } else {
+        "INVARIANTS WERE VIOLATED"
+    };
     println!("{}: {}; {status}", scenario.name(), result.description);
     Ok(result)
 }
@@ -202,7 +239,11 @@ pub fn table(results: &[ScenarioResult], seed: u64) -> String {
 
 fn table_row(result: &ScenarioResult) -> String {
     let [accepted, pending, rejected] = result.commands;
-    let violations = if result.violations.is_empty() { "none".to_owned() } else { result.violations.len().to_string() };
+    let violations = if result.violations.is_empty() {
+        "none".to_owned()
+    } else {
+        result.violations.len().to_string()
+    };
     format!(
         "| {} | {} | {} / {} | {accepted} / {pending} / {rejected} | {:.1} s | {violations} |",
         result.scenario.name(),
@@ -228,13 +269,22 @@ mod tests {
             convergence_time: Duration::from_millis(4_240),
             violations: Vec::new(),
         };
-        let failed_result = ScenarioResult { violations: vec!["S1: differ".to_owned()], ..result.clone() };
+        let failed_result = ScenarioResult {
+            violations: vec!["S1: differ".to_owned()],
+            ..result.clone()
+        };
         let table = table(&[result, failed_result], 7);
         let lines: Vec<&str> = table.lines().collect();
         assert!(lines[0].starts_with("| scenario (seed 7) |"), "{table}");
-        assert_eq!(lines[2], "| disk-full | the disk of n5 full for 12 s | 2003 / 1 | 24 / 2 / 3 | 4.2 s | none |");
+        assert_eq!(
+            lines[2],
+            "| disk-full | the disk of n5 full for 12 s | 2003 / 1 | 24 / 2 / 3 | 4.2 s | none |"
+        );
         assert!(lines[3].ends_with("| 4.2 s | 1 |"), "{table}");
         let cells = |line: &str| line.matches('|').count();
-        assert!(lines.iter().all(|line| cells(line) == cells(lines[0])), "{table}");
+        assert!(
+            lines.iter().all(|line| cells(line) == cells(lines[0])),
+            "{table}"
+        );
     }
 }

@@ -18,7 +18,10 @@ pub fn loss(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     let (lab, nodes) = (harness.lab, harness.lab.config.nodes);
     for percent in LOSS_PERCENTAGES {
         (1..=nodes).try_for_each(|node| lab.set_packet_loss(node, percent))?;
-        harness.events.log("net", &format!("{percent} % of all packets between nodes are lost"));
+        harness.events.log(
+            "net",
+            &format!("{percent} % of all packets between nodes are lost"),
+        );
         harness.with_operators(rng, false, |_| thread::sleep(FAULT_DURATION));
     }
     (1..=nodes).try_for_each(|node| lab.set_packet_loss(node, 0))?;
@@ -26,7 +29,9 @@ pub fn loss(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
         let from = 1 + rng.index(nodes);
         let to = 1 + (from + rng.index(nodes - 1)) % nodes;
         lab.block_from(to, from)?;
-        harness.events.log("net", &format!("packets from n{from} to n{to} are dropped"));
+        harness
+            .events
+            .log("net", &format!("packets from n{from} to n{to} are dropped"));
         harness.with_operators(rng, true, |_| thread::sleep(FAULT_DURATION / 2));
         lab.unblock_from(to, from)?;
     }
@@ -44,10 +49,22 @@ pub fn quorum(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     harness.wait_voters(survivor, 3)?;
     let powered_off: Vec<usize> = (1..=3).filter(|node| *node != survivor).collect();
     // Take both links down first. The nodes then fail at the same time.
-    powered_off.iter().try_for_each(|node| lab.set_link(*node, false))?;
-    powered_off.iter().try_for_each(|node| lab.power_off(*node))?;
-    powered_off.iter().for_each(|node| harness.injector.mark_unavailable(*node));
-    harness.events.log("all", &format!("n{} and n{} are without power", powered_off[0], powered_off[1]));
+    powered_off
+        .iter()
+        .try_for_each(|node| lab.set_link(*node, false))?;
+    powered_off
+        .iter()
+        .try_for_each(|node| lab.power_off(*node))?;
+    powered_off
+        .iter()
+        .for_each(|node| harness.injector.mark_unavailable(*node));
+    harness.events.log(
+        "all",
+        &format!(
+            "n{} and n{} are without power",
+            powered_off[0], powered_off[1]
+        ),
+    );
     harness.wait_down(survivor, 2)?;
     // If the survivor was the leader, it keeps scheduling until its lease expires.
     wait_until("the cluster has no leader", TIMEOUT, || {
@@ -56,19 +73,43 @@ pub fn quorum(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     })?;
     wait_serving(&[survivor])?;
     let (name, _) = SERVICES[0];
-    let update = ["service", "update", "-d", "-q", "--image", &image("2"), name].map(str::to_owned);
-    let outcome = harness.operators.execute(lab, harness.events, survivor, &update);
+    let update = [
+        "service",
+        "update",
+        "-d",
+        "-q",
+        "--image",
+        &image("2"),
+        name,
+    ]
+    .map(str::to_owned);
+    let outcome = harness
+        .operators
+        .execute(lab, harness.events, survivor, &update);
     ensure!(
         outcome == CommandOutcome::Pending,
         "n{survivor} has no quorum, so the change should be pending, but was {outcome:?}"
     );
     check_local_restart(harness, survivor)?;
-    powered_off.iter().try_for_each(|node| lab.power_on(*node))?;
-    powered_off.iter().for_each(|node| harness.injector.mark_available(*node));
+    powered_off
+        .iter()
+        .try_for_each(|node| lab.power_on(*node))?;
+    powered_off
+        .iter()
+        .for_each(|node| harness.injector.mark_available(*node));
     harness.events.log("all", "power is back");
     wait_until("the pending change is applied", TIMEOUT, || {
-        let format = ["service", "ps", "--filter", "desired-state=running", "--format", "{{.Image}} {{.CurrentState}}"];
-        let tasks = lab.peer_ok(survivor, &[&format[..], &[name]].concat()).unwrap_or_default();
+        let format = [
+            "service",
+            "ps",
+            "--filter",
+            "desired-state=running",
+            "--format",
+            "{{.Image}} {{.CurrentState}}",
+        ];
+        let tasks = lab
+            .peer_ok(survivor, &[&format[..], &[name]].concat())
+            .unwrap_or_default();
         let is_updated = |line: &&str| line.contains("greeter:2") && line.contains(" Running");
         tasks.lines().count() == 3 && tasks.lines().filter(is_updated).count() == 3
     })?;
@@ -85,12 +126,21 @@ pub fn minority(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     let mut minority: Vec<usize> = [0, 1].map(|n| 1 + (first + n) % 5).into();
     minority.sort_unstable();
     let majority: Vec<usize> = (1..=5).filter(|node| !minority.contains(node)).collect();
-    let mut pairs = minority.iter().flat_map(|a| majority.iter().map(move |b| (*a, *b)));
+    let mut pairs = minority
+        .iter()
+        .flat_map(|a| majority.iter().map(move |b| (*a, *b)));
     pairs.try_for_each(|(a, b)| lab.cut(a, b))?;
-    harness.events.log("net", &format!("partition between {minority:?} and {majority:?}"));
+    harness.events.log(
+        "net",
+        &format!("partition between {minority:?} and {majority:?}"),
+    );
     let (minority_node, majority_node) = (minority[0], majority[0]);
-    minority.iter().try_for_each(|node| harness.wait_down(*node, 3))?;
-    majority.iter().try_for_each(|node| harness.wait_down(*node, 2))?;
+    minority
+        .iter()
+        .try_for_each(|node| harness.wait_down(*node, 3))?;
+    majority
+        .iter()
+        .try_for_each(|node| harness.wait_down(*node, 2))?;
     wait_serving(&minority)?;
     wait_serving(&majority)?;
     // Each side has now detected the partition, so no further request may fail.
@@ -99,10 +149,28 @@ pub fn minority(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
         Ok(())
     })?;
     let marker_service_args = |name: &str| {
-        ["service", "create", "-d", "-q", "--replicas", "0", "--name", name, &image("1")].map(str::to_owned)
+        [
+            "service",
+            "create",
+            "-d",
+            "-q",
+            "--replicas",
+            "0",
+            "--name",
+            name,
+            &image("1"),
+        ]
+        .map(str::to_owned)
     };
-    let write_via = |node, name| harness.operators.execute(lab, harness.events, node, &marker_service_args(name));
-    let outcomes = (write_via(minority_node, "of-the-few"), write_via(majority_node, "of-the-many"));
+    let write_via = |node, name| {
+        harness
+            .operators
+            .execute(lab, harness.events, node, &marker_service_args(name))
+    };
+    let outcomes = (
+        write_via(minority_node, "of-the-few"),
+        write_via(majority_node, "of-the-many"),
+    );
     ensure!(
         outcomes == (CommandOutcome::Pending, CommandOutcome::Accepted),
         "expected a pending write on the minority side and an accepted one on the majority side, got {outcomes:?}"
@@ -113,8 +181,12 @@ pub fn minority(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     harness.wait_ready()?;
     wait_until("every node has the changes of both sides", TIMEOUT, || {
         (1..=5).all(|node| {
-            let listed = lab.peer_ok(node, &["service", "ls", "--format", "{{.Name}}"]).unwrap_or_default();
-            ["of-the-few", "of-the-many"].iter().all(|name| listed.lines().any(|line| line == *name))
+            let listed = lab
+                .peer_ok(node, &["service", "ls", "--format", "{{.Name}}"])
+                .unwrap_or_default();
+            ["of-the-few", "of-the-many"]
+                .iter()
+                .all(|name| listed.lines().any(|line| line == *name))
         })
     })?;
     Ok(format!(
@@ -125,8 +197,13 @@ pub fn minority(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
 
 /// Waits until each of `nodes` serves every permanent service.
 fn wait_serving(nodes: &[usize]) -> Result<()> {
-    for (node, (name, port)) in nodes.iter().flat_map(|node| SERVICES.map(|service| (*node, service))) {
-        wait_until(&format!("n{node} serves {name}"), TIMEOUT, || request(node, port, name).is_ok())?;
+    for (node, (name, port)) in nodes
+        .iter()
+        .flat_map(|node| SERVICES.map(|service| (*node, service)))
+    {
+        wait_until(&format!("n{node} serves {name}"), TIMEOUT, || {
+            request(node, port, name).is_ok()
+        })?;
     }
     Ok(())
 }
@@ -137,13 +214,21 @@ fn check_local_restart(harness: &Harness<'_>, node: usize) -> Result<()> {
     let running = || -> Result<BTreeSet<String>> {
         let list = http::request_json(&socket, "GET", LIST_RUNNING, None)?;
         let ids = list.as_array().context("no list of containers")?.iter();
-        Ok(ids.filter_map(|container| container["Id"].as_str().map(str::to_owned)).collect())
+        Ok(ids
+            .filter_map(|container| container["Id"].as_str().map(str::to_owned))
+            .collect())
     };
     let before = running()?;
-    let victim = before.first().with_context(|| format!("n{node} runs no container"))?;
+    let victim = before
+        .first()
+        .with_context(|| format!("n{node} runs no container"))?;
     http::request(&socket, "POST", &format!("/containers/{victim}/kill"), None)?;
-    harness.events.log(&format!("n{node}"), "one container killed");
-    wait_until(&format!("n{node} starts another container"), TIMEOUT, || {
-        running().is_ok_and(|now| now.len() == before.len() && !now.contains(victim))
-    })
+    harness
+        .events
+        .log(&format!("n{node}"), "one container killed");
+    wait_until(
+        &format!("n{node} starts another container"),
+        TIMEOUT,
+        || running().is_ok_and(|now| now.len() == before.len() && !now.contains(victim)),
+    )
 }

@@ -27,20 +27,28 @@ pub fn run(shared: &LoadState, target: SocketAddr) {
             match outcome {
                 Ok(()) => {
                     report.succeeded += 1;
-                    report.latencies_us.push(u32::try_from(latency.as_micros()).unwrap_or(u32::MAX));
+                    report
+                        .latencies_us
+                        .push(u32::try_from(latency.as_micros()).unwrap_or(u32::MAX));
                 }
                 Err(RequestError { kind, reason }) => {
                     *report.failed.entry(kind).or_default() += 1;
                     let finished_at = shared.started_at.elapsed();
-                    report.last_failure_start =
-                        report.last_failure_start.max(Some(finished_at.saturating_sub(latency)));
-                    report.failure_window =
-                        Some((report.failure_window.map_or(finished_at, |(first, _)| first), finished_at));
+                    report.last_failure_start = report
+                        .last_failure_start
+                        .max(Some(finished_at.saturating_sub(latency)));
+                    report.failure_window = Some((
+                        report
+                            .failure_window
+                            .map_or(finished_at, |(first, _)| first),
+                        finished_at,
+                    ));
                     if report.failure_messages.len() < MAX_FAILURE_MESSAGES {
                         let ms = finished_at.as_millis();
-                        report
-                            .failure_messages
-                            .push(format!("{ms} ms, {target}: {} ({reason}) after {latency:.1?}", kind.label()));
+                        report.failure_messages.push(format!(
+                            "{ms} ms, {target}: {} ({reason}) after {latency:.1?}",
+                            kind.label()
+                        ));
                     }
                 }
             }
@@ -59,18 +67,28 @@ pub fn run(shared: &LoadState, target: SocketAddr) {
 
 /// Returns true if the server has neither closed the connection nor sent unexpected data.
 pub fn is_open(stream: &TcpStream) -> bool {
-    let peeked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
+    let peeked = stream
+        .set_nonblocking(true)
+        .and_then(|()| stream.peek(&mut [0]));
     let is_open = matches!(peeked, Err(error) if error.kind() == ErrorKind::WouldBlock);
     is_open && stream.set_nonblocking(false).is_ok()
 }
 
-fn request(shared: &LoadState, target: SocketAddr, connection: &mut Option<TcpStream>) -> Result<(), RequestError> {
+fn request(
+    shared: &LoadState,
+    target: SocketAddr,
+    connection: &mut Option<TcpStream>,
+) -> Result<(), RequestError> {
     let config = &shared.config;
     let mut stream = match connection.take() {
         Some(stream) => stream,
         None => http::connect(target, config.timeout)?,
     };
-    let path = if config.mode == Mode::Slow { "/slow" } else { "/" };
+    let path = if config.mode == Mode::Slow {
+        "/slow"
+    } else {
+        "/"
+    };
     let keep_alive = config.mode == Mode::KeepAlive;
     let response = http::get_on(&mut stream, path, keep_alive, config.timeout)?;
     if response.status != 200 || !response.body.starts_with(&config.expected_prefix) {

@@ -3,7 +3,9 @@
 //! The command measures how many requests fail, and for how long after the fault new requests still
 //! fail.
 
-use super::scenarios::{Loads, SERVICE, ScenarioConfig, create_service, is_userspace, wait_ready, wait_replicas};
+use super::scenarios::{
+    Loads, SERVICE, ScenarioConfig, create_service, is_userspace, wait_ready, wait_replicas,
+};
 use super::{LoadReport, Mode, header};
 use crate::Lab;
 use crate::http::{request, request_json};
@@ -64,26 +66,48 @@ pub struct FaultResult {
 impl FaultResult {
     /// Returns true if requests stopped failing within the fault's recovery goal.
     pub fn meets_goal(&self) -> bool {
-        self.last_failure.is_none_or(|last| last < self.fault.recovery_goal(self.kernel_mesh))
+        self.last_failure
+            .is_none_or(|last| last < self.fault.recovery_goal(self.kernel_mesh))
     }
 }
 
 /// Injects the faults one at a time and reverts each. The lab must have agents.
 pub fn run(lab: &Lab, faults: &[Fault], config: &ScenarioConfig) -> Result<Vec<FaultResult>> {
     create_service(lab, config)?;
-    println!("{:<9}{:<6}{:<11}{}{:>15}  goal", "fault", "port", "mode", header(), "last failure");
+    println!(
+        "{:<9}{:<6}{:<11}{}{:>15}  goal",
+        "fault",
+        "port",
+        "mode",
+        header(),
+        "last failure"
+    );
     let mut results = Vec::new();
     for fault in faults {
         for result in run_fault(lab, *fault, config).with_context(|| format!("fault {fault:?}"))? {
-            let last_failure = result.last_failure.map_or("-".to_owned(), |last| format!("{} ms", last.as_millis()));
+            let last_failure = result
+                .last_failure
+                .map_or("-".to_owned(), |last| format!("{} ms", last.as_millis()));
             let goal = format!(
                 "<= {} ms {}",
                 fault.recovery_goal(result.kernel_mesh).as_millis(),
-                if result.meets_goal() { "reached" } else { "MISSED" }
+                if result.meets_goal() {
+                    "reached"
+                } else {
+                    "MISSED"
+                }
             );
             let (name, mode) = (format!("{fault:?}"), format!("{:?}", result.mode));
-            println!("{name:<9}{:<6}{mode:<11}{}{last_failure:>15}  {goal}", result.port, result.report);
-            result.report.failure_messages.iter().take(3).for_each(|line| println!("    {line}"));
+            println!(
+                "{name:<9}{:<6}{mode:<11}{}{last_failure:>15}  {goal}",
+                result.port, result.report
+            );
+            result
+                .report
+                .failure_messages
+                .iter()
+                .take(3)
+                .for_each(|line| println!("    {line}"));
             results.push(result);
         }
     }
@@ -93,7 +117,11 @@ pub fn run(lab: &Lab, faults: &[Fault], config: &ScenarioConfig) -> Result<Vec<F
 
 fn run_fault(lab: &Lab, fault: Fault, config: &ScenarioConfig) -> Result<Vec<FaultResult>> {
     let all: Vec<usize> = (1..=lab.config.nodes).collect();
-    let others: Vec<usize> = all.iter().copied().filter(|node| *node != TARGET_NODE).collect();
+    let others: Vec<usize> = all
+        .iter()
+        .copied()
+        .filter(|node| *node != TARGET_NODE)
+        .collect();
     let kernel_mesh = !is_userspace(lab)?;
     let targets_for = |protocol: &str| match fault {
         Fault::Replica => &all[..],
@@ -109,8 +137,17 @@ fn run_fault(lab: &Lab, fault: Fault, config: &ScenarioConfig) -> Result<Vec<Fau
     let reports = loads.stop();
     injected.and_then(|()| revert(lab, fault))?;
     let result = |(port, mode, report): (&'static str, Mode, LoadReport)| {
-        let last_failure = report.last_failure_start.map(|last| last.saturating_sub(fault_at));
-        FaultResult { fault, port, mode, report, kernel_mesh, last_failure }
+        let last_failure = report
+            .last_failure_start
+            .map(|last| last.saturating_sub(fault_at));
+        FaultResult {
+            fault,
+            port,
+            mode,
+            report,
+            kernel_mesh,
+            last_failure,
+        }
     };
     Ok(reports.into_iter().map(result).collect())
 }
@@ -120,8 +157,16 @@ fn inject(lab: &Lab, fault: Fault) -> Result<()> {
         Fault::Replica => {
             let socket = lab.engine_socket(TARGET_NODE);
             let listed = request_json(&socket, "GET", "/containers/json", None)?;
-            let id = listed[0]["Id"].as_str().with_context(|| format!("node {TARGET_NODE} runs no replica"))?;
-            request(&socket, "POST", &format!("/containers/{id}/kill?signal=KILL"), None).map(drop)
+            let id = listed[0]["Id"]
+                .as_str()
+                .with_context(|| format!("node {TARGET_NODE} runs no replica"))?;
+            request(
+                &socket,
+                "POST",
+                &format!("/containers/{id}/kill?signal=KILL"),
+                None,
+            )
+            .map(drop)
         }
         Fault::Node => lab.set_link(TARGET_NODE, false),
         Fault::Agent => lab.kill_agent(TARGET_NODE),

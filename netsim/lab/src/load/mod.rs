@@ -88,7 +88,10 @@ pub struct LoadReport {
 impl Load {
     /// Starts the clients. Fails if there is no target or no client.
     pub fn start(config: LoadConfig) -> Result<Self> {
-        ensure!(!config.targets.is_empty() && config.clients > 0, "a load needs at least one target and one client");
+        ensure!(
+            !config.targets.is_empty() && config.clients > 0,
+            "a load needs at least one target and one client"
+        );
         let started_at = Instant::now();
         let (targets, count) = (config.targets.clone(), config.clients);
         let shared = Arc::new(LoadState {
@@ -102,8 +105,15 @@ impl Load {
             let shared = shared.clone();
             std::thread::spawn(move || client::run(&shared, target))
         };
-        let clients = (0..count).flat_map(|_| targets.iter().copied()).map(start).collect();
-        Ok(Self { shared, clients, started_at })
+        let clients = (0..count)
+            .flat_map(|_| targets.iter().copied())
+            .map(start)
+            .collect();
+        Ok(Self {
+            shared,
+            clients,
+            started_at,
+        })
     }
 
     /// Returns the number of completed requests, including failed ones.
@@ -117,7 +127,10 @@ impl Load {
         let duration = self.started_at.elapsed();
         for client in self.clients {
             if client.join().is_err() {
-                self.shared.report().failure_messages.push("a client panicked".to_owned());
+                self.shared
+                    .report()
+                    .failure_messages
+                    .push("a client panicked".to_owned());
             }
         }
         let mut report = self.shared.report().clone();
@@ -151,7 +164,8 @@ impl LoadReport {
             *self.failed.entry(kind).or_default() += count;
         }
         let remaining = MAX_FAILURE_MESSAGES.saturating_sub(self.failure_messages.len());
-        self.failure_messages.extend(other.failure_messages.into_iter().take(remaining));
+        self.failure_messages
+            .extend(other.failure_messages.into_iter().take(remaining));
         self.closed_by_server += other.closed_by_server;
         self.latencies_us.extend(other.latencies_us);
         self.latencies_us.sort_unstable();
@@ -160,14 +174,20 @@ impl LoadReport {
             (None, Some((first, last))) => Some((self.duration + first, self.duration + last)),
             (failure_window, None) => failure_window,
         };
-        self.last_failure_start = other.last_failure_start.map(|last| self.duration + last).or(self.last_failure_start);
+        self.last_failure_start = other
+            .last_failure_start
+            .map(|last| self.duration + last)
+            .or(self.last_failure_start);
         self.duration += other.duration;
     }
 
     /// Returns a latency percentile in milliseconds, or 0 if no request succeeded.
     pub fn percentile_ms(&self, percent: usize) -> f64 {
-        let index = (self.latencies_us.len() * percent / 100).min(self.latencies_us.len().saturating_sub(1));
-        self.latencies_us.get(index).map_or(0.0, |us| f64::from(*us) / 1e3)
+        let index = (self.latencies_us.len() * percent / 100)
+            .min(self.latencies_us.len().saturating_sub(1));
+        self.latencies_us
+            .get(index)
+            .map_or(0.0, |us| f64::from(*us) / 1e3)
     }
 }
 
@@ -177,18 +197,34 @@ impl fmt::Display for LoadReport {
         let per_second = self.requests() as f64 / self.duration.as_secs_f64().max(f64::EPSILON);
         write!(f, "{:>9}{:>8}", self.requests(), self.failures())?;
         for kind in FailureKind::ALL {
-            write!(f, "{:>11}", self.failed.get(&kind).copied().unwrap_or_default())?;
+            write!(
+                f,
+                "{:>11}",
+                self.failed.get(&kind).copied().unwrap_or_default()
+            )?;
         }
-        let window =
-            self.failure_window.map_or("-".to_owned(), |(first, last)| format!("{} ms", (last - first).as_millis()));
-        write!(f, "{window:>10}{per_second:>9.0}{:>9.1}{:>9.1}", self.percentile_ms(50), self.percentile_ms(99))
+        let window = self.failure_window.map_or("-".to_owned(), |(first, last)| {
+            format!("{} ms", (last - first).as_millis())
+        });
+        write!(
+            f,
+            "{window:>10}{per_second:>9.0}{:>9.1}{:>9.1}",
+            self.percentile_ms(50),
+            self.percentile_ms(99)
+        )
     }
 }
 
 /// Returns the table header for formatted reports.
 pub fn header() -> String {
-    let kinds: String = FailureKind::ALL.iter().map(|kind| format!("{:>11}", kind.label())).collect();
-    format!("{:>9}{:>8}{kinds}{:>10}{:>9}{:>9}{:>9}", "requests", "failed", "failing", "req/s", "p50 ms", "p99 ms")
+    let kinds: String = FailureKind::ALL
+        .iter()
+        .map(|kind| format!("{:>11}", kind.label()))
+        .collect();
+    format!(
+        "{:>9}{:>8}{kinds}{:>10}{:>9}{:>9}{:>9}",
+        "requests", "failed", "failing", "req/s", "p50 ms", "p99 ms"
+    )
 }
 
 #[cfg(test)]
@@ -230,8 +266,17 @@ mod tests {
         };
         let load = Load::start(config).unwrap();
         let is_done = || Ok(load.completed() >= requests);
-        let waited = crate::wait::poll(Duration::from_secs(30), |_| Duration::from_millis(1), is_done).unwrap();
-        assert!(waited.is_some(), "{} requests of {requests}", load.completed());
+        let waited = crate::wait::poll(
+            Duration::from_secs(30),
+            |_| Duration::from_millis(1),
+            is_done,
+        )
+        .unwrap();
+        assert!(
+            waited.is_some(),
+            "{} requests of {requests}",
+            load.completed()
+        );
         load.stop()
     }
 
@@ -246,32 +291,61 @@ mod tests {
     fn failures_are_classified_by_kind() {
         let cases: [(Handler, FailureKind); 4] = [
             (|_, _| false, FailureKind::Reset),
-            (|_, stream| stream.write_all(&OK_RESPONSE[..30]).is_err(), FailureKind::Truncated),
+            (
+                |_, stream| stream.write_all(&OK_RESPONSE[..30]).is_err(),
+                FailureKind::Truncated,
+            ),
             (never_respond, FailureKind::TimedOut),
             (
-                |_, stream| stream.write_all(b"HTTP/1.1 502 No\r\nContent-Length: 5\r\n\r\nHello").is_ok(),
+                |_, stream| {
+                    stream
+                        .write_all(b"HTTP/1.1 502 No\r\nContent-Length: 5\r\n\r\nHello")
+                        .is_ok()
+                },
                 FailureKind::WrongResponse,
             ),
         ];
         for (handler, kind) in cases {
             let report = run_load(start_server(handler), Mode::New, 1);
-            assert!(report.failures() >= 1 && report.succeeded == 0, "{kind:?}: {report:?}");
-            assert_eq!(report.failed.keys().copied().collect::<Vec<_>>(), [kind], "{report:?}");
+            assert!(
+                report.failures() >= 1 && report.succeeded == 0,
+                "{kind:?}: {report:?}"
+            );
+            assert_eq!(
+                report.failed.keys().copied().collect::<Vec<_>>(),
+                [kind],
+                "{report:?}"
+            );
         }
-        let closed_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        assert!(run_load(closed_port, Mode::New, 1).failed.contains_key(&FailureKind::Connect));
+        let closed_port = TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
+        assert!(
+            run_load(closed_port, Mode::New, 1)
+                .failed
+                .contains_key(&FailureKind::Connect)
+        );
     }
 
     #[test]
     fn keep_alive_closed_between_requests_is_not_a_failure() {
-        let handler: Handler = |number, stream| stream.write_all(OK_RESPONSE).is_ok() && number % 3 != 0;
+        let handler: Handler =
+            |number, stream| stream.write_all(OK_RESPONSE).is_ok() && number % 3 != 0;
         // If the server closes just as the next request is sent, that counts as a reset. So check
         // the sum of both counts.
         let report = run_load(start_server(handler), Mode::KeepAlive, 30);
-        assert!(report.succeeded >= 20 && report.closed_by_server + report.failures() >= 8, "{report:?}");
-        assert!(report.failed.keys().all(|kind| *kind == FailureKind::Reset), "{report:?}");
+        assert!(
+            report.succeeded >= 20 && report.closed_by_server + report.failures() >= 8,
+            "{report:?}"
+        );
+        assert!(
+            report.failed.keys().all(|kind| *kind == FailureKind::Reset),
+            "{report:?}"
+        );
         let closes: Handler = |_, stream| {
-            let response = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nConnection: close\r\n\r\nHello";
+            let response =
+                b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nConnection: close\r\n\r\nHello";
             stream.write_all(response).unwrap();
             false
         };

@@ -38,8 +38,14 @@ pub enum LoadScenario {
 
 impl LoadScenario {
     /// All scenarios, in the default order.
-    pub const ALL: [Self; 6] =
-        [Self::Scale, Self::StopFirst, Self::StartFirst, Self::Drain, Self::Restart, Self::Lease];
+    pub const ALL: [Self; 6] = [
+        Self::Scale,
+        Self::StopFirst,
+        Self::StartFirst,
+        Self::Drain,
+        Self::Restart,
+        Self::Lease,
+    ];
 
     /// Returns true if failures are unavoidable for this port, mode and image.
     fn allows_failures(self, http: bool, mode: Mode, exits_immediately: bool) -> bool {
@@ -87,21 +93,37 @@ impl ScenarioResult {
 }
 
 /// Runs the scenarios in order and prints a results table. The lab must have agents.
-pub fn run(lab: &Lab, scenarios: &[LoadScenario], config: &ScenarioConfig) -> Result<Vec<ScenarioResult>> {
+pub fn run(
+    lab: &Lab,
+    scenarios: &[LoadScenario],
+    config: &ScenarioConfig,
+) -> Result<Vec<ScenarioResult>> {
     create_service(lab, config)?;
     println!("{:<12}{:<6}{:<11}{}", "scenario", "port", "mode", header());
     let mut results = Vec::new();
     for scenario in scenarios {
-        let batch = run_scenario(lab, *scenario, config).with_context(|| format!("scenario {scenario:?}"))?;
+        let batch = run_scenario(lab, *scenario, config)
+            .with_context(|| format!("scenario {scenario:?}"))?;
         for result in &batch {
             let note = if result.failures_allowed && result.report.failures() > 0 {
                 "  (cannot be prevented on this port)"
             } else {
                 ""
             };
-            let (scenario, mode) = (format!("{:?}", result.scenario), format!("{:?}", result.mode));
-            println!("{scenario:<12}{:<6}{mode:<11}{}{note}", result.port, result.report);
-            result.report.failure_messages.iter().take(5).for_each(|line| println!("    {line}"));
+            let (scenario, mode) = (
+                format!("{:?}", result.scenario),
+                format!("{:?}", result.mode),
+            );
+            println!(
+                "{scenario:<12}{:<6}{mode:<11}{}{note}",
+                result.port, result.report
+            );
+            result
+                .report
+                .failure_messages
+                .iter()
+                .take(5)
+                .for_each(|line| println!("    {line}"));
         }
         results.extend(batch);
     }
@@ -113,19 +135,50 @@ pub(super) fn create_service(lab: &Lab, config: &ScenarioConfig) -> Result<()> {
     let [tcp_port, http_port] =
         PORTS.map(|(port, protocol)| format!("published={port},target=5000,protocol={protocol}"));
     let image = image(&config.tag);
-    let mut args = vec!["service", "create", "-q", "--name", SERVICE, "--replicas", "5", "--publish", &tcp_port];
-    args.extend(["--publish", &http_port, "--restart-delay", "500ms", "--update-monitor", "500ms", &image]);
+    let mut args = vec![
+        "service",
+        "create",
+        "-q",
+        "--name",
+        SERVICE,
+        "--replicas",
+        "5",
+        "--publish",
+        &tcp_port,
+    ];
+    args.extend([
+        "--publish",
+        &http_port,
+        "--restart-delay",
+        "500ms",
+        "--update-monitor",
+        "500ms",
+        &image,
+    ]);
     lab.peer_ok(1, &args)?;
     wait_replicas(lab, 1, 5)?;
-    for (node, (port, _)) in (1..=lab.config.nodes).flat_map(|node| PORTS.map(|port| (node, port))) {
+    for (node, (port, _)) in (1..=lab.config.nodes).flat_map(|node| PORTS.map(|port| (node, port)))
+    {
         let target = target(node, port)?;
-        let responds = || http::get(target, REQUEST_TIMEOUT).is_ok_and(|body| body.starts_with("Hello from greeter "));
-        wait_until(&format!("node {node} responds on port {port}"), TIMEOUT, responds)?;
+        let responds = || {
+            http::get(target, REQUEST_TIMEOUT)
+                .is_ok_and(|body| body.starts_with("Hello from greeter "))
+        };
+        wait_until(
+            &format!("node {node} responds on port {port}"),
+            TIMEOUT,
+            responds,
+        )?;
     }
     Ok(())
 }
 
-fn load_config(targets: Vec<SocketAddr>, mode: Mode, clients: usize, think_time: Duration) -> LoadConfig {
+fn load_config(
+    targets: Vec<SocketAddr>,
+    mode: Mode,
+    clients: usize,
+    think_time: Duration,
+) -> LoadConfig {
     LoadConfig {
         targets,
         mode,
@@ -145,15 +198,26 @@ pub(super) struct Loads(Vec<(&'static str, Mode, Load)>);
 
 impl Loads {
     /// Starts the loads. `nodes` returns the target nodes for a port's protocol.
-    pub(super) fn start<'n>(nodes: impl Fn(&str) -> &'n [usize], config: &ScenarioConfig) -> Result<Self> {
+    pub(super) fn start<'n>(
+        nodes: impl Fn(&str) -> &'n [usize],
+        config: &ScenarioConfig,
+    ) -> Result<Self> {
         let mut loads = Vec::new();
         for (port, protocol) in PORTS {
             for mode in [Mode::New, Mode::KeepAlive, Mode::Slow] {
-                let targets = nodes(protocol).iter().map(|node| target(*node, port)).collect::<Result<Vec<_>>>()?;
+                let targets = nodes(protocol)
+                    .iter()
+                    .map(|node| target(*node, port))
+                    .collect::<Result<Vec<_>>>()?;
                 loads.push((
                     protocol,
                     mode,
-                    Load::start(load_config(targets, mode, config.clients, config.think_time))?,
+                    Load::start(load_config(
+                        targets,
+                        mode,
+                        config.clients,
+                        config.think_time,
+                    ))?,
                 ));
             }
         }
@@ -165,17 +229,27 @@ impl Loads {
     }
 
     pub(super) fn stop(self) -> Vec<(&'static str, Mode, LoadReport)> {
-        self.0.into_iter().map(|(port, mode, load)| (port, mode, load.stop())).collect()
+        self.0
+            .into_iter()
+            .map(|(port, mode, load)| (port, mode, load.stop()))
+            .collect()
     }
 }
 
-fn run_scenario(lab: &Lab, scenario: LoadScenario, config: &ScenarioConfig) -> Result<Vec<ScenarioResult>> {
+fn run_scenario(
+    lab: &Lab,
+    scenario: LoadScenario,
+    config: &ScenarioConfig,
+) -> Result<Vec<ScenarioResult>> {
     let nodes: Vec<usize> = (1..=lab.config.nodes).collect();
     prepare(lab, scenario)?;
     let mut reports: Vec<(&'static str, Mode, LoadReport)> = Vec::new();
     let mut add = |batch: Vec<(&'static str, Mode, LoadReport)>| {
         for (port, mode, report) in batch {
-            match reports.iter_mut().find(|(p, m, _)| (*p, *m) == (port, mode)) {
+            match reports
+                .iter_mut()
+                .find(|(p, m, _)| (*p, *m) == (port, mode))
+            {
                 Some((_, _, sum)) => sum.append(report),
                 None => reports.push((port, mode, report)),
             }
@@ -187,12 +261,21 @@ fn run_scenario(lab: &Lab, scenario: LoadScenario, config: &ScenarioConfig) -> R
         // Test the other ports on the other nodes only.
         LoadScenario::Restart | LoadScenario::Lease => {
             let kernel_mesh = !is_userspace(lab)?;
-            let stopped = if scenario == LoadScenario::Lease { vec![leader_node(lab)?] } else { nodes.clone() };
+            let stopped = if scenario == LoadScenario::Lease {
+                vec![leader_node(lab)?]
+            } else {
+                nodes.clone()
+            };
             let share = config.requests / stopped.len() as u64;
             for node in stopped {
                 let others: Vec<usize> = nodes.iter().copied().filter(|n| *n != node).collect();
-                let targets_for =
-                    |protocol: &str| if kernel_mesh && protocol == "tcp" { &nodes[..] } else { &others[..] };
+                let targets_for = |protocol: &str| {
+                    if kernel_mesh && protocol == "tcp" {
+                        &nodes[..]
+                    } else {
+                        &others[..]
+                    }
+                };
                 let loads = Loads::start(targets_for, config)?;
                 std::thread::sleep(MARGIN);
                 let outcome = restart(lab, node);
@@ -212,7 +295,13 @@ fn run_scenario(lab: &Lab, scenario: LoadScenario, config: &ScenarioConfig) -> R
     }
     let result = |(port, mode, report)| {
         let failures_allowed = scenario.allows_failures(port == "http", mode, config.tag == "exit");
-        ScenarioResult { scenario, port, mode, report, failures_allowed }
+        ScenarioResult {
+            scenario,
+            port,
+            mode,
+            report,
+            failures_allowed,
+        }
     };
     Ok(reports.into_iter().map(result).collect())
 }
@@ -226,7 +315,11 @@ fn finish_load(loads: &Loads, requests: u64, started_at: Instant, max_duration: 
 }
 
 fn prepare(lab: &Lab, scenario: LoadScenario) -> Result<()> {
-    let replicas = if scenario == LoadScenario::Scale { 2 } else { 5 };
+    let replicas = if scenario == LoadScenario::Scale {
+        2
+    } else {
+        5
+    };
     lab.peer_ok(1, &["service", "scale", &format!("{SERVICE}={replicas}")])?;
     let order = match scenario {
         LoadScenario::StartFirst => "start-first",
@@ -262,11 +355,22 @@ fn run_operation(
         LoadScenario::Drain => {
             for node in 1..=lab.config.nodes {
                 let (api_node, name) = (node % lab.config.nodes + 1, format!("node{node}"));
-                lab.peer_ok(api_node, &["node", "update", "--availability", "drain", &name])?;
-                wait_until(&format!("{name} runs no replica and the other nodes run five"), TIMEOUT, || {
-                    running_hosts(lab, api_node).is_ok_and(|hosts| hosts.len() == 5 && !hosts.contains(&name))
-                })?;
-                lab.peer_ok(api_node, &["node", "update", "--availability", "active", &name])?;
+                lab.peer_ok(
+                    api_node,
+                    &["node", "update", "--availability", "drain", &name],
+                )?;
+                wait_until(
+                    &format!("{name} runs no replica and the other nodes run five"),
+                    TIMEOUT,
+                    || {
+                        running_hosts(lab, api_node)
+                            .is_ok_and(|hosts| hosts.len() == 5 && !hosts.contains(&name))
+                    },
+                )?;
+                lab.peer_ok(
+                    api_node,
+                    &["node", "update", "--availability", "active", &name],
+                )?;
             }
             // Move some replicas back to the nodes that are now empty.
             lab.peer_ok(1, &["service", "update", "--force", SERVICE])?;
@@ -300,13 +404,23 @@ pub(crate) fn wait_ready(lab: &Lab, api_node: usize) -> Result<()> {
 }
 
 fn leader_hostname(lab: &Lab, api_node: usize) -> Result<String> {
-    let table = lab.peer_ok(api_node, &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
-    Ok(table.lines().find_map(|line| line.strip_suffix(" Leader")).unwrap_or_default().to_owned())
+    let table = lab.peer_ok(
+        api_node,
+        &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"],
+    )?;
+    Ok(table
+        .lines()
+        .find_map(|line| line.strip_suffix(" Leader"))
+        .unwrap_or_default()
+        .to_owned())
 }
 
 fn leader_node(lab: &Lab) -> Result<usize> {
     let leader = leader_hostname(lab, 1)?;
-    leader.strip_prefix("node").and_then(|number| number.parse().ok()).context("the cluster has no leader")
+    leader
+        .strip_prefix("node")
+        .and_then(|number| number.parse().ok())
+        .context("the cluster has no leader")
 }
 
 pub(crate) fn is_userspace(lab: &Lab) -> Result<bool> {
@@ -316,7 +430,10 @@ pub(crate) fn is_userspace(lab: &Lab) -> Result<bool> {
 /// Returns the hostname of each task whose desired and actual states are both running.
 fn running_hosts(lab: &Lab, api_node: usize) -> Result<Vec<String>> {
     let format = "{{.Node}} {{.DesiredState}} {{.CurrentState}}";
-    let table = lab.peer_ok(api_node, &["service", "ps", "--no-trunc", "--format", format, SERVICE])?;
+    let table = lab.peer_ok(
+        api_node,
+        &["service", "ps", "--no-trunc", "--format", format, SERVICE],
+    )?;
     let host_if_running = |line: &str| {
         let (node, rest) = line.split_once(' ')?;
         rest.starts_with("Running Running").then(|| node.to_owned())
@@ -331,7 +448,12 @@ pub(super) fn wait_replicas(lab: &Lab, api_node: usize, count: usize) -> Result<
 
 /// Opens `count` connections through one node's layer 4 port, sends one request on each, and leaves
 /// them idle. Returns the agent's resident memory in KiB before and after.
-pub fn measure_idle_connections(lab: &Lab, node: usize, port: u16, count: usize) -> Result<(u64, u64)> {
+pub fn measure_idle_connections(
+    lab: &Lab,
+    node: usize,
+    port: u16,
+    count: usize,
+) -> Result<(u64, u64)> {
     let target = target(node, port)?;
     let pid = lab.agent_pid(node)?;
     let before = rss_kib(pid)?;
@@ -343,13 +465,25 @@ pub fn measure_idle_connections(lab: &Lab, node: usize, port: u16, count: usize)
         connections.push(stream);
     }
     let after = rss_kib(pid)?;
-    let alive = connections.iter().filter(|stream| super::client::is_open(stream)).count();
-    ensure!(alive == count, "only {alive} of {count} connections are open");
+    let alive = connections
+        .iter()
+        .filter(|stream| super::client::is_open(stream))
+        .count();
+    ensure!(
+        alive == count,
+        "only {alive} of {count} connections are open"
+    );
     Ok((before, after))
 }
 
 fn rss_kib(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-    line.split_whitespace().next().and_then(|kib| kib.parse().ok()).context("no number")
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .context("no VmRSS")?;
+    line.split_whitespace()
+        .next()
+        .and_then(|kib| kib.parse().ok())
+        .context("no number")
 }

@@ -88,7 +88,9 @@ impl AgentLog {
                 self.tasks.insert(line.task);
             }
             "rollout" if line.state == "completed" => drop(self.updated.insert(line.service)),
-            "this node holds the lease" => (self.is_leader, self.elections) = (true, self.elections + 1),
+            "this node holds the lease" => {
+                (self.is_leader, self.elections) = (true, self.elections + 1)
+            }
             "this node no longer holds the lease" => self.is_leader = false,
             _ => {}
         }
@@ -107,7 +109,11 @@ mod tests {
         write!(file, "not JSON\n{{\"message\":\"node is down\",").unwrap();
         log.refresh().unwrap();
         assert!(log.marked_down.is_empty());
-        writeln!(file, "\"node\":\"a\"}}\n{{\"message\":\"node is up\",\"node\":\"a\"}}").unwrap();
+        writeln!(
+            file,
+            "\"node\":\"a\"}}\n{{\"message\":\"node is up\",\"node\":\"a\"}}"
+        )
+        .unwrap();
         log.refresh().unwrap();
         assert!(log.marked_down.contains("a") && log.up.contains("a"));
     }

@@ -33,7 +33,9 @@ impl Agent {
     pub fn anonymous_mib(&self) -> Result<f64> {
         // An agent is not dumpable, so only root could read `smaps_rollup`.
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.id()))?;
-        let field = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next());
+        let field = status
+            .lines()
+            .find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next());
         Ok(field.context("the agent has exited")?.parse::<f64>()? / 1024.0)
     }
 
@@ -92,7 +94,10 @@ impl Cluster {
     /// Starts a cluster of one node. `name` is the subdirectory of [`ScaleConfig::logs`].
     pub fn create(config: &ScaleConfig, name: &str) -> Result<Self> {
         let sandbox = Sandbox::create(&config.dir)?;
-        let log_dir = config.logs.as_ref().map_or(config.dir.clone(), |logs| logs.join(name));
+        let log_dir = config
+            .logs
+            .as_ref()
+            .map_or(config.dir.clone(), |logs| logs.join(name));
         fs::create_dir_all(&log_dir)?;
         let mut cluster = Self {
             agents: Vec::new(),
@@ -105,9 +110,14 @@ impl Cluster {
             deadline: Instant::now() + config.time_limit,
         };
         cluster.agents.push(cluster.spawn(0)?);
-        cluster.wait_until("the first node leads", |cluster| Ok(cluster.is_formed() && cluster.leader().is_some()))?;
+        cluster.wait_until("the first node leads", |cluster| {
+            Ok(cluster.is_formed() && cluster.leader().is_some())
+        })?;
         let swarm = cluster.client(0).get("/swarm")?;
-        cluster.token = swarm["JoinTokens"]["Manager"].as_str().context("no join token")?.to_owned();
+        cluster.token = swarm["JoinTokens"]["Manager"]
+            .as_str()
+            .context("no join token")?
+            .to_owned();
         Ok(cluster)
     }
 
@@ -123,23 +133,54 @@ impl Cluster {
 
     /// Returns true if every agent considers all others up.
     pub fn is_formed(&self) -> bool {
-        self.agents.iter().all(|agent| agent.log.id.is_some() && agent.log.up.len() + 1 == self.agents.len())
+        self.agents
+            .iter()
+            .all(|agent| agent.log.id.is_some() && agent.log.up.len() + 1 == self.agents.len())
     }
 
     fn spawn(&self, index: usize) -> Result<Agent> {
         let (addr, log_path) = (address(index), self.log_path(index));
         let mut command = self.sandbox.command(&self.peer);
-        command.args(["start", "--engine", "demo", "--log-format", "json", "--log-level", "info"]);
-        command.args(["--hostname", &hostname(index), "--publish-addr", &addr.ip().to_string()]);
-        command.args(["--listen-addr", &addr.to_string(), "--dashboard", &addr.to_string()]);
+        command.args([
+            "start",
+            "--engine",
+            "demo",
+            "--log-format",
+            "json",
+            "--log-level",
+            "info",
+        ]);
+        command.args([
+            "--hostname",
+            &hostname(index),
+            "--publish-addr",
+            &addr.ip().to_string(),
+        ]);
+        command.args([
+            "--listen-addr",
+            &addr.to_string(),
+            "--dashboard",
+            &addr.to_string(),
+        ]);
         command.arg("--socket").arg(self.client(index).socket);
-        command.arg("--data-dir").arg(self.sandbox.dir().join(hostname(index)));
+        command
+            .arg("--data-dir")
+            .arg(self.sandbox.dir().join(hostname(index)));
         if index > 0 {
-            command.args(["--join", &address(0).to_string()]).env("PEER_TOKEN", &self.token);
+            command
+                .args(["--join", &address(0).to_string()])
+                .env("PEER_TOKEN", &self.token);
         }
-        command.stdout(Stdio::null()).stderr(fs::File::create(&log_path)?);
+        command
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(&log_path)?);
         let log = AgentLog::open(&log_path)?;
-        Ok(Agent { process: command.spawn().with_context(|| format!("cannot start {}", self.peer.display()))?, log })
+        Ok(Agent {
+            process: command
+                .spawn()
+                .with_context(|| format!("cannot start {}", self.peer.display()))?,
+            log,
+        })
     }
 
     fn log_path(&self, index: usize) -> PathBuf {
@@ -148,7 +189,10 @@ impl Cluster {
 
     /// Returns a client of an agent's API.
     pub fn client(&self, index: usize) -> Client {
-        Client { socket: self.sandbox.dir().join(format!("{}.sock", hostname(index))), deadline: self.deadline }
+        Client {
+            socket: self.sandbox.dir().join(format!("{}.sock", hostname(index))),
+            deadline: self.deadline,
+        }
     }
 
     /// Returns the index of the agent that holds the lease.
@@ -158,7 +202,9 @@ impl Cluster {
 
     /// Returns the indexes of the other agents, highest first.
     pub fn followers(&self) -> impl Iterator<Item = usize> {
-        (0..self.agents.len()).rev().filter(|index| Some(*index) != self.leader())
+        (0..self.agents.len())
+            .rev()
+            .filter(|index| Some(*index) != self.leader())
     }
 
     /// Returns the sum of a count over the logs of all agents.
@@ -184,7 +230,11 @@ impl Cluster {
     }
 
     /// Follows the logs until `condition` holds. Fails at the deadline, or if an agent exits.
-    pub fn wait_until(&mut self, description: &str, mut condition: impl FnMut(&Self) -> Result<bool>) -> Result<()> {
+    pub fn wait_until(
+        &mut self,
+        description: &str,
+        mut condition: impl FnMut(&Self) -> Result<bool>,
+    ) -> Result<()> {
         // Each round reads one file per agent, and the benchmark shares the CPUs with them.
         let interval = Duration::from_millis(10.max(self.agents.len() as u64 / 2));
         let mut reported_at = Instant::now();
@@ -194,7 +244,11 @@ impl Cluster {
                 return Ok(());
             }
             let limit = self.time_limit.as_secs();
-            ensure!(Instant::now() < self.deadline, "waited {limit} s until {description}; {}", self.progress());
+            ensure!(
+                Instant::now() < self.deadline,
+                "waited {limit} s until {description}; {}",
+                self.progress()
+            );
             if reported_at.elapsed() >= PROGRESS_INTERVAL {
                 eprintln!("  waiting until {description}; {}", self.progress());
                 reported_at = Instant::now();
@@ -206,8 +260,13 @@ impl Cluster {
     fn progress(&self) -> String {
         let started = self.total(|log| usize::from(log.id.is_some()));
         let complete = self.total(|log| usize::from(log.up.len() + 1 == self.agents.len()));
-        let (running, tasks) = (self.total(|log| log.running.len()), self.total(|log| log.tasks.len()));
-        format!("{started} agents started, {complete} see all nodes, {running} of {tasks} tasks run")
+        let (running, tasks) = (
+            self.total(|log| log.running.len()),
+            self.total(|log| log.tasks.len()),
+        );
+        format!(
+            "{started} agents started, {complete} see all nodes, {running} of {tasks} tasks run"
+        )
     }
 
     /// Reads the logs, and restarts agents that failed to join, as a service manager would.
@@ -219,12 +278,18 @@ impl Cluster {
             let Some(status) = exit_status else { continue };
             let is_joining = index > 0 && agent.log.id.is_none();
             let log = fs::read_to_string(self.log_path(index))?;
-            let reason = log.lines().rfind(|line| !line.starts_with("hint:")).unwrap_or_default();
+            let reason = log
+                .lines()
+                .rfind(|line| !line.starts_with("hint:"))
+                .unwrap_or_default();
             if !is_joining {
                 bail!("{} exited with {status}: {reason}", hostname(index));
             }
             if self.failed_joins == 0 {
-                eprintln!("  {} failed to join and starts again: {reason}", hostname(index));
+                eprintln!(
+                    "  {} failed to join and starts again: {reason}",
+                    hostname(index)
+                );
             }
             self.failed_joins += 1;
             self.agents[index] = self.spawn(index)?;

@@ -15,22 +15,80 @@ pub const CRASHES: usize = 3;
 /// The size of an IPv4 header and a UDP header.
 const HEADER_BYTES: f64 = 28.0;
 
-const FORM: Column = Column { key: "form_s", title: "Time to form (s)", decimals: 1 };
-const MEMORY: Column = Column { key: "anonymous_mib", title: "Anonymous memory, median (MiB)", decimals: 1 };
-const MAX_MEMORY: Column = Column { key: "max_anonymous_mib", title: "Maximum (MiB)", decimals: 1 };
-const UDP_BYTES: Column = Column { key: "udp_bytes_per_s", title: "UDP payload sent per node (B/s)", decimals: 0 };
-const IP_BYTES: Column = Column { key: "ip_bytes_per_s", title: "With IP and UDP headers (B/s)", decimals: 0 };
-const CPU: Column = Column { key: "cpu_percent", title: "CPU per agent (% of a core)", decimals: 2 };
-const FAILED_JOINS: Column = Column { key: "failed_joins", title: "Failed joins", decimals: 0 };
-const MARKED_DOWN: Column = Column { key: "marked_down", title: "Healthy nodes marked down", decimals: 0 };
-const MOVED: Column = Column { key: "tasks_moved", title: "Tasks moved", decimals: 0 };
-const ELECTIONS: Column = Column { key: "leader_changes", title: "Leader changes", decimals: 0 };
-const DETECTION: Column = Column { key: "detection_s", title: "Time to detect, median (s)", decimals: 2 };
-const MAX_DETECTION: Column = Column { key: "max_detection_s", title: "Maximum (s)", decimals: 2 };
+const FORM: Column = Column {
+    key: "form_s",
+    title: "Time to form (s)",
+    decimals: 1,
+};
+const MEMORY: Column = Column {
+    key: "anonymous_mib",
+    title: "Anonymous memory, median (MiB)",
+    decimals: 1,
+};
+const MAX_MEMORY: Column = Column {
+    key: "max_anonymous_mib",
+    title: "Maximum (MiB)",
+    decimals: 1,
+};
+const UDP_BYTES: Column = Column {
+    key: "udp_bytes_per_s",
+    title: "UDP payload sent per node (B/s)",
+    decimals: 0,
+};
+const IP_BYTES: Column = Column {
+    key: "ip_bytes_per_s",
+    title: "With IP and UDP headers (B/s)",
+    decimals: 0,
+};
+const CPU: Column = Column {
+    key: "cpu_percent",
+    title: "CPU per agent (% of a core)",
+    decimals: 2,
+};
+const FAILED_JOINS: Column = Column {
+    key: "failed_joins",
+    title: "Failed joins",
+    decimals: 0,
+};
+const MARKED_DOWN: Column = Column {
+    key: "marked_down",
+    title: "Healthy nodes marked down",
+    decimals: 0,
+};
+const MOVED: Column = Column {
+    key: "tasks_moved",
+    title: "Tasks moved",
+    decimals: 0,
+};
+const ELECTIONS: Column = Column {
+    key: "leader_changes",
+    title: "Leader changes",
+    decimals: 0,
+};
+const DETECTION: Column = Column {
+    key: "detection_s",
+    title: "Time to detect, median (s)",
+    decimals: 2,
+};
+const MAX_DETECTION: Column = Column {
+    key: "max_detection_s",
+    title: "Maximum (s)",
+    decimals: 2,
+};
 
 /// The columns that [`idle`] measures.
-pub const IDLE_COLUMNS: &[Column] =
-    &[FORM, MEMORY, MAX_MEMORY, UDP_BYTES, IP_BYTES, CPU, FAILED_JOINS, MARKED_DOWN, MOVED, ELECTIONS];
+pub const IDLE_COLUMNS: &[Column] = &[
+    FORM,
+    MEMORY,
+    MAX_MEMORY,
+    UDP_BYTES,
+    IP_BYTES,
+    CPU,
+    FAILED_JOINS,
+    MARKED_DOWN,
+    MOVED,
+    ELECTIONS,
+];
 /// The columns that [`crash`] measures.
 pub const CRASH_COLUMNS: &[Column] = &[DETECTION, MAX_DETECTION];
 
@@ -54,27 +112,59 @@ pub fn idle(cluster: &mut Cluster, row: &mut Row, duration: Duration) -> Result<
     spec["TaskTemplate"]["Placement"] = json!({"MaxReplicas": 1});
     cluster.client(0).post("/services/create", &spec)?;
     let result = form_and_idle(cluster, row, replicas, duration);
-    let marked_down: BTreeSet<&String> = cluster.agents.iter().flat_map(|agent| &agent.log.marked_down).collect();
+    let marked_down: BTreeSet<&String> = cluster
+        .agents
+        .iter()
+        .flat_map(|agent| &agent.log.marked_down)
+        .collect();
     row.set(FAILED_JOINS, cluster.failed_joins as f64);
     row.set(MARKED_DOWN, marked_down.len() as f64);
-    row.set(MOVED, cluster.total(|log| log.tasks.len()).saturating_sub(replicas) as f64);
+    row.set(
+        MOVED,
+        cluster
+            .total(|log| log.tasks.len())
+            .saturating_sub(replicas) as f64,
+    );
     row.set(ELECTIONS, (cluster.total(|log| log.elections) - 1) as f64);
     result
 }
 
-fn form_and_idle(cluster: &mut Cluster, row: &mut Row, replicas: usize, duration: Duration) -> Result<()> {
+fn form_and_idle(
+    cluster: &mut Cluster,
+    row: &mut Row,
+    replicas: usize,
+    duration: Duration,
+) -> Result<()> {
     row.set(FORM, cluster.grow_to(row.size)?);
-    cluster.wait_until("the tasks run", |cluster| Ok(cluster.total(|log| log.running.len()) >= replicas))?;
+    cluster.wait_until("the tasks run", |cluster| {
+        Ok(cluster.total(|log| log.running.len()) >= replicas)
+    })?;
     cluster.run_for(duration)?;
-    let cpu_s = |cluster: &Cluster| cluster.agents.iter().map(|agent| agent.cpu_s()).sum::<Result<f64>>();
+    let cpu_s = |cluster: &Cluster| {
+        cluster
+            .agents
+            .iter()
+            .map(|agent| agent.cpu_s())
+            .sum::<Result<f64>>()
+    };
     let (cpu_before, before, started_at) = (cpu_s(cluster)?, cluster.traffic()?, Instant::now());
     cluster.run_for(duration)?;
-    let (after, node_seconds) = (cluster.traffic()?, started_at.elapsed().as_secs_f64() * row.size as f64);
-    let (bytes, packets) = ((after.bytes - before.bytes) as f64, (after.packets - before.packets) as f64);
+    let (after, node_seconds) = (
+        cluster.traffic()?,
+        started_at.elapsed().as_secs_f64() * row.size as f64,
+    );
+    let (bytes, packets) = (
+        (after.bytes - before.bytes) as f64,
+        (after.packets - before.packets) as f64,
+    );
     row.set(IP_BYTES, bytes / node_seconds);
     row.set(UDP_BYTES, (bytes - packets * HEADER_BYTES) / node_seconds);
     row.set(CPU, 100.0 * (cpu_s(cluster)? - cpu_before) / node_seconds);
-    let memory = cluster.agents.iter().map(|agent| agent.anonymous_mib()).collect::<Result<Vec<f64>>>()?;
+    let memory = cluster
+        .agents
+        .iter()
+        .map(|agent| agent.anonymous_mib())
+        .collect::<Result<Vec<f64>>>()?;
     row.set(MEMORY, median(memory.iter().copied()));
     row.set(MAX_MEMORY, memory.into_iter().fold(0.0, f64::max));
     Ok(())
@@ -88,12 +178,17 @@ pub fn crash(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
     let mut samples = Vec::new();
     for victim in cluster.followers().take(CRASHES).collect::<Vec<_>>() {
         cluster.wait_until("all nodes are up", |cluster| Ok(cluster.is_formed()))?;
-        let id = cluster.agents[victim].log.id.clone().context("the agent has not started")?;
+        let id = cluster.agents[victim]
+            .log
+            .id
+            .clone()
+            .context("the agent has not started")?;
         let mut observers: Vec<usize> = (0..row.size).filter(|index| *index != victim).collect();
         cluster.agents[victim].signal("STOP")?;
         let crashed_at = Instant::now();
         cluster.wait_until("all nodes have detected the crash", |cluster| {
-            let detected = observers.extract_if(.., |index| !cluster.agents[*index].log.up.contains(&id));
+            let detected =
+                observers.extract_if(.., |index| !cluster.agents[*index].log.up.contains(&id));
             samples.extend(detected.map(|_| crashed_at.elapsed().as_secs_f64()));
             Ok(observers.is_empty())
         })?;

@@ -74,25 +74,55 @@ pub fn run(config: &ScaleConfig) -> Report {
     let is_selected = |benchmark| config.benchmarks.contains(&benchmark);
     let mut tables = Vec::new();
     if is_selected(Benchmark::Update) {
-        let step = Step { name: "update", columns: workload::ROLLOUT_COLUMNS, measure: &workload::update };
+        let step = Step {
+            name: "update",
+            columns: workload::ROLLOUT_COLUMNS,
+            measure: &workload::update,
+        };
         tables.extend(run_steps(config, "Tasks", &config.tasks, &[step]));
     }
     if is_selected(Benchmark::Drain) {
-        let step = Step { name: "drain", columns: workload::ROLLOUT_COLUMNS, measure: &workload::drain };
+        let step = Step {
+            name: "drain",
+            columns: workload::ROLLOUT_COLUMNS,
+            measure: &workload::drain,
+        };
         tables.extend(run_steps(config, "Tasks", &config.drained_tasks, &[step]));
     }
     if is_selected(Benchmark::Services) {
         let columns = workload::SERVICES_COLUMNS;
-        let deploy = Step { name: "deploy-services", columns, measure: &workload::deploy_services };
-        let update = Step { name: "update-services", columns, measure: &workload::update_services };
-        tables.extend(run_steps(config, "Services", &config.services, &[deploy, update]));
+        let deploy = Step {
+            name: "deploy-services",
+            columns,
+            measure: &workload::deploy_services,
+        };
+        let update = Step {
+            name: "update-services",
+            columns,
+            measure: &workload::update_services,
+        };
+        tables.extend(run_steps(
+            config,
+            "Services",
+            &config.services,
+            &[deploy, update],
+        ));
     }
     if is_selected(Benchmark::Idle) || is_selected(Benchmark::Crash) {
         // Crashes are measured in a settled cluster, so the idle step always comes first.
-        let idle = |cluster: &mut Cluster, row: &mut Row| membership::idle(cluster, row, config.idle);
-        let mut steps = vec![Step { name: "idle", columns: membership::IDLE_COLUMNS, measure: &idle }];
+        let idle =
+            |cluster: &mut Cluster, row: &mut Row| membership::idle(cluster, row, config.idle);
+        let mut steps = vec![Step {
+            name: "idle",
+            columns: membership::IDLE_COLUMNS,
+            measure: &idle,
+        }];
         if is_selected(Benchmark::Crash) {
-            steps.push(Step { name: "crash", columns: membership::CRASH_COLUMNS, measure: &membership::crash });
+            steps.push(Step {
+                name: "crash",
+                columns: membership::CRASH_COLUMNS,
+                measure: &membership::crash,
+            });
         }
         let mut by_nodes = run_steps(config, "Nodes", &config.nodes, &steps);
         if config.simulate {
@@ -101,12 +131,26 @@ pub fn run(config: &ScaleConfig) -> Report {
         tables.extend(by_nodes);
     }
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    Report { cpus, traffic_is_isolated: Sandbox::supports_namespace(), tables }
+    Report {
+        cpus,
+        traffic_is_isolated: Sandbox::supports_namespace(),
+        tables,
+    }
 }
 
 /// Runs the steps in order on one cluster per size. Returns one table per step.
-fn run_steps(config: &ScaleConfig, unit: &'static str, sizes: &[usize], steps: &[Step<'_>]) -> Vec<Table> {
-    let new_table = |step: &Step<'_>| Table { name: step.name, unit, columns: step.columns, rows: Vec::new() };
+fn run_steps(
+    config: &ScaleConfig,
+    unit: &'static str,
+    sizes: &[usize],
+    steps: &[Step<'_>],
+) -> Vec<Table> {
+    let new_table = |step: &Step<'_>| Table {
+        name: step.name,
+        unit,
+        columns: step.columns,
+        rows: Vec::new(),
+    };
     let mut tables: Vec<Table> = steps.iter().map(new_table).collect();
     for &size in sizes {
         let mut cluster = Cluster::create(config, &format!("{}-{size}", steps[0].name));
@@ -120,9 +164,15 @@ fn run_steps(config: &ScaleConfig, unit: &'static str, sizes: &[usize], steps: &
                 }
             }
             row.error = cluster.as_ref().err().map(|error| format!("{error:#}"));
-            let values: Vec<String> = row.values.iter().map(|(key, value)| format!("{key} {value:.2}")).collect();
+            let values: Vec<String> = row
+                .values
+                .iter()
+                .map(|(key, value)| format!("{key} {value:.2}"))
+                .collect();
             eprintln!("  {}", values.join(", "));
-            row.error.iter().for_each(|error| eprintln!("  not finished: {error}"));
+            row.error
+                .iter()
+                .for_each(|error| eprintln!("  not finished: {error}"));
             table.rows.push(row);
         }
     }

@@ -31,7 +31,12 @@ pub struct Row {
 impl Row {
     /// Creates a row without values.
     pub fn new(size: usize) -> Self {
-        Self { size, values: BTreeMap::new(), simulated: BTreeMap::new(), error: None }
+        Self {
+            size,
+            values: BTreeMap::new(),
+            simulated: BTreeMap::new(),
+            error: None,
+        }
     }
 
     /// Records a measured value.
@@ -68,23 +73,41 @@ pub struct Report {
 impl Report {
     /// Returns the number of rows that were not finished.
     pub fn unfinished(&self) -> usize {
-        self.tables.iter().flat_map(|table| &table.rows).filter(|row| row.error.is_some()).count()
+        self.tables
+            .iter()
+            .flat_map(|table| &table.rows)
+            .filter(|row| row.error.is_some())
+            .count()
     }
 
     /// Formats the report as Markdown.
     pub fn markdown(&self) -> String {
-        let mut text = format!("Real agents with the built-in engine, on loopback, sharing {} CPUs.\n", self.cpus);
+        let mut text = format!(
+            "Real agents with the built-in engine, on loopback, sharing {} CPUs.\n",
+            self.cpus
+        );
         if !self.traffic_is_isolated {
             text.push_str("No network namespace was available, so the traffic includes that of other programs.\n");
         }
         let mut comparison = String::new();
-        for Table { name, unit, columns, rows } in &self.tables {
+        for Table {
+            name,
+            unit,
+            columns,
+            rows,
+        } in &self.tables
+        {
             let titles: Vec<&str> = columns.iter().map(|column| column.title).collect();
             let _ = writeln!(text, "\n### {name}\n\n| {unit} | {} |", titles.join(" | "));
             let _ = writeln!(text, "|---|{}", "---|".repeat(columns.len()));
             for row in rows {
                 let _ = write!(text, "| {} |", row.size);
-                for Column { key, title, decimals } in *columns {
+                for Column {
+                    key,
+                    title,
+                    decimals,
+                } in *columns
+                {
                     let Some(real) = row.values.get(key) else {
                         text.push_str(" not finished |");
                         continue;
@@ -92,7 +115,8 @@ impl Report {
                     let _ = write!(text, " {real:.decimals$} |");
                     if let Some(simulated) = row.simulated.get(key) {
                         let (size, ratio) = (row.size, real / simulated);
-                        let figures = format!("{real:.decimals$} | {simulated:.decimals$} | {ratio:.1}");
+                        let figures =
+                            format!("{real:.decimals$} | {simulated:.decimals$} | {ratio:.1}");
                         let _ = writeln!(comparison, "| {name}: {title} | {size} | {figures} |");
                     }
                 }
@@ -105,7 +129,9 @@ impl Report {
             }
         }
         if !comparison.is_empty() {
-            text.push_str("\n### Real and simulated\n\n| | Nodes | Real | Simulated | Real / simulated |\n");
+            text.push_str(
+                "\n### Real and simulated\n\n| | Nodes | Real | Simulated | Real / simulated |\n",
+            );
             let _ = write!(text, "|---|---|---|---|---|\n{comparison}");
         }
         text
@@ -118,14 +144,41 @@ mod tests {
 
     #[test]
     fn unfinished_row_shows_partial_values_and_reason() {
-        const COLUMNS: &[Column] =
-            &[Column { key: "a", title: "A", decimals: 1 }, Column { key: "b", title: "B", decimals: 0 }];
-        let mut row = Row { error: Some("too slow".to_owned()), simulated: [("a", 0.5)].into(), ..Row::new(5) };
+        const COLUMNS: &[Column] = &[
+            Column {
+                key: "a",
+                title: "A",
+                decimals: 1,
+            },
+            Column {
+                key: "b",
+                title: "B",
+                decimals: 0,
+            },
+        ];
+        let mut row = Row {
+            error: Some("too slow".to_owned()),
+            simulated: [("a", 0.5)].into(),
+            ..Row::new(5)
+        };
         row.set(COLUMNS[0], 2.0);
-        let table = Table { name: "idle", unit: "Nodes", columns: COLUMNS, rows: vec![row] };
-        let report = Report { cpus: 2, traffic_is_isolated: true, tables: vec![table] };
+        let table = Table {
+            name: "idle",
+            unit: "Nodes",
+            columns: COLUMNS,
+            rows: vec![row],
+        };
+        let report = Report {
+            cpus: 2,
+            traffic_is_isolated: true,
+            tables: vec![table],
+        };
         let text = report.markdown();
-        for line in ["| 5 | 2.0 | not finished |", "Size 5 was not finished: too slow", "| 5 | 2.0 | 0.5 | 4.0 |"] {
+        for line in [
+            "| 5 | 2.0 | not finished |",
+            "Size 5 was not finished: too slow",
+            "| 5 | 2.0 | 0.5 | 4.0 |",
+        ] {
             assert!(text.contains(line), "{text}");
         }
         assert_eq!(report.unfinished(), 1);

@@ -15,7 +15,8 @@ use std::process::{Child, Command, Stdio};
 const UNSHARE: &str = "unshare --map-root-user --net";
 const LOOPBACK_UP: &str = "ip link set lo up";
 /// Arguments: the process group and the directory. A dying agent may still create a file.
-const WATCHDOG: &str = r#"read -r _; kill -KILL -- "-$0"; rm -rf "$1" || { sleep 1; rm -rf "$1"; }"#;
+const WATCHDOG: &str =
+    r#"read -r _; kill -KILL -- "-$0"; rm -rf "$1" || { sleep 1; rm -rf "$1"; }"#;
 
 /// Cumulative traffic on the loopback interface.
 #[derive(Debug, Clone, Copy)]
@@ -45,18 +46,39 @@ impl Sandbox {
     pub fn create(dir: &Path) -> Result<Self> {
         let bash = |script: &str| {
             let mut command = Command::new("bash");
-            command.args(["-c", script]).env("PATH", search_path()).stdin(Stdio::piped()).process_group(0);
+            command
+                .args(["-c", script])
+                .env("PATH", search_path())
+                .stdin(Stdio::piped())
+                .process_group(0);
             command
         };
         let has_namespace = Self::supports_namespace();
         let isolated = format!("exec {UNSHARE} sh -c '{LOOPBACK_UP} && echo && exec cat'");
-        let mut anchor =
-            bash(if has_namespace { &isolated } else { "echo; exec cat" }).stdout(Stdio::piped()).spawn()?;
-        let is_ready = anchor.stdout.as_mut().is_some_and(|output| output.read_exact(&mut [0]).is_ok());
+        let mut anchor = bash(if has_namespace {
+            &isolated
+        } else {
+            "echo; exec cat"
+        })
+        .stdout(Stdio::piped())
+        .spawn()?;
+        let is_ready = anchor
+            .stdout
+            .as_mut()
+            .is_some_and(|output| output.read_exact(&mut [0]).is_ok());
         ensure!(is_ready, "cannot create a network namespace");
         fs::create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let watchdog = bash(WATCHDOG).arg(anchor.id().to_string()).arg(dir).stdout(Stdio::null()).spawn()?;
-        Ok(Self { dir: dir.to_owned(), anchor, watchdog, has_namespace })
+        let watchdog = bash(WATCHDOG)
+            .arg(anchor.id().to_string())
+            .arg(dir)
+            .stdout(Stdio::null())
+            .spawn()?;
+        Ok(Self {
+            dir: dir.to_owned(),
+            anchor,
+            watchdog,
+            has_namespace,
+        })
     }
 
     /// Returns the directory.
@@ -66,21 +88,43 @@ impl Sandbox {
 
     /// Builds a command that runs `program` in the sandbox. The child's pid is the program's pid.
     pub fn command(&self, program: &Path) -> Command {
-        let mut command = Command::new(if self.has_namespace { Path::new("nsenter") } else { program });
+        let mut command = Command::new(if self.has_namespace {
+            Path::new("nsenter")
+        } else {
+            program
+        });
         if self.has_namespace {
             let target = self.anchor.id().to_string();
-            command.args(["--target", &target, "--user", "--net", "--preserve-credentials"]).arg(program);
+            command
+                .args([
+                    "--target",
+                    &target,
+                    "--user",
+                    "--net",
+                    "--preserve-credentials",
+                ])
+                .arg(program);
         }
-        command.stdin(Stdio::null()).process_group(self.anchor.id().cast_signed());
+        command
+            .stdin(Stdio::null())
+            .process_group(self.anchor.id().cast_signed());
         command
     }
 
     /// Returns the loopback traffic. Without a namespace, it includes that of other programs.
     pub fn traffic(&self) -> Result<Traffic> {
         let interfaces = fs::read_to_string(format!("/proc/{}/net/dev", self.anchor.id()))?;
-        let line = interfaces.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
-        let mut counters = line.unwrap_or_default().split_whitespace().filter_map(|field| field.parse().ok());
-        let (bytes, packets) = counters.next().zip(counters.next()).context("cannot parse /proc/PID/net/dev")?;
+        let line = interfaces
+            .lines()
+            .find_map(|line| line.trim_start().strip_prefix("lo:"));
+        let mut counters = line
+            .unwrap_or_default()
+            .split_whitespace()
+            .filter_map(|field| field.parse().ok());
+        let (bytes, packets) = counters
+            .next()
+            .zip(counters.next())
+            .context("cannot parse /proc/PID/net/dev")?;
         Ok(Traffic { bytes, packets })
     }
 }

@@ -21,13 +21,36 @@ const CLIENTS: usize = 8;
 /// The pause before a measurement, in which the work of the previous step ends.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-const TIME: Column = Column { key: "time_s", title: "Time (s)", decimals: 1 };
-const MIN_TIME: Column = Column { key: "min_time_s", title: "Engine delays and monitor alone (s)", decimals: 1 };
-const CPU: Column = Column { key: "leader_cpu_s", title: "Leader's CPU (s)", decimals: 2 };
-const FOLLOWER_CPU: Column = Column { key: "follower_cpu_s", title: "Busiest follower's CPU (s)", decimals: 2 };
-const MEMORY: Column =
-    Column { key: "leader_anonymous_mib", title: "Leader's peak anonymous memory (MiB)", decimals: 1 };
-const ELECTIONS: Column = Column { key: "leader_changes", title: "Leader changes", decimals: 0 };
+const TIME: Column = Column {
+    key: "time_s",
+    title: "Time (s)",
+    decimals: 1,
+};
+const MIN_TIME: Column = Column {
+    key: "min_time_s",
+    title: "Engine delays and monitor alone (s)",
+    decimals: 1,
+};
+const CPU: Column = Column {
+    key: "leader_cpu_s",
+    title: "Leader's CPU (s)",
+    decimals: 2,
+};
+const FOLLOWER_CPU: Column = Column {
+    key: "follower_cpu_s",
+    title: "Busiest follower's CPU (s)",
+    decimals: 2,
+};
+const MEMORY: Column = Column {
+    key: "leader_anonymous_mib",
+    title: "Leader's peak anonymous memory (MiB)",
+    decimals: 1,
+};
+const ELECTIONS: Column = Column {
+    key: "leader_changes",
+    title: "Leader changes",
+    decimals: 0,
+};
 
 /// The columns that [`update`] and [`drain`] measure.
 pub const ROLLOUT_COLUMNS: &[Column] = &[TIME, MIN_TIME, CPU, FOLLOWER_CPU, MEMORY, ELECTIONS];
@@ -37,7 +60,8 @@ pub const SERVICES_COLUMNS: &[Column] = &[TIME, CPU, FOLLOWER_CPU, MEMORY, ELECT
 /// Returns the spec of a service that runs this version of the greeter.
 pub fn service_spec(name: &str, version: u8, replicas: usize) -> Value {
     let mut spec = swarm_bench::service_spec(name, &format!("demo/greeter:{version}"), replicas);
-    spec["UpdateConfig"] = json!({"Parallelism": PARALLELISM, "Monitor": MONITOR.as_nanos() as u64});
+    spec["UpdateConfig"] =
+        json!({"Parallelism": PARALLELISM, "Monitor": MONITOR.as_nanos() as u64});
     spec
 }
 
@@ -50,8 +74,17 @@ pub fn update(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
     let client = cluster.client(follower);
     create_service(cluster, &client, tasks)?;
     let service = client.get("/services/web")?;
-    let start = || post_update(&client, "services", &service, &service_spec("web", 2, tasks));
-    measure(cluster, row, "the update is complete", start, |cluster| updated_services(cluster) == 1)
+    let start = || {
+        post_update(
+            &client,
+            "services",
+            &service,
+            &service_spec("web", 2, tasks),
+        )
+    };
+    measure(cluster, row, "the update is complete", start, |cluster| {
+        updated_services(cluster) == 1
+    })
 }
 
 /// Measures the drain of a follower that runs `row.size` tasks.
@@ -60,26 +93,51 @@ pub fn drain(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
     row.set(MIN_TIME, engine_secs(tasks));
     let drained = form(cluster)?;
     let client = cluster.client(drained);
-    let ids: Vec<String> = cluster.agents.iter().filter_map(|agent| agent.log.id.clone()).collect();
+    let ids: Vec<String> = cluster
+        .agents
+        .iter()
+        .filter_map(|agent| agent.log.id.clone())
+        .collect();
     let set_availability = |id: &String, availability: &str| {
         let node = client.get(&format!("/nodes/{id}"))?;
-        post_update(&client, "nodes", &node, &json!({"Role": "manager", "Availability": availability}))
+        post_update(
+            &client,
+            "nodes",
+            &node,
+            &json!({"Role": "manager", "Availability": availability}),
+        )
     };
     let others = || ids.iter().filter(|id| **id != ids[drained]);
     others().try_for_each(|id| set_availability(id, "pause"))?;
     create_service(cluster, &client, tasks)?;
     others().try_for_each(|id| set_availability(id, "active"))?;
-    let is_drained = |cluster: &Cluster| cluster.agents[drained].log.running.is_empty() && running(cluster) == tasks;
-    measure(cluster, row, "the node is drained", || set_availability(&ids[drained], "drain"), is_drained)
+    let is_drained = |cluster: &Cluster| {
+        cluster.agents[drained].log.running.is_empty() && running(cluster) == tasks
+    };
+    measure(
+        cluster,
+        row,
+        "the node is drained",
+        || set_availability(&ids[drained], "drain"),
+        is_drained,
+    )
 }
 
 /// Measures the creation of `row.size` services with one task each.
 pub fn deploy_services(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
     let follower = form(cluster)?;
     let client = cluster.client(follower);
-    let specs: Vec<Value> = (0..row.size).map(|number| service_spec(&format!("app{number}"), 1, 1)).collect();
-    let start = || for_each_concurrently(&specs, |spec| client.post("/services/create", spec).map(drop));
-    measure(cluster, row, "all services run", start, |cluster| running(cluster) == specs.len())
+    let specs: Vec<Value> = (0..row.size)
+        .map(|number| service_spec(&format!("app{number}"), 1, 1))
+        .collect();
+    let start = || {
+        for_each_concurrently(&specs, |spec| {
+            client.post("/services/create", spec).map(drop)
+        })
+    };
+    measure(cluster, row, "all services run", start, |cluster| {
+        running(cluster) == specs.len()
+    })
 }
 
 /// Measures an update of every service that [`deploy_services`] created.
@@ -87,11 +145,15 @@ pub fn update_services(cluster: &mut Cluster, row: &mut Row) -> Result<()> {
     let client = cluster.client(cluster.followers().next().context("no follower")?);
     let services: Vec<Value> = serde_json::from_value(client.get("/services")?)?;
     let update = |service: &Value| {
-        let name = service["Spec"]["Name"].as_str().context("a service has no name")?;
+        let name = service["Spec"]["Name"]
+            .as_str()
+            .context("a service has no name")?;
         post_update(&client, "services", service, &service_spec(name, 2, 1))
     };
     let start = || for_each_concurrently(&services, update);
-    measure(cluster, row, "all updates are complete", start, |cluster| updated_services(cluster) == services.len())
+    measure(cluster, row, "all updates are complete", start, |cluster| {
+        updated_services(cluster) == services.len()
+    })
 }
 
 /// Returns how long the engine alone needs to replace the tasks, in batches of [`PARALLELISM`].
@@ -104,7 +166,9 @@ fn form(cluster: &mut Cluster) -> Result<usize> {
     cluster.grow_to(NODES)?;
     cluster.wait_until("all nodes are voters", |cluster| {
         let status = cluster.client(NODES - 1).get("/peer/status")?;
-        Ok(status["Voters"].as_array().is_some_and(|voters| voters.len() == NODES))
+        Ok(status["Voters"]
+            .as_array()
+            .is_some_and(|voters| voters.len() == NODES))
     })?;
     cluster.followers().next().context("no follower")
 }
@@ -116,15 +180,30 @@ fn create_service(cluster: &mut Cluster, client: &Client, tasks: usize) -> Resul
 
 /// Replaces the spec of a service or a node.
 fn post_update(client: &Client, collection: &str, object: &Value, spec: &Value) -> Result<()> {
-    let (id, version) = (object["ID"].as_str().context("an object has no id")?, &object["Version"]["Index"]);
-    client.post(&format!("/{collection}/{id}/update?version={version}"), spec).map(drop)
+    let (id, version) = (
+        object["ID"].as_str().context("an object has no id")?,
+        &object["Version"]["Index"],
+    );
+    client
+        .post(
+            &format!("/{collection}/{id}/update?version={version}"),
+            spec,
+        )
+        .map(drop)
 }
 
-fn for_each_concurrently(items: &[Value], action: impl Fn(&Value) -> Result<()> + Sync) -> Result<()> {
+fn for_each_concurrently(
+    items: &[Value],
+    action: impl Fn(&Value) -> Result<()> + Sync,
+) -> Result<()> {
     std::thread::scope(|scope| {
         let chunks = items.chunks(items.len().div_ceil(CLIENTS).max(1));
-        let threads: Vec<_> = chunks.map(|chunk| scope.spawn(|| chunk.iter().try_for_each(&action))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().ok().context("a client panicked")?)
+        let threads: Vec<_> = chunks
+            .map(|chunk| scope.spawn(|| chunk.iter().try_for_each(&action)))
+            .collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().ok().context("a client panicked")?)
     })
 }
 
@@ -133,7 +212,12 @@ fn running(cluster: &Cluster) -> usize {
 }
 
 fn updated_services(cluster: &Cluster) -> usize {
-    cluster.agents.iter().flat_map(|agent| &agent.log.updated).collect::<BTreeSet<_>>().len()
+    cluster
+        .agents
+        .iter()
+        .flat_map(|agent| &agent.log.updated)
+        .collect::<BTreeSet<_>>()
+        .len()
 }
 
 /// Measures from the call of `start` until `is_done`. The resource use is also recorded if the time
@@ -147,7 +231,13 @@ fn measure(
 ) -> Result<()> {
     cluster.run_for(SETTLE_TIME)?;
     let leader = cluster.leader().context("the cluster has no leader")?;
-    let cpu_s = |cluster: &Cluster| cluster.agents.iter().map(|agent| agent.cpu_s()).collect::<Result<Vec<f64>>>();
+    let cpu_s = |cluster: &Cluster| {
+        cluster
+            .agents
+            .iter()
+            .map(|agent| agent.cpu_s())
+            .collect::<Result<Vec<f64>>>()
+    };
     let (cpu_before, elections_before) = (cpu_s(cluster)?, cluster.total(|log| log.elections));
     let (started_at, mut peak_mib) = (Instant::now(), 0.0_f64);
     let result = std::thread::scope(|scope| {
@@ -163,10 +253,17 @@ fn measure(
     if result.is_ok() {
         row.set(TIME, started_at.elapsed().as_secs_f64());
     }
-    let mut used: Vec<f64> = cpu_s(cluster)?.iter().zip(cpu_before).map(|(after, before)| after - before).collect();
+    let mut used: Vec<f64> = cpu_s(cluster)?
+        .iter()
+        .zip(cpu_before)
+        .map(|(after, before)| after - before)
+        .collect();
     row.set(CPU, used.remove(leader));
     row.set(FOLLOWER_CPU, used.into_iter().fold(0.0, f64::max));
     row.set(MEMORY, peak_mib);
-    row.set(ELECTIONS, (cluster.total(|log| log.elections) - elections_before) as f64);
+    row.set(
+        ELECTIONS,
+        (cluster.total(|log| log.elections) - elections_before) as f64,
+    );
     result
 }

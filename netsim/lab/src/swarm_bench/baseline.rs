@@ -13,7 +13,11 @@ use anyhow::Result;
 pub fn measure(lab: &Lab, steps: &[&Step], image: &str, report: &mut Report) -> Result<()> {
     let is_selected = |name: &str| steps.iter().any(|step| step.name == name);
     if is_selected("create") {
-        for (metric, replicas) in [(metrics::CREATE_1, 1), (metrics::CREATE_5, 5), (metrics::CREATE_50, 50)] {
+        for (metric, replicas) in [
+            (metrics::CREATE_1, 1),
+            (metrics::CREATE_5, 5),
+            (metrics::CREATE_50, 50),
+        ] {
             report.add_baseline(metric, start_on_engines(lab, image, replicas)?);
             remove_containers(lab)?;
         }

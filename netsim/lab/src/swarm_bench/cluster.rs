@@ -40,12 +40,21 @@ pub struct Cluster<'l> {
 impl<'l> Cluster<'l> {
     /// Creates a client that sends its requests to node 1.
     pub fn new(lab: &'l Lab, orchestrator: Orchestrator, nodes: usize, image: &str) -> Self {
-        Self { lab, orchestrator, nodes, api_node: 1, image: image.to_owned() }
+        Self {
+            lab,
+            orchestrator,
+            nodes,
+            api_node: 1,
+            image: image.to_owned(),
+        }
     }
 
     /// Returns a client for the same cluster that sends its requests to `node`.
     pub fn via_node(&self, node: usize) -> Self {
-        Self { api_node: node, ..Self::new(self.lab, self.orchestrator, self.nodes, &self.image) }
+        Self {
+            api_node: node,
+            ..Self::new(self.lab, self.orchestrator, self.nodes, &self.image)
+        }
     }
 
     /// Returns the image that the benchmark's services run.
@@ -55,12 +64,22 @@ impl<'l> Cluster<'l> {
 
     /// Sends a GET request and parses the JSON response.
     pub fn get(&self, path: &str) -> Result<Value> {
-        request_json(&self.orchestrator.socket(self.lab, self.api_node), "GET", path, None)
+        request_json(
+            &self.orchestrator.socket(self.lab, self.api_node),
+            "GET",
+            path,
+            None,
+        )
     }
 
     /// Sends a POST request and parses the JSON response.
     pub fn post(&self, path: &str, body: &Value) -> Result<Value> {
-        request_json(&self.orchestrator.socket(self.lab, self.api_node), "POST", path, Some(body))
+        request_json(
+            &self.orchestrator.socket(self.lab, self.api_node),
+            "POST",
+            path,
+            Some(body),
+        )
     }
 
     /// Polls until `condition` holds and returns the time waited. An error from `condition` counts
@@ -73,7 +92,11 @@ impl<'l> Cluster<'l> {
     ) -> Result<Duration> {
         let waited = self.try_wait_until(timeout, condition)?;
         waited.with_context(|| {
-            format!("{}: timed out after {} s waiting until {description}", self.orchestrator.name(), timeout.as_secs())
+            format!(
+                "{}: timed out after {} s waiting until {description}",
+                self.orchestrator.name(),
+                timeout.as_secs()
+            )
         })
     }
 
@@ -83,27 +106,44 @@ impl<'l> Cluster<'l> {
         timeout: Duration,
         mut condition: impl FnMut(&Self) -> Result<bool>,
     ) -> Result<Option<Duration>> {
-        poll(timeout, |waited| POLL_INTERVAL.max(waited / 100), || Ok(condition(self).unwrap_or(false)))
+        poll(
+            timeout,
+            |waited| POLL_INTERVAL.max(waited / 100),
+            || Ok(condition(self).unwrap_or(false)),
+        )
     }
 
     /// Returns the numbers of the nodes that are ready.
     pub fn ready_nodes(&self) -> Result<Vec<usize>> {
         let nodes = self.get("/nodes")?;
-        let ready = nodes.as_array().into_iter().flatten().filter(|node| node["Status"]["State"] == "ready");
+        let ready = nodes
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|node| node["Status"]["State"] == "ready");
         Ok(ready.filter_map(node_number).collect())
     }
 
     /// Returns the number of the leader.
     pub fn leader(&self) -> Result<usize> {
         let nodes = self.get("/nodes")?;
-        let leader = nodes.as_array().into_iter().flatten().find(|node| node["ManagerStatus"]["Leader"] == true);
-        leader.and_then(node_number).context("the cluster has no leader")
+        let leader = nodes
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|node| node["ManagerStatus"]["Leader"] == true);
+        leader
+            .and_then(node_number)
+            .context("the cluster has no leader")
     }
 
     /// Returns the number of a worker that is not the leader.
     pub fn worker(&self) -> Result<usize> {
         let leader = self.leader()?;
-        (MANAGERS + 1..=self.nodes).rev().find(|node| *node != leader).context("no worker")
+        (MANAGERS + 1..=self.nodes)
+            .rev()
+            .find(|node| *node != leader)
+            .context("no worker")
     }
 
     /// Returns all managers except `node`.
@@ -114,8 +154,14 @@ impl<'l> Cluster<'l> {
     /// Returns the cluster's id for the node with this number.
     pub fn node_id(&self, node: usize) -> Result<String> {
         let nodes = self.get("/nodes")?;
-        let entry = nodes.as_array().into_iter().flatten().find(|listed| node_number(listed) == Some(node));
-        let id = entry.and_then(|node| node["ID"].as_str()).with_context(|| format!("node {node} is not listed"))?;
+        let entry = nodes
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|listed| node_number(listed) == Some(node));
+        let id = entry
+            .and_then(|node| node["ID"].as_str())
+            .with_context(|| format!("node {node} is not listed"))?;
         Ok(id.to_owned())
     }
 
@@ -125,13 +171,19 @@ impl<'l> Cluster<'l> {
         let mut spec = node["Spec"].clone();
         spec["Availability"] = json!(availability);
         let id = node["ID"].as_str().context("a node without an id")?;
-        self.post(&format!("/nodes/{id}/update?version={}", node["Version"]["Index"]), &spec).map(drop)
+        self.post(
+            &format!("/nodes/{id}/update?version={}", node["Version"]["Index"]),
+            &spec,
+        )
+        .map(drop)
     }
 
     /// Creates a service, waits until all replicas run, and returns the total time.
     pub fn create(&self, spec: &Value) -> Result<Duration> {
         let name = spec["Name"].as_str().context("a service without a name")?;
-        let replicas = spec["Mode"]["Replicated"]["Replicas"].as_u64().context("a service without replicas")?;
+        let replicas = spec["Mode"]["Replicated"]["Replicas"]
+            .as_u64()
+            .context("a service without replicas")?;
         let started_at = Instant::now();
         self.post("/services/create", spec)?;
         self.wait_running(name, replicas as usize)?;
@@ -140,9 +192,11 @@ impl<'l> Cluster<'l> {
 
     /// Waits until exactly `replicas` tasks of the service run, and returns the time waited.
     pub fn wait_running(&self, name: &str, replicas: usize) -> Result<Duration> {
-        self.wait_until(&format!("{replicas} replicas of {name} run"), TIMEOUT, |cluster| {
-            Ok(cluster.running(name)?.len() == replicas)
-        })
+        self.wait_until(
+            &format!("{replicas} replicas of {name} run"),
+            TIMEOUT,
+            |cluster| Ok(cluster.running(name)?.len() == replicas),
+        )
     }
 
     /// Returns the node id of each task of the service whose desired and actual states are both
@@ -160,20 +214,36 @@ impl<'l> Cluster<'l> {
     }
 
     fn running_matching(&self, filters: &Value) -> Result<Vec<String>> {
-        let tasks = self.get(&format!("/tasks?filters={}", percent_encode(&filters.to_string())))?;
+        let tasks = self.get(&format!(
+            "/tasks?filters={}",
+            percent_encode(&filters.to_string())
+        ))?;
         let running = tasks.as_array().context("no list of tasks")?.iter();
-        let running = running.filter(|task| task["Status"]["State"] == "running" && task["DesiredState"] == "running");
-        Ok(running.filter_map(|task| task["NodeID"].as_str().map(str::to_owned)).collect())
+        let running = running.filter(|task| {
+            task["Status"]["State"] == "running" && task["DesiredState"] == "running"
+        });
+        Ok(running
+            .filter_map(|task| task["NodeID"].as_str().map(str::to_owned))
+            .collect())
     }
 
     /// Counts the service's running tasks that are not on any of `nodes`.
     pub fn count_running_outside(&self, name: &str, nodes: &[String]) -> Result<usize> {
-        Ok(self.running(name)?.iter().filter(|node_id| !nodes.contains(node_id)).count())
+        Ok(self
+            .running(name)?
+            .iter()
+            .filter(|node_id| !nodes.contains(node_id))
+            .count())
     }
 
     /// Updates a service's spec with one read request and one write request.
     pub fn edit_spec(&self, name: &str, edit: impl Fn(&mut Value)) -> Result<()> {
-        update_spec_via(&self.orchestrator.socket(self.lab, self.api_node), TIMEOUT, name, edit)
+        update_spec_via(
+            &self.orchestrator.socket(self.lab, self.api_node),
+            TIMEOUT,
+            name,
+            edit,
+        )
     }
 
     /// Tries to scale a service until one of `nodes` accepts the write. Returns the elapsed time,
@@ -191,7 +261,11 @@ impl<'l> Cluster<'l> {
         let started_at = Instant::now();
         let (sender, receiver) = mpsc::channel();
         for node in nodes.cycle() {
-            let (socket, name, sender) = (self.orchestrator.socket(self.lab, node), name.to_owned(), sender.clone());
+            let (socket, name, sender) = (
+                self.orchestrator.socket(self.lab, node),
+                name.to_owned(),
+                sender.clone(),
+            );
             // Not joined: attempts that still hang after a success end when they time out.
             std::thread::spawn(move || {
                 if scale_via(&socket, &name, replicas).is_ok() {
@@ -211,17 +285,26 @@ impl<'l> Cluster<'l> {
     /// Scales a service, waits until `replicas` tasks run, and returns the total time.
     pub fn scale(&self, name: &str, replicas: usize) -> Result<Duration> {
         let started_at = Instant::now();
-        scale_via(&self.orchestrator.socket(self.lab, self.api_node), name, replicas)?;
+        scale_via(
+            &self.orchestrator.socket(self.lab, self.api_node),
+            name,
+            replicas,
+        )?;
         self.wait_running(name, replicas)?;
         Ok(started_at.elapsed())
     }
 
     /// Waits until the service's update reaches `state`, and returns the time waited.
     pub fn wait_update_state(&self, name: &str, state: &str) -> Result<Duration> {
-        self.wait_until(&format!("the update of {name} is {state}"), TIMEOUT, |cluster| {
-            let status = cluster.get(&format!("/services/{name}"))?["UpdateStatus"]["State"].take();
-            Ok(status == state)
-        })
+        self.wait_until(
+            &format!("the update of {name} is {state}"),
+            TIMEOUT,
+            |cluster| {
+                let status =
+                    cluster.get(&format!("/services/{name}"))?["UpdateStatus"]["State"].take();
+                Ok(status == state)
+            },
+        )
     }
 
     /// Removes a service and returns the time until no container runs on any engine.
@@ -246,7 +329,10 @@ impl<'l> Cluster<'l> {
 
     /// Runs the `docker` CLI against the cluster and returns its run time.
     pub fn docker(&self, args: &[&str]) -> Result<Duration> {
-        let host = format!("unix://{}", self.orchestrator.socket(self.lab, self.api_node).display());
+        let host = format!(
+            "unix://{}",
+            self.orchestrator.socket(self.lab, self.api_node).display()
+        );
         self.time_command("docker", &["--host", &host], args)
     }
 
@@ -255,20 +341,40 @@ impl<'l> Cluster<'l> {
         if self.orchestrator == Orchestrator::Swarm {
             return self.docker(args);
         }
-        let peer = self.lab.config.peer.as_ref().context("this lab has no agents")?;
-        let host = format!("unix://{}", self.orchestrator.socket(self.lab, self.api_node).display());
+        let peer = self
+            .lab
+            .config
+            .peer
+            .as_ref()
+            .context("this lab has no agents")?;
+        let host = format!(
+            "unix://{}",
+            self.orchestrator.socket(self.lab, self.api_node).display()
+        );
         self.time_command(&peer.display().to_string(), &["-H", &host], args)
     }
 
     fn time_command(&self, program: &str, host_args: &[&str], args: &[&str]) -> Result<Duration> {
         let mut command = self.lab.marked_command(program);
         // Ignore the Docker configuration of the user who runs the benchmark.
-        command.env("DOCKER_CONFIG", self.lab.config.dir.join("cli")).env_remove("DOCKER_CONTEXT");
+        command
+            .env("DOCKER_CONFIG", self.lab.config.dir.join("cli"))
+            .env_remove("DOCKER_CONTEXT");
         let started_at = Instant::now();
-        let output = command.args(host_args).args(args).output().with_context(|| format!("starting {program}"))?;
+        let output = command
+            .args(host_args)
+            .args(args)
+            .output()
+            .with_context(|| format!("starting {program}"))?;
         let elapsed = started_at.elapsed();
         let text = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{}: {program} {}: {}", self.orchestrator.name(), args.join(" "), text.trim());
+        ensure!(
+            output.status.success(),
+            "{}: {program} {}: {}",
+            self.orchestrator.name(),
+            args.join(" "),
+            text.trim()
+        );
         Ok(elapsed)
     }
 
@@ -278,16 +384,27 @@ impl<'l> Cluster<'l> {
     }
 }
 
-fn update_spec_via(socket: &Path, timeout: Duration, name: &str, edit: impl Fn(&mut Value)) -> Result<()> {
-    let service = request_json_with_timeout(timeout, socket, "GET", &format!("/services/{name}"), None)?;
+fn update_spec_via(
+    socket: &Path,
+    timeout: Duration,
+    name: &str,
+    edit: impl Fn(&mut Value),
+) -> Result<()> {
+    let service =
+        request_json_with_timeout(timeout, socket, "GET", &format!("/services/{name}"), None)?;
     let mut spec = service["Spec"].clone();
     edit(&mut spec);
-    let path = format!("/services/{name}/update?version={}", service["Version"]["Index"]);
+    let path = format!(
+        "/services/{name}/update?version={}",
+        service["Version"]["Index"]
+    );
     request_json_with_timeout(timeout, socket, "POST", &path, Some(&spec)).map(drop)
 }
 
 fn scale_via(socket: &Path, name: &str, replicas: usize) -> Result<()> {
-    update_spec_via(socket, ATTEMPT_TIMEOUT, name, |spec| spec["Mode"]["Replicated"]["Replicas"] = json!(replicas))
+    update_spec_via(socket, ATTEMPT_TIMEOUT, name, |spec| {
+        spec["Mode"]["Replicated"]["Replicas"] = json!(replicas)
+    })
 }
 
 /// Pulls the image on every node, so that no measurement includes a pull. Returns the image name
@@ -297,10 +414,19 @@ pub fn preload(lab: &Lab, tag: &str) -> Result<String> {
     let mut pinned = String::new();
     for node in 1..=lab.config.nodes {
         let engine = lab.engine_socket(node);
-        request(&engine, "POST", &format!("/images/create?fromImage={name}"), None)?;
+        request(
+            &engine,
+            "POST",
+            &format!("/images/create?fromImage={name}"),
+            None,
+        )?;
         let inspected = request_json(&engine, "GET", &format!("/images/{name}/json"), None)?;
-        let digest = inspected["RepoDigests"][0].as_str().and_then(|digest| digest.split_once('@'));
-        let Some((_, digest)) = digest else { bail!("{name} on node {node} has no digest: {inspected}") };
+        let digest = inspected["RepoDigests"][0]
+            .as_str()
+            .and_then(|digest| digest.split_once('@'));
+        let Some((_, digest)) = digest else {
+            bail!("{name} on node {node} has no digest: {inspected}")
+        };
         pinned = format!("{name}@{digest}");
     }
     Ok(pinned)
@@ -317,7 +443,11 @@ pub fn service_spec(name: &str, image: &str, replicas: usize) -> Value {
 
 /// Parses N from the hostname `nodeN` of a node object.
 fn node_number(node: &Value) -> Option<usize> {
-    node["Description"]["Hostname"].as_str()?.strip_prefix("node")?.parse().ok()
+    node["Description"]["Hostname"]
+        .as_str()?
+        .strip_prefix("node")?
+        .parse()
+        .ok()
 }
 
 /// Percent-encodes `text` for a query string.
@@ -338,6 +468,9 @@ mod tests {
     fn node_number_is_parsed_from_hostname() {
         let node = |name: &str| json!({"Description": {"Hostname": name}});
         assert_eq!(node_number(&node("node12")), Some(12));
-        assert_eq!((node_number(&node("12")), node_number(&json!({}))), (None, None));
+        assert_eq!(
+            (node_number(&node("12")), node_number(&json!({}))),
+            (None, None)
+        );
     }
 }

@@ -47,10 +47,18 @@ pub struct SwarmBenchConfig {
 /// written and the failures are returned as one error.
 pub fn run(config: &SwarmBenchConfig) -> Result<()> {
     ensure!(config.rounds > 0, "--rounds must be at least 1");
-    ensure!(config.docs.is_dir(), "--docs {}: no such directory", config.docs.display());
+    ensure!(
+        config.docs.is_dir(),
+        "--docs {}: no such directory",
+        config.docs.display()
+    );
     let steps = select_steps(&config.steps)?;
     let previous = report::load_previous(&config.docs)?;
-    let lab = LabConfig { nodes: NODES, dir: config.dir.clone(), peer: Some(config.peer.clone()) };
+    let lab = LabConfig {
+        nodes: NODES,
+        dir: config.dir.clone(),
+        peer: Some(config.peer.clone()),
+    };
     let mut lab = Lab::up_without_agents(lab)?;
     let image = cluster::preload(&lab, TAG)?;
     let (mut report, stopwatch) = (Report::default(), CpuStopwatch::start()?);
@@ -59,13 +67,21 @@ pub fn run(config: &SwarmBenchConfig) -> Result<()> {
     for round in 1..=config.rounds {
         baseline::measure(&lab, &steps, &image, &mut report)?;
         for orchestrator in Orchestrator::BOTH {
-            eprintln!("Round {round} of {}, {}:", config.rounds, orchestrator.name());
+            eprintln!(
+                "Round {round} of {}, {}:",
+                config.rounds,
+                orchestrator.name()
+            );
             run_steps(&lab, orchestrator, &steps, &image, &mut report)?;
         }
         // Save after every round, because a full run takes hours and may be interrupted.
-        let lab_cpu = cpu_before.zip(lab_cpu_s(&lab)).map(|(before, after)| after - before);
-        let other_cores = lab_cpu
-            .map(|lab_cpu| ((stopwatch.cpu_seconds().unwrap_or(lab_cpu) - lab_cpu) / stopwatch.elapsed_s()).max(0.0));
+        let lab_cpu = cpu_before
+            .zip(lab_cpu_s(&lab))
+            .map(|(before, after)| after - before);
+        let other_cores = lab_cpu.map(|lab_cpu| {
+            ((stopwatch.cpu_seconds().unwrap_or(lab_cpu) - lab_cpu) / stopwatch.elapsed_s())
+                .max(0.0)
+        });
         let json = report.json(&previous, describe_environment(config, other_cores)?);
         section = render_section(&json, &report);
         report::write(&config.docs, &json, &section)?;
@@ -73,7 +89,11 @@ pub fn run(config: &SwarmBenchConfig) -> Result<()> {
     lab.down()?;
     print!("{section}");
     if !report.failures.is_empty() {
-        bail!("{} measurements failed:\n{}", report.failures.len(), report.failures.join("\n"));
+        bail!(
+            "{} measurements failed:\n{}",
+            report.failures.len(),
+            report.failures.join("\n")
+        );
     }
     Ok(())
 }
@@ -85,31 +105,51 @@ pub fn step_names() -> impl Iterator<Item = &'static str> {
 
 fn select_steps(names: &[String]) -> Result<Vec<&'static Step>> {
     let step = |name: &String| {
-        steps::ALL.iter().find(|step| step.name == name).with_context(|| format!("there is no step {name}"))
+        steps::ALL
+            .iter()
+            .find(|step| step.name == name)
+            .with_context(|| format!("there is no step {name}"))
     };
-    if names.is_empty() { Ok(steps::ALL.iter().collect()) } else { names.iter().map(step).collect() }
+    if names.is_empty() {
+        Ok(steps::ALL.iter().collect())
+    } else {
+        names.iter().map(step).collect()
+    }
 }
 
 /// Runs all steps on one orchestrator. A failed step is recorded, and the next step gets a new
 /// cluster.
-fn run_steps(lab: &Lab, orchestrator: Orchestrator, steps: &[&Step], image: &str, report: &mut Report) -> Result<()> {
+fn run_steps(
+    lab: &Lab,
+    orchestrator: Orchestrator,
+    steps: &[&Step],
+    image: &str,
+    report: &mut Report,
+) -> Result<()> {
     let mut cluster: Option<Cluster> = None;
     for step in steps {
         let reusable = cluster.take().filter(|cluster| cluster.nodes == step.nodes);
-        let result = reusable.map_or_else(|| form_cluster(lab, orchestrator, step.nodes, image, report), Ok).and_then(
-            |cluster| {
+        let result = reusable
+            .map_or_else(
+                || form_cluster(lab, orchestrator, step.nodes, image, report),
+                Ok,
+            )
+            .and_then(|cluster| {
                 let samples = (step.measure)(&cluster)?;
                 Ok((cluster, samples))
-            },
-        );
+            });
         match result {
             Ok((used, samples)) => {
-                samples.into_iter().for_each(|(metric, value)| record_sample(report, orchestrator, metric, value));
+                samples
+                    .into_iter()
+                    .for_each(|(metric, value)| record_sample(report, orchestrator, metric, value));
                 cluster = (!step.destructive).then_some(used);
             }
             Err(error) => {
                 eprintln!("  {} {}: FAILED: {error:#}", orchestrator.name(), step.name);
-                report.failures.push(format!("{}, {}: {error:#}", orchestrator.name(), step.name));
+                report
+                    .failures
+                    .push(format!("{}, {}: {error:#}", orchestrator.name(), step.name));
             }
         }
     }
@@ -128,15 +168,32 @@ fn form_cluster<'l>(
     orchestrator.prepare_nodes(lab)?;
     let formed = orchestrator.form_cluster(lab, nodes, image)?;
     if nodes == NODES {
-        record_sample(report, orchestrator, metrics::FORMED, Some(formed.ready.as_secs_f64()));
-        record_sample(report, orchestrator, metrics::FAULT_TOLERANT, Some(formed.fault_tolerant.as_secs_f64()));
+        record_sample(
+            report,
+            orchestrator,
+            metrics::FORMED,
+            Some(formed.ready.as_secs_f64()),
+        );
+        record_sample(
+            report,
+            orchestrator,
+            metrics::FAULT_TOLERANT,
+            Some(formed.fault_tolerant.as_secs_f64()),
+        );
     }
     Ok(formed.cluster)
 }
 
 /// Prints a sample and adds it to the report.
-fn record_sample(report: &mut Report, orchestrator: Orchestrator, metric: Metric, value: Option<f64>) {
-    let text = value.map_or("never".to_owned(), |value| format!("{value:.3} {}", metric.unit));
+fn record_sample(
+    report: &mut Report,
+    orchestrator: Orchestrator,
+    metric: Metric,
+    value: Option<f64>,
+) {
+    let text = value.map_or("never".to_owned(), |value| {
+        format!("{value:.3} {}", metric.unit)
+    });
     eprintln!("  {:<6} {:<90} {text}", orchestrator.name(), metric.name);
     report.add(orchestrator, metric, value);
 }
@@ -149,7 +206,12 @@ fn lab_cpu_s(lab: &Lab) -> Option<f64> {
 fn describe_environment(config: &SwarmBenchConfig, other_cores: Option<f64>) -> Result<Value> {
     let first_line = |command: &str| -> Result<String> {
         let output = shell(command)?;
-        Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().trim().to_owned())
+        Ok(String::from_utf8_lossy(&output.stdout)
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .trim()
+            .to_owned())
     };
     Ok(json!({
         "command": "lab bench --against swarm",
@@ -175,12 +237,24 @@ fn describe_environment(config: &SwarmBenchConfig, other_cores: Option<f64>) -> 
 
 /// Renders the generated section of `benchmarks.md`.
 fn render_section(json: &Value, report: &Report) -> String {
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned)
+    };
     let list = |object: &Value| {
-        let entries = object.as_object().into_iter().flatten().map(|(name, value)| format!("{name}: {}", text(value)));
+        let entries = object
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(|(name, value)| format!("{name}: {}", text(value)));
         entries.collect::<Vec<_>>().join("; ")
     };
-    let failures: String = report.failures.iter().map(|failure| format!("- Not measured: {failure}\n")).collect();
+    let failures: String = report
+        .failures
+        .iter()
+        .map(|failure| format!("- Not measured: {failure}\n"))
+        .collect();
     format!(
         "{}\n\n{}\nVersions: {}.\nMachine: {}.\n{failures}",
         include_str!("about.md").trim_end(),
@@ -197,7 +271,10 @@ mod tests {
     #[test]
     fn steps_are_selected_by_name() {
         assert_eq!(select_steps(&[]).unwrap().len(), steps::ALL.len());
-        assert_eq!(select_steps(&["scale".to_owned()]).unwrap()[0].name, "scale");
+        assert_eq!(
+            select_steps(&["scale".to_owned()]).unwrap()[0].name,
+            "scale"
+        );
         let error = select_steps(&["nap".to_owned()]).err().unwrap().to_string();
         assert_eq!(error, "there is no step nap");
     }

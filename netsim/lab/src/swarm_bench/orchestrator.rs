@@ -62,12 +62,19 @@ impl Orchestrator {
     pub fn prepare_nodes(self, lab: &Lab) -> Result<()> {
         match self {
             Self::Swarm => Ok(()),
-            Self::Peer => (1..=lab.config.nodes).try_for_each(|node| lab.start_agent_on_standby(node)),
+            Self::Peer => {
+                (1..=lab.config.nodes).try_for_each(|node| lab.start_agent_on_standby(node))
+            }
         }
     }
 
     /// Forms a cluster of nodes 1 to `nodes`. The nodes join sequentially.
-    pub fn form_cluster<'l>(self, lab: &'l Lab, nodes: usize, image: &str) -> Result<FormedCluster<'l>> {
+    pub fn form_cluster<'l>(
+        self,
+        lab: &'l Lab,
+        nodes: usize,
+        image: &str,
+    ) -> Result<FormedCluster<'l>> {
         let cluster = Cluster::new(lab, self, nodes, image);
         let first = self.socket(lab, 1);
         let started_at = Instant::now();
@@ -77,7 +84,11 @@ impl Orchestrator {
         let tokens = request_json(&first, "GET", "/swarm", None)?["JoinTokens"].take();
         for node in 2..=nodes {
             // All of peer's nodes are full nodes, which is its default.
-            let role = if node <= MANAGERS || self == Self::Peer { "Manager" } else { "Worker" };
+            let role = if node <= MANAGERS || self == Self::Peer {
+                "Manager"
+            } else {
+                "Worker"
+            };
             let join = json!({
                 "ListenAddr": listen,
                 "AdvertiseAddr": address(node),
@@ -86,18 +97,28 @@ impl Orchestrator {
             });
             request(&self.socket(lab, node), "POST", "/swarm/join", Some(&join))?;
         }
-        cluster.wait_until("all nodes are ready", TIMEOUT, |cluster| Ok(cluster.ready_nodes()?.len() == nodes))?;
-        let ready = started_at.elapsed();
-        cluster.wait_until("the cluster can survive the loss of the leader", TIMEOUT, |c| {
-            Ok(self.voter_count(c)? >= MANAGERS)
+        cluster.wait_until("all nodes are ready", TIMEOUT, |cluster| {
+            Ok(cluster.ready_nodes()?.len() == nodes)
         })?;
+        let ready = started_at.elapsed();
+        cluster.wait_until(
+            "the cluster can survive the loss of the leader",
+            TIMEOUT,
+            |c| Ok(self.voter_count(c)? >= MANAGERS),
+        )?;
         let fault_tolerant = started_at.elapsed();
         if self == Self::Peer {
             // The voter set has an odd size of at most five. These clusters have three or five
             // nodes, so every node becomes a voter.
-            cluster.wait_until("all nodes vote", TIMEOUT, |c| Ok(self.voter_count(c)? == nodes))?;
+            cluster.wait_until("all nodes vote", TIMEOUT, |c| {
+                Ok(self.voter_count(c)? == nodes)
+            })?;
         }
-        Ok(FormedCluster { ready, fault_tolerant, cluster })
+        Ok(FormedCluster {
+            ready,
+            fault_tolerant,
+            cluster,
+        })
     }
 
     /// Counts the nodes that elect the leader: Swarm's reachable managers, or peer's voters, which
@@ -107,9 +128,13 @@ impl Orchestrator {
             Self::Swarm => {
                 let nodes = cluster.get("/nodes")?;
                 let nodes = nodes.as_array().into_iter().flatten();
-                Ok(nodes.filter(|node| node["ManagerStatus"]["Reachability"] == "reachable").count())
+                Ok(nodes
+                    .filter(|node| node["ManagerStatus"]["Reachability"] == "reachable")
+                    .count())
             }
-            Self::Peer => Ok(cluster.get("/peer/status")?["Voters"].as_array().map_or(0, Vec::len)),
+            Self::Peer => Ok(cluster.get("/peer/status")?["Voters"]
+                .as_array()
+                .map_or(0, Vec::len)),
         }
     }
 }
@@ -130,8 +155,14 @@ pub fn reset_nodes(lab: &Lab) -> Result<()> {
     lab.heal()?;
     let clear = |node| reset_node(lab, node).with_context(|| format!("clearing node {node}"));
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (1..=lab.config.nodes).map(|node| scope.spawn(move || clear(node))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|_| anyhow::bail!("a thread panicked")))
+        let threads: Vec<_> = (1..=lab.config.nodes)
+            .map(|node| scope.spawn(move || clear(node)))
+            .collect();
+        threads.into_iter().try_for_each(|thread| {
+            thread
+                .join()
+                .unwrap_or_else(|_| anyhow::bail!("a thread panicked"))
+        })
     })
 }
 
@@ -143,10 +174,14 @@ fn reset_node(lab: &Lab, node: usize) -> Result<()> {
     let node_dir = lab.node_dir(node).display().to_string();
     sh(&format!("rm -rf {node_dir}/peer {node_dir}/peer.sock"))?;
     // Ignore failure: the table exists only if an agent left it behind.
-    sh_ok(&format!("ip netns exec {} nft delete table ip peer", namespace(node)));
+    sh_ok(&format!(
+        "ip netns exec {} nft delete table ip peer",
+        namespace(node)
+    ));
     if lab.is_engine_running(node) {
         let engine = lab.engine_socket(node);
-        let leave_result = request_with_timeout(LEAVE_TIMEOUT, &engine, "POST", "/swarm/leave?force=1", None);
+        let leave_result =
+            request_with_timeout(LEAVE_TIMEOUT, &engine, "POST", "/swarm/leave?force=1", None);
         if leave_result.is_err_and(|error| !error.to_string().contains("not part of a swarm")) {
             lab.kill_engine(node)?;
         }
@@ -157,9 +192,16 @@ fn reset_node(lab: &Lab, node: usize) -> Result<()> {
     }
     // Ignore failed deletions: the engine may already be removing the Swarm's containers.
     wait_until(&format!("node {node} has no containers"), TIMEOUT, || {
-        let Ok(remaining) = containers(lab, node) else { return false };
+        let Ok(remaining) = containers(lab, node) else {
+            return false;
+        };
         for container in &remaining {
-            let _ = request(&lab.engine_socket(node), "DELETE", &format!("/containers/{container}?force=1"), None);
+            let _ = request(
+                &lab.engine_socket(node),
+                "DELETE",
+                &format!("/containers/{container}?force=1"),
+                None,
+            );
         }
         remaining.is_empty()
     })

@@ -26,14 +26,24 @@ const IMAGES: [(&str, &str); 6] = [
 pub fn run_page(machines: &Fixture, page: &str) -> String {
     let text = std::fs::read_to_string(format!("{REPOSITORY}/docs/{page}")).unwrap();
     let blocks = blocks::parse(&text);
-    assert!(blocks.iter().any(|block| !block.machines.is_empty()), "{page} marks no block to run");
+    assert!(
+        blocks.iter().any(|block| !block.machines.is_empty()),
+        "{page} marks no block to run"
+    );
     let mut output = String::new();
     for block in blocks {
         let script = format!("cd release\n{}", block.commands.join("\n")).replace('\'', r"'\''");
         for node in block.machines {
             let started_at = Instant::now();
-            output += &machines.run(node, &format!("timeout 240 bash -x -e -o pipefail -c '{script}'"));
-            eprintln!("{page}:{} on node{node}: {:.1?}", block.line, started_at.elapsed());
+            output += &machines.run(
+                node,
+                &format!("timeout 240 bash -x -e -o pipefail -c '{script}'"),
+            );
+            eprintln!(
+                "{page}:{} on node{node}: {:.1?}",
+                block.line,
+                started_at.elapsed()
+            );
         }
     }
     output
@@ -43,7 +53,9 @@ pub fn run_page(machines: &Fixture, page: &str) -> String {
 fn visit(machines: &Fixture, node: usize) -> u64 {
     let mut visits = None;
     machines.wait_until(&format!("the example responds on machine {node}"), || {
-        visits = get(node, 8_080).ok().and_then(|body| body.split_once("visit ")?.1.split(',').next()?.parse().ok());
+        visits = get(node, 8_080)
+            .ok()
+            .and_then(|body| body.split_once("visit ")?.1.split(',').next()?.parse().ok());
         visits.is_some()
     });
     visits.unwrap()
@@ -62,21 +74,35 @@ fn book_leads_from_fresh_machines_to_https_upgrade_and_restore() {
             scope.spawn(move || {
                 machines.copy_to(node, release, "/root/release");
                 // Traefik's image is large, and only one node runs it.
-                for (program, public) in IMAGES.into_iter().filter(|(program, _)| *program != "traefik" || node == 1) {
+                for (program, public) in IMAGES
+                    .into_iter()
+                    .filter(|(program, _)| *program != "traefik" || node == 1)
+                {
                     example_images::import(machines.lab(), &[node], &[program]).unwrap();
-                    machines.run(node, &format!("docker tag {} {public}", example_images::name(program)));
+                    machines.run(
+                        node,
+                        &format!("docker tag {} {public}", example_images::name(program)),
+                    );
                 }
             });
         }
     });
 
-    let quick_start = blocks::parse(&std::fs::read_to_string(format!("{REPOSITORY}/docs/quickstart.md")).unwrap());
-    let marked = quick_start.iter().filter(|block| !block.machines.is_empty());
+    let quick_start = blocks::parse(
+        &std::fs::read_to_string(format!("{REPOSITORY}/docs/quickstart.md")).unwrap(),
+    );
+    let marked = quick_start
+        .iter()
+        .filter(|block| !block.machines.is_empty());
     assert_eq!(marked.map(|block| block.commands.len()).sum::<usize>(), 5);
     let output = run_page(&machines, "quickstart.md");
     assert!(output.contains("Hello from version 1 on node"), "{output}");
-    let are_all_ready =
-        |node| machines.try_run(node, "peer node ls --format '{{.Status}}'").stdout == b"Ready\nReady\nReady\n";
+    let are_all_ready = |node| {
+        machines
+            .try_run(node, "peer node ls --format '{{.Status}}'")
+            .stdout
+            == b"Ready\nReady\nReady\n"
+    };
     assert!(are_all_ready(1));
 
     let output = run_page(&machines, "guides/https.md");
@@ -85,16 +111,27 @@ fn book_leads_from_fresh_machines_to_https_upgrade_and_restore() {
     }
 
     // An extra byte turns one node's binary into another build, so that the upgrade replaces it.
-    machines.run(3, "cd /usr/local/bin && cp peer ~/released && cp peer old && echo >> old && mv old peer");
+    machines.run(
+        3,
+        "cd /usr/local/bin && cp peer ~/released && cp peer old && echo >> old && mv old peer",
+    );
     machines.run(3, "systemctl restart peer");
-    machines.wait_until("all nodes are ready again", || are_all_ready(3) && are_all_ready(1));
+    machines.wait_until("all nodes are ready again", || {
+        are_all_ready(3) && are_all_ready(1)
+    });
     run_page(&machines, "guides/upgrade.md");
-    machines.run(3, "cmp released /proc/$(systemctl show --property MainPID --value peer)/exe");
+    machines.run(
+        3,
+        "cmp released /proc/$(systemctl show --property MainPID --value peer)/exe",
+    );
 
     run_page(&machines, "guides/checklist.md");
 
     let before = [1, 2, 3].map(|node| visit(&machines, node))[2];
     run_page(&machines, "guides/backup.md");
-    assert!(visit(&machines, 4) > before, "the restored database has lost rows");
+    assert!(
+        visit(&machines, 4) > before,
+        "the restored database has lost rows"
+    );
     machines.tear_down();
 }

@@ -29,8 +29,16 @@ const SHARE_SAMPLE: usize = 600;
 fn bad_releases_are_rolled_back_and_good_release_fails_no_request() {
     let cluster = Cluster::up(NODES);
     let publish = format!("published={PORT},target=5000,protocol=http");
-    let create = format!("service create -q --name web --replicas {REPLICAS} --publish {publish} --env DELAY_MS=20");
-    cluster.peer(1, &words(&format!("{create} --update-monitor 500ms --rollback-monitor 500ms {}", image("1"))));
+    let create = format!(
+        "service create -q --name web --replicas {REPLICAS} --publish {publish} --env DELAY_MS=20"
+    );
+    cluster.peer(
+        1,
+        &words(&format!(
+            "{create} --update-monitor 500ms --rollback-monitor 500ms {}",
+            image("1")
+        )),
+    );
     cluster.wait_voters(1, NODES);
     for kills_leader in [false, true] {
         assert_rolled_back(&cluster, "FAIL_PERCENT=20", "more_errors", kills_leader);
@@ -45,26 +53,53 @@ fn assert_rolled_back(cluster: &Cluster, defect: &str, verdict: &str, kills_lead
     let (leader, followers) = wait_for_stable_service(cluster);
     let (node, load, started_at) = (followers[0], Load::start(&followers), Instant::now());
     let (output, killed_at) = std::thread::scope(|scope| {
-        let update = scope.spawn(|| update(cluster, node, &format!("--canary 10,50 --env-add {defect}")));
+        let update =
+            scope.spawn(|| update(cluster, node, &format!("--canary 10,50 --env-add {defect}")));
         let killed_at = kills_leader.then(|| {
-            cluster.wait_until(node, "the canary has responded", || load.results().iter().any(|r| r.is_canary));
+            cluster.wait_until(node, "the canary has responded", || {
+                load.results().iter().any(|r| r.is_canary)
+            });
             cluster.lab.kill_agent(leader).unwrap();
             Instant::now()
         });
         (update.join().unwrap(), killed_at)
     });
-    assert_eq!(output.status.code(), Some(1), "{output:?}\n{}", cluster.log_tails());
+    assert_eq!(
+        output.status.code(),
+        Some(1),
+        "{output:?}\n{}",
+        cluster.log_tails()
+    );
     let status = canary_status(cluster, node);
     assert_eq!(status["Verdict"], verdict, "{status}\n{output:?}");
     cluster.wait_running(node, "web", "1", REPLICAS);
 
     let results = load.stop();
-    let unexpected: Vec<_> = results.iter().filter(|r| !r.is_canary).filter_map(|r| r.error.as_ref()).collect();
-    assert!(unexpected.is_empty(), "only the canary may fail requests: {unexpected:?}");
-    let canary: Vec<Instant> = results.iter().filter(|r| r.is_canary).map(|r| r.sent_at).collect();
+    let unexpected: Vec<_> = results
+        .iter()
+        .filter(|r| !r.is_canary)
+        .filter_map(|r| r.error.as_ref())
+        .collect();
+    assert!(
+        unexpected.is_empty(),
+        "only the canary may fail requests: {unexpected:?}"
+    );
+    let canary: Vec<Instant> = results
+        .iter()
+        .filter(|r| r.is_canary)
+        .map(|r| r.sent_at)
+        .collect();
     let (first, last) = (*canary.iter().min().unwrap(), *canary.iter().max().unwrap());
-    assert!(killed_at.is_none_or(|killed_at| killed_at < last), "the release ended before the leader was killed");
-    assert!(canary.len() * 100 <= results.len() * 12, "the canary served {} of {}", canary.len(), results.len());
+    assert!(
+        killed_at.is_none_or(|killed_at| killed_at < last),
+        "the release ended before the leader was killed"
+    );
+    assert!(
+        canary.len() * 100 <= results.len() * 12,
+        "the canary served {} of {}",
+        canary.len(),
+        results.len()
+    );
     let failed = results.iter().filter(|r| r.error.is_some()).count();
     let per_minute = REQUESTS_PER_SECOND * 60;
     eprintln!(
@@ -87,7 +122,8 @@ fn assert_good_release_completes(cluster: &Cluster) {
     let (_, nodes) = wait_for_stable_service(cluster);
     let (node, load) = (nodes[0], Load::start(&nodes));
     let output = std::thread::scope(|scope| {
-        let options = format!("--canary 0:manual,10:manual,50:manual,100:1s --preview-port {PREVIEW_PORT}");
+        let options =
+            format!("--canary 0:manual,10:manual,50:manual,100:1s --preview-port {PREVIEW_PORT}");
         let update = scope.spawn(move || update(cluster, node, &options));
         let is_previewed = || get(node, PREVIEW_PORT).is_ok_and(|body| is_canary(&body));
         cluster.wait_until(node, "the preview port leads to the canary", is_previewed);
@@ -96,19 +132,33 @@ fn assert_good_release_completes(cluster: &Cluster) {
                 let status = canary_status(cluster, *node);
                 status["Step"] == step && status["Percent"] == percent
             };
-            cluster.wait_until(node, &format!("the share is {percent} %"), || nodes.iter().all(applies));
+            cluster.wait_until(node, &format!("the share is {percent} %"), || {
+                nodes.iter().all(applies)
+            });
             let share = measure_share(cluster, &load);
             eprintln!("weight {percent} %: measured share {share:.1} % of {SHARE_SAMPLE} requests");
-            assert!((share - f64::from(percent)).abs() <= if percent == 0 { 0.0 } else { 2.0 }, "{share} %");
+            assert!(
+                (share - f64::from(percent)).abs() <= if percent == 0 { 0.0 } else { 2.0 },
+                "{share} %"
+            );
             cluster.peer(node, &["service", "promote", "-d", "web"]);
         }
         update.join().unwrap()
     });
-    assert!(output.status.success(), "{output:?}\n{}", cluster.log_tails());
+    assert!(
+        output.status.success(),
+        "{output:?}\n{}",
+        cluster.log_tails()
+    );
     cluster.wait_running(node, "web", "2", REPLICAS);
     let results = load.stop();
     let errors: Vec<_> = results.iter().filter_map(|r| r.error.as_ref()).collect();
-    assert!(errors.is_empty(), "{} of {} requests failed: {errors:?}", errors.len(), results.len());
+    assert!(
+        errors.is_empty(),
+        "{} of {} requests failed: {errors:?}",
+        errors.len(),
+        results.len()
+    );
     eprintln!("good release: none of {} requests failed", results.len());
 }
 
@@ -116,7 +166,13 @@ fn assert_good_release_completes(cluster: &Cluster) {
 fn measure_share(cluster: &Cluster, load: &Load) -> f64 {
     let (since, mut sample) = (Instant::now(), Vec::new());
     cluster.wait_until(1, "enough requests were sent", || {
-        sample = load.results().iter().filter(|r| r.sent_at >= since).map(|r| r.is_canary).take(SHARE_SAMPLE).collect();
+        sample = load
+            .results()
+            .iter()
+            .filter(|r| r.sent_at >= since)
+            .map(|r| r.is_canary)
+            .take(SHARE_SAMPLE)
+            .collect();
         sample.len() == SHARE_SAMPLE
     });
     100.0 * sample.iter().filter(|is_canary| **is_canary).count() as f64 / SHARE_SAMPLE as f64
@@ -134,7 +190,10 @@ fn wait_for_stable_service(cluster: &Cluster) -> (usize, Vec<usize>) {
         leader = cluster.leader(1);
         leader.is_some() && (2..=NODES).all(|node| cluster.leader(node) == leader)
     });
-    (leader.unwrap(), (1..=NODES).filter(|node| Some(*node) != leader).collect())
+    (
+        leader.unwrap(),
+        (1..=NODES).filter(|node| Some(*node) != leader).collect(),
+    )
 }
 
 fn words(command: &str) -> Vec<&str> {
@@ -144,11 +203,20 @@ fn words(command: &str) -> Vec<&str> {
 /// Updates the service to the second image, and waits for the result.
 fn update(cluster: &Cluster, node: usize, options: &str) -> Output {
     let command = format!("service update {options} --image {} web", image("2"));
-    cluster.lab.peer_with_timeout(node, UPDATE_TIMEOUT_SECONDS, &words(&command)).unwrap()
+    cluster
+        .lab
+        .peer_with_timeout(node, UPDATE_TIMEOUT_SECONDS, &words(&command))
+        .unwrap()
 }
 
 fn canary_status(cluster: &Cluster, node: usize) -> Value {
-    http::request_json(&cluster.lab.socket(node), "GET", "/peer/services/web/canary", None).unwrap()
+    http::request_json(
+        &cluster.lab.socket(node),
+        "GET",
+        "/peer/services/web/canary",
+        None,
+    )
+    .unwrap()
 }
 
 fn is_canary(body: &str) -> bool {
@@ -171,7 +239,11 @@ struct Load {
 
 impl Load {
     fn start(nodes: &[usize]) -> Self {
-        let mut load = Self { results: Arc::default(), is_stopped: Arc::default(), clients: Vec::new() };
+        let mut load = Self {
+            results: Arc::default(),
+            is_stopped: Arc::default(),
+            clients: Vec::new(),
+        };
         let spacing = Duration::from_secs(1) / REQUESTS_PER_SECOND;
         for (client, node) in (0..CLIENTS).zip(nodes.iter().cycle()) {
             let target = SocketAddr::new(address(*node).parse().unwrap(), PORT);
@@ -196,7 +268,9 @@ impl Load {
 
     fn stop(mut self) -> Vec<RequestResult> {
         self.is_stopped.store(true, Ordering::Relaxed);
-        self.clients.drain(..).for_each(|client| client.join().unwrap());
+        self.clients
+            .drain(..)
+            .for_each(|client| client.join().unwrap());
         std::mem::take(&mut self.results())
     }
 }
@@ -210,7 +284,15 @@ impl Drop for Load {
 fn send_request(connection: &mut TcpStream) -> RequestResult {
     let sent_at = Instant::now();
     let response = http::get_on(connection, "/", true, REQUEST_TIMEOUT);
-    let is_canary = response.as_ref().is_ok_and(|response| is_canary(&response.body));
-    let error = response.map_or_else(Some, |response| (response.status != 200).then(|| response.into_error()));
-    RequestResult { sent_at, is_canary, error }
+    let is_canary = response
+        .as_ref()
+        .is_ok_and(|response| is_canary(&response.body));
+    let error = response.map_or_else(Some, |response| {
+        (response.status != 200).then(|| response.into_error())
+    });
+    RequestResult {
+        sent_at,
+        is_canary,
+        error,
+    }
 }

@@ -10,7 +10,14 @@ use std::time::Duration;
 fn invariants_hold_with_fixed_seed() {
     let (slot, peer) = LabSlot::acquire_with_peer();
     let dir = slot.dir.clone();
-    let config = ChaosConfig { dir, peer, nodes: 5, duration: Duration::from_secs(60), seed: 1, artifacts_dir: None };
+    let config = ChaosConfig {
+        dir,
+        peer,
+        nodes: 5,
+        duration: Duration::from_secs(60),
+        seed: 1,
+        artifacts_dir: None,
+    };
     let outcome = run(&config).unwrap();
     slot.assert_nothing_left();
     assert!(outcome.violations.is_empty(), "{:#?}", outcome.violations);

@@ -21,10 +21,20 @@ struct Demo {
 
 impl Demo {
     fn start(engine: &str, command_prefix: &[&str]) -> Self {
-        let port = std::net::TcpListener::bind("0.0.0.0:0").unwrap().local_addr().unwrap().port().to_string();
-        let log = std::env::temp_dir().join(format!("peer-demo-test-{}-{port}.log", std::process::id()));
+        let port = std::net::TcpListener::bind("0.0.0.0:0")
+            .unwrap()
+            .local_addr()
+            .unwrap()
+            .port()
+            .to_string();
+        let log =
+            std::env::temp_dir().join(format!("peer-demo-test-{}-{port}.log", std::process::id()));
         let peer = peer_binary().display().to_string();
-        let argv = [command_prefix, &[&peer, "demo", "--engine", engine, "--port", &port]].concat();
+        let argv = [
+            command_prefix,
+            &[&peer, "demo", "--engine", engine, "--port", &port],
+        ]
+        .concat();
         let process = Command::new(argv[0])
             .args(&argv[1..])
             .stdin(Stdio::null())
@@ -33,8 +43,16 @@ impl Demo {
             .spawn()
             .unwrap();
         let command_prefix = command_prefix.iter().map(|arg| (*arg).to_owned()).collect();
-        let mut demo = Self { process, command_prefix, log, exited: false };
-        wait_until("the demo is up", TIMEOUT, || demo.printed("Ctrl-C ends the demo") || demo.has_exited()).unwrap();
+        let mut demo = Self {
+            process,
+            command_prefix,
+            log,
+            exited: false,
+        };
+        wait_until("the demo is up", TIMEOUT, || {
+            demo.printed("Ctrl-C ends the demo") || demo.has_exited()
+        })
+        .unwrap();
         assert!(demo.printed("Ctrl-C ends the demo"), "{}", demo.output());
         demo
     }
@@ -55,16 +73,31 @@ impl Demo {
     /// Returns the first suggested command that starts with `prefix`, without its trailing comment.
     fn suggested_command(&self, prefix: &str) -> String {
         let text = self.output();
-        let line = text.lines().filter_map(|line| line.strip_prefix("  ")).find(|line| line.starts_with(prefix));
+        let line = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("  "))
+            .find(|line| line.starts_with(prefix));
         let line = line.unwrap_or_else(|| panic!("no line {prefix:?} in\n{text}"));
         line.split("   #").next().unwrap().trim().to_owned()
     }
 
     /// Runs a suggested command in a shell, after the suggested `export`.
     fn run(&self, prefix: &str) -> Output {
-        let script = format!("{}; {}", self.suggested_command("export "), self.suggested_command(prefix));
-        let argv = [&self.command_prefix[..], &["bash".to_owned(), "-c".to_owned(), script]].concat();
-        Command::new(&argv[0]).args(&argv[1..]).stdin(Stdio::null()).output().unwrap()
+        let script = format!(
+            "{}; {}",
+            self.suggested_command("export "),
+            self.suggested_command(prefix)
+        );
+        let argv = [
+            &self.command_prefix[..],
+            &["bash".to_owned(), "-c".to_owned(), script],
+        ]
+        .concat();
+        Command::new(&argv[0])
+            .args(&argv[1..])
+            .stdin(Stdio::null())
+            .output()
+            .unwrap()
     }
 
     fn run_ok(&self, prefix: &str) -> String {
@@ -80,7 +113,8 @@ impl Demo {
     }
 
     fn wait_until(&self, description: &str, condition: impl FnMut() -> bool) {
-        wait_until(description, TIMEOUT, condition).unwrap_or_else(|error| panic!("{error}\n{}", self.output()));
+        wait_until(description, TIMEOUT, condition)
+            .unwrap_or_else(|error| panic!("{error}\n{}", self.output()));
     }
 
     /// Sends SIGINT and checks that the demo cleans up.
@@ -106,7 +140,13 @@ impl Drop for Demo {
 }
 
 fn signal(name: &str, pid: u32) {
-    assert!(Command::new("kill").args(["-s", name, &pid.to_string()]).status().unwrap().success());
+    assert!(
+        Command::new("kill")
+            .args(["-s", name, &pid.to_string()])
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// Returns the command lines of the agents whose data directories are in `dir`.
@@ -115,21 +155,41 @@ fn agents_in(dir: &Path) -> Vec<String> {
         let line = fs::read(entry.ok()?.path().join("cmdline")).ok()?;
         Some(String::from_utf8_lossy(&line).replace('\0', " "))
     });
-    lines.filter(|line| line.contains(&format!("--data-dir {}", dir.display()))).collect()
+    lines
+        .filter(|line| line.contains(&format!("--data-dir {}", dir.display())))
+        .collect()
 }
 
 /// Runs every suggested command in order, including the kill.
 fn run_suggested_commands(demo: &Demo) {
     assert_eq!(demo.run_ok("peer node ls").matches(" Ready ").count(), 4);
-    assert!(demo.run_ok("curl http://127.0.0.1:").starts_with("Hello from greeter 1 "));
-    assert!(demo.run_ok("curl http://127.0.0.4:").starts_with("Hello from greeter 1 "));
+    assert!(
+        demo.run_ok("curl http://127.0.0.1:")
+            .starts_with("Hello from greeter 1 ")
+    );
+    assert!(
+        demo.run_ok("curl http://127.0.0.4:")
+            .starts_with("Hello from greeter 1 ")
+    );
     demo.run_ok("peer service scale");
     // The demo prints two update commands. The first one uses a working image.
-    assert!(demo.suggested_command("peer service update").contains("greeter:2 "));
+    assert!(
+        demo.suggested_command("peer service update")
+            .contains("greeter:2 ")
+    );
     demo.run_ok("peer service update");
-    assert!(demo.run_ok("curl http://127.0.0.4:").starts_with("Hello from greeter 2 "));
+    assert!(
+        demo.run_ok("curl http://127.0.0.4:")
+            .starts_with("Hello from greeter 2 ")
+    );
 
-    let update = demo.output().lines().find(|line| line.contains("greeter:bad")).unwrap().trim_start().to_owned();
+    let update = demo
+        .output()
+        .lines()
+        .find(|line| line.contains("greeter:bad"))
+        .unwrap()
+        .trim_start()
+        .to_owned();
     let paused = demo.run(&update);
     assert_eq!(paused.status.code(), Some(1), "{paused:?}");
     assert!(demo.run_ok("peer service ps").contains("non-zero exit (1)"));
@@ -138,10 +198,17 @@ fn run_suggested_commands(demo: &Demo) {
     demo.run_ok("peer node update --availability active");
 
     demo.run_ok("kill -9");
-    demo.wait_until("the killed node is down", || demo.run_ok("peer node ls").contains(" Down "));
+    demo.wait_until("the killed node is down", || {
+        demo.run_ok("peer node ls").contains(" Down ")
+    });
     demo.wait_until("node2 has restarted", || demo.printed("node2 is back"));
-    demo.wait_until("all are ready", || demo.run_ok("peer node ls").matches(" Ready ").count() == 4);
-    assert!(demo.run_ok("curl http://127.0.0.1:").starts_with("Hello from greeter 2 "));
+    demo.wait_until("all are ready", || {
+        demo.run_ok("peer node ls").matches(" Ready ").count() == 4
+    });
+    assert!(
+        demo.run_ok("curl http://127.0.0.1:")
+            .starts_with("Hello from greeter 2 ")
+    );
 }
 
 #[test]
@@ -171,27 +238,56 @@ fn agents_exit_when_demo_is_killed() {
 fn demo_commands_work_on_docker_engine() {
     let (_slot, _) = LabSlot::acquire_with_peer();
     let dir = PathBuf::from(format!("/tmp/pd{}", std::process::id()));
-    let mut lab = Lab::up(LabConfig { nodes: 1, dir: dir.clone(), peer: None }).unwrap();
+    let mut lab = Lab::up(LabConfig {
+        nodes: 1,
+        dir: dir.clone(),
+        peer: None,
+    })
+    .unwrap();
     let socket = dir.join("1/docker.sock").display().to_string();
     let docker = |args: &[&str]| {
-        let output = Command::new("docker").arg("-H").arg(format!("unix://{socket}")).args(args).output().unwrap();
+        let output = Command::new("docker")
+            .arg("-H")
+            .arg(format!("unix://{socket}"))
+            .args(args)
+            .output()
+            .unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     // The demo must run in the engine's network namespace to reach the containers. `auto` finds the
     // engine through DOCKER_HOST.
-    let command_prefix = ["ip", "netns", "exec", "peerlab1", "env", &format!("DOCKER_HOST=unix://{socket}")];
+    let command_prefix = [
+        "ip",
+        "netns",
+        "exec",
+        "peerlab1",
+        "env",
+        &format!("DOCKER_HOST=unix://{socket}"),
+    ];
     // Outside that namespace the containers are unreachable. The demo reports this and falls back
     // to the built-in engine.
     let outside = Demo::start("auto", &["env", &format!("DOCKER_HOST=unix://{socket}")]);
-    assert!(outside.printed("its containers are not reachable from this process"), "{}", outside.output());
-    assert!(outside.run_ok("curl http://127.0.0.1:").starts_with("Hello from greeter 1 "));
+    assert!(
+        outside.printed("its containers are not reachable from this process"),
+        "{}",
+        outside.output()
+    );
+    assert!(
+        outside
+            .run_ok("curl http://127.0.0.1:")
+            .starts_with("Hello from greeter 1 ")
+    );
     assert!(!docker(&["images"]).contains("demo/greeter"));
     outside.stop();
 
     let unrelated_container = docker(&["create", &netsim_lab::image("1")]);
     let demo = Demo::start("auto", &command_prefix);
-    assert!(demo.printed(&format!("Using the Docker Engine at {socket}")), "{}", demo.output());
+    assert!(
+        demo.printed(&format!("Using the Docker Engine at {socket}")),
+        "{}",
+        demo.output()
+    );
     run_suggested_commands(&demo);
     assert!(docker(&["ps", "--filter", "label=peer.demo"]).contains("greeters.1."));
     demo.stop();

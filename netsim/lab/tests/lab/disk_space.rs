@@ -7,30 +7,68 @@ use netsim_lab::{busybox_image, image};
 const DISK_MIB: u64 = 200;
 
 fn create_on_node2(cluster: &Cluster, name: &str, image: &str) {
-    let create = ["service", "create", "--detach", "--name", name, "--constraint", "node.hostname==node2"];
-    cluster.peer(1, &[&create[..], &["--update-monitor", "500ms", "--stop-grace-period", "1s", image]].concat());
+    let create = [
+        "service",
+        "create",
+        "--detach",
+        "--name",
+        name,
+        "--constraint",
+        "node.hostname==node2",
+    ];
+    cluster.peer(
+        1,
+        &[
+            &create[..],
+            &[
+                "--update-monitor",
+                "500ms",
+                "--stop-grace-period",
+                "1s",
+                image,
+            ],
+        ]
+        .concat(),
+    );
 }
 
 fn image_ids(cluster: &Cluster) -> Vec<String> {
-    cluster.docker(2, &["image", "ls", "-aq", "--no-trunc"]).lines().map(str::to_owned).collect()
+    cluster
+        .docker(2, &["image", "ls", "-aq", "--no-trunc"])
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Makes the agent of node 2 pull an image for a new service, and returns the image's id.
 fn pull_for_service(cluster: &Cluster, name: &str, image: &str) -> String {
     create_on_node2(cluster, name, image);
-    cluster.wait_until(1, &format!("{name} runs"), || cluster.running(1, name).len() == 1);
+    cluster.wait_until(1, &format!("{name} runs"), || {
+        cluster.running(1, name).len() == 1
+    });
     let container = cluster.containers(2, name).pop_first().unwrap();
-    cluster.docker(2, &["inspect", "-f", "{{.Image}}", &container]).trim().to_owned()
+    cluster
+        .docker(2, &["inspect", "-f", "{{.Image}}", &container])
+        .trim()
+        .to_owned()
 }
 
 #[test]
 fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
     let cluster = Cluster::up(2);
     cluster.lab.stop_engine(2).unwrap();
-    let root = cluster.lab.shrink_engine_disk(2, DISK_MIB).unwrap().display().to_string();
+    let root = cluster
+        .lab
+        .shrink_engine_disk(2, DISK_MIB)
+        .unwrap()
+        .display()
+        .to_string();
     cluster.lab.start_engine(2).unwrap();
     for name in ["a", "b", "c", "d"] {
-        let (copy, dockerfile) = (image(name), format!("FROM {}\nLABEL copy={name}", image("1")));
+        let (copy, dockerfile) = (
+            image(name),
+            format!("FROM {}\nLABEL copy={name}", image("1")),
+        );
         cluster.run(
             1,
             &format!("echo '{dockerfile}' | DOCKER_BUILDKIT=0 docker build -q -t {copy} - && docker push -q {copy}"),
@@ -38,7 +76,10 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
     }
 
     // The user has pulled one image before the agent needs it. Only its digest refers to it.
-    let digest = cluster.docker(1, &["inspect", "-f", "{{index .RepoDigests 0}}", &image("a")]);
+    let digest = cluster.docker(
+        1,
+        &["inspect", "-f", "{{index .RepoDigests 0}}", &image("a")],
+    );
     cluster.docker(2, &["pull", "-q", digest.trim()]);
     let pulled_by_user = pull_for_service(&cluster, "a", &image("a"));
     let tagged_by_user = pull_for_service(&cluster, "b", &image("b"));
@@ -51,29 +92,76 @@ fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
     // This one is used last, so the cleanup has checked all others when it disappears.
     let unused = pull_for_service(&cluster, "unused", &busybox_image());
     cluster.peer(1, &["service", "rm", "a", "b", "c", "unused"]);
-    cluster.wait_until(1, "two containers remain", || cluster.docker(2, &["ps", "-aq"]).lines().count() == 2);
+    cluster.wait_until(1, "two containers remain", || {
+        cluster.docker(2, &["ps", "-aq"]).lines().count() == 2
+    });
     let web = cluster.containers(2, "web");
     cluster.restart_agent(2);
-    assert!(image_ids(&cluster).contains(&unused), "a disk with free space needs no cleanup");
+    assert!(
+        image_ids(&cluster).contains(&unused),
+        "a disk with free space needs no cleanup"
+    );
 
-    cluster.run(2, &format!("fallocate -l $(( $(df --output=avail -m {root} | tail -1) - 8 ))M {root}/ballast"));
-    cluster.wait_until(1, "node2 is short of space", || cluster.peer(1, &["node", "ls"]).contains("Ready (low disk)"));
+    cluster.run(
+        2,
+        &format!(
+            "fallocate -l $(( $(df --output=avail -m {root} | tail -1) - 8 ))M {root}/ballast"
+        ),
+    );
+    cluster.wait_until(1, "node2 is short of space", || {
+        cluster
+            .peer(1, &["node", "ls"])
+            .contains("Ready (low disk)")
+    });
     let status = String::from_utf8(cluster.try_peer(1, &["status"]).stderr).unwrap();
     assert!(status.contains("node2 is short of disk space"), "{status}");
-    assert!(cluster.peer(1, &["node", "inspect", "--pretty", "node2"]).contains("has 30MiB free"));
+    assert!(
+        cluster
+            .peer(1, &["node", "inspect", "--pretty", "node2"])
+            .contains("has 30MiB free")
+    );
     create_on_node2(&cluster, "late", &image("1"));
-    cluster.peer(1, &["service", "update", "--detach", "--image", &image("2"), "web"]);
+    cluster.peer(
+        1,
+        &[
+            "service",
+            "update",
+            "--detach",
+            "--image",
+            &image("2"),
+            "web",
+        ],
+    );
     for service in ["late", "web"] {
         cluster.wait_until(1, &format!("{service} waits for space"), || {
-            cluster.tasks(1, service).iter().any(|task| task.error.contains("insufficient disk space on 1 node"))
+            cluster
+                .tasks(1, service)
+                .iter()
+                .any(|task| task.error.contains("insufficient disk space on 1 node"))
         });
     }
-    cluster.wait_until(2, "the unused image is removed", || !image_ids(&cluster).contains(&unused));
+    cluster.wait_until(2, "the unused image is removed", || {
+        !image_ids(&cluster).contains(&unused)
+    });
     let remaining = image_ids(&cluster);
-    let kept = [pulled_by_user, tagged_by_user, used_by_user, of_kept_revision, running];
-    assert!(kept.iter().all(|id| remaining.contains(id)), "{kept:?} {remaining:?}\n{}", cluster.log_tails());
+    let kept = [
+        pulled_by_user,
+        tagged_by_user,
+        used_by_user,
+        of_kept_revision,
+        running,
+    ];
+    assert!(
+        kept.iter().all(|id| remaining.contains(id)),
+        "{kept:?} {remaining:?}\n{}",
+        cluster.log_tails()
+    );
     cluster.docker(2, &["image", "inspect", &image("mine")]);
-    assert_eq!(cluster.containers(2, "web"), web, "the update must keep a task that it cannot replace");
+    assert_eq!(
+        cluster.containers(2, "web"),
+        web,
+        "the update must keep a task that it cannot replace"
+    );
 
     cluster.run(2, &format!("rm {root}/ballast"));
     cluster.wait_running(1, "late", "1", 1);

@@ -36,16 +36,30 @@ struct DockerCli {
 
 impl DockerCli {
     fn start() -> Self {
-        Self { cluster: Cluster::shared(), dir: tempfile::tempdir().unwrap() }
+        Self {
+            cluster: Cluster::shared(),
+            dir: tempfile::tempdir().unwrap(),
+        }
     }
 
     fn command(&self, socket: &Path, args: &str) -> (bool, String) {
         let mut command = Command::new("docker");
-        command.env("DOCKER_CONFIG", self.dir.path()).env_remove("DOCKER_CONTEXT").env_remove("DOCKER_HOST");
+        command
+            .env("DOCKER_CONFIG", self.dir.path())
+            .env_remove("DOCKER_CONTEXT")
+            .env_remove("DOCKER_HOST");
         command.current_dir(self.dir.path());
-        let output =
-            command.arg("--host").arg(format!("unix://{}", socket.display())).args(args.split(' ')).output().unwrap();
-        let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let output = command
+            .arg("--host")
+            .arg(format!("unix://{}", socket.display()))
+            .args(args.split(' '))
+            .output()
+            .unwrap();
+        let text = format!(
+            "{}{}",
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr)
+        );
         (output.status.success(), text)
     }
 
@@ -78,17 +92,29 @@ fn greeting(node: usize) -> String {
 fn stack_deploys_updates_and_is_removed_completely() {
     let cli = DockerCli::start();
     let stack = STACK.replace("IMAGE", &image("1"));
-    for (name, content) in [("compose.yml", stack.as_str()), ("token", "hunter2"), ("motd", "hello")] {
+    for (name, content) in [
+        ("compose.yml", stack.as_str()),
+        ("token", "hunter2"),
+        ("motd", "hello"),
+    ] {
         fs::write(cli.dir.path().join(name), content).unwrap();
     }
     // `lab exec` points `docker` at the agent, or at the engine with `--engine`.
     let lab = |args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lab"));
-        command.arg("--dir").arg(&cli.cluster.lab.config.dir).args(args).output().unwrap()
+        command
+            .arg("--dir")
+            .arg(&cli.cluster.lab.config.dir)
+            .args(args)
+            .output()
+            .unwrap()
     };
     assert!(lab(&["exec", "2", "docker", "node", "ls"]).status.success());
     let on_engine = lab(&["exec", "--engine", "2", "docker", "node", "ls"]);
-    assert!(String::from_utf8_lossy(&on_engine.stderr).contains("not a swarm manager"), "{on_engine:?}");
+    assert!(
+        String::from_utf8_lossy(&on_engine.stderr).contains("not a swarm manager"),
+        "{on_engine:?}"
+    );
     cli.run(1, DEPLOY);
     cli.wait_for_output(2, "stack services st", |table| table.contains("3/3"));
 
@@ -97,40 +123,75 @@ fn stack_deploys_updates_and_is_removed_completely() {
         let id = cli.run(node, "ps -q --filter name=st_web");
         let format = "{{range.Mounts}}{{.Source}}={{.Destination}}={{.RW}};{{end}}";
         let mounts = cli.run(node, &format!("inspect --format {format} {}", id.trim()));
-        let secret = mounts.split(';').find(|mount| mount.contains("=/run/secrets/tok=")).expect(&mounts);
+        let secret = mounts
+            .split(';')
+            .find(|mount| mount.contains("=/run/secrets/tok="))
+            .expect(&mounts);
         let (source, _) = secret.split_once('=').unwrap();
         assert!(secret.ends_with("=false"), "read only: {secret}");
         assert_eq!(fs::read_to_string(source).unwrap(), "hunter2");
-        let owner = Command::new("stat").args(["-c", "%u %g %a", source]).output().unwrap();
+        let owner = Command::new("stat")
+            .args(["-c", "%u %g %a", source])
+            .output()
+            .unwrap();
         assert_eq!(String::from_utf8_lossy(&owner.stdout).trim(), "7 8 400");
-        let kind = Command::new("stat").args(["-f", "-c", "%T", source]).output().unwrap();
-        assert_eq!(String::from_utf8_lossy(&kind.stdout).trim(), "tmpfs", "in memory");
+        let kind = Command::new("stat")
+            .args(["-f", "-c", "%T", source])
+            .output()
+            .unwrap();
+        assert_eq!(
+            String::from_utf8_lossy(&kind.stdout).trim(),
+            "tmpfs",
+            "in memory"
+        );
         // Aliases in the engine would hide the virtual IP.
         let networks = cli.run(node, &format!("inspect {}", id.trim()));
-        assert!(!networks.contains(r#""tasks.st_web""#) && networks.contains(r#""st_back""#), "{networks}");
+        assert!(
+            !networks.contains(r#""tasks.st_web""#) && networks.contains(r#""st_back""#),
+            "{networks}"
+        );
     }
     let (succeeded, error) = cli.command(&cli.cluster.lab.socket(2), "secret rm st_token");
-    assert!(!succeeded && error.contains("in use by the following service: st_web"), "{error}");
+    assert!(
+        !succeeded && error.contains("in use by the following service: st_web"),
+        "{error}"
+    );
     // Each network is listed once, as the overlay that the stack requested, although a bridge
     // implements it.
     let networks = cli.run(1, "network ls --format {{.Name}}={{.Driver}}={{.Scope}}");
     assert_eq!(networks.matches("st_front=").count(), 1, "{networks}");
-    assert!(networks.contains("st_front=overlay=swarm") && networks.contains("bridge=bridge=local"), "{networks}");
+    assert!(
+        networks.contains("st_front=overlay=swarm") && networks.contains("bridge=bridge=local"),
+        "{networks}"
+    );
 
-    fs::write(cli.dir.path().join("compose.yml"), STACK.replace("IMAGE", &image("2"))).unwrap();
+    fs::write(
+        cli.dir.path().join("compose.yml"),
+        STACK.replace("IMAGE", &image("2")),
+    )
+    .unwrap();
     cli.run(2, DEPLOY);
-    assert!(greeting(1).starts_with("Hello from greeter 2") && greeting(2).starts_with("Hello from greeter 2"));
+    assert!(
+        greeting(1).starts_with("Hello from greeter 2")
+            && greeting(2).starts_with("Hello from greeter 2")
+    );
     cli.run(1, "service rollback -q st_web");
     assert!(greeting(2).starts_with("Hello from greeter 1"));
 
     cli.run(1, "stack rm st");
     for node in NODES {
-        for list in ["ps -aq", "secret ls -q", "config ls -q", "network ls -q --filter name=st_"] {
+        for list in [
+            "ps -aq",
+            "secret ls -q",
+            "config ls -q",
+            "network ls -q --filter name=st_",
+        ] {
             cli.wait_for_output(node, list, str::is_empty);
         }
         // The bridges must also be removed from the engine.
         let bridges = "network ls -q --filter label=peer.network";
-        let gone = || cli.command(&cli.cluster.lab.engine_socket(node), bridges) == (true, String::new());
+        let gone =
+            || cli.command(&cli.cluster.lab.engine_socket(node), bridges) == (true, String::new());
         wait_until("no bridge is left", TIMEOUT, gone).unwrap();
     }
 }
@@ -140,7 +201,11 @@ fn stack_deploys_updates_and_is_removed_completely() {
 #[test]
 fn host_network_devices_and_templates_reach_containers() {
     let cli = DockerCli::start();
-    fs::write(cli.dir.path().join("app"), r#"{{.Service.Name}} on {{.Node.Hostname}} {{secret "token"}}"#).unwrap();
+    fs::write(
+        cli.dir.path().join("app"),
+        r#"{{.Service.Name}} on {{.Node.Hostname}} {{secret "token"}}"#,
+    )
+    .unwrap();
     fs::write(cli.dir.path().join("token"), "hunter2").unwrap();
     cli.run(1, "secret create token token");
     cli.run(1, "config create --template-driver golang app app");
@@ -148,28 +213,51 @@ fn host_network_devices_and_templates_reach_containers() {
         --label peer.shm-size=96m --label peer.devices=/dev/null:/dev/other:rw --config source=app,target=/etc/app \
         --secret token --mount type=volume,source=data-{{.Node.Hostname}},target=/data --no-resolve-image";
     let flags = flags.split_whitespace().collect::<Vec<_>>().join(" ");
-    cli.run(1, &format!("service create -q --name web {flags} {}", image("1")));
-    assert!(cli.run(2, "service inspect --pretty web").contains("Networks: host"));
+    cli.run(
+        1,
+        &format!("service create -q --name web {flags} {}", image("1")),
+    );
+    assert!(
+        cli.run(2, "service inspect --pretty web")
+            .contains("Networks: host")
+    );
     for node in NODES {
-        assert!(get(node, 5000).unwrap().starts_with("Hello from greeter 1"), "on the node's own port");
+        assert!(
+            get(node, 5000).unwrap().starts_with("Hello from greeter 1"),
+            "on the node's own port"
+        );
         let id = cli.run(node, "ps -q --filter name=web.");
         let inspected = cli.run(node, &format!("inspect {}", id.trim()));
         let inspected: serde_json::Value = serde_json::from_str(&inspected).unwrap();
         let host = &inspected[0]["HostConfig"];
-        assert_eq!((&host["NetworkMode"], &host["ShmSize"]), (&"host".into(), &(96 << 20).into()));
+        assert_eq!(
+            (&host["NetworkMode"], &host["ShmSize"]),
+            (&"host".into(), &(96 << 20).into())
+        );
         let device = serde_json::json!([
             { "PathOnHost": "/dev/null", "PathInContainer": "/dev/other", "CgroupPermissions": "rw" }
         ]);
         assert_eq!(host["Devices"], device);
         let mounts = inspected[0]["Mounts"].as_array().unwrap();
-        let mount = |target: &str| mounts.iter().find(|mount| mount["Destination"] == target).unwrap();
+        let mount = |target: &str| {
+            mounts
+                .iter()
+                .find(|mount| mount["Destination"] == target)
+                .unwrap()
+        };
         let hostname = cli.run(node, "node inspect --format {{.Description.Hostname}} self");
         assert_eq!(mount("/data")["Name"], format!("data-{}", hostname.trim()));
         let app = fs::read_to_string(mount("/etc/app")["Source"].as_str().unwrap()).unwrap();
         assert_eq!(app, format!("web on {} hunter2", hostname.trim()));
     }
     // As in Swarm, the service is stored and its tasks are rejected.
-    cli.run(1, &format!("service create -d --name meshed --network host -p 80:5000 {}", image("1")));
+    cli.run(
+        1,
+        &format!(
+            "service create -d --name meshed --network host -p 80:5000 {}",
+            image("1")
+        ),
+    );
     cli.wait_for_output(1, "service ps --no-trunc meshed", |table| {
         table.contains("cannot be reached through the mesh")
     });

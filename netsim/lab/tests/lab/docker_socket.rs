@@ -18,21 +18,42 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
     std::os::unix::fs::symlink(&engine_socket, &link).unwrap();
 
     // The client may be linked dynamically, so the containers get the node's libraries too.
-    let docker = cluster.lab.exec(1, &["sh", "-c", "command -v docker"].map(str::to_owned)).unwrap().stdout;
-    let mut client = format!("--mount type=bind,src={},dst=/docker,ro", String::from_utf8_lossy(&docker).trim());
-    for dir in ["/lib", "/lib64"].into_iter().filter(|dir| Path::new(dir).exists()) {
+    let docker = cluster
+        .lab
+        .exec(1, &["sh", "-c", "command -v docker"].map(str::to_owned))
+        .unwrap()
+        .stdout;
+    let mut client = format!(
+        "--mount type=bind,src={},dst=/docker,ro",
+        String::from_utf8_lossy(&docker).trim()
+    );
+    for dir in ["/lib", "/lib64"]
+        .into_iter()
+        .filter(|dir| Path::new(dir).exists())
+    {
         client += &format!(" --mount type=bind,src={dir},dst={dir},ro");
     }
     let create = |name: &str, source: &str, options: &str| {
         let mount = format!("--mount type=bind,target=/var/run/docker.sock,source={source}");
-        let command = format!("service create -q -d --name {name} {mount} {options} {client} {}", busybox_image());
+        let command = format!(
+            "service create -q -d --name {name} {mount} {options} {client} {}",
+            busybox_image()
+        );
         cluster.peer(1, &command.split_whitespace().collect::<Vec<_>>());
         cluster.wait_container(1, name)
     };
     let default = create("default", "/var/run//docker.sock,readonly", "--read-only");
-    let linked = create("linked", &link.display().to_string(), "--user 1000 --group 4242");
+    let linked = create(
+        "linked",
+        &link.display().to_string(),
+        "--user 1000 --group 4242",
+    );
     let agent = create("agent", &cluster.lab.socket(1).display().to_string(), "");
-    let engine = create("engine", &engine_socket.display().to_string(), "--label peer.docker-socket=engine");
+    let engine = create(
+        "engine",
+        &engine_socket.display().to_string(),
+        "--label peer.docker-socket=engine",
+    );
     let options = "--label peer.docker-socket=read-only --env PASSWORD=hunter2";
     let reader = create("reader", "/var/run/docker.sock", options);
 
@@ -42,20 +63,40 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
                 cluster.try_exec(1, container, LIST_SERVICES).stdout == SERVICES.as_bytes()
             });
         }
-        for command in ["service rm agent", &format!("exec {agent} true"), &format!("logs {agent}")] {
+        for command in [
+            "service rm agent",
+            &format!("exec {agent} true"),
+            &format!("logs {agent}"),
+        ] {
             let refused = cluster.exec(1, &reader, &format!("/docker {command} 2>&1 || true"));
             assert!(refused.contains("read-only access"), "{command}: {refused}");
         }
         for command in ["service inspect reader", &format!("inspect {reader}")] {
             let shown = cluster.exec(1, &reader, &format!("/docker {command}"));
-            assert!(shown.contains("PASSWORD=") && !shown.contains("hunter2"), "{command}: {shown}");
+            assert!(
+                shown.contains("PASSWORD=") && !shown.contains("hunter2"),
+                "{command}: {shown}"
+            );
         }
         let mounts = cluster.exec(1, &default, "grep docker.sock /proc/mounts");
-        assert!(mounts.lines().count() == 1 && mounts.contains(" ro,"), "{mounts}");
+        assert!(
+            mounts.lines().count() == 1 && mounts.contains(" ro,"),
+            "{mounts}"
+        );
         let refused = cluster.exec(1, &engine, "/docker service ls 2>&1 || true");
         assert!(refused.contains("not a swarm manager"), "{refused}");
-        let outsider =
-            cluster.docker(1, &["exec", "-u", "1000", &agent, "sh", "-c", "/docker service ls 2>&1 || true"]);
+        let outsider = cluster.docker(
+            1,
+            &[
+                "exec",
+                "-u",
+                "1000",
+                &agent,
+                "sh",
+                "-c",
+                "/docker service ls 2>&1 || true",
+            ],
+        );
         assert!(outsider.contains("permission denied"), "{outsider}");
     };
     check();
@@ -66,10 +107,30 @@ fn mounted_docker_socket_provides_the_cluster_api_across_agent_restarts() {
     cluster.lab.start_agent(1, None).unwrap();
     check();
 
-    let source = cluster.docker(1, &["inspect", "--format", "{{range .Mounts}}{{.Source}} {{end}}", &agent]);
-    let socket = Path::new(source.split(' ').find(|path| path.ends_with("/api.sock")).unwrap());
+    let source = cluster.docker(
+        1,
+        &[
+            "inspect",
+            "--format",
+            "{{range .Mounts}}{{.Source}} {{end}}",
+            &agent,
+        ],
+    );
+    let socket = Path::new(
+        source
+            .split(' ')
+            .find(|path| path.ends_with("/api.sock"))
+            .unwrap(),
+    );
     assert!(socket.exists());
-    cluster.peer(1, &["service", "rm", "default", "linked", "agent", "engine", "reader"]);
-    cluster.wait_until(1, "the sockets are removed", || !socket.ancestors().nth(2).unwrap().exists());
+    cluster.peer(
+        1,
+        &[
+            "service", "rm", "default", "linked", "agent", "engine", "reader",
+        ],
+    );
+    cluster.wait_until(1, "the sockets are removed", || {
+        !socket.ancestors().nth(2).unwrap().exists()
+    });
     cluster.tear_down();
 }

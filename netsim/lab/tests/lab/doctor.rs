@@ -9,8 +9,14 @@ type Expected<'a> = (&'a str, &'a str);
 
 fn describe(finding: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
-    let nodes: Vec<String> = finding["Nodes"].as_array().unwrap().iter().map(text).collect();
-    let [severity, check, problem] = ["Severity", "Check", "Problem"].map(|key| text(&finding[key]));
+    let nodes: Vec<String> = finding["Nodes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(text)
+        .collect();
+    let [severity, check, problem] =
+        ["Severity", "Check", "Problem"].map(|key| text(&finding[key]));
     format!("{severity} {check} [{}] {problem}", nodes.join(","))
 }
 
@@ -18,20 +24,39 @@ fn describe(finding: &Value) -> String {
 #[track_caller]
 fn expect(cluster: &Cluster, node: usize, expected: &[Expected<'_>]) -> Value {
     let data_dir = cluster.lab.agent_data_dir(node).display().to_string();
-    let command = ["peer", "doctor", "--format", "json", "--data-dir", &data_dir].map(str::to_owned);
+    let command = [
+        "peer",
+        "doctor",
+        "--format",
+        "json",
+        "--data-dir",
+        &data_dir,
+    ]
+    .map(str::to_owned);
     let (mut report, mut last) = (Value::Null, None);
-    let result = wait_until(&format!("node {node} reports {expected:#?}"), TIMEOUT, || {
-        let output = last.insert(cluster.lab.exec(node, &command).unwrap());
-        report = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        let matches = |(finding, (start, fix)): (&Value, &Expected<'_>)| {
-            describe(finding).starts_with(start) && finding["Fix"].as_str().unwrap().contains(fix)
-        };
-        let findings = report["Findings"].as_array();
-        findings.is_some_and(|findings| findings.len() == expected.len() && findings.iter().zip(expected).all(matches))
-    });
+    let result = wait_until(
+        &format!("node {node} reports {expected:#?}"),
+        TIMEOUT,
+        || {
+            let output = last.insert(cluster.lab.exec(node, &command).unwrap());
+            report = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            let matches = |(finding, (start, fix)): (&Value, &Expected<'_>)| {
+                describe(finding).starts_with(start)
+                    && finding["Fix"].as_str().unwrap().contains(fix)
+            };
+            let findings = report["Findings"].as_array();
+            findings.is_some_and(|findings| {
+                findings.len() == expected.len() && findings.iter().zip(expected).all(matches)
+            })
+        },
+    );
     let output = last.unwrap();
     if let Err(error) = result {
-        panic!("{error}\n{report:#}\n{}\n{}", String::from_utf8_lossy(&output.stderr), cluster.log_tails());
+        panic!(
+            "{error}\n{report:#}\n{}\n{}",
+            String::from_utf8_lossy(&output.stderr),
+            cluster.log_tails()
+        );
     }
     let has_error = expected.iter().any(|(start, _)| start.starts_with("error"));
     assert_eq!(output.status.code(), Some(has_error.into()), "{report:#}");
@@ -40,41 +65,75 @@ fn expect(cluster: &Cluster, node: usize, expected: &[Expected<'_>]) -> Value {
 
 /// Runs the first command in the fix of a report's finding.
 fn apply_fix(cluster: &Cluster, node: usize, report: &Value, finding: usize) {
-    cluster.run(node, report["Findings"][finding]["Fix"].as_str().unwrap().split('`').nth(1).unwrap());
+    cluster.run(
+        node,
+        report["Findings"][finding]["Fix"]
+            .as_str()
+            .unwrap()
+            .split('`')
+            .nth(1)
+            .unwrap(),
+    );
 }
 
 #[test]
 fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
-    let options = AgentOptions { adjustable_clocks: true, ..AgentOptions::default() };
+    let options = AgentOptions {
+        adjustable_clocks: true,
+        ..AgentOptions::default()
+    };
     let cluster = Cluster::bring_up(3, |config| Lab::up_with(config, options));
     let lab = &cluster.lab;
     cluster.wait_voters(1, 3);
     expect(&cluster, 1, &[]);
-    assert_eq!(cluster.peer(2, &["doctor"]), "Checked 3 nodes: no problems found.\n");
+    assert_eq!(
+        cluster.peer(2, &["doctor"]),
+        "Checked 3 nodes: no problems found.\n"
+    );
 
     // A machine before its first start, whose port belongs to another process.
     let unused = lab.config.dir.join("unused");
     let (socket, engine) = (lab.engine_socket(1), unused.join("docker.sock"));
     let check = |engine: &std::path::Path| {
-        cluster
-            .run(1, &format!("! peer doctor -H {0}/s --data-dir {0} --engine {1}", unused.display(), engine.display()))
+        cluster.run(
+            1,
+            &format!(
+                "! peer doctor -H {0}/s --data-dir {0} --engine {1}",
+                unused.display(),
+                engine.display()
+            ),
+        )
     };
     let (with_engine, without_engine) = (check(&socket), check(&engine));
-    assert!(with_engine.contains("cannot listen on UDP") && !with_engine.contains("[engine]"), "{with_engine}");
-    assert!(without_engine.contains("error [engine]"), "{without_engine}");
+    assert!(
+        with_engine.contains("cannot listen on UDP") && !with_engine.contains("[engine]"),
+        "{with_engine}"
+    );
+    assert!(
+        without_engine.contains("error [engine]"),
+        "{without_engine}"
+    );
     assert!(!unused.exists(), "the checks must change nothing");
 
     // Without an agent, the machine is checked with the saved options.
     lab.stop_agent(3).unwrap();
     lab.shrink_disk(3).unwrap();
-    let stopped = ("error agent [] no agent is listening", "systemctl start peer");
-    let blocked = "warning firewall [] this machine's firewall drops incoming packets to UDP port 7373";
+    let stopped = (
+        "error agent [] no agent is listening",
+        "systemctl start peer",
+    );
+    let blocked =
+        "warning firewall [] this machine's firewall drops incoming packets to UDP port 7373";
     cluster.run(
         3,
         "nft 'table inet site { chain in { type filter hook input priority 0; policy drop; iif lo accept; \
         ct state vmap { established: accept, invalid: drop }; tcp dport { 22, 80 } accept; }; }'",
     );
-    let report = expect(&cluster, 3, &[stopped, (blocked, "nft insert rule inet site in")]);
+    let report = expect(
+        &cluster,
+        3,
+        &[stopped, (blocked, "nft insert rule inet site in")],
+    );
     apply_fix(&cluster, 3, &report, 1);
     assert_eq!(expect(&cluster, 3, &[stopped])["MachineOnly"], true);
     cluster.run(3, "nft delete table inet site");
@@ -91,9 +150,15 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
         ),
     );
     let expected = [
-        ("error engine [node2] cannot connect to the Docker Engine", "systemctl enable --now docker"),
+        (
+            "error engine [node2] cannot connect to the Docker Engine",
+            "systemctl enable --now docker",
+        ),
         ("warning disk [node3] the file system of", "df -h"),
-        ("warning clock [node1] the clock is 3 hours behind", "timedatectl set-ntp true"),
+        (
+            "warning clock [node1] the clock is 3 hours behind",
+            "timedatectl set-ntp true",
+        ),
     ];
     expect(&cluster, 1, &expected);
     lab.start_engine(2).unwrap();
@@ -104,27 +169,47 @@ fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
     lab.cut(2, 3).unwrap();
     let report = expect(&cluster, 1, &[("error ports [node", "allow UDP port 7373")]);
     let finding = describe(&report["Findings"][0]);
-    assert!(finding.contains("node2") && finding.contains("node3"), "{finding}");
+    assert!(
+        finding.contains("node2") && finding.contains("node3"),
+        "{finding}"
+    );
     lab.heal().unwrap();
 
     // A firewall rule isolates node 3, which thereby loses the quorum.
     cluster.run(3, "iptables -w -A INPUT -p udp --dport 7373 -j DROP");
     let expected = [
-        ("error agent [node1,node2] the node is down", "allow UDP port 7373"),
-        ("error quorum [] the quorum is lost: 1 of 3", "start or reconnect node1, node2"),
-        ("warning firewall [node3]", "iptables -I INPUT -p udp --dport 7373 -j ACCEPT"),
+        (
+            "error agent [node1,node2] the node is down",
+            "allow UDP port 7373",
+        ),
+        (
+            "error quorum [] the quorum is lost: 1 of 3",
+            "start or reconnect node1, node2",
+        ),
+        (
+            "warning firewall [node3]",
+            "iptables -I INPUT -p udp --dport 7373 -j ACCEPT",
+        ),
     ];
     let report = expect(&cluster, 3, &expected);
     apply_fix(&cluster, 3, &report, 2);
     expect(&cluster, 3, &[]);
 
     lab.set_path_mtu(2, 1_350).unwrap();
-    expect(&cluster, 1, &[("warning mtu [node2] the tunnel to node1, node3", "mtu 1500")]);
+    expect(
+        &cluster,
+        1,
+        &[("warning mtu [node2] the tunnel to node1, node3", "mtu 1500")],
+    );
 
     cluster.peer(1, &["node", "demote", "node3"]);
     cluster.wait_until(1, "node3 checks only itself", || {
-        cluster.try_peer(3, &["doctor"]).stdout == b"Checked only this machine: no problems found.\n"
+        cluster.try_peer(3, &["doctor"]).stdout
+            == b"Checked only this machine: no problems found.\n"
     });
-    assert_eq!(cluster.peer(1, &["doctor", "--format", "{{.CheckedNodes}}"]), "3\n");
+    assert_eq!(
+        cluster.peer(1, &["doctor", "--format", "{{.CheckedNodes}}"]),
+        "3\n"
+    );
     cluster.tear_down();
 }

@@ -10,11 +10,22 @@ use std::path::PathBuf;
 fn update_continues_when_leader_is_killed() {
     let cluster = Cluster::up(4);
     let old_leader = cluster.leader(1).expect("the cluster should have a leader");
-    let [a, b, c] = [1, 2, 3, 4].into_iter().filter(|n| *n != old_leader).collect::<Vec<_>>()[..] else { panic!() };
+    let [a, b, c] = [1, 2, 3, 4]
+        .into_iter()
+        .filter(|n| *n != old_leader)
+        .collect::<Vec<_>>()[..]
+    else {
+        panic!()
+    };
     // Keep `greeters` off the leader, so that only the update replaces its tasks. `local` runs on
     // every node and must not restart.
     let elsewhere = format!("node.hostname!=node{old_leader}");
-    cluster.create(a, "greeters", 9000, &["--replicas", "6", "--constraint", &elsewhere]);
+    cluster.create(
+        a,
+        "greeters",
+        9000,
+        &["--replicas", "6", "--constraint", &elsewhere],
+    );
     cluster.create(a, "local", 9001, &["--mode", "global"]);
     cluster.wait_running(a, "local", "1", 4);
     let original_containers = cluster.containers(old_leader, "local");
@@ -24,31 +35,68 @@ fn update_continues_when_leader_is_killed() {
     }
 
     let loads = [start_load(a, 9000), start_load(b, 9000)];
-    cluster.peer(b, &["service", "update", "-d", "--update-delay", "300ms", "--image", &image("2"), "greeters"]);
-    let count_updated = || cluster.running(a, "greeters").iter().filter(|row| row.tag == "2").count();
+    cluster.peer(
+        b,
+        &[
+            "service",
+            "update",
+            "-d",
+            "--update-delay",
+            "300ms",
+            "--image",
+            &image("2"),
+            "greeters",
+        ],
+    );
+    let count_updated = || {
+        cluster
+            .running(a, "greeters")
+            .iter()
+            .filter(|row| row.tag == "2")
+            .count()
+    };
     cluster.wait_until(a, "the update has begun", || count_updated() > 0);
     cluster.lab.kill_agent(old_leader).unwrap();
-    assert!(count_updated() < 6, "the leader should have died before the update finished");
-    cluster
-        .wait_until(a, "another node is the leader", || cluster.leader(a).is_some_and(|leader| leader != old_leader));
+    assert!(
+        count_updated() < 6,
+        "the leader should have died before the update finished"
+    );
+    cluster.wait_until(a, "another node is the leader", || {
+        cluster.leader(a).is_some_and(|leader| leader != old_leader)
+    });
     cluster.wait_running(c, "greeters", "2", 6);
     for load in loads {
         load.stop();
     }
     // No slot was replaced twice: each has exactly one task with the new image.
     let mut slots: BTreeMap<String, usize> = BTreeMap::new();
-    for row in cluster.tasks(c, "greeters").into_iter().filter(|row| row.tag == "2") {
+    for row in cluster
+        .tasks(c, "greeters")
+        .into_iter()
+        .filter(|row| row.tag == "2")
+    {
         *slots.entry(row.name).or_default() += 1;
     }
-    assert!(slots.len() == 6 && slots.values().all(|tasks| *tasks == 1), "{slots:?}");
+    assert!(
+        slots.len() == 6 && slots.values().all(|tasks| *tasks == 1),
+        "{slots:?}"
+    );
 
     // The restarted agent adopts its existing container.
-    assert_eq!(cluster.containers(old_leader, "local"), original_containers, "containers outlive their agent");
+    assert_eq!(
+        cluster.containers(old_leader, "local"),
+        original_containers,
+        "containers outlive their agent"
+    );
     cluster.lab.start_agent(old_leader, None).unwrap();
     cluster.wait_ready(a, 4);
     cluster.wait_running(old_leader, "local", "1", 4);
     assert_eq!(cluster.containers(old_leader, "local"), original_containers);
-    assert!(cluster.wait_response(old_leader, 9000).contains("greeter 2"));
+    assert!(
+        cluster
+            .wait_response(old_leader, 9000)
+            .contains("greeter 2")
+    );
     cluster.tear_down();
 }
 
@@ -57,7 +105,9 @@ fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
     let cluster = Cluster::up(3);
     cluster.create(2, "greeters", 9000, &["--replicas", "5"]);
     cluster.wait_running(1, "greeters", "1", 5);
-    let original_containers: Vec<_> = [1, 2].map(|node| cluster.containers(node, "greeters")).into();
+    let original_containers: Vec<_> = [1, 2]
+        .map(|node| cluster.containers(node, "greeters"))
+        .into();
     let isolated_containers = cluster.containers(3, "greeters");
     assert!(!isolated_containers.is_empty());
     cluster.lab.set_link(3, false).unwrap();
@@ -65,15 +115,22 @@ fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
         let rows = cluster.running(1, "greeters");
         rows.len() == 5 && rows.iter().all(|row| row.node != "node3")
     });
-    assert_eq!(cluster.containers(3, "greeters"), isolated_containers, "an isolated node should keep its containers");
+    assert_eq!(
+        cluster.containers(3, "greeters"),
+        isolated_containers,
+        "an isolated node should keep its containers"
+    );
     cluster.lab.heal().unwrap();
     cluster.wait_ready(1, 3);
-    cluster
-        .wait_until(1, "the returned node has stopped its duplicates", || cluster.containers(3, "greeters").is_empty());
+    cluster.wait_until(1, "the returned node has stopped its duplicates", || {
+        cluster.containers(3, "greeters").is_empty()
+    });
     cluster.wait_running(3, "greeters", "1", 5);
     for (node, original_containers) in [1, 2].into_iter().zip(original_containers) {
         assert!(
-            cluster.containers(node, "greeters").is_superset(&original_containers),
+            cluster
+                .containers(node, "greeters")
+                .is_superset(&original_containers),
             "nothing else moved on node {node}"
         );
     }
@@ -95,7 +152,11 @@ fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
     cluster.wait_voters(1, 3);
     cluster.create(1, "once", 9000, &["--stop-after-disconnect", "10s"]);
     cluster.wait_running(1, "once", "1", 1);
-    let original_node: usize = cluster.running(1, "once")[0].node.trim_start_matches("node").parse().unwrap();
+    let original_node: usize = cluster.running(1, "once")[0]
+        .node
+        .trim_start_matches("node")
+        .parse()
+        .unwrap();
     let others: Vec<usize> = (1..=3).filter(|node| *node != original_node).collect();
     let count = |node: usize| cluster.containers(node, "once").len();
     cluster.lab.set_link(original_node, false).unwrap();
@@ -103,7 +164,10 @@ fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
     cluster.wait_until(others[0], "it runs on another node", || {
         // Count the original node first, then the others.
         let (here, elsewhere) = (count(original_node), count(others[0]) + count(others[1]));
-        assert!(here + elsewhere <= 1, "{here} run on node {original_node}, {elsewhere} on others");
+        assert!(
+            here + elsewhere <= 1,
+            "{here} run on node {original_node}, {elsewhere} on others"
+        );
         if here == 0 {
             stopped.get_or_insert(isolated_at.elapsed());
         }
@@ -134,23 +198,33 @@ fn locked_agent_leaves_containers_and_network_alone() {
     cluster.wait_response(1, 9000);
     let machine = || {
         let running = cluster.docker(2, &["ps", "--quiet"]);
-        (running, cluster.lab.network_daemon_pid(2), cluster.run(2, "nft list tables"))
+        (
+            running,
+            cluster.lab.network_daemon_pid(2),
+            cluster.run(2, "nft list tables"),
+        )
     };
     let before = machine();
 
     cluster.lab.stop_agent(2).unwrap();
     cluster.lab.spawn_agent(2).unwrap();
-    let is_locked = || String::from_utf8_lossy(&cluster.try_peer(2, &["status"]).stderr).contains("is locked");
+    let is_locked =
+        || String::from_utf8_lossy(&cluster.try_peer(2, &["status"]).stderr).contains("is locked");
     cluster.wait_until(1, "node 2 is locked", is_locked);
     assert_eq!(machine(), before);
     let through_agent = cluster.run(2, "DOCKER_HOST=$PEER_HOST docker ps --quiet");
     assert_eq!(through_agent.trim(), before.0.trim());
 
     let body = serde_json::json!({ "UnlockKey": key.trim() });
-    netsim_lab::http::request(&cluster.lab.socket(2), "POST", "/swarm/unlock", Some(&body)).unwrap();
+    netsim_lab::http::request(&cluster.lab.socket(2), "POST", "/swarm/unlock", Some(&body))
+        .unwrap();
     cluster.wait_ready(2, 2);
     cluster.wait_running(2, "greeters", "1", 2);
-    assert_eq!(machine(), before, "the agent must adopt the containers and the network daemon");
+    assert_eq!(
+        machine(),
+        before,
+        "the agent must adopt the containers and the network daemon"
+    );
     cluster.tear_down();
 }
 
@@ -158,10 +232,23 @@ fn locked_agent_leaves_containers_and_network_alone() {
 fn assert_scenario_passes(scenario: Scenario, old_binary: Option<PathBuf>) {
     let (slot, peer) = LabSlot::acquire_with_peer();
     let dir = slot.dir.clone();
-    let results =
-        run(&FaultsConfig { dir, peer, seed: 1, times: 20, old_binary, artifacts_dir: None }, &[scenario]).unwrap();
+    let results = run(
+        &FaultsConfig {
+            dir,
+            peer,
+            seed: 1,
+            times: 20,
+            old_binary,
+            artifacts_dir: None,
+        },
+        &[scenario],
+    )
+    .unwrap();
     slot.assert_nothing_left();
-    assert!(results.iter().all(|result| result.violations.is_empty()), "{results:#?}");
+    assert!(
+        results.iter().all(|result| result.violations.is_empty()),
+        "{results:#?}"
+    );
 }
 
 #[test]
@@ -179,7 +266,10 @@ fn invariants_hold_when_agents_are_killed_at_random() {
 /// `PEER_OLD_BIN` to start from an older binary instead.
 #[test]
 fn invariants_hold_when_same_binary_restarts_with_another_protocol_version() {
-    assert_scenario_passes(Scenario::Upgrade, std::env::var_os("PEER_OLD_BIN").map(PathBuf::from));
+    assert_scenario_passes(
+        Scenario::Upgrade,
+        std::env::var_os("PEER_OLD_BIN").map(PathBuf::from),
+    );
 }
 
 #[test]
@@ -197,10 +287,22 @@ fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
         cluster.wait_until(receiver, "a write is acknowledged", || {
             name = format!("written{round}-{tries}");
             tries += 1;
-            let create = ["service", "create", "-d", "--replicas", "0", "--name", &name, &image("1")];
+            let create = [
+                "service",
+                "create",
+                "-d",
+                "--replicas",
+                "0",
+                "--name",
+                &name,
+                &image("1"),
+            ];
             let output = cluster.try_peer(receiver, &create);
             let warned = String::from_utf8_lossy(&output.stderr).contains("pending");
-            assert!(output.status.success() && (warned || output.stderr.is_empty()), "{output:?}");
+            assert!(
+                output.status.success() && (warned || output.stderr.is_empty()),
+                "{output:?}"
+            );
             !warned
         });
         // Immediately after the acknowledgement, kill the receiving node and one other. All five
@@ -212,7 +314,10 @@ fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
         let others: Vec<usize> = (1..=5).filter(|node| !victims.contains(node)).collect();
         for node in &others {
             cluster.wait_until(*node, &format!("node {node} has {name}"), || {
-                cluster.lab.peer_ok(*node, &["service", "ls"]).is_ok_and(|table| table.contains(&name))
+                cluster
+                    .lab
+                    .peer_ok(*node, &["service", "ls"])
+                    .is_ok_and(|table| table.contains(&name))
             });
         }
         for victim in victims {
@@ -223,7 +328,10 @@ fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
     }
     for node in 1..=5 {
         cluster.wait_until(node, "every node has all acknowledged writes", || {
-            let table = cluster.lab.peer_ok(node, &["service", "ls"]).unwrap_or_default();
+            let table = cluster
+                .lab
+                .peer_ok(node, &["service", "ls"])
+                .unwrap_or_default();
             written.iter().all(|name| table.contains(name))
         });
     }

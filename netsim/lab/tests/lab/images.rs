@@ -28,7 +28,16 @@ fn agent_host(cluster: &Cluster, node: usize) -> String {
 /// Returns the tags of the copies of a repository on a node.
 fn copies(cluster: &Cluster, node: usize, repository: &str) -> Vec<String> {
     let format = "{{.Repository}}:{{.Tag}}";
-    let list = cluster.docker(node, &["image", "ls", "--format", format, &format!("peer.internal/{repository}")]);
+    let list = cluster.docker(
+        node,
+        &[
+            "image",
+            "ls",
+            "--format",
+            format,
+            &format!("peer.internal/{repository}"),
+        ],
+    );
     list.lines().map(str::to_owned).collect()
 }
 
@@ -40,26 +49,47 @@ fn remove_copies(cluster: &Cluster, node: usize, repository: &str) {
 
 fn create_on(cluster: &Cluster, node: usize, name: &str, image: &str) {
     let constraint = format!("node.hostname==node{node}");
-    cluster.peer(1, &["service", "create", "-d", "--name", name, "--constraint", &constraint, image]);
+    cluster.peer(
+        1,
+        &[
+            "service",
+            "create",
+            "-d",
+            "--name",
+            name,
+            "--constraint",
+            &constraint,
+            image,
+        ],
+    );
 }
 
 fn wait_greeting(cluster: &Cluster, version: u32) {
     let expected = format!("Hello from greeter {version} ");
-    cluster
-        .wait_until(1, &expected, || (1..=4).all(|node| get(node, 9000).is_ok_and(|body| body.starts_with(&expected))));
+    cluster.wait_until(1, &expected, || {
+        (1..=4).all(|node| get(node, 9000).is_ok_and(|body| body.starts_with(&expected)))
+    });
 }
 
 /// Kills a service's container, and waits for its replacement.
 fn check_restart(cluster: &Cluster, node: usize, service: &str) {
     let old = cluster.wait_container(node, service);
     cluster.docker(node, &["kill", &old]);
-    cluster.wait_until(1, "the container restarts", || cluster.containers(node, service).iter().any(|id| *id != old));
+    cluster.wait_until(1, "the container restarts", || {
+        cluster
+            .containers(node, service)
+            .iter()
+            .any(|id| *id != old)
+    });
 }
 
 /// Limits the rate at which a node sends, so that a transfer lasts long enough to be interrupted.
 fn set_throttled(cluster: &Cluster, node: usize, is_throttled: bool) {
-    let change =
-        if is_throttled { "add dev eth0 root tbf rate 4mbit burst 128k latency 20ms" } else { "del dev eth0 root" };
+    let change = if is_throttled {
+        "add dev eth0 root tbf rate 4mbit burst 128k latency 20ms"
+    } else {
+        "del dev eth0 root"
+    };
     cluster.run(node, &format!("tc qdisc {change}"));
 }
 
@@ -75,11 +105,36 @@ fn images_reach_all_nodes_without_a_registry() {
 }
 
 fn pinned_image_comes_from_a_node_when_the_registry_is_down(cluster: &Cluster) {
-    let options = ["--mode", "global", "--restart-delay", "100ms", "--constraint", "node.hostname==node1"];
-    cluster.peer(1, &[&["service", "create", "-d", "--name", "pinned"], &options[..], &[&image("1")]].concat());
+    let options = [
+        "--mode",
+        "global",
+        "--restart-delay",
+        "100ms",
+        "--constraint",
+        "node.hostname==node1",
+    ];
+    cluster.peer(
+        1,
+        &[
+            &["service", "create", "-d", "--name", "pinned"],
+            &options[..],
+            &[&image("1")],
+        ]
+        .concat(),
+    );
     cluster.wait_container(1, "pinned");
     cluster.lab.stop_registry().unwrap();
-    cluster.peer(1, &["service", "update", "-d", "--constraint-rm", "node.hostname==node1", "pinned"]);
+    cluster.peer(
+        1,
+        &[
+            "service",
+            "update",
+            "-d",
+            "--constraint-rm",
+            "node.hostname==node1",
+            "pinned",
+        ],
+    );
     cluster.wait_running(1, "pinned", "1", 4);
     assert_eq!(copies(cluster, 4, "greeter").len(), 1);
     check_restart(cluster, 4, "pinned");
@@ -89,19 +144,41 @@ fn pinned_image_comes_from_a_node_when_the_registry_is_down(cluster: &Cluster) {
 fn pushed_image_runs_updates_and_rolls_back(cluster: &Cluster) {
     // The engine of node 2 acts as a laptop's, so the image is uploaded to node 1.
     build(cluster, 2, "app:1", 1, 64);
-    let first = cluster.run(2, &format!("peer -H {} image push app:1", agent_host(cluster, 1)));
-    let local_tag = format!("peer.internal/app:{}", first.trim().strip_prefix("app:1@sha256:").unwrap());
+    let first = cluster.run(
+        2,
+        &format!("peer -H {} image push app:1", agent_host(cluster, 1)),
+    );
+    let local_tag = format!(
+        "peer.internal/app:{}",
+        first.trim().strip_prefix("app:1@sha256:").unwrap()
+    );
     for node in 1..=4 {
-        assert_eq!(copies(cluster, node, "app"), [local_tag.as_str()], "node {node}");
+        assert_eq!(
+            copies(cluster, node, "app"),
+            [local_tag.as_str()],
+            "node {node}"
+        );
     }
     // A full node and a worker fetch it on demand.
     remove_copies(cluster, 3, "app");
     remove_copies(cluster, 4, "app");
-    let options =
-        "--mode global --publish 9000:5000 --restart-delay 100ms --update-parallelism 0 --rollback-parallelism 0";
-    cluster.run(1, &format!("peer service create -d --name app {options} app:1"));
-    let spec_image =
-        || cluster.peer(1, &["service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", "app"]);
+    let options = "--mode global --publish 9000:5000 --restart-delay 100ms --update-parallelism 0 --rollback-parallelism 0";
+    cluster.run(
+        1,
+        &format!("peer service create -d --name app {options} app:1"),
+    );
+    let spec_image = || {
+        cluster.peer(
+            1,
+            &[
+                "service",
+                "inspect",
+                "-f",
+                "{{.Spec.TaskTemplate.ContainerSpec.Image}}",
+                "app",
+            ],
+        )
+    };
     assert_eq!(spec_image(), first);
     cluster.wait_running(1, "app", "1", 4);
     wait_greeting(cluster, 1);
@@ -109,7 +186,13 @@ fn pushed_image_runs_updates_and_rolls_back(cluster: &Cluster) {
 
     build(cluster, 1, "app:1", 2, 64);
     let second = cluster.run(1, "peer image push app:1");
-    cluster.run(1, &format!("docker -H {} service update -d --image app:1 app", agent_host(cluster, 1)));
+    cluster.run(
+        1,
+        &format!(
+            "docker -H {} service update -d --image app:1 app",
+            agent_host(cluster, 1)
+        ),
+    );
     assert_eq!(spec_image(), second);
     wait_greeting(cluster, 2);
 
@@ -122,18 +205,30 @@ fn pushed_image_runs_updates_and_rolls_back(cluster: &Cluster) {
     });
     cluster.peer(1, &["service", "rollback", "-d", "app"]);
     cluster.wait_until(1, "node 3 runs the first version", || {
-        cluster.docker(3, &["ps", "--no-trunc", "--format", "{{.Image}}"]).contains(&local_tag)
+        cluster
+            .docker(3, &["ps", "--no-trunc", "--format", "{{.Image}}"])
+            .contains(&local_tag)
     });
     assert_eq!(spec_image(), first);
 
     // A client that does not pin images gets the latest push.
-    cluster.run(1, "peer service update -d --no-resolve-image --image app:1 app");
+    cluster.run(
+        1,
+        "peer service update -d --no-resolve-image --image app:1 app",
+    );
     cluster.wait_until(1, "no node runs the first version", || {
-        (1..=4).all(|node| !cluster.docker(node, &["ps", "--no-trunc", "--format", "{{.Image}}"]).contains(&local_tag))
+        (1..=4).all(|node| {
+            !cluster
+                .docker(node, &["ps", "--no-trunc", "--format", "{{.Image}}"])
+                .contains(&local_tag)
+        })
     });
     wait_greeting(cluster, 2);
 
-    assert_eq!(cluster.peer(2, &["image", "ls", "--format", "{{.Name}} {{.Services}}"]), "app:1 app\n");
+    assert_eq!(
+        cluster.peer(2, &["image", "ls", "--format", "{{.Name}} {{.Services}}"]),
+        "app:1 app\n"
+    );
     let refusal = cluster.run(1, "! peer image rm app:1 2>&1");
     assert!(refusal.contains("image app:1 is in use"), "{refusal}");
     cluster.run(1, "peer service rm app && peer image rm app:1");
@@ -142,21 +237,34 @@ fn pushed_image_runs_updates_and_rolls_back(cluster: &Cluster) {
 
 fn invalid_upload_changes_nothing(cluster: &Cluster) {
     build(cluster, 3, "other:1", 1, 1_024);
-    let (archive, socket) = (cluster.lab.config.dir.join("other.tar"), cluster.lab.socket(1));
+    let (archive, socket) = (
+        cluster.lab.config.dir.join("other.tar"),
+        cluster.lab.socket(1),
+    );
     let (archive, socket) = (archive.display(), socket.display());
     cluster.run(3, &format!("docker save -o {archive} other:1"));
     let upload = |input: &str| {
         let url = "http://peer/peer/images/upload?name=bad:1";
         cluster.run(1, &format!("{input} | curl -sS -m 60 -H 'Expect: 100-continue' --unix-socket {socket} --data-binary @- '{url}' | tail -n 1"))
     };
-    let images = || cluster.run(1, "docker image ls -a --format '{{.ID}} {{.Repository}}:{{.Tag}}' | sort");
+    let images = || {
+        cluster.run(
+            1,
+            "docker image ls -a --format '{{.ID}} {{.Repository}}:{{.Tag}}' | sort",
+        )
+    };
     let before = images();
     let truncated = upload(&format!("head -c 500000 {archive}"));
     assert!(truncated.contains("it is incomplete"), "{truncated}");
     // This changes a string in the greeter's binary.
-    let corrupt = upload(&format!("LC_ALL=C sed 's/Hello from/Jello from/' {archive}"));
+    let corrupt = upload(&format!(
+        "LC_ALL=C sed 's/Hello from/Jello from/' {archive}"
+    ));
     assert!(corrupt.contains("invalid diffID"), "{corrupt}");
-    assert_eq!((images(), cluster.peer(1, &["image", "ls", "-q"])), (before, String::new()));
+    assert_eq!(
+        (images(), cluster.peer(1, &["image", "ls", "-q"])),
+        (before, String::new())
+    );
 
     // The tag in the archive is ignored.
     let accepted = upload(&format!("cat {archive}"));
@@ -169,31 +277,62 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
     build(cluster, 1, "big:1", 1, 16 * 1_024);
     set_throttled(cluster, 1, true);
     let log = cluster.lab.config.dir.join("push.log");
-    let mut push = cluster.lab.command(1, &["peer", "image", "push", "big:1"].map(str::to_owned));
-    let push = KillOnDrop(push.stderr(Stdio::from(std::fs::File::create(&log).unwrap())).spawn().unwrap());
+    let mut push = cluster
+        .lab
+        .command(1, &["peer", "image", "push", "big:1"].map(str::to_owned));
+    let push = KillOnDrop(
+        push.stderr(Stdio::from(std::fs::File::create(&log).unwrap()))
+            .spawn()
+            .unwrap(),
+    );
     let is_loading = |node: usize| {
         let temporary = cluster.lab.config.dir.join(format!("{node}/data/tmp"));
-        let mut names = std::fs::read_dir(temporary).unwrap().flatten().map(|entry| entry.file_name());
+        let mut names = std::fs::read_dir(temporary)
+            .unwrap()
+            .flatten()
+            .map(|entry| entry.file_name());
         names.any(|name| name.to_string_lossy().starts_with("docker-import"))
     };
     cluster.wait_until(1, "the push reports progress", || {
-        is_loading(2) && std::fs::read_to_string(&log).unwrap().contains("big:1: copying to node")
+        is_loading(2)
+            && std::fs::read_to_string(&log)
+                .unwrap()
+                .contains("big:1: copying to node")
     });
     drop(push);
     set_throttled(cluster, 1, false);
-    cluster.wait_until(1, "the engines discard the partial image", || !(2..=4).any(is_loading));
-    assert_eq!((copies(cluster, 2, "big"), cluster.peer(1, &["image", "ls", "-q"])), (Vec::new(), String::new()));
+    cluster.wait_until(1, "the engines discard the partial image", || {
+        !(2..=4).any(is_loading)
+    });
+    assert_eq!(
+        (
+            copies(cluster, 2, "big"),
+            cluster.peer(1, &["image", "ls", "-q"])
+        ),
+        (Vec::new(), String::new())
+    );
 
     // Only nodes 2 and 3 keep the image. The one that the worker selects loses power.
     cluster.run(1, "peer image push big:1 && docker image rm big:1");
-    [1, 4].into_iter().for_each(|node| remove_copies(cluster, node, "big"));
-    [2, 3].into_iter().for_each(|node| set_throttled(cluster, node, true));
+    [1, 4]
+        .into_iter()
+        .for_each(|node| remove_copies(cluster, node, "big"));
+    [2, 3]
+        .into_iter()
+        .for_each(|node| set_throttled(cluster, node, true));
     create_on(cluster, 4, "big", "big:1");
     let mut source = None;
     cluster.wait_until(1, "the task shows the progress of its fetch", || {
-        let tasks =
-            cluster.run(1, &format!("curl -sS --unix-socket {} http://peer/tasks", cluster.lab.socket(1).display()));
-        let has_progress = |node: &usize| (1..6).any(|tens| tasks.contains(&format!("from node{node}: {tens}0% of")));
+        let tasks = cluster.run(
+            1,
+            &format!(
+                "curl -sS --unix-socket {} http://peer/tasks",
+                cluster.lab.socket(1).display()
+            ),
+        );
+        let has_progress = |node: &usize| {
+            (1..6).any(|tens| tasks.contains(&format!("from node{node}: {tens}0% of")))
+        };
         source = [2, 3].into_iter().find(has_progress);
         source.is_some()
     });
@@ -201,18 +340,28 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
     cluster.lab.power_off(source).unwrap();
     set_throttled(cluster, survivor, false);
     cluster.wait_container(4, "big");
-    assert_eq!(cluster.tasks(1, "big").len(), 1, "the first attempt must succeed");
+    assert_eq!(
+        cluster.tasks(1, "big").len(),
+        1,
+        "the first attempt must succeed"
+    );
 
     // With a corrupt copy on the last full node, the fetch continues with the worker.
     let data = cluster.lab.config.dir.join(format!("{survivor}/data"));
-    let corrupt = "-name random-data -size +8M -exec dd if=/dev/zero of={} bs=1 count=1 conv=notrunc ';'";
+    let corrupt =
+        "-name random-data -size +8M -exec dd if=/dev/zero of={} bs=1 count=1 conv=notrunc ';'";
     cluster.run(survivor, &format!("find {} {corrupt}", data.display()));
     create_on(cluster, 1, "second", "big:1");
     cluster.wait_container(1, "second");
     let log = std::fs::read_to_string(cluster.lab.log_file(1)).unwrap();
-    let is_logged =
-        |text: &str, node: usize| log.lines().any(|l| l.contains(text) && l.contains(&format!("node{node}")));
-    assert!(is_logged("cannot fetch an image", survivor) && is_logged("fetched an image", 4), "{log}");
+    let is_logged = |text: &str, node: usize| {
+        log.lines()
+            .any(|l| l.contains(text) && l.contains(&format!("node{node}")))
+    };
+    assert!(
+        is_logged("cannot fetch an image", survivor) && is_logged("fetched an image", 4),
+        "{log}"
+    );
 }
 
 /// Compares a push to four nodes with a push to the registry and parallel pulls. Both start with the
@@ -221,19 +370,31 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
 #[ignore = "a benchmark"]
 fn benchmark_push_against_registry() {
     let cluster = Cluster::up(4);
-    let status_file = |node: usize| format!("/proc/{}/status", cluster.lab.agent_pid(node).unwrap());
+    let status_file =
+        |node: usize| format!("/proc/{}/status", cluster.lab.agent_pid(node).unwrap());
     let peak_mebibytes = |node: usize| {
         let status = std::fs::read_to_string(status_file(node)).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:"))
+            .unwrap();
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() / 1_024
     };
-    eprintln!("peak memory of the agents before: {:?} MiB", [1, 2, 3, 4].map(peak_mebibytes));
+    eprintln!(
+        "peak memory of the agents before: {:?} MiB",
+        [1, 2, 3, 4].map(peak_mebibytes)
+    );
     let name = image("benchmark");
-    let pull =
-        |node| format!("docker -H unix://{} pull -q {name} & pids+=($!);", cluster.lab.engine_socket(node).display());
+    let pull = |node| {
+        format!(
+            "docker -H unix://{} pull -q {name} & pids+=($!);",
+            cluster.lab.engine_socket(node).display()
+        )
+    };
     let pulls = [2, 3, 4].map(pull).join(" ");
-    let through_registry =
-        format!("set -e; docker push -q {name}; {pulls} for pid in ${{pids[@]}}; do wait $pid; done");
+    let through_registry = format!(
+        "set -e; docker push -q {name}; {pulls} for pid in ${{pids[@]}}; do wait $pid; done"
+    );
     for mebibytes in [16, 128, 512] {
         let seconds = |script: &str| {
             build(&cluster, 1, &name, 1, mebibytes * 1_024);
@@ -242,14 +403,22 @@ fn benchmark_push_against_registry() {
             cluster.run(1, script);
             let seconds = started.elapsed().as_secs_f64();
             for node in 1..=4 {
-                assert!(!cluster.docker(node, &["image", "ls", "-q"]).is_empty(), "node {node} has no image");
+                assert!(
+                    !cluster.docker(node, &["image", "ls", "-q"]).is_empty(),
+                    "node {node} has no image"
+                );
                 cluster.docker(node, &["image", "prune", "-af"]);
             }
             seconds
         };
-        let (registry, push) = (seconds(&through_registry), seconds(&format!("peer image push {name}")));
+        let (registry, push) = (
+            seconds(&through_registry),
+            seconds(&format!("peer image push {name}")),
+        );
         let peaks = [1, 2, 3, 4].map(peak_mebibytes);
-        eprintln!("{mebibytes} MiB: registry {registry:.1} s, peer image push {push:.1} s, peak memory {peaks:?} MiB");
+        eprintln!(
+            "{mebibytes} MiB: registry {registry:.1} s, peer image push {push:.1} s, peak memory {peaks:?} MiB"
+        );
     }
     cluster.tear_down();
 }

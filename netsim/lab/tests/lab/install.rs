@@ -6,8 +6,10 @@ use crate::support::{get, start_load};
 use netsim_lab::image;
 
 /// Each machine, the release file that it installs, and the path of the installed binary.
-const INSTALLATIONS: [(usize, &str, &str); 2] =
-    [(1, "release/peer-*-linux-*.tar.gz", "/usr/local/bin/peer"), (2, "release/peer_*.deb", "/usr/bin/peer")];
+const INSTALLATIONS: [(usize, &str, &str); 2] = [
+    (1, "release/peer-*-linux-*.tar.gz", "/usr/local/bin/peer"),
+    (2, "release/peer_*.deb", "/usr/bin/peer"),
+];
 const PORT: u16 = 9_000;
 
 /// Lists everything that peer could leave in the file system, the accounts and the network.
@@ -15,55 +17,111 @@ const TRACES: &str = "find /etc /usr /var/lib /run -xdev \\( -name peer -o -name
     getent group peer; pgrep -ax peer; nft list tables | grep peer; iptables -S | grep 'peer mesh'; true";
 
 fn agent_pid(machines: &Fixture, node: usize) -> u32 {
-    machines.run(node, "systemctl show --property MainPID --value peer").trim().parse().unwrap()
+    machines
+        .run(node, "systemctl show --property MainPID --value peer")
+        .trim()
+        .parse()
+        .unwrap()
 }
 
 /// Waits until both machines report both nodes as ready, and serve the published port from both
 /// replicas.
 fn wait_serving(machines: &Fixture) {
     for (node, ..) in INSTALLATIONS {
-        machines.wait_until(&format!("machine {node} has two ready nodes and two routes"), || {
-            let script = "peer node ls --format '{{.Status}}' && peer mesh ls | grep -c routable";
-            machines.try_run(node, script).stdout == b"Ready\nReady\n2\n" && get(node, PORT).is_ok()
-        });
+        machines.wait_until(
+            &format!("machine {node} has two ready nodes and two routes"),
+            || {
+                let script =
+                    "peer node ls --format '{{.Status}}' && peer mesh ls | grep -c routable";
+                machines.try_run(node, script).stdout == b"Ready\nReady\n2\n"
+                    && get(node, PORT).is_ok()
+            },
+        );
     }
 }
 
 fn install(machines: &Fixture, node: usize, file: &str, binary: &str) {
-    machines
-        .run(node, &format!("mkdir corrupt && cp {file} release/SHA256SUMS corrupt && truncate -s -1 corrupt/peer*"));
+    machines.run(
+        node,
+        &format!(
+            "mkdir corrupt && cp {file} release/SHA256SUMS corrupt && truncate -s -1 corrupt/peer*"
+        ),
+    );
     let corrupt = machines.try_run(node, "sh release/install.sh corrupt/peer*");
-    assert!(!corrupt.status.success() && String::from_utf8_lossy(&corrupt.stderr).contains("corrupt or incomplete"));
-    assert_eq!(machines.run(node, TRACES), "", "a corrupt file has changed machine {node}");
+    assert!(
+        !corrupt.status.success()
+            && String::from_utf8_lossy(&corrupt.stderr).contains("corrupt or incomplete")
+    );
+    assert_eq!(
+        machines.run(node, TRACES),
+        "",
+        "a corrupt file has changed machine {node}"
+    );
 
     machines.run(node, &format!("sh release/install.sh {file}"));
     assert_eq!(machines.run(node, "command -v peer").trim(), binary);
-    assert_eq!(machines.run(node, "systemctl is-enabled peer; systemctl is-active peer; true"), "disabled\ninactive\n");
+    assert_eq!(
+        machines.run(
+            node,
+            "systemctl is-enabled peer; systemctl is-active peer; true"
+        ),
+        "disabled\ninactive\n"
+    );
     // An extra byte turns the installed binary into another build, which the release then replaces.
     machines.run(node, &format!("cp {binary} released && echo >> {binary}"));
 }
 
 fn upgrade(machines: &Fixture, node: usize, file: &str) {
-    let (old_pid, containers) = (agent_pid(machines, node), machines.run(node, "docker ps -q"));
+    let (old_pid, containers) = (
+        agent_pid(machines, node),
+        machines.run(node, "docker ps -q"),
+    );
     machines.run(node, &format!("sh release/install.sh {file}"));
     wait_serving(machines);
     let pid = agent_pid(machines, node);
-    assert_ne!(pid, old_pid, "the agent of machine {node} was not restarted");
+    assert_ne!(
+        pid, old_pid,
+        "the agent of machine {node} was not restarted"
+    );
     machines.run(node, &format!("cmp /proc/{pid}/exe released"));
     assert_eq!(machines.run(node, "docker ps -q"), containers);
 
-    assert!(machines.run(node, &format!("sh release/install.sh {file}")).contains("already installed"));
-    assert_eq!(agent_pid(machines, node), pid, "a repeated installation has restarted the agent");
+    assert!(
+        machines
+            .run(node, &format!("sh release/install.sh {file}"))
+            .contains("already installed")
+    );
+    assert_eq!(
+        agent_pid(machines, node),
+        pid,
+        "a repeated installation has restarted the agent"
+    );
 }
 
 fn uninstall(machines: &Fixture, node: usize, binary: &str) {
     machines.run(node, "sh release/install.sh --uninstall");
-    machines.run(node, &format!("test ! -e {binary} && test -e /var/lib/peer/identity.json"));
-    machines.run(node, "! systemctl is-active peer && ! systemctl is-enabled peer");
-    machines.wait_until("the network daemon has exited", || !machines.try_run(node, "pgrep -x peer").status.success());
-    assert_ne!(machines.run(node, "docker ps -q"), "", "the containers should keep running");
+    machines.run(
+        node,
+        &format!("test ! -e {binary} && test -e /var/lib/peer/identity.json"),
+    );
+    machines.run(
+        node,
+        "! systemctl is-active peer && ! systemctl is-enabled peer",
+    );
+    machines.wait_until("the network daemon has exited", || {
+        !machines.try_run(node, "pgrep -x peer").status.success()
+    });
+    assert_ne!(
+        machines.run(node, "docker ps -q"),
+        "",
+        "the containers should keep running"
+    );
     machines.run(node, "sh release/install.sh --uninstall --purge --force");
-    assert_eq!(machines.run(node, TRACES), "", "peer has left traces on machine {node}");
+    assert_eq!(
+        machines.run(node, TRACES),
+        "",
+        "peer has left traces on machine {node}"
+    );
 }
 
 #[test]
@@ -75,16 +133,30 @@ fn tarball_and_package_install_start_upgrade_under_load_and_uninstall() {
     }
 
     machines.run(1, "systemctl enable --now peer");
-    machines.wait_until("the cluster has a quorum", || machines.try_run(1, "peer token -q > token").status.success());
+    machines.wait_until("the cluster has a quorum", || {
+        machines
+            .try_run(1, "peer token -q > token")
+            .status
+            .success()
+    });
     machines.run(
         1,
         r#"printf 'PEER_START=--join node1\nPEER_TOKEN=%s\n' "$(cat token)" |
            ssh node2 'mkdir -p /etc/peer && cat > /etc/peer/peer.env && systemctl enable --now peer'"#,
     );
-    machines.run(1, &format!("peer service create -d --name web --mode global -p {PORT}:5000 {}", image("1")));
+    machines.run(
+        1,
+        &format!(
+            "peer service create -d --name web --mode global -p {PORT}:5000 {}",
+            image("1")
+        ),
+    );
     wait_serving(&machines);
     for (node, ..) in INSTALLATIONS {
-        machines.run(node, "! sudo -u admin peer node ls && usermod -aG peer admin && sudo -u admin peer node ls");
+        machines.run(
+            node,
+            "! sudo -u admin peer node ls && usermod -aG peer admin && sudo -u admin peer node ls",
+        );
     }
 
     let loads = INSTALLATIONS.map(|(node, ..)| start_load(node, PORT));

@@ -18,7 +18,12 @@ fn run_service_lifecycle(mesh: &str) {
     let cluster = Cluster::up_with_mesh(4, mesh);
     cluster.create(2, "greeters", 9000, &[]);
     for node in 1..=4 {
-        assert!(cluster.wait_response(node, 9000).starts_with("Hello from greeter 1 "), "node {node}");
+        assert!(
+            cluster
+                .wait_response(node, 9000)
+                .starts_with("Hello from greeter 1 "),
+            "node {node}"
+        );
     }
     cluster.peer(3, &["service", "scale", "greeters=5"]);
     cluster.wait_running(1, "greeters", "1", 5);
@@ -27,7 +32,10 @@ fn run_service_lifecycle(mesh: &str) {
     // Under load on two nodes, the update serves both versions and fails no request. Afterwards
     // only the new version responds.
     let loads = [start_load(1, 9000), start_load(3, 9000)];
-    cluster.peer(2, &["service", "update", "--image", &image("2"), "greeters"]);
+    cluster.peer(
+        2,
+        &["service", "update", "--image", &image("2"), "greeters"],
+    );
     cluster.wait_running(1, "greeters", "2", 5);
     let mut versions = std::collections::BTreeSet::new();
     for load in loads {
@@ -35,18 +43,38 @@ fn run_service_lifecycle(mesh: &str) {
     }
     assert_eq!(versions, ["1", "2"].map(str::to_owned).into());
     for node in 1..=4 {
-        assert!(cluster.wait_response(node, 9000).starts_with("Hello from greeter 2 "), "node {node}");
+        assert!(
+            cluster
+                .wait_response(node, 9000)
+                .starts_with("Hello from greeter 2 "),
+            "node {node}"
+        );
     }
 
     // An image that crashes or never becomes healthy pauses the update, and `ps` shows the reason.
     for (bad_tag, reason) in [("crash", "non-zero exit (1)"), ("sick", "unhealthy")] {
-        let paused = cluster.try_peer(1, &["service", "update", "--image", &image(bad_tag), "greeters"]);
+        let paused = cluster.try_peer(
+            1,
+            &["service", "update", "--image", &image(bad_tag), "greeters"],
+        );
         assert_eq!(paused.status.code(), Some(1), "{paused:?}");
-        assert!(String::from_utf8_lossy(&paused.stderr).contains("paused"), "{paused:?}");
+        assert!(
+            String::from_utf8_lossy(&paused.stderr).contains("paused"),
+            "{paused:?}"
+        );
         let rows = cluster.tasks(4, "greeters");
-        assert!(rows.iter().any(|row| row.tag == bad_tag && row.error.contains(reason)), "{reason}: {rows:?}");
+        assert!(
+            rows.iter()
+                .any(|row| row.tag == bad_tag && row.error.contains(reason)),
+            "{reason}: {rows:?}"
+        );
         let pretty = cluster.peer(2, &["service", "inspect", "--pretty", "greeters"]);
-        for line in ["State:\t\tpaused", "Name:\t\tgreeters", "Replicas:\t5", "PublishedPort = 9000"] {
+        for line in [
+            "State:\t\tpaused",
+            "Name:\t\tgreeters",
+            "Replicas:\t5",
+            "PublishedPort = 9000",
+        ] {
             assert!(pretty.contains(line), "{line:?} is missing in\n{pretty}");
         }
         cluster.peer(3, &["service", "rollback", "greeters"]);
@@ -58,7 +86,9 @@ fn run_service_lifecycle(mesh: &str) {
     cluster.peer(1, &["node", "update", "--availability", "drain", "node2"]);
     cluster.wait_until(1, "node2 runs nothing", || {
         let rows = cluster.running(1, "greeters");
-        rows.len() == 5 && rows.iter().all(|row| row.node != "node2") && cluster.containers(2, "greeters").is_empty()
+        rows.len() == 5
+            && rows.iter().all(|row| row.node != "node2")
+            && cluster.containers(2, "greeters").is_empty()
     });
     for node in ["node3", "node4"] {
         cluster.peer(4, &["node", "update", "--availability", "drain", node]);
@@ -70,7 +100,10 @@ fn run_service_lifecycle(mesh: &str) {
     for load in loads {
         load.stop();
     }
-    assert!(cluster.wait_response(3, 9000).contains("greeter 2"), "a drained node should still serve the port");
+    assert!(
+        cluster.wait_response(3, 9000).contains("greeter 2"),
+        "a drained node should still serve the port"
+    );
     let table = cluster.peer(2, &["node", "ls"]);
     assert_eq!(table.matches(" Drain ").count(), 3, "{table}");
     for node in ["node2", "node3", "node4"] {
@@ -92,15 +125,34 @@ fn run_service_lifecycle(mesh: &str) {
 /// another node, and in a container.
 fn assert_balanced(cluster: &Cluster, port: u16, replicas: usize) {
     let check_from = |node: usize, tool: &str, host: &str| {
-        let script = format!("for n in $(seq {}); do {tool} http://{host}:{port}/ || exit 1; echo; done", 2 * replicas);
-        let output = cluster.lab.exec(node, &["bash", "-c", &script].map(str::to_owned)).unwrap();
-        assert!(output.status.success(), "node {node} by {tool} to {host}: {output:?}");
+        let script = format!(
+            "for n in $(seq {}); do {tool} http://{host}:{port}/ || exit 1; echo; done",
+            2 * replicas
+        );
+        let output = cluster
+            .lab
+            .exec(node, &["bash", "-c", &script].map(str::to_owned))
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "node {node} by {tool} to {host}: {output:?}"
+        );
         let mut counts = std::collections::BTreeMap::<String, usize>::new();
-        for line in String::from_utf8_lossy(&output.stdout).lines().filter(|line| !line.trim().is_empty()) {
+        for line in String::from_utf8_lossy(&output.stdout)
+            .lines()
+            .filter(|line| !line.trim().is_empty())
+        {
             *counts.entry(line.to_owned()).or_default() += 1;
         }
-        assert_eq!(counts.len(), replicas, "node {node} by {tool} to {host}: {counts:?}");
-        assert!(counts.values().all(|n| *n == 2), "node {node} by {tool} to {host}: {counts:?}");
+        assert_eq!(
+            counts.len(),
+            replicas,
+            "node {node} by {tool} to {host}: {counts:?}"
+        );
+        assert!(
+            counts.values().all(|n| *n == 2),
+            "node {node} by {tool} to {host}: {counts:?}"
+        );
     };
     let curl = "curl -sS -m 5";
     check_from(1, curl, "localhost");
@@ -108,9 +160,28 @@ fn assert_balanced(cluster: &Cluster, port: u16, replicas: usize) {
     check_from(2, curl, &address(1));
     // Use the network of a container that is not a replica. The container's pid is valid only in
     // the engine's pid namespace.
-    let client = cluster.docker(1, &["run", "-d", "--name", "asks", "--entrypoint", "/greeter", &image("1"), "1"]);
+    let client = cluster.docker(
+        1,
+        &[
+            "run",
+            "-d",
+            "--name",
+            "asks",
+            "--entrypoint",
+            "/greeter",
+            &image("1"),
+            "1",
+        ],
+    );
     let pid = cluster.docker(1, &["inspect", "--format", "{{.State.Pid}}", client.trim()]);
     let engine = cluster.lab.engine_pid(1).unwrap();
-    check_from(1, &format!("nsenter -t {engine} -m -p nsenter -t {} -n {curl}", pid.trim()), &address(1));
+    check_from(
+        1,
+        &format!(
+            "nsenter -t {engine} -m -p nsenter -t {} -n {curl}",
+            pid.trim()
+        ),
+        &address(1),
+    );
     cluster.docker(1, &["rm", "-f", "asks"]);
 }

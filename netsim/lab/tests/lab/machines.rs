@@ -20,7 +20,11 @@ impl Fixture {
     /// Boots the machines.
     pub fn up(count: usize) -> Self {
         let (slot, peer) = LabSlot::acquire_with_peer();
-        Self { machines: Machines::up(slot.dir.clone(), count).unwrap(), peer, slot }
+        Self {
+            machines: Machines::up(slot.dir.clone(), count).unwrap(),
+            peer,
+            slot,
+        }
     }
 
     pub fn lab(&self) -> &Lab {
@@ -33,15 +37,25 @@ impl Fixture {
     }
 
     pub fn try_run(&self, node: usize, script: &str) -> Output {
-        self.command(node, script).stdin(Stdio::null()).output().unwrap()
+        self.command(node, script)
+            .stdin(Stdio::null())
+            .output()
+            .unwrap()
     }
 
     /// Runs a script and returns stdout. Panics with the machines' journals if the script fails.
     #[track_caller]
     pub fn run(&self, node: usize, script: &str) -> String {
         let output = self.try_run(node, script);
-        let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        assert!(output.status.success(), "`{script}` on machine {node}:\n{stdout}{stderr}\n{}", self.journals());
+        let (stdout, stderr) = (
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr),
+        );
+        assert!(
+            output.status.success(),
+            "`{script}` on machine {node}:\n{stdout}{stderr}\n{}",
+            self.journals()
+        );
         stdout.into_owned()
     }
 
@@ -55,11 +69,14 @@ impl Fixture {
 
     /// Returns the end of the agent's log.
     pub fn journal(&self, node: usize) -> String {
-        String::from_utf8_lossy(&self.try_run(node, "journalctl -u peer -n 20 -o cat").stdout).into_owned()
+        String::from_utf8_lossy(&self.try_run(node, "journalctl -u peer -n 20 -o cat").stdout)
+            .into_owned()
     }
 
     fn journals(&self) -> String {
-        (1..=self.lab().config.nodes).map(|node| format!("machine {node}:\n{}\n", self.journal(node))).collect()
+        (1..=self.lab().config.nodes)
+            .map(|node| format!("machine {node}:\n{}\n", self.journal(node)))
+            .collect()
     }
 
     /// Returns the path at which the host reaches a file of a machine.
@@ -69,7 +86,12 @@ impl Fixture {
 
     /// Copies a file or a directory from the host to the path `destination` of a machine.
     pub fn copy_to(&self, node: usize, source: impl AsRef<Path>, destination: &str) {
-        run_on_host(Command::new("cp").arg("-RT").arg(source.as_ref()).arg(self.path(node, destination)));
+        run_on_host(
+            Command::new("cp")
+                .arg("-RT")
+                .arg(source.as_ref())
+                .arg(self.path(node, destination)),
+        );
     }
 
     /// Copies the files of a release to `/root/release`.
@@ -91,7 +113,14 @@ impl Fixture {
         let release = self.lab().config.dir.join(name);
         if !release.exists() {
             let mut script = Command::new(format!("{REPOSITORY}/scripts/release"));
-            run_on_host(script.args(options).arg("--binary").arg(&self.peer).arg("--out").arg(&release));
+            run_on_host(
+                script
+                    .args(options)
+                    .arg("--binary")
+                    .arg(&self.peer)
+                    .arg("--out")
+                    .arg(&release),
+            );
         }
         release
     }
@@ -115,5 +144,9 @@ impl Fixture {
 
 fn run_on_host(command: &mut Command) {
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }

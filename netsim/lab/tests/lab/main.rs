@@ -3,7 +3,11 @@
 //! A test that cannot run fails. The tests do not build `peer`. They use the binary in the same
 //! target directory, or `PEER_BIN`.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the tests use real clocks and files")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the tests use real clocks and files"
+)]
 
 mod attachments;
 mod bench;

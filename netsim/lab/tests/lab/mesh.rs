@@ -45,7 +45,10 @@ fn assert_no_request_fails(cluster: Cluster, tag: &str, selected: &[LoadScenario
         })
         .collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    assert!(results.iter().all(|result| result.report.succeeded > 0), "every load should have successful requests");
+    assert!(
+        results.iter().all(|result| result.report.succeeded > 0),
+        "every load should have successful requests"
+    );
     cluster.tear_down();
 }
 
@@ -54,22 +57,35 @@ fn assert_no_request_fails(cluster: Cluster, tag: &str, selected: &[LoadScenario
 fn assert_no_datagram_is_lost(cluster: Cluster) {
     let run = |node: usize, command: &str| {
         let argv: Vec<String> = command.split(' ').map(str::to_owned).collect();
-        assert!(cluster.lab.exec(node, &argv).unwrap().status.success(), "{command}");
+        assert!(
+            cluster.lab.exec(node, &argv).unwrap().status.success(),
+            "{command}"
+        );
     };
     let udp = "published=9053,target=5000,protocol=udp";
     cluster.create(1, "web", 9_054, &["--replicas", "3", "--publish", udp]);
-    cluster.wait_until(1, "three replicas run", || cluster.running(1, "web").len() == 3);
+    cluster.wait_until(1, "three replicas run", || {
+        cluster.running(1, "web").len() == 3
+    });
     let nodes = [1, 2, 3].map(|node| SocketAddr::new(address(node).parse().unwrap(), 9_053));
     for (n, node) in nodes.iter().enumerate() {
-        cluster.wait_until(1, &format!("node {} responds", n + 1), || udp_responses(*node, 1).is_some());
-        let clients: Vec<BTreeSet<String>> =
-            (0..12).map(|_| udp_responses(*node, 3).expect("every datagram should get a response")).collect();
+        cluster.wait_until(1, &format!("node {} responds", n + 1), || {
+            udp_responses(*node, 1).is_some()
+        });
+        let clients: Vec<BTreeSet<String>> = (0..12)
+            .map(|_| udp_responses(*node, 3).expect("every datagram should get a response"))
+            .collect();
         assert!(
             clients.iter().all(|responses| responses.len() == 1),
             "each client should stay on one replica: {clients:?}"
         );
         let all: BTreeSet<String> = clients.into_iter().flatten().collect();
-        assert_eq!(all.len(), 3, "node {} should reach all replicas: {all:?}", n + 1);
+        assert_eq!(
+            all.len(),
+            3,
+            "node {} should reach all replicas: {all:?}",
+            n + 1
+        );
     }
     if std::path::Path::new("/proc/net/if_inet6").exists() {
         run(1, "ip addr add fd77::1/64 dev eth0 nodad");
@@ -77,14 +93,20 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
         let curl = "curl -gsf -m 10 http://[fd77::1]:9054/";
         cluster.wait_until(1, "IPv6 clients get a response", || {
             let argv: Vec<String> = curl.split(' ').map(str::to_owned).collect();
-            cluster.lab.exec(2, &argv).is_ok_and(|out| out.stdout.starts_with(b"Hello from greeter"))
+            cluster
+                .lab
+                .exec(2, &argv)
+                .is_ok_and(|out| out.stdout.starts_with(b"Hello from greeter"))
         });
     }
     // Reuse the source ports of earlier clients just when the deregistered replica is stopped
     // because its flows are idle.
     let probe_fixed_ports = || -> Vec<_> {
-        let probe =
-            |port: u16| udp_responses_from(port, nodes[usize::from(port) % 3], 1).err().map(|error| (port, error));
+        let probe = |port: u16| {
+            udp_responses_from(port, nodes[usize::from(port) % 3], 1)
+                .err()
+                .map(|error| (port, error))
+        };
         (20_000..20_450).filter_map(probe).collect()
     };
     assert!(probe_fixed_ports().is_empty());
@@ -93,7 +115,11 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
     let lost = probe_fixed_ports();
     assert!(lost.is_empty(), "{} of 450: {lost:?}", lost.len());
 
-    let (stop, sent, lost) = (AtomicBool::new(false), AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let (stop, sent, lost) = (
+        AtomicBool::new(false),
+        AtomicUsize::new(0),
+        Mutex::new(Vec::new()),
+    );
     std::thread::scope(|scope| {
         for node in nodes {
             let (stop, sent, lost) = (&stop, &sent, &lost);
@@ -111,11 +137,18 @@ fn assert_no_datagram_is_lost(cluster: Cluster) {
         }
         cluster.peer(2, &["service", "update", "-q", "--force", "web"]);
         cluster.peer(2, &["service", "scale", "web=1"]);
-        cluster.wait_until(2, "one replica runs", || cluster.running(2, "web").len() == 1);
+        cluster.wait_until(2, "one replica runs", || {
+            cluster.running(2, "web").len() == 1
+        });
         stop.store(true, Ordering::Relaxed);
     });
     let lost = lost.into_inner().unwrap();
-    assert!(lost.is_empty(), "{} of {}: {lost:?}", lost.len(), sent.into_inner());
+    assert!(
+        lost.is_empty(),
+        "{} of {}: {lost:?}",
+        lost.len(),
+        sent.into_inner()
+    );
     cluster.tear_down();
 }
 
@@ -130,7 +163,9 @@ fn udp_responses_from(port: u16, node: SocketAddr, times: usize) -> io::Result<B
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap();
     // Datagrams are not resent. The long timeout distinguishes a lost response from a late
     // response.
-    socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(10)))
+        .unwrap();
     socket.connect(node).unwrap();
     let round_trip = || {
         let mut buffer = [0; 256];
@@ -157,8 +192,17 @@ fn node_with_userspace_mesh_has_no_ingress_address() {
     let cluster = Cluster::up_with_mesh(1, "userspace");
     cluster.create(1, "web", 9_062, &[]);
     cluster.wait_response(1, 9_062);
-    let output = cluster.lab.exec(1, &["ip", "addr", "show", "peer-ingress"].map(str::to_owned)).unwrap();
-    assert!(output.status.success() && !String::from_utf8_lossy(&output.stdout).contains("inet "), "{output:?}");
+    let output = cluster
+        .lab
+        .exec(
+            1,
+            &["ip", "addr", "show", "peer-ingress"].map(str::to_owned),
+        )
+        .unwrap();
+    assert!(
+        output.status.success() && !String::from_utf8_lossy(&output.stdout).contains("inet "),
+        "{output:?}"
+    );
     cluster.tear_down();
 }
 
@@ -180,15 +224,44 @@ fn no_request_fails_while_services_scale_and_update_and_agents_restart() {
 fn direct_ports_bypass_ingress_network_and_fail_no_request() {
     let cluster = Cluster::shared();
     let refused = cluster.try_peer(1, &["network", "settings", "--direct-ports", "on"]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("direct ports are not encrypted"), "{refused:?}");
-    cluster.peer(1, &["network", "settings", "--encryption", "off", "--direct-ports", "on"]);
-    cluster.create(1, "direct", 9_063, &["--replicas", "2", "--constraint", "node.hostname==node2"]);
-    cluster.wait_until(1, "the replica sees the address of the receiving node", || {
-        let output = cluster.run(3, &format!("curl -s -m 2 http://{}:9063/source || true", address(1)));
-        output.trim() == address(1)
-    });
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("direct ports are not encrypted"),
+        "{refused:?}"
+    );
+    cluster.peer(
+        1,
+        &[
+            "network",
+            "settings",
+            "--encryption",
+            "off",
+            "--direct-ports",
+            "on",
+        ],
+    );
+    cluster.create(
+        1,
+        "direct",
+        9_063,
+        &["--replicas", "2", "--constraint", "node.hostname==node2"],
+    );
+    cluster.wait_until(
+        1,
+        "the replica sees the address of the receiving node",
+        || {
+            let output = cluster.run(
+                3,
+                &format!("curl -s -m 2 http://{}:9063/source || true", address(1)),
+            );
+            output.trim() == address(1)
+        },
+    );
     let responses: BTreeSet<String> = (0..4).map(|_| get(1, 9_063).unwrap()).collect();
-    assert_eq!(responses.len(), 2, "both replicas should respond: {responses:?}");
+    assert_eq!(
+        responses.len(),
+        2,
+        "both replicas should respond: {responses:?}"
+    );
     cluster.peer(1, &["service", "rm", "direct"]);
     assert_no_request_fails(cluster, "1", &[LoadScenario::StopFirst]);
 }
@@ -199,7 +272,12 @@ fn no_avoidable_failure_when_replicas_exit_immediately() {
     assert_no_request_fails(
         Cluster::up_with_mesh(3, "userspace"),
         "exit",
-        &[LoadScenario::Scale, LoadScenario::StopFirst, LoadScenario::StartFirst, LoadScenario::Drain],
+        &[
+            LoadScenario::Scale,
+            LoadScenario::StopFirst,
+            LoadScenario::StartFirst,
+            LoadScenario::Drain,
+        ],
     );
 }
 
@@ -227,7 +305,10 @@ fn faults_fail_requests_only_on_tcp_port_when_node_is_lost() {
             result.mode,
             result.report.failure_messages
         );
-        assert!(result.report.succeeded > 0, "every load should have successful requests");
+        assert!(
+            result.report.succeeded > 0,
+            "every load should have successful requests"
+        );
     }
     cluster.tear_down();
 }
@@ -237,16 +318,40 @@ fn faults_fail_requests_only_on_tcp_port_when_node_is_lost() {
 fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
     let cluster = Cluster::up_with_mesh(3, "kernel");
     cluster.create(1, "everywhere", 9_060, &["--mode", "global"]);
-    cluster.create(1, "pinned", 9_061, &["--constraint", "node.hostname==node2"]);
+    cluster.create(
+        1,
+        "pinned",
+        9_061,
+        &["--constraint", "node.hostname==node2"],
+    );
     let wait_for_routes = |service: &str, path: &str, replicas: usize| {
-        cluster.wait_until(1, &format!("{service} has {replicas} replicas on the {path} path"), || {
-            let table = cluster.peer(1, &["mesh", "ls", "--filter", &format!("service={service}")]);
-            table.lines().filter(|row| row.contains(path) && row.contains("routable")).count() == replicas
-        });
+        cluster.wait_until(
+            1,
+            &format!("{service} has {replicas} replicas on the {path} path"),
+            || {
+                let table = cluster.peer(
+                    1,
+                    &["mesh", "ls", "--filter", &format!("service={service}")],
+                );
+                table
+                    .lines()
+                    .filter(|row| row.contains(path) && row.contains("routable"))
+                    .count()
+                    == replicas
+            },
+        );
     };
-    let responders = |port: u16| (0..12).map(|_| get(1, port).unwrap()).collect::<BTreeSet<String>>().len();
+    let responders = |port: u16| {
+        (0..12)
+            .map(|_| get(1, port).unwrap())
+            .collect::<BTreeSet<String>>()
+            .len()
+    };
     let nft = |script: &str| {
-        let output = cluster.lab.exec(2, &["nft".to_owned(), script.to_owned()]).unwrap();
+        let output = cluster
+            .lab
+            .exec(2, &["nft".to_owned(), script.to_owned()])
+            .unwrap();
         assert!(output.status.success(), "{output:?}");
     };
     wait_for_routes("everywhere", "kernel", 3);
@@ -254,13 +359,20 @@ fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
     assert_eq!((responders(9_060), responders(9_061)), (3, 1));
     // Full-size segments must fit the smaller MTU of the ingress network.
     let url = format!("http://{}:9061/large", address(1));
-    let download = cluster.lab.exec(3, &["curl", "-sf", "-m", "30", &url].map(str::to_owned)).unwrap();
+    let download = cluster
+        .lab
+        .exec(3, &["curl", "-sf", "-m", "30", &url].map(str::to_owned))
+        .unwrap();
     assert_eq!(download.stdout.len(), 1_000_000);
 
     // The first four bytes of a WireGuard packet hold its message type.
-    nft("table ip firewall { chain input { type filter hook prerouting priority raw; \
-         udp dport 7373 @th,64,32 { 0x01000000, 0x02000000, 0x03000000, 0x04000000 } drop; }; }");
-    cluster.wait_until(1, "the status names node 2", || cluster.peer(1, &["status"]).contains("cannot reach node2"));
+    nft(
+        "table ip firewall { chain input { type filter hook prerouting priority raw; \
+         udp dport 7373 @th,64,32 { 0x01000000, 0x02000000, 0x03000000, 0x04000000 } drop; }; }",
+    );
+    cluster.wait_until(1, "the status names node 2", || {
+        cluster.peer(1, &["status"]).contains("cannot reach node2")
+    });
     let warnings = cluster.peer(1, &["status", "--format", "{{.Warnings}}"]);
     assert!(warnings.contains("node2 (UDP port 7373)"), "{warnings}");
     wait_for_routes("everywhere", "kernel", 2);
@@ -284,21 +396,32 @@ fn large_range_keeps_the_leader_and_scaling_to_zero_deletes_only_anonymous_volum
     let term_before = term();
     // Together, the two ranges have 10,001 ports. They leave out the agents' port.
     let ranges = "-p 1000-7000:1000-7000/udp -p 10000-13999:10000-13999/udp";
-    let mounts = "--mount type=volume,target=/anonymous --mount type=volume,source=named,target=/named";
+    let mounts =
+        "--mount type=volume,target=/anonymous --mount type=volume,source=named,target=/named";
     let flags = format!("{ranges} {mounts} --constraint node.hostname==node2");
     cluster.create(1, "rtp", 9_064, &flags.split(' ').collect::<Vec<_>>());
     for node in 1..=3 {
         let addr = SocketAddr::new(address(node).parse().unwrap(), 5_000);
-        cluster.wait_until(1, &format!("node {node} forwards the range"), || udp_responses(addr, 1).is_some());
+        cluster.wait_until(1, &format!("node {node} forwards the range"), || {
+            udp_responses(addr, 1).is_some()
+        });
         cluster.run(node, "test $(nft list table ip peer | wc -l) -lt 200 && test $(wc -l < /proc/net/udp6) -lt 20");
     }
-    let ports = cluster.peer(3, &["mesh", "ls", "--format", "{{.Port}} {{.Path}} {{.Service}}"]);
-    assert_eq!(ports, "9064/tcp kernel rtp\n1000-7000/udp kernel rtp\n10000-13999/udp kernel rtp\n");
+    let ports = cluster.peer(
+        3,
+        &["mesh", "ls", "--format", "{{.Port}} {{.Path}} {{.Service}}"],
+    );
+    assert_eq!(
+        ports,
+        "9064/tcp kernel rtp\n1000-7000/udp kernel rtp\n10000-13999/udp kernel rtp\n"
+    );
 
     let volumes = || cluster.docker(2, &["volume", "ls", "-q"]);
     assert_eq!(volumes().lines().count(), 2);
     cluster.peer(1, &["service", "scale", "-d", "rtp=0"]);
-    cluster.wait_until(1, "only the named volume remains", || volumes().trim() == "named");
+    cluster.wait_until(1, "only the named volume remains", || {
+        volumes().trim() == "named"
+    });
     assert_eq!(term(), term_before);
     cluster.tear_down();
 }

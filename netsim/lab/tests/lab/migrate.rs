@@ -50,12 +50,18 @@ impl Machines {
     /// Runs a script in which `docker` is connected to the agent of node 1.
     #[track_caller]
     fn on_agent(&self, script: &str) -> String {
-        self.0.run(1, &format!("set -e; export DOCKER_HOST=$PEER_HOST; {script}"))
+        self.0.run(
+            1,
+            &format!("set -e; export DOCKER_HOST=$PEER_HOST; {script}"),
+        )
     }
 
     fn migrate_command(&self, node: usize, args: &str) -> Command {
         let mut command = Command::new(self.0.lab.config.peer.as_ref().unwrap());
-        command.env("PEER_HOST", self.0.lab.socket(node)).arg("migrate").args(args.split_whitespace());
+        command
+            .env("PEER_HOST", self.0.lab.socket(node))
+            .arg("migrate")
+            .args(args.split_whitespace());
         command.args(["--yes", "--swarm", &self.engine(node)]);
         command
     }
@@ -74,28 +80,43 @@ impl Machines {
 
     fn describe(&self) -> String {
         let tasks = "for s in $(docker service ls -q); do docker service ps --no-trunc $s; done";
-        format!("Swarm:\n{}\npeer:\n{}\n{}", self.on_engine(1, tasks), self.on_agent(tasks), self.0.log_tails())
+        format!(
+            "Swarm:\n{}\npeer:\n{}\n{}",
+            self.on_engine(1, tasks),
+            self.on_agent(tasks),
+            self.0.log_tails()
+        )
     }
 
     /// Returns the specs of Swarm's services and nodes.
     fn swarm_specs(&self) -> BTreeSet<String> {
-        let script =
-            "for kind in service node; do docker $kind inspect -f '{{json .Spec}}' $(docker $kind ls -q); done";
-        self.on_engine(1, script).lines().map(str::to_owned).collect()
+        let script = "for kind in service node; do docker $kind inspect -f '{{json .Spec}}' $(docker $kind ls -q); done";
+        self.on_engine(1, script)
+            .lines()
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Returns the running tasks with local data as `NAME NODE`, from Swarm or from peer.
     fn placement(&self, on_swarm: bool) -> BTreeSet<String> {
-        let script =
-            "docker service ps -f desired-state=running --format '{{.Name}} {{.Node}}' shop_db shop_cache shards";
-        let table = if on_swarm { self.on_engine(1, script) } else { self.on_agent(script) };
+        let script = "docker service ps -f desired-state=running --format '{{.Name}} {{.Node}}' shop_db shop_cache shards";
+        let table = if on_swarm {
+            self.on_engine(1, script)
+        } else {
+            self.on_agent(script)
+        };
         table.lines().map(str::to_owned).collect()
     }
 
     /// Returns the node and the id of the only running container of a service, in either cluster.
     #[track_caller]
     fn only_container(&self, service: &str) -> (usize, String) {
-        let list = |node| self.on_engine(node, &format!("docker ps -qf label=com.docker.swarm.service.name={service}"));
+        let list = |node| {
+            self.on_engine(
+                node,
+                &format!("docker ps -qf label=com.docker.swarm.service.name={service}"),
+            )
+        };
         let on_node = |node| Vec::from_iter(list(node).lines().map(|id| (node, id.to_owned())));
         let mut found = Vec::from_iter(NODES.into_iter().flat_map(on_node));
         assert_eq!(found.len(), 1, "{service}: {found:?}");
@@ -107,11 +128,21 @@ impl Machines {
     fn assert_rows(&self, visitor: &Visitor) {
         let visits = visitor.visits();
         let (node, db) = self.only_container("shop_db");
-        let rows = self.on_engine(node, &format!("docker exec {db} psql -U postgres -Atc 'SELECT id FROM visits'"));
+        let rows = self.on_engine(
+            node,
+            &format!("docker exec {db} psql -U postgres -Atc 'SELECT id FROM visits'"),
+        );
         let rows: BTreeSet<u64> = rows.lines().map(|id| id.parse().unwrap()).collect();
-        assert!(visits.is_sorted_by(|a, b| a.1 < b.1), "an id was used twice: the database was replaced");
+        assert!(
+            visits.is_sorted_by(|a, b| a.1 < b.1),
+            "an id was used twice: the database was replaced"
+        );
         let missing = Vec::from_iter(visits.iter().filter(|(_, id)| !rows.contains(id)));
-        assert!(missing.is_empty(), "rows are missing at {:?}: {missing:?}", Instant::now());
+        assert!(
+            missing.is_empty(),
+            "rows are missing at {:?}: {missing:?}",
+            Instant::now()
+        );
         eprintln!("all {} acknowledged rows are present", visits.len());
     }
 
@@ -119,7 +150,9 @@ impl Machines {
     fn downtime(&self, visitor: &Visitor, step: impl FnOnce()) -> Duration {
         let wait_for_visits = || {
             let before = visitor.visits().len();
-            let waited = netsim_lab::wait_until("the stack responds", TIMEOUT, || visitor.visits().len() > before + 5);
+            let waited = netsim_lab::wait_until("the stack responds", TIMEOUT, || {
+                visitor.visits().len() > before + 5
+            });
             waited.unwrap_or_else(|error| panic!("{error}\n{}", self.describe()));
         };
         wait_for_visits();
@@ -127,7 +160,11 @@ impl Machines {
         step();
         wait_for_visits();
         self.assert_rows(visitor);
-        visitor.visits()[first..].windows(2).map(|pair| pair[1].0 - pair[0].0).max().unwrap()
+        visitor.visits()[first..]
+            .windows(2)
+            .map(|pair| pair[1].0 - pair[0].0)
+            .max()
+            .unwrap()
     }
 }
 
@@ -140,14 +177,26 @@ struct Visitor {
 
 impl Visitor {
     fn start() -> Self {
-        let visitor = Self { visits: Arc::default(), stop: Arc::default() };
+        let visitor = Self {
+            visits: Arc::default(),
+            stop: Arc::default(),
+        };
         let (visits, stop) = (visitor.visits.clone(), visitor.stop.clone());
         std::thread::spawn(move || {
-            for node in NODES.into_iter().cycle().take_while(|_| !stop.load(Ordering::Relaxed)) {
+            for node in NODES
+                .into_iter()
+                .cycle()
+                .take_while(|_| !stop.load(Ordering::Relaxed))
+            {
                 let target = SocketAddr::new(address(node).parse().unwrap(), 8_080);
                 let body = http::get(target, Duration::from_secs(1)).unwrap_or_default();
-                let id = body.split_once("visit ").and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
-                visits.lock().unwrap().extend(id.map(|id| (Instant::now(), id)));
+                let id = body
+                    .split_once("visit ")
+                    .and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
+                visits
+                    .lock()
+                    .unwrap()
+                    .extend(id.map(|id| (Instant::now(), id)));
                 // This limits the request rate.
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -171,10 +220,20 @@ fn deploy_on_swarm(machines: &Machines) {
     example_images::import(lab, &NODES, &["nginx", "python"]).unwrap();
     // Two nodes can run the databases, so only the migration keeps them with their data.
     example_images::import(lab, &[2, 3], &["postgres", "redis"]).unwrap();
-    machines.on_engine(1, &format!("docker swarm init --advertise-addr {}", address(1)));
+    machines.on_engine(
+        1,
+        &format!("docker swarm init --advertise-addr {}", address(1)),
+    );
     for (node, role) in [(2, "manager"), (3, "worker")] {
         let token = machines.on_engine(1, &format!("docker swarm join-token -q {role}"));
-        machines.on_engine(node, &format!("docker swarm join --token {} {}:2377", token.trim(), address(1)));
+        machines.on_engine(
+            node,
+            &format!(
+                "docker swarm join --token {} {}:2377",
+                token.trim(),
+                address(1)
+            ),
+        );
     }
     let overrides = lab.config.dir.join("overrides.yml");
     std::fs::write(&overrides, OVERRIDES).unwrap();
@@ -193,7 +252,10 @@ fn deploy_on_swarm(machines: &Machines) {
     machines.on_engine(1, &script);
     machines.0.wait_until(1, "Swarm runs all tasks", || {
         let replicas = machines.on_engine(1, "docker service ls --format '{{.Replicas}}'");
-        replicas.lines().all(|line| line.split_once('/').is_some_and(|(running, all)| running == all && all != "0"))
+        replicas.lines().all(|line| {
+            line.split_once('/')
+                .is_some_and(|(running, all)| running == all && all != "0")
+        })
     });
 }
 
@@ -204,52 +266,120 @@ fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
     let machines = Machines(cluster);
     let cluster = &machines.0;
     deploy_on_swarm(&machines);
-    let (specs, placement, visitor) = (machines.swarm_specs(), machines.placement(true), Visitor::start());
-    let peer_objects = || cluster.run(1, "for kind in service secret config; do peer $kind ls -q; done");
+    let (specs, placement, visitor) = (
+        machines.swarm_specs(),
+        machines.placement(true),
+        Visitor::start(),
+    );
+    let peer_objects = || {
+        cluster.run(
+            1,
+            "for kind in service secret config; do peer $kind ls -q; done",
+        )
+    };
 
     let plan = machines.migrate(1, "--dry-run", true);
     let db_node = machines.only_container("shop_db").0;
     assert!(plan.contains(&format!("volume shop_db stays on node{db_node}")));
-    assert_eq!((machines.swarm_specs(), peer_objects()), (specs.clone(), String::new()));
+    assert_eq!(
+        (machines.swarm_specs(), peer_objects()),
+        (specs.clone(), String::new())
+    );
 
     // peer must not start on a volume that another container uses. The failed move is reverted.
-    let shard = placement.iter().find_map(|task| task.strip_prefix("shards.1 node")).unwrap().parse().unwrap();
-    machines.on_engine(shard, &format!("docker run -d --name user -v shard1:/d {}", image("1")));
-    assert!(machines.migrate(1, "shards", false).contains("still uses the volume shard1"));
+    let shard = placement
+        .iter()
+        .find_map(|task| task.strip_prefix("shards.1 node"))
+        .unwrap()
+        .parse()
+        .unwrap();
+    machines.on_engine(
+        shard,
+        &format!("docker run -d --name user -v shard1:/d {}", image("1")),
+    );
+    assert!(
+        machines
+            .migrate(1, "shards", false)
+            .contains("still uses the volume shard1")
+    );
     machines.on_engine(shard, "docker rm -f user");
-    assert_eq!((machines.swarm_specs(), machines.placement(true)), (specs.clone(), placement.clone()));
+    assert_eq!(
+        (machines.swarm_specs(), machines.placement(true)),
+        (specs.clone(), placement.clone())
+    );
 
     // The command is killed while the stack is stopped, and another manager resumes.
     machines.downtime(&visitor, || {
         let mut command = KillOnDrop(machines.migrate_command(1, "shop").spawn().unwrap());
         cluster.wait_until(1, "the database is stopped in Swarm", || {
-            assert!(command.0.try_wait().unwrap().is_none(), "the command has ended");
-            machines.on_engine(1, "docker service inspect -f '{{.Spec.Mode.Replicated.Replicas}}' shop_db") == "0\n"
+            assert!(
+                command.0.try_wait().unwrap().is_none(),
+                "the command has ended"
+            );
+            machines.on_engine(
+                1,
+                "docker service inspect -f '{{.Spec.Mode.Replicated.Replicas}}' shop_db",
+            ) == "0\n"
         });
-        assert!(machines.migrate(1, "revert", false).contains("another peer migrate command"));
+        assert!(
+            machines
+                .migrate(1, "revert", false)
+                .contains("another peer migrate command")
+        );
         drop(command);
-        assert!(machines.migrate(2, "finalize", false).contains("not completely moved"));
+        assert!(
+            machines
+                .migrate(2, "finalize", false)
+                .contains("not completely moved")
+        );
         assert!(machines.migrate(2, "", true).contains("Resume shop"));
     });
     assert_eq!(machines.placement(false), placement);
-    assert!(cluster.wait_response(3, 30_000).starts_with("Hello from greeter"));
+    assert!(
+        cluster
+            .wait_response(3, 30_000)
+            .starts_with("Hello from greeter")
+    );
     let (node, probe) = machines.only_container("probe");
-    let secret = machines.on_engine(node, &format!("docker exec {probe} base64 /run/secrets/binary"));
+    let secret = machines.on_engine(
+        node,
+        &format!("docker exec {probe} base64 /run/secrets/binary"),
+    );
     assert_eq!((node, secret.trim()), (3, "YQD/Cgo="));
 
     // A revert does not start Swarm's database while another service can use its volume.
-    cluster
-        .run(1, &format!("peer service create -d --name other --replicas 0 --mount src=shop_db,dst=/d {}", image("1")));
-    assert!(machines.migrate(1, "revert shop", false).contains("also mounts the volume shop_db"));
+    cluster.run(
+        1,
+        &format!(
+            "peer service create -d --name other --replicas 0 --mount src=shop_db,dst=/d {}",
+            image("1")
+        ),
+    );
+    assert!(
+        machines
+            .migrate(1, "revert shop", false)
+            .contains("also mounts the volume shop_db")
+    );
     cluster.peer(1, &["service", "rm", "other"]);
 
     // The revert follows a volume that has moved in the meantime.
     let other_node = 5 - db_node;
-    cluster.peer(1, &["volume", "move", "shop_db", &format!("node{other_node}")]);
+    cluster.peer(
+        1,
+        &["volume", "move", "shop_db", &format!("node{other_node}")],
+    );
     let revert = machines.downtime(&visitor, || drop(machines.migrate(1, "revert", true)));
-    let moved = |task: &String| task.replace(&format!("db.1 node{db_node}"), &format!("db.1 node{other_node}"));
+    let moved = |task: &String| {
+        task.replace(
+            &format!("db.1 node{db_node}"),
+            &format!("db.1 node{other_node}"),
+        )
+    };
     let placement = BTreeSet::from_iter(placement.iter().map(moved));
-    assert_eq!((machines.swarm_specs(), machines.placement(true)), (specs, placement.clone()));
+    assert_eq!(
+        (machines.swarm_specs(), machines.placement(true)),
+        (specs, placement.clone())
+    );
     assert_eq!(cluster.peer(1, &["service", "ls", "-q"]), "");
 
     let downtime = machines.downtime(&visitor, || drop(machines.migrate(1, "", true)));
@@ -260,24 +390,44 @@ fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
     // A standalone container joins peer's network, although Swarm has one of the same name.
     machines.on_engine(1, "docker network create -d overlay tools");
     cluster.peer(1, &["network", "create", "--attachable", "tools"]);
-    machines.on_agent(&format!("docker run -d --name tool --network tools {}", image("1")));
-    let networks = "docker inspect -f '{{range $name, $n := .NetworkSettings.Networks}}{{$name}}{{end}}' tool";
+    machines.on_agent(&format!(
+        "docker run -d --name tool --network tools {}",
+        image("1")
+    ));
+    let networks =
+        "docker inspect -f '{{range $name, $n := .NetworkSettings.Networks}}{{$name}}{{end}}' tool";
     assert_eq!(machines.on_engine(1, networks), "tools.peer\n");
-    assert_eq!(machines.on_agent("docker network ls --format '{{.Name}}' -f name=tools"), "tools\n");
+    assert_eq!(
+        machines.on_agent("docker network ls --format '{{.Name}}' -f name=tools"),
+        "tools\n"
+    );
 
     // Removing Swarm does not disturb peer's containers.
     let db = machines.only_container("shop_db");
     machines.downtime(&visitor, || {
         machines.migrate(2, "finalize", true);
-        assert_eq!(machines.on_engine(1, "docker service ls -q; docker images -q peer-migrate-secrets"), "");
-        assert!(machines.migrate(1, "revert", true).contains("nothing to revert"));
+        assert_eq!(
+            machines.on_engine(
+                1,
+                "docker service ls -q; docker images -q peer-migrate-secrets"
+            ),
+            ""
+        );
+        assert!(
+            machines
+                .migrate(1, "revert", true)
+                .contains("nothing to revert")
+        );
         for node in [3, 2, 1] {
             machines.on_engine(node, "docker swarm leave --force");
         }
     });
     assert_eq!(machines.only_container("shop_db"), db);
     assert!(get(1, 30_000).is_ok());
-    let logs = format!("grep -l {PASSWORD} {}/*/*.log || true", cluster.lab.config.dir.display());
+    let logs = format!(
+        "grep -l {PASSWORD} {}/*/*.log || true",
+        cluster.lab.config.dir.display()
+    );
     assert_eq!(cluster.run(1, &logs), "");
     drop(visitor);
     machines.0.tear_down();

@@ -19,7 +19,13 @@ fn dir(name: &str) -> PathBuf {
 /// Runs the `lab` program as a separate process.
 fn lab(dir: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lab"));
-    command.arg("--dir").arg(dir).args(args).stdin(Stdio::null()).output().unwrap()
+    command
+        .arg("--dir")
+        .arg(dir)
+        .args(args)
+        .stdin(Stdio::null())
+        .output()
+        .unwrap()
 }
 
 fn lab_ok(dir: &Path, args: &[&str]) -> String {
@@ -31,44 +37,94 @@ fn lab_ok(dir: &Path, args: &[&str]) -> String {
 fn assert_lab_fails(dir: &Path, args: &[&str], reason: &str) {
     let output = lab(dir, args);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && stderr.contains(reason), "lab {args:?}: {output:?}");
+    assert!(
+        !output.status.success() && stderr.contains(reason),
+        "lab {args:?}: {output:?}"
+    );
 }
 
 fn sh(command: &str) -> String {
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
-    let output = Command::new("bash").args(["-c", command]).env("PATH", path).output().unwrap();
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+    let output = Command::new("bash")
+        .args(["-c", command])
+        .env("PATH", path)
+        .output()
+        .unwrap();
+    format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    )
 }
 
 #[test]
 fn detached_lab_can_be_controlled_and_removed_by_another_process() {
     let slot = LabSlot::acquire();
     let dir = dir("a");
-    Lab::up(LabConfig { nodes: 2, dir: dir.clone(), peer: None }).unwrap().detach();
+    Lab::up(LabConfig {
+        nodes: 2,
+        dir: dir.clone(),
+        peer: None,
+    })
+    .unwrap()
+    .detach();
 
     assert_lab_fails(&dir, &["up", "--no-agents"], "exists: is a lab up already?");
     assert_lab_fails(&self::dir("b"), &["up", "--no-agents"], "br-peerlab exists");
     assert!(!self::dir("b").exists());
-    assert_lab_fails(&dir, &["kill", "3"], "there is no node 3: this lab has 1 to 2");
+    assert_lab_fails(
+        &dir,
+        &["kill", "3"],
+        "there is no node 3: this lab has 1 to 2",
+    );
     assert_lab_fails(&dir, &["start", "1"], "no agents");
     assert_lab_fails(&dir, &["engine-start", "1"], "is already running");
-    assert_eq!(lab(&dir, &["exec", "1", "--", "sh", "-c", "exit 7"]).status.code(), Some(7));
+    assert_eq!(
+        lab(&dir, &["exec", "1", "--", "sh", "-c", "exit 7"])
+            .status
+            .code(),
+        Some(7)
+    );
 
     // Each node has its own engine and pulls images from the registry.
     let run = ["exec", "2", "--", "docker", "run", "-d", "--name", "one"];
     lab_ok(&dir, &[&run[..], &[&image("1")]].concat());
     assert!(lab_ok(&dir, &["exec", "2", "docker", "ps"]).contains("greeter:1"));
     assert!(!lab_ok(&dir, &["exec", "1", "docker", "ps"]).contains("greeter:1"));
-    assert_eq!(lab_ok(&dir, &["exec", "2", "hostname", "-I"]).split_whitespace().next(), Some(address(2).as_str()));
+    assert_eq!(
+        lab_ok(&dir, &["exec", "2", "hostname", "-I"])
+            .split_whitespace()
+            .next(),
+        Some(address(2).as_str())
+    );
 
     // A cut silently drops packets, only between the two nodes. `heal` removes it.
     let ping = |from: &str, to: usize| {
-        lab(&dir, &["exec", from, "curl", "-s", "-m", "1", &format!("http://{}:1/", address(to))]).status.code()
+        lab(
+            &dir,
+            &[
+                "exec",
+                from,
+                "curl",
+                "-s",
+                "-m",
+                "1",
+                &format!("http://{}:1/", address(to)),
+            ],
+        )
+        .status
+        .code()
     };
     let (refused, timed_out) = (Some(7), Some(28));
-    assert_eq!((ping("1", 2), ping("2", 1), ping("1", 254)), (refused, refused, refused));
+    assert_eq!(
+        (ping("1", 2), ping("2", 1), ping("1", 254)),
+        (refused, refused, refused)
+    );
     lab_ok(&dir, &["cut", "1", "2"]);
-    assert_eq!((ping("1", 2), ping("2", 1), ping("1", 254)), (timed_out, timed_out, refused));
+    assert_eq!(
+        (ping("1", 2), ping("2", 1), ping("1", 254)),
+        (timed_out, timed_out, refused)
+    );
     lab_ok(&dir, &["heal"]);
     assert_eq!((ping("1", 2), ping("2", 1)), (refused, refused));
 
@@ -76,8 +132,14 @@ fn detached_lab_can_be_controlled_and_removed_by_another_process() {
     lab_ok(&dir, &["power-off", "2"]);
     let status = lab_ok(&dir, &["status"]);
     let line = |n: usize| status.lines().nth(n).unwrap();
-    assert!(line(0).contains("engine is running") && line(0).contains("link up"), "{status}");
-    assert!(line(1).contains("engine is not running") && line(1).contains("link down"), "{status}");
+    assert!(
+        line(0).contains("engine is running") && line(0).contains("link up"),
+        "{status}"
+    );
+    assert!(
+        line(1).contains("engine is not running") && line(1).contains("link down"),
+        "{status}"
+    );
     lab_ok(&dir, &["power-on", "2"]);
     assert!(
         lab_ok(&dir, &["exec", "2", "docker", "ps", "-a"]).contains("Exited"),
@@ -105,11 +167,18 @@ fn nothing_is_left_when_creator_is_killed() {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        let progress_file = if late { dir.join("1/docker.sock") } else { dir.join("lab.json") };
+        let progress_file = if late {
+            dir.join("1/docker.sock")
+        } else {
+            dir.join("lab.json")
+        };
         wait_until("the lab is coming up", TIMEOUT, || progress_file.exists()).unwrap();
         sh(&format!("kill -{signal} {}", creator.id()));
         assert!(!creator.wait().unwrap().success());
-        wait_until(&format!("{} is gone", dir.display()), TIMEOUT, || !dir.exists()).unwrap();
+        wait_until(&format!("{} is gone", dir.display()), TIMEOUT, || {
+            !dir.exists()
+        })
+        .unwrap();
         slot.assert_nothing_left();
     }
 }
@@ -117,17 +186,31 @@ fn nothing_is_left_when_creator_is_killed() {
 #[test]
 fn orphaned_lab_is_removed_by_next_lab() {
     let slot = LabSlot::acquire();
-    let up = |dir: &Path, nodes| Lab::up(LabConfig { nodes, dir: dir.to_owned(), peer: None });
+    let up = |dir: &Path, nodes| {
+        Lab::up(LabConfig {
+            nodes,
+            dir: dir.to_owned(),
+            peer: None,
+        })
+    };
     for dir_deleted in [false, true] {
         println!("directory deleted: {dir_deleted}");
         let (dead, next) = (dir("d"), dir("n"));
         up(&dead, 2).unwrap().detach();
         // Kill all of the lab's processes. In the second pass, also delete its directory.
-        for pid in sh(&format!("grep -lzsx PEERLAB_DIR={} /proc/[0-9]*/environ", dead.display())).lines() {
+        for pid in sh(&format!(
+            "grep -lzsx PEERLAB_DIR={} /proc/[0-9]*/environ",
+            dead.display()
+        ))
+        .lines()
+        {
             sh(&format!("kill -KILL {}", pid.split('/').nth(2).unwrap()));
         }
         if dir_deleted {
-            sh(&format!("umount -l {0}/cg; rm -rf --one-file-system {0}", dead.display()));
+            sh(&format!(
+                "umount -l {0}/cg; rm -rf --one-file-system {0}",
+                dead.display()
+            ));
         }
         up(&next, 1).unwrap().down().unwrap();
         assert!(!dead.exists() && !next.exists());
@@ -139,10 +222,17 @@ fn orphaned_lab_is_removed_by_next_lab() {
 fn nothing_is_left_when_up_fails() {
     let slot = LabSlot::acquire();
     let dir = dir("f");
-    let Err(error) = Lab::up(LabConfig { nodes: 1, dir: dir.clone(), peer: Some("/bin/false".into()) }) else {
+    let Err(error) = Lab::up(LabConfig {
+        nodes: 1,
+        dir: dir.clone(),
+        peer: Some("/bin/false".into()),
+    }) else {
         panic!()
     };
-    assert!(format!("{error:#}").contains("the agent of node 1 exited"), "{error:#}");
+    assert!(
+        format!("{error:#}").contains("the agent of node 1 exited"),
+        "{error:#}"
+    );
     assert!(!dir.exists());
     slot.assert_nothing_left();
 }
@@ -152,19 +242,30 @@ fn foreign_resources_are_not_removed() {
     let _slot = LabSlot::acquire();
     // Use the highest node number, so that a leftover from this test cannot block other tests.
     let (foreign, dir) = (namespace(NODES_MAX), dir("s"));
-    let config = || LabConfig { nodes: NODES_MAX, dir: dir.clone(), peer: None };
+    let config = || LabConfig {
+        nodes: NODES_MAX,
+        dir: dir.clone(),
+        peer: None,
+    };
     sh(&format!("ip netns add {foreign}"));
     let error = Lab::up(config()).map(|_| ()).unwrap_err().to_string();
     assert!(error.contains(&format!("{foreign} exists")), "{error}");
     assert!(sh("ip netns list").contains(&foreign) && !dir.exists());
 
     // A stale state file must not allow removing a resource that another lab created later.
-    sh(&format!("ip -n {foreign} link set lo alias 'peerlab /tmp/another'"));
+    sh(&format!(
+        "ip -n {foreign} link set lo alias 'peerlab /tmp/another'"
+    ));
     fs::create_dir(&dir).unwrap();
     assert_lab_fails(&dir, &["down"], "no lab in");
-    let state = format!(r#"{{"version": 1, "nodes": 2, "peer": null, "resources": ["{foreign}"]}}"#);
+    let state =
+        format!(r#"{{"version": 1, "nodes": 2, "peer": null, "resources": ["{foreign}"]}}"#);
     fs::write(dir.join("lab.json"), state).unwrap();
-    assert_lab_fails(&dir, &["down"], &format!("{foreign} belongs to another lab"));
+    assert_lab_fails(
+        &dir,
+        &["down"],
+        &format!("{foreign} belongs to another lab"),
+    );
     assert!(sh("ip netns list").contains(&foreign));
     sh(&format!("ip netns del {foreign}"));
     lab_ok(&dir, &["down"]);
@@ -173,7 +274,13 @@ fn foreign_resources_are_not_removed() {
     // A directory without a state file is not a lab, and must not be deleted.
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("precious"), "").unwrap();
-    assert!(Lab::up(config()).map(|_| ()).unwrap_err().to_string().contains("exists"));
+    assert!(
+        Lab::up(config())
+            .map(|_| ())
+            .unwrap_err()
+            .to_string()
+            .contains("exists")
+    );
     assert_lab_fails(&dir, &["down"], "no lab in");
     assert!(dir.join("precious").exists());
     fs::remove_dir_all(&dir).unwrap();

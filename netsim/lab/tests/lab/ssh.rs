@@ -41,20 +41,28 @@ fn cluster_is_created_used_and_upgraded_over_ssh() {
 
     let create = "service create -q --name web --replicas 3 -p 9000:5000 --update-monitor 500ms";
     machines.run(WORKSTATION, &format!("{PEER} {create} {}", image("1")));
-    machines.wait_until("all nodes serve the port", || (1..=3).all(|node| get(node, 9000).is_ok()));
+    machines.wait_until("all nodes serve the port", || {
+        (1..=3).all(|node| get(node, 9000).is_ok())
+    });
     ssh_prompts_only_on_terminal(&machines);
     contexts_select_the_agent(&machines);
     docker_cli_connects(&machines);
 
     machines.run(WORKSTATION, BUILD_RELEASES);
-    machines.run(WORKSTATION, &format!("{PEER} cluster settings --autolock on"));
+    machines.run(
+        WORKSTATION,
+        &format!("{PEER} cluster settings --autolock on"),
+    );
     let containers = || [1, 2, 3].map(|node| machines.run(node, "docker ps -q"));
     let containers_before = containers();
     let (running, stopped) = mpsc::channel::<()>();
     let load = std::thread::spawn(move || {
         let mut results = Vec::new();
         while stopped.recv_timeout(Duration::from_millis(20)) == Err(RecvTimeoutError::Timeout) {
-            results.extend((1..=3).map(|node| get(node, 9000).map_err(|error| format!("node{node}: {error:?}"))));
+            results.extend(
+                (1..=3)
+                    .map(|node| get(node, 9000).map_err(|error| format!("node{node}: {error:?}"))),
+            );
         }
         results
     });
@@ -63,12 +71,20 @@ fn cluster_is_created_used_and_upgraded_over_ssh() {
     upgrade_stops_at_failure_and_resumes(&machines);
     drop(running);
     let results = load.join().unwrap();
-    let failures: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
+    let failures: Vec<_> = results
+        .iter()
+        .filter_map(|result| result.as_ref().err())
+        .collect();
     println!("{} of {} requests failed", failures.len(), results.len());
     assert!(failures.is_empty() && results.len() > 100, "{failures:?}");
     assert_eq!(containers(), containers_before);
     machines.wait_until("the CLI has left nothing behind", || {
-        machines.run(WORKSTATION, "pgrep -x ssh; ls -d /tmp/peer-* 2>/dev/null; true").is_empty()
+        machines
+            .run(
+                WORKSTATION,
+                "pgrep -x ssh; ls -d /tmp/peer-* 2>/dev/null; true",
+            )
+            .is_empty()
     });
     machines.tear_down();
 }
@@ -78,80 +94,200 @@ fn cluster_is_created_used_and_upgraded_over_ssh() {
 fn assert_fails(machines: &Fixture, script: &str, expected: &[&str]) {
     let output = machines.try_run(WORKSTATION, script);
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && expected.iter().all(|text| stderr.contains(text)), "`{script}`: {output:?}");
+    assert!(
+        !output.status.success() && expected.iter().all(|text| stderr.contains(text)),
+        "`{script}`: {output:?}"
+    );
 }
 
 /// Runs `command` on the workstation, and sends `signal` to its process group once the shell
 /// command `condition` succeeds on `node`. Returns the exit status and the output.
-fn interrupt(machines: &Fixture, command: &str, signal: &str, node: usize, condition: &str) -> String {
-    let wait = format!("ssh node{node} 'timeout 60 sh -c \"until {condition}; do sleep 0.05; done\"'");
-    let script = format!("set -m; {command} >log 2>&1 & {wait} && kill -{signal} -- -$!; wait $!; echo $?; cat log");
+fn interrupt(
+    machines: &Fixture,
+    command: &str,
+    signal: &str,
+    node: usize,
+    condition: &str,
+) -> String {
+    let wait =
+        format!("ssh node{node} 'timeout 60 sh -c \"until {condition}; do sleep 0.05; done\"'");
+    let script = format!(
+        "set -m; {command} >log 2>&1 & {wait} && kill -{signal} -- -$!; wait $!; echo $?; cat log"
+    );
     machines.run(WORKSTATION, &script)
 }
 
 fn failed_checks_change_nothing(machines: &Fixture) {
     let add = "peer node add --init root@node1";
-    assert_fails(machines, "peer node add root@node1", &["no agent found", "--init"]);
-    assert_fails(machines, &format!("{add} root@node2:23"), &["cannot connect to root@node2:23 over SSH", "refused"]);
-    assert_fails(machines, "peer -H ssh://node1 node ls", &["peer is not installed on node1"]);
-    machines.run(2, "mv /run/docker.sock /run/hidden.sock; mv /etc/sudoers.d/admin /root");
-    assert_fails(machines, &format!("{add} root@node2"), &["root@node2: Docker Engine is not running"]);
-    assert_fails(machines, &format!("{add} admin@node2"), &["admin@node2: sudo: a password is required"]);
-    machines.run(2, "mv /run/hidden.sock /run/docker.sock; mv /root/admin /etc/sudoers.d");
+    assert_fails(
+        machines,
+        "peer node add root@node1",
+        &["no agent found", "--init"],
+    );
+    assert_fails(
+        machines,
+        &format!("{add} root@node2:23"),
+        &["cannot connect to root@node2:23 over SSH", "refused"],
+    );
+    assert_fails(
+        machines,
+        "peer -H ssh://node1 node ls",
+        &["peer is not installed on node1"],
+    );
+    machines.run(
+        2,
+        "mv /run/docker.sock /run/hidden.sock; mv /etc/sudoers.d/admin /root",
+    );
+    assert_fails(
+        machines,
+        &format!("{add} root@node2"),
+        &["root@node2: Docker Engine is not running"],
+    );
+    assert_fails(
+        machines,
+        &format!("{add} admin@node2"),
+        &["admin@node2: sudo: a password is required"],
+    );
+    machines.run(
+        2,
+        "mv /run/hidden.sock /run/docker.sock; mv /root/admin /etc/sudoers.d",
+    );
     assert_eq!(machines.run(1, TRACES) + &machines.run(2, TRACES), "");
 }
 
 fn failed_join_is_undone(machines: &Fixture) {
     let add = format!("{PEER} node add root@node3");
-    let expected = ["the agent exited", "--advertise-addr missing0", "uninstalled peer"];
+    let expected = [
+        "the agent exited",
+        "--advertise-addr missing0",
+        "uninstalled peer",
+    ];
     machines.run(3, "echo earlier >/usr/local/bin/peer");
-    assert_fails(machines, &format!("{add} --advertise-addr missing0"), &expected);
-    assert_eq!(machines.run(3, "cat /usr/local/bin/peer && rm /usr/local/bin/peer"), "earlier\n");
+    assert_fails(
+        machines,
+        &format!("{add} --advertise-addr missing0"),
+        &expected,
+    );
+    assert_eq!(
+        machines.run(3, "cat /usr/local/bin/peer && rm /usr/local/bin/peer"),
+        "earlier\n"
+    );
     assert_eq!(machines.run(3, TRACES), "");
 
-    let output = interrupt(machines, &add, "INT", 3, "test -e /var/lib/peer/identity.json");
-    assert!(output.starts_with("130\n") && output.contains("uninstalled peer"), "{output}");
+    let output = interrupt(
+        machines,
+        &add,
+        "INT",
+        3,
+        "test -e /var/lib/peer/identity.json",
+    );
+    assert!(
+        output.starts_with("130\n") && output.contains("uninstalled peer"),
+        "{output}"
+    );
     assert_eq!(machines.run(3, TRACES), "");
-    assert_eq!(machines.run(1, "peer node ls --format '{{.Hostname}}'"), "node1\n");
+    assert_eq!(
+        machines.run(1, "peer node ls --format '{{.Hostname}}'"),
+        "node1\n"
+    );
     assert!(!machines.run(1, "peer token ls").contains("valid"));
 }
 
 fn nodes_are_added_once(machines: &Fixture) {
-    machines.run(WORKSTATION, &format!("{PEER} node add --file release/*.deb --advertise-addr eth0 admin@node2"));
-    machines.run(WORKSTATION, &format!("{PEER} node add --role worker --label zone=east root@node3"));
+    machines.run(
+        WORKSTATION,
+        &format!("{PEER} node add --file release/*.deb --advertise-addr eth0 admin@node2"),
+    );
+    machines.run(
+        WORKSTATION,
+        &format!("{PEER} node add --role worker --label zone=east root@node3"),
+    );
     let format = "{{.Spec.Role}} {{.Spec.Labels.zone}} {{.Status.State}}";
-    assert_eq!(machines.run(1, &format!("peer node inspect --format '{format}' node3")), "worker east ready\n");
+    assert_eq!(
+        machines.run(1, &format!("peer node inspect --format '{format}' node3")),
+        "worker east ready\n"
+    );
     for node in 1..=3 {
         machines
             .run(node, "systemctl is-enabled peer && ! grep -rq PEERTKN /etc/peer /run/systemd/system /var/lib/peer-*");
         assert!(!machines.run(node, "journalctl -o cat").contains("PEERTKN"));
     }
-    let again = machines.run(WORKSTATION, "peer node add --init admin@node1 admin@node2 root@node3");
+    let again = machines.run(
+        WORKSTATION,
+        "peer node add --init admin@node1 admin@node2 root@node3",
+    );
     assert_eq!(again.matches("is already a member").count(), 3, "{again}");
 
     machines.run(WORKSTATION, "systemctl start peer");
-    machines
-        .wait_until("the workstation has a cluster", || machines.try_run(WORKSTATION, "peer status").status.success());
-    assert_fails(machines, &format!("{PEER} node add node4"), &["node4: the host is a node of another cluster"]);
-    machines.run(WORKSTATION, "peer leave --force && systemctl stop peer && rm -rf /var/lib/peer /run/peer");
+    machines.wait_until("the workstation has a cluster", || {
+        machines
+            .try_run(WORKSTATION, "peer status")
+            .status
+            .success()
+    });
+    assert_fails(
+        machines,
+        &format!("{PEER} node add node4"),
+        &["node4: the host is a node of another cluster"],
+    );
+    machines.run(
+        WORKSTATION,
+        "peer leave --force && systemctl stop peer && rm -rf /var/lib/peer /run/peer",
+    );
 }
 
 fn ssh_prompts_only_on_terminal(machines: &Fixture) {
-    machines.run(WORKSTATION, r"printf 'Host alias\nHostName node1\nGlobalKnownHostsFile none\n' >.ssh/config");
+    machines.run(
+        WORKSTATION,
+        r"printf 'Host alias\nHostName node1\nGlobalKnownHostsFile none\n' >.ssh/config",
+    );
     let list = "peer -H ssh://alias/run/peer/peer.sock service ps web";
-    assert_fails(machines, &format!("timeout 30 setsid -w {list}"), &["Host key verification failed"]);
-    let logins = || machines.run(1, "journalctl --sync; journalctl -u ssh").matches("Accepted publickey").count();
+    assert_fails(
+        machines,
+        &format!("timeout 30 setsid -w {list}"),
+        &["Host key verification failed"],
+    );
+    let logins = || {
+        machines
+            .run(1, "journalctl --sync; journalctl -u ssh")
+            .matches("Accepted publickey")
+            .count()
+    };
     let logins_before = logins();
-    let confirm = "timeout 30 sh -c 'until grep -qs fingerprint] typescript; do sleep 0.1; done; echo yes'";
-    let output = machines.run(WORKSTATION, &format!("{confirm} | timeout 30 script -qefc '{list}' typescript"));
-    assert!(output.contains("continue connecting") && output.contains("web.3"), "{output}");
-    assert_eq!(logins(), logins_before + 1, "the requests must share one connection");
-    assert_fails(machines, "peer -H ssh://node1/missing.sock status", &["node1: no agent found: /missing.sock"]);
+    let confirm =
+        "timeout 30 sh -c 'until grep -qs fingerprint] typescript; do sleep 0.1; done; echo yes'";
+    let output = machines.run(
+        WORKSTATION,
+        &format!("{confirm} | timeout 30 script -qefc '{list}' typescript"),
+    );
+    assert!(
+        output.contains("continue connecting") && output.contains("web.3"),
+        "{output}"
+    );
+    assert_eq!(
+        logins(),
+        logins_before + 1,
+        "the requests must share one connection"
+    );
+    assert_fails(
+        machines,
+        "peer -H ssh://node1/missing.sock status",
+        &["node1: no agent found: /missing.sock"],
+    );
 
     // The agent still responds after the client has closed its direction.
     let busybox = busybox_image();
-    machines.run(WORKSTATION, &format!("{PEER} service create -q --name shell --update-monitor 500ms {busybox}"));
-    assert_eq!(machines.run(WORKSTATION, &format!("printf abc | {PEER} service exec -i shell wc -c")), "3\n");
+    machines.run(
+        WORKSTATION,
+        &format!("{PEER} service create -q --name shell --update-monitor 500ms {busybox}"),
+    );
+    assert_eq!(
+        machines.run(
+            WORKSTATION,
+            &format!("printf abc | {PEER} service exec -i shell wc -c")
+        ),
+        "3\n"
+    );
 }
 
 fn contexts_select_the_agent(machines: &Fixture) {
@@ -161,7 +297,10 @@ fn contexts_select_the_agent(machines: &Fixture) {
         "mkdir -p /etc/peer; echo 'PEER_START=--api tcp://0.0.0.0' >/etc/peer/peer.env; systemctl restart peer",
     );
     machines.wait_until("the API listens", || {
-        machines.try_run(1, "peer cert issue --client ann --out ann").status.success()
+        machines
+            .try_run(1, "peer cert issue --client ann --out ann")
+            .status
+            .success()
     });
     let script = "set -e; scp -qr node1:ann .
         docker context create two --docker host=ssh://node2 >&2
@@ -174,17 +313,36 @@ fn contexts_select_the_agent(machines: &Fixture) {
 fn docker_cli_connects(machines: &Fixture) {
     // Debian's docker CLI is older than version 24, and does not accept a path.
     machines.run(2, "docker context create peer --docker host=unix:///run/peer/peer.sock && docker context use peer");
-    assert!(machines.run(WORKSTATION, "DOCKER_HOST=ssh://root@node2 docker service ls").contains("web"));
+    assert!(
+        machines
+            .run(
+                WORKSTATION,
+                "DOCKER_HOST=ssh://root@node2 docker service ls"
+            )
+            .contains("web")
+    );
     machines.run(2, "docker context use default");
 
     let docker = |args: &[&str]| {
         let host = format!("ssh://root@{}/run/peer/peer.sock", address(2));
-        Command::new("docker").env("PATH", machines.ssh_path()).env("DOCKER_HOST", host).args(args).output().unwrap()
+        Command::new("docker")
+            .env("PATH", machines.ssh_path())
+            .env("DOCKER_HOST", host)
+            .args(args)
+            .output()
+            .unwrap()
     };
     let (version, list) = (docker(&["--version"]).stdout, docker(&["service", "ls"]));
     let accepts_path = version.as_slice() >= b"Docker version 24".as_slice();
-    let (output, expected) = if accepts_path { (&list.stdout, "web") } else { (&list.stderr, "extra path") };
-    assert!(String::from_utf8_lossy(output).contains(expected), "{list:?}");
+    let (output, expected) = if accepts_path {
+        (&list.stdout, "web")
+    } else {
+        (&list.stderr, "extra path")
+    };
+    assert!(
+        String::from_utf8_lossy(output).contains(expected),
+        "{list:?}"
+    );
 }
 
 /// Returns the process id of each node's agent.
@@ -200,11 +358,26 @@ fn upgraded(machines: &Fixture) -> [bool; 3] {
 
 fn upgrade_checks_everything_first(machines: &Fixture) {
     let (before, upgrade) = (agents(machines), format!("{PEER} cluster upgrade"));
-    machines.run(WORKSTATION, "mkdir corrupt; cp next/SHA256SUMS corrupt; cp release/*.deb corrupt");
-    assert_fails(machines, &format!("{upgrade} corrupt/*.deb"), &["the file is corrupt"]);
-    assert_fails(machines, &format!("{upgrade} next/*.tar.gz"), &["node2 needs the .deb for amd64"]);
+    machines.run(
+        WORKSTATION,
+        "mkdir corrupt; cp next/SHA256SUMS corrupt; cp release/*.deb corrupt",
+    );
+    assert_fails(
+        machines,
+        &format!("{upgrade} corrupt/*.deb"),
+        &["the file is corrupt"],
+    );
+    assert_fails(
+        machines,
+        &format!("{upgrade} next/*.tar.gz"),
+        &["node2 needs the .deb for amd64"],
+    );
     machines.run(3, "systemctl stop ssh");
-    assert_fails(machines, &format!("{upgrade} next/peer*"), &["cannot connect to root@node3 over SSH"]);
+    assert_fails(
+        machines,
+        &format!("{upgrade} next/peer*"),
+        &["cannot connect to root@node3 over SSH"],
+    );
     machines.run(3, "systemctl start ssh");
     assert_eq!(agents(machines), before);
 }
@@ -212,23 +385,50 @@ fn upgrade_checks_everything_first(machines: &Fixture) {
 fn interrupted_upgrade_restores_the_node(machines: &Fixture) {
     // Even without the CLI, the host restores its binary and unlocks the agent.
     let upgrade = format!("{PEER} cluster upgrade next/peer*");
-    let output = interrupt(machines, &upgrade, "KILL", 2, "test -e /var/lib/peer-install/pid");
-    assert!(output.starts_with("137\n") && output.contains("node2: restarting"), "{output}");
-    machines.wait_until("node2 has finished", || !machines.path(2, "/var/lib/peer-install").exists());
-    machines.wait_until("all nodes are ready", || machines.run(1, "peer node ls").matches(" Ready ").count() == 3);
+    let output = interrupt(
+        machines,
+        &upgrade,
+        "KILL",
+        2,
+        "test -e /var/lib/peer-install/pid",
+    );
+    assert!(
+        output.starts_with("137\n") && output.contains("node2: restarting"),
+        "{output}"
+    );
+    machines.wait_until("node2 has finished", || {
+        !machines.path(2, "/var/lib/peer-install").exists()
+    });
+    machines.wait_until("all nodes are ready", || {
+        machines.run(1, "peer node ls").matches(" Ready ").count() == 3
+    });
     assert_eq!(upgraded(machines), [false; 3]);
 }
 
 fn upgrade_stops_at_failure_and_resumes(machines: &Fixture) {
     let leader_before = agents(machines)[0].clone();
-    let expected = ["node3: the agent exited", "cannot start", "node3: restored the previous binary"];
-    assert_fails(machines, &format!("{PEER} cluster upgrade broken/*.tar.gz next/*.deb"), &expected);
+    let expected = [
+        "node3: the agent exited",
+        "cannot start",
+        "node3: restored the previous binary",
+    ];
+    assert_fails(
+        machines,
+        &format!("{PEER} cluster upgrade broken/*.tar.gz next/*.deb"),
+        &expected,
+    );
     assert_eq!(upgraded(machines), [false, true, false]);
     assert_eq!(agents(machines)[0], leader_before);
 
-    machines.wait_until("all nodes are ready", || machines.run(1, "peer node ls").matches(" Ready ").count() == 3);
+    machines.wait_until("all nodes are ready", || {
+        machines.run(1, "peer node ls").matches(" Ready ").count() == 3
+    });
     let output = machines.run(WORKSTATION, &format!("{PEER} cluster upgrade next/peer*"));
     let steps: Vec<&str> = output.lines().map(|line| &line[..13]).collect();
-    assert_eq!(steps, ["node2 already", "node3 was upg", "node1 was upg"], "{output}");
+    assert_eq!(
+        steps,
+        ["node2 already", "node3 was upg", "node1 was upg"],
+        "{output}"
+    );
     assert_eq!(upgraded(machines), [true; 3]);
 }

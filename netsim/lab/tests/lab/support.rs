@@ -27,7 +27,11 @@ pub fn peer_binary() -> PathBuf {
 /// Returns the `peer` binary. Panics if it is not built.
 pub fn require_peer() -> PathBuf {
     let peer = peer_binary();
-    assert!(peer.exists(), "{} is not built; `scripts/test lab` builds it", peer.display());
+    assert!(
+        peer.exists(),
+        "{} is not built; `scripts/test lab` builds it",
+        peer.display()
+    );
     peer
 }
 
@@ -52,9 +56,18 @@ impl LabSlot {
             Lab::remove_orphaned_labs().unwrap();
             !host_resources().contains("peerlab")
         });
-        is_free.unwrap_or_else(|error| panic!("{error}; the host has these resources:\n{}", host_resources()));
+        is_free.unwrap_or_else(|error| {
+            panic!(
+                "{error}; the host has these resources:\n{}",
+                host_resources()
+            )
+        });
         let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
-        Self { dir, resources_before: host_resources(), _lock: lock }
+        Self {
+            dir,
+            resources_before: host_resources(),
+            _lock: lock,
+        }
     }
 
     /// Like [`LabSlot::acquire`], and also returns the `peer` binary.
@@ -66,13 +79,20 @@ impl LabSlot {
     /// Checks that the host has the same resources as before the test.
     #[track_caller]
     pub fn assert_nothing_left(&self) {
-        assert_eq!(host_resources(), self.resources_before, "the lab left resources behind");
+        assert_eq!(
+            host_resources(),
+            self.resources_before,
+            "the lab left resources behind"
+        );
     }
 }
 
 /// Requests a published port from outside the cluster and returns the body.
 pub fn get(node: usize, port: u16) -> Result<String, http::RequestError> {
-    http::get(SocketAddr::new(address(node).parse().unwrap(), port), Duration::from_secs(5))
+    http::get(
+        SocketAddr::new(address(node).parse().unwrap(), port),
+        Duration::from_secs(5),
+    )
 }
 
 pub struct Cluster {
@@ -108,8 +128,16 @@ impl Cluster {
     /// Like `up`, with a function that starts the lab.
     pub fn bring_up(nodes: usize, up: impl FnOnce(LabConfig) -> anyhow::Result<Lab>) -> Self {
         let (slot, peer) = LabSlot::acquire_with_peer();
-        let lab = up(LabConfig { nodes, dir: slot.dir.clone(), peer: Some(peer) }).unwrap();
-        let cluster = Self { lab, slot: Some(slot) };
+        let lab = up(LabConfig {
+            nodes,
+            dir: slot.dir.clone(),
+            peer: Some(peer),
+        })
+        .unwrap();
+        let cluster = Self {
+            lab,
+            slot: Some(slot),
+        };
         cluster.wait_ready(1, nodes);
         cluster
     }
@@ -123,7 +151,10 @@ impl Cluster {
             return Self::up(SHARED_NODES);
         };
 
-        let cluster = Self { lab: Lab::attach(dir.into()).unwrap(), slot: None };
+        let cluster = Self {
+            lab: Lab::attach(dir.into()).unwrap(),
+            slot: None,
+        };
         cluster.reset();
         cluster
     }
@@ -148,11 +179,18 @@ impl Cluster {
         );
 
         for node in 1..=SHARED_NODES {
-            self.wait_until(1, &format!("node {node} has no container and no bridge of a network"), || {
-                let containers = self.docker(node, &["ps", "-aq"]);
-                let bridges = self.docker(node, &["network", "ls", "-q", "--filter", "label=peer.network"]);
-                containers.is_empty() && bridges.is_empty()
-            });
+            self.wait_until(
+                1,
+                &format!("node {node} has no container and no bridge of a network"),
+                || {
+                    let containers = self.docker(node, &["ps", "-aq"]);
+                    let bridges = self.docker(
+                        node,
+                        &["network", "ls", "-q", "--filter", "label=peer.network"],
+                    );
+                    containers.is_empty() && bridges.is_empty()
+                },
+            );
         }
     }
 
@@ -166,23 +204,59 @@ impl Cluster {
 
     pub fn create(&self, node: usize, name: &str, port: u16, extra_args: &[&str]) -> String {
         let publish = format!("{port}:5000");
-        let create = ["service", "create", "-q", "--name", name, "--publish", &publish, "--update-monitor", "500ms"];
-        self.peer(node, &[&create[..], &["--restart-delay", "500ms"], extra_args, &[&image("1")]].concat())
+        let create = [
+            "service",
+            "create",
+            "-q",
+            "--name",
+            name,
+            "--publish",
+            &publish,
+            "--update-monitor",
+            "500ms",
+        ];
+        self.peer(
+            node,
+            &[
+                &create[..],
+                &["--restart-delay", "500ms"],
+                extra_args,
+                &[&image("1")],
+            ]
+            .concat(),
+        )
     }
 
     /// Returns all tasks of a service as seen by `node`, including finished ones.
     pub fn tasks(&self, node: usize, service: &str) -> Vec<TaskRow> {
-        let format = "{{.Name}}\t{{.Image}}\t{{.Node}}\t{{.DesiredState}}\t{{.CurrentState}}\t{{.Error}}";
-        let Ok(table) = self.lab.peer_ok(node, &["service", "ps", "--no-trunc", "--format", format, service]) else {
+        let format =
+            "{{.Name}}\t{{.Image}}\t{{.Node}}\t{{.DesiredState}}\t{{.CurrentState}}\t{{.Error}}";
+        let Ok(table) = self.lab.peer_ok(
+            node,
+            &["service", "ps", "--no-trunc", "--format", format, service],
+        ) else {
             return Vec::new();
         };
         let row = |line: &str| {
             let mut fields = line.split('\t').map(str::to_owned);
             let mut next = || fields.next().unwrap_or_default();
-            let (name, image, node, desired_state, state, error) = (next(), next(), next(), next(), next(), next());
-            let tag = image.split('@').next().and_then(|i| i.rsplit(':').next()).unwrap_or_default().to_owned();
+            let (name, image, node, desired_state, state, error) =
+                (next(), next(), next(), next(), next(), next());
+            let tag = image
+                .split('@')
+                .next()
+                .and_then(|i| i.rsplit(':').next())
+                .unwrap_or_default()
+                .to_owned();
             let state = state.split(' ').next().unwrap_or_default().to_owned();
-            TaskRow { name, tag, node, desired_state, state, error }
+            TaskRow {
+                name,
+                tag,
+                node,
+                desired_state,
+                state,
+                error,
+            }
         };
         table.lines().map(row).collect()
     }
@@ -197,49 +271,82 @@ impl Cluster {
     /// Waits until `condition` holds. On timeout, panics with the cluster state as seen by `node`.
     pub fn wait_until(&self, node: usize, description: &str, condition: impl FnMut() -> bool) {
         if let Err(error) = wait_until(description, TIMEOUT, condition) {
-            let tables =
-                [["node", "ls"].as_slice(), &["service", "ls"], &["status"]].map(|args| self.try_peer(node, args));
+            let tables = [["node", "ls"].as_slice(), &["service", "ls"], &["status"]]
+                .map(|args| self.try_peer(node, args));
             let services = self.try_peer(node, &["service", "ls", "-q"]);
             let services = String::from_utf8_lossy(&services.stdout).into_owned();
-            let tasks = services.lines().map(|s| self.try_peer(node, &["service", "ps", "--no-trunc", s]));
+            let tasks = services
+                .lines()
+                .map(|s| self.try_peer(node, &["service", "ps", "--no-trunc", s]));
             let outputs: Vec<String> = tables
                 .into_iter()
                 .chain(tasks)
-                .map(|o| format!("{}{}", String::from_utf8_lossy(&o.stdout), String::from_utf8_lossy(&o.stderr)))
+                .map(|o| {
+                    format!(
+                        "{}{}",
+                        String::from_utf8_lossy(&o.stdout),
+                        String::from_utf8_lossy(&o.stderr)
+                    )
+                })
                 .collect();
             panic!("{error}\n{}\n{}", outputs.join("\n"), self.log_tails());
         }
     }
 
     pub fn wait_ready(&self, node: usize, count: usize) {
-        let ready =
-            || self.lab.peer_ok(node, &["node", "ls"]).is_ok_and(|table| table.matches(" Ready ").count() == count);
+        let ready = || {
+            self.lab
+                .peer_ok(node, &["node", "ls"])
+                .is_ok_and(|table| table.matches(" Ready ").count() == count)
+        };
         self.wait_until(node, &format!("{count} nodes are ready"), ready);
     }
 
     /// Waits until `node` reports `count` voters. A new node becomes a voter only after a delay.
     pub fn wait_voters(&self, node: usize, count: usize) {
         let voters = || {
-            let status = self.lab.peer_ok(node, &["status", "--format", "json"]).ok()?;
-            Some(serde_json::from_str::<serde_json::Value>(&status).ok()?["Voters"].as_array()?.len())
+            let status = self
+                .lab
+                .peer_ok(node, &["status", "--format", "json"])
+                .ok()?;
+            Some(
+                serde_json::from_str::<serde_json::Value>(&status).ok()?["Voters"]
+                    .as_array()?
+                    .len(),
+            )
         };
-        self.wait_until(node, &format!("{count} nodes vote"), || voters() == Some(count));
+        self.wait_until(node, &format!("{count} nodes vote"), || {
+            voters() == Some(count)
+        });
     }
 
     /// Waits until exactly `replicas` tasks run, all with this image tag, and no other task is
     /// desired.
     pub fn wait_running(&self, node: usize, service: &str, tag: &str, replicas: usize) {
-        self.wait_until(node, &format!("{replicas} replicas of {service} run greeter:{tag}"), || {
-            let rows = self.running(node, service);
-            let desired = self.tasks(node, service).iter().filter(|r| r.desired_state == "Running").count();
-            rows.len() == replicas && desired == replicas && rows.iter().all(|row| row.tag == tag)
-        });
+        self.wait_until(
+            node,
+            &format!("{replicas} replicas of {service} run greeter:{tag}"),
+            || {
+                let rows = self.running(node, service);
+                let desired = self
+                    .tasks(node, service)
+                    .iter()
+                    .filter(|r| r.desired_state == "Running")
+                    .count();
+                rows.len() == replicas
+                    && desired == replicas
+                    && rows.iter().all(|row| row.tag == tag)
+            },
+        );
     }
 
     /// Returns the number of the leader, as seen by `node`.
     pub fn leader(&self, node: usize) -> Option<usize> {
         let format = "{{.Hostname}} {{.ManagerStatus}}";
-        let table = self.lab.peer_ok(node, &["node", "ls", "--format", format]).ok()?;
+        let table = self
+            .lab
+            .peer_ok(node, &["node", "ls", "--format", format])
+            .ok()?;
         let line = table.lines().find(|line| line.ends_with(" Leader"))?;
         line.split(' ').next()?.strip_prefix("node")?.parse().ok()
     }
@@ -248,33 +355,61 @@ impl Cluster {
     /// service may not have reached the node yet.
     pub fn wait_response(&self, node: usize, port: u16) -> String {
         let mut response = String::new();
-        self.wait_until(node, &format!("node {node} responds on port {port}"), || {
-            get(node, port).map(|body| response = body).is_ok()
-        });
+        self.wait_until(
+            node,
+            &format!("node {node} responds on port {port}"),
+            || get(node, port).map(|body| response = body).is_ok(),
+        );
         response
     }
 
     /// Returns the ids of a service's running containers on `node`.
     pub fn containers(&self, node: usize, service: &str) -> BTreeSet<String> {
         let filter = format!("label=com.docker.swarm.service.name={service}");
-        let command = ["docker", "ps", "-q", "--no-trunc", "--filter", "label=peer.node", "--filter", &filter];
+        let command = [
+            "docker",
+            "ps",
+            "-q",
+            "--no-trunc",
+            "--filter",
+            "label=peer.node",
+            "--filter",
+            &filter,
+        ];
         let output = self.lab.exec(node, &command.map(str::to_owned)).unwrap();
         assert!(output.status.success(), "{output:?}");
-        String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
+        String::from_utf8_lossy(&output.stdout)
+            .lines()
+            .map(str::to_owned)
+            .collect()
     }
 
     pub fn docker(&self, node: usize, args: &[&str]) -> String {
-        let command: Vec<String> = ["docker"].iter().chain(args).map(|arg| (*arg).to_owned()).collect();
+        let command: Vec<String> = ["docker"]
+            .iter()
+            .chain(args)
+            .map(|arg| (*arg).to_owned())
+            .collect();
         let output = self.lab.exec(node, &command).unwrap();
-        assert!(output.status.success(), "docker {args:?} on node {node}: {output:?}");
+        assert!(
+            output.status.success(),
+            "docker {args:?} on node {node}: {output:?}"
+        );
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Runs a shell script on a node and returns stdout. Panics if the script fails.
     #[track_caller]
     pub fn run(&self, node: usize, script: &str) -> String {
-        let output = self.lab.exec(node, &["bash", "-c", script].map(str::to_owned)).unwrap();
-        assert!(output.status.success(), "`{script}` on node {node}: {output:?}\n{}", self.log_tails());
+        let output = self
+            .lab
+            .exec(node, &["bash", "-c", script].map(str::to_owned))
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "`{script}` on node {node}: {output:?}\n{}",
+            self.log_tails()
+        );
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
@@ -283,15 +418,29 @@ impl Cluster {
         let tail = |node: usize| {
             let log = std::fs::read_to_string(self.lab.log_file(node)).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            format!("node {node}:\n{}\n", lines[lines.len().saturating_sub(15)..].join("\n"))
+            format!(
+                "node {node}:\n{}\n",
+                lines[lines.len().saturating_sub(15)..].join("\n")
+            )
         };
         (1..=self.lab.config.nodes).map(tail).collect()
     }
 
     /// Drains a node and waits until it runs no container.
     pub fn drain(&self, node: usize) {
-        self.peer(1, &["node", "update", "--availability", "drain", &format!("node{node}")]);
-        self.wait_until(1, &format!("node {node} is empty"), || self.docker(node, &["ps", "-q"]).is_empty());
+        self.peer(
+            1,
+            &[
+                "node",
+                "update",
+                "--availability",
+                "drain",
+                &format!("node{node}"),
+            ],
+        );
+        self.wait_until(1, &format!("node {node} is empty"), || {
+            self.docker(node, &["ps", "-q"]).is_empty()
+        });
     }
 
     /// Stops an agent with SIGTERM, starts it again, and waits until it reports all nodes as ready.
@@ -303,24 +452,36 @@ impl Cluster {
 
     /// Runs a shell script in a container of the busybox image.
     pub fn try_exec(&self, node: usize, container: &str, script: &str) -> Output {
-        self.lab.exec(node, &["docker", "exec", container, "sh", "-c", script].map(str::to_owned)).unwrap()
+        self.lab
+            .exec(
+                node,
+                &["docker", "exec", container, "sh", "-c", script].map(str::to_owned),
+            )
+            .unwrap()
     }
 
     /// Like `try_exec`, but returns stdout and panics if the script fails.
     #[track_caller]
     pub fn exec(&self, node: usize, container: &str, script: &str) -> String {
         let output = self.try_exec(node, container, script);
-        assert!(output.status.success(), "`{script}` in a container on node {node}: {output:?}");
+        assert!(
+            output.status.success(),
+            "`{script}` in a container on node {node}: {output:?}"
+        );
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Waits until a container of `service` runs on `node`, and returns its id.
     pub fn wait_container(&self, node: usize, service: &str) -> String {
         let mut found = None;
-        self.wait_until(node, &format!("a container of {service} runs on node {node}"), || {
-            found = self.containers(node, service).pop_first();
-            found.is_some()
-        });
+        self.wait_until(
+            node,
+            &format!("a container of {service} runs on node {node}"),
+            || {
+                found = self.containers(node, service).pop_first();
+                found.is_some()
+            },
+        );
         found.unwrap()
     }
 
@@ -348,7 +509,11 @@ fn host_resources() -> String {
         "ls -d /tmp/pl[0-9]* /tmp/li[0-9]* 2>/dev/null",
     ];
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
-    let output = Command::new("bash").args(["-c", &commands.join("; ")]).env("PATH", path).output().unwrap();
+    let output = Command::new("bash")
+        .args(["-c", &commands.join("; ")])
+        .env("PATH", path)
+        .output()
+        .unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -368,9 +533,18 @@ pub struct Load(Child);
 
 pub fn start_load(node: usize, port: u16) -> Load {
     // The loop also ends if a failed test exits without stopping it.
-    let request = format!("curl -s -S -m 5 http://{}:{port}/ 2>&1 || echo FAILED", address(node));
+    let request = format!(
+        "curl -s -S -m 5 http://{}:{port}/ 2>&1 || echo FAILED",
+        address(node)
+    );
     let script = format!("while kill -0 $PPID 2>/dev/null; do {request}; done");
-    Load(Command::new("bash").args(["-c", &script]).stdout(Stdio::piped()).spawn().unwrap())
+    Load(
+        Command::new("bash")
+            .args(["-c", &script])
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap(),
+    )
 }
 
 impl Load {
@@ -380,9 +554,19 @@ impl Load {
         let output = self.0.wait_with_output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let lines: Vec<&str> = text.lines().collect();
-        let tag = |line: &str| line.strip_prefix("Hello from greeter ")?.split(' ').next().map(str::to_owned);
+        let tag = |line: &str| {
+            line.strip_prefix("Hello from greeter ")?
+                .split(' ')
+                .next()
+                .map(str::to_owned)
+        };
         let failed: Vec<&&str> = lines.iter().filter(|line| tag(line).is_none()).collect();
-        assert!(failed.is_empty(), "{} of {} requests failed: {failed:?}", failed.len(), lines.len());
+        assert!(
+            failed.is_empty(),
+            "{} of {} requests failed: {failed:?}",
+            failed.len(),
+            lines.len()
+        );
         assert!(!lines.is_empty(), "no request was made");
         lines.iter().filter_map(|line| tag(line)).collect()
     }

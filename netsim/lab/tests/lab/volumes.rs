@@ -32,27 +32,50 @@ volumes: {{data: {{{volume_options}}}}}"
         );
         let path = self.cluster.lab.config.dir.join("stack.yml");
         std::fs::write(&path, stack).unwrap();
-        self.cluster.run(1, &format!("peer stack deploy -d --resolve-image never -c {} shop", path.display()))
+        self.cluster.run(
+            1,
+            &format!(
+                "peer stack deploy -d --resolve-image never -c {} shop",
+                path.display()
+            ),
+        )
     }
 
     /// Runs SQL in the container on `node`. Returns `None` if there is none, or if it fails.
     fn sql(&self, node: usize, sql: &str) -> Option<String> {
         let container = self.cluster.containers(node, SERVICE).pop_first()?;
-        let output = self.cluster.try_exec(node, &container, &format!("psql -U postgres -qAtc '{sql}'"));
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        let output =
+            self.cluster
+                .try_exec(node, &container, &format!("psql -U postgres -qAtc '{sql}'"));
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
     /// Checks that the database runs on `node` with all rows, and inserts more.
     fn check_and_insert(&mut self, node: usize, step: &str) {
         let mut count = None;
-        self.cluster.wait_until(1, &format!("the database responds on node {node} after {step}"), || {
-            count = self.sql(node, "create table if not exists t (n int); select count(distinct n) from t");
-            count.is_some()
-        });
+        self.cluster.wait_until(
+            1,
+            &format!("the database responds on node {node} after {step}"),
+            || {
+                count = self.sql(
+                    node,
+                    "create table if not exists t (n int); select count(distinct n) from t",
+                );
+                count.is_some()
+            },
+        );
         assert_eq!(count, Some(self.rows.to_string()), "after {step}");
         let (first, last) = (self.rows + 1, self.rows + ROWS_PER_STEP);
-        self.sql(node, &format!("set synchronous_commit = on; insert into t select generate_series({first}, {last})"))
-            .unwrap();
+        self.sql(
+            node,
+            &format!(
+                "set synchronous_commit = on; insert into t select generate_series({first}, {last})"
+            ),
+        )
+        .unwrap();
         self.rows = last;
         eprintln!("all rows are present after {step}");
     }
@@ -60,13 +83,24 @@ volumes: {{data: {{{volume_options}}}}}"
 
 /// Returns the path of a volume's files on a node.
 fn volume_dir(cluster: &Cluster, node: usize, volume: &str) -> String {
-    cluster.docker(node, &["volume", "inspect", "-f", "{{.Mountpoint}}", volume]).trim().to_owned()
+    cluster
+        .docker(
+            node,
+            &["volume", "inspect", "-f", "{{.Mountpoint}}", volume],
+        )
+        .trim()
+        .to_owned()
 }
 
 /// Describes the volume's top directory and the files in `extra`, which PostgreSQL does not change.
 fn file_attributes(cluster: &Cluster, node: usize) -> String {
     let dir = volume_dir(cluster, node, VOLUME);
-    cluster.run(node, &format!("cd {dir} && stat -c '%u %g %a' . && stat -c '%N %F %u %g %a %h %Y' extra extra/*"))
+    cluster.run(
+        node,
+        &format!(
+            "cd {dir} && stat -c '%u %g %a' . && stat -c '%N %F %u %g %a %h %Y' extra extra/*"
+        ),
+    )
 }
 
 #[test]
@@ -74,9 +108,16 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
     build_images(&["postgres"]);
     let cluster = Cluster::up(3);
     example_images::import(&cluster.lab, &[1, 2, 3], &["postgres"]).unwrap();
-    let mut db = Database { cluster: &cluster, rows: 0 };
-    let set_availability =
-        |node: usize, value: &str| cluster.run(1, &format!("peer node update --availability {value} node{node}"));
+    let mut db = Database {
+        cluster: &cluster,
+        rows: 0,
+    };
+    let set_availability = |node: usize, value: &str| {
+        cluster.run(
+            1,
+            &format!("peer node update --availability {value} node{node}"),
+        )
+    };
     cluster.run(1, "echo s3cret | peer secret create password -");
     set_availability(1, "pause");
     set_availability(3, "pause");
@@ -86,12 +127,17 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
     set_availability(3, "active");
     let extra = "mkdir extra && cd extra && echo a >file && ln file hard && ln -s /none soft && mkfifo fifo && \
                  chown -hR 3000000:71 . && chmod 2750 . && chmod 640 file";
-    cluster.run(2, &format!("cd {} && {extra}", volume_dir(&cluster, 2, VOLUME)));
+    cluster.run(
+        2,
+        &format!("cd {} && {extra}", volume_dir(&cluster, 2, VOLUME)),
+    );
     let attributes = file_attributes(&cluster, 2);
 
     let before = cluster.containers(2, SERVICE);
     db.deploy("A=2", "");
-    cluster.wait_until(1, "the old container has stopped", || cluster.containers(2, SERVICE).is_disjoint(&before));
+    cluster.wait_until(1, "the old container has stopped", || {
+        cluster.containers(2, SERVICE).is_disjoint(&before)
+    });
     db.check_and_insert(2, "an update");
 
     cluster.lab.stop_engine(2).unwrap();
@@ -99,56 +145,108 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
     db.check_and_insert(2, "a restart of Docker");
 
     set_availability(2, "drain");
-    cluster.wait_until(1, "the task names the command that resolves its wait", || {
-        cluster.peer(1, &["service", "ps", "--no-trunc", SERVICE]).contains(&format!("peer volume move {VOLUME}"))
-    });
+    cluster.wait_until(
+        1,
+        "the task names the command that resolves its wait",
+        || {
+            cluster
+                .peer(1, &["service", "ps", "--no-trunc", SERVICE])
+                .contains(&format!("peer volume move {VOLUME}"))
+        },
+    );
     db.check_and_insert(2, "a drain");
     set_availability(2, "active");
 
     // The destination receives only the first 10 MB of large packets, and is then killed.
-    let rule = format!("ip saddr {} udp length gt 1000 quota over 10 mbytes counter drop", address(2));
+    let rule = format!(
+        "ip saddr {} udp length gt 1000 quota over 10 mbytes counter drop",
+        address(2)
+    );
     cluster.run(3, &format!("nft 'add table ip stall; add chain ip stall in {{ type filter hook input priority 0; }}; add rule ip stall in {rule}'"));
     let command = ["peer", "volume", "move", VOLUME, "node3"].map(str::to_owned);
-    let mut moving = KillOnDrop(cluster.lab.command(1, &command).stdin(Stdio::null()).spawn().unwrap());
-    cluster.wait_until(1, "the copy has stalled", || !cluster.run(3, "nft list table ip stall").contains("packets 0 "));
+    let mut moving = KillOnDrop(
+        cluster
+            .lab
+            .command(1, &command)
+            .stdin(Stdio::null())
+            .spawn()
+            .unwrap(),
+    );
+    cluster.wait_until(1, "the copy has stalled", || {
+        !cluster
+            .run(3, "nft list table ip stall")
+            .contains("packets 0 ")
+    });
     cluster.lab.kill_agent(3).unwrap();
     cluster.run(3, "nft delete table ip stall");
     cluster.lab.start_agent(3, None).unwrap();
-    cluster
-        .wait_until(1, "the move has failed", || moving.0.try_wait().unwrap().is_some_and(|status| !status.success()));
+    cluster.wait_until(1, "the move has failed", || {
+        moving
+            .0
+            .try_wait()
+            .unwrap()
+            .is_some_and(|status| !status.success())
+    });
     db.check_and_insert(2, "a killed move");
     cluster.wait_until(1, "the partial copy is listed", || {
-        cluster.peer(1, &["volume", "ls"]).contains("node3 (incomplete)")
+        cluster
+            .peer(1, &["volume", "ls"])
+            .contains("node3 (incomplete)")
     });
     cluster.wait_ready(1, 3);
     cluster.run(1, &format!("peer volume move {VOLUME} node3"));
     db.check_and_insert(3, "the repeated move");
     assert_eq!(file_attributes(&cluster, 3), attributes);
 
-    let backup = cluster.lab.config.dir.join("backup.tar").display().to_string();
+    let backup = cluster
+        .lab
+        .config
+        .dir
+        .join("backup.tar")
+        .display()
+        .to_string();
     cluster.run(2, &format!("peer volume export -o {backup} {VOLUME}"));
-    cluster.wait_until(1, "the table is dropped", || db.sql(3, "drop table t").is_some());
-    cluster.run(2, &format!("peer volume import --replace {VOLUME} - <{backup}"));
+    cluster.wait_until(1, "the table is dropped", || {
+        db.sql(3, "drop table t").is_some()
+    });
+    cluster.run(
+        2,
+        &format!("peer volume import --replace {VOLUME} - <{backup}"),
+    );
     db.check_and_insert(3, "restoring a backup");
     assert_eq!(file_attributes(&cluster, 3), attributes);
 
     // node2 still has its old copy, and stopped containers that mount it.
-    cluster.run(3, &format!("! peer volume move {VOLUME} node2 && peer volume move --replace {VOLUME} node2"));
+    cluster.run(
+        3,
+        &format!("! peer volume move {VOLUME} node2 && peer volume move --replace {VOLUME} node2"),
+    );
     db.check_and_insert(2, "moving back");
 
     cluster.run(1, "peer stack rm shop");
-    cluster.wait_until(1, "the container is removed", || cluster.containers(2, SERVICE).is_empty());
+    cluster.wait_until(1, "the container is removed", || {
+        cluster.containers(2, SERVICE).is_empty()
+    });
     db.deploy("A=3", "");
     db.check_and_insert(2, "a redeploy");
 
     db.deploy("A=3", "driver_opts: {type: none, o: bind, device: /tmp}");
     cluster.wait_until(1, "changed options are reported", || {
         let expected = format!("volume {VOLUME} already exists on node2 with other options");
-        cluster.tasks(1, SERVICE).iter().any(|task| task.error.contains(&expected))
+        cluster
+            .tasks(1, SERVICE)
+            .iter()
+            .any(|task| task.error.contains(&expected))
     });
     for node in 1..=3 {
-        let left = cluster.run(node, "docker ps -a --format '{{.Names}}'; docker volume ls -q");
-        assert!(!left.contains("peer-"), "node {node} has helper containers or volumes: {left}");
+        let left = cluster.run(
+            node,
+            "docker ps -a --format '{{.Names}}'; docker volume ls -q",
+        );
+        assert!(
+            !left.contains("peer-"),
+            "node {node} has helper containers or volumes: {left}"
+        );
     }
     drop(moving);
     cluster.tear_down();
@@ -162,17 +260,30 @@ fn benchmark_move_against_tar_over_tcp() {
     let cluster = Cluster::up(2);
     cluster.run(1, "head -c 1024 /dev/zero | peer volume import bench -");
     let source = volume_dir(&cluster, 1, "bench");
-    cluster.run(1, &format!("head -c {MEBIBYTES}M /dev/urandom | split -b 16M - {source}/part && sync"));
+    cluster.run(
+        1,
+        &format!("head -c {MEBIBYTES}M /dev/urandom | split -b 16M - {source}/part && sync"),
+    );
     cluster.docker(2, &["volume", "create", "plain"]);
     let plain = volume_dir(&cluster, 2, "plain");
 
     // Both measurements end when the data is on the destination's disk.
     let receive = format!("busybox nc -l -p 7000 -e tar -C {plain} -xf - && sync -f {plain}");
-    let mut receiver =
-        KillOnDrop(cluster.lab.command(2, &["bash", "-c", &receive].map(str::to_owned)).spawn().unwrap());
-    cluster.wait_until(1, "the receiver listens", || cluster.run(2, "ss -ltn").contains(":7000 "));
+    let mut receiver = KillOnDrop(
+        cluster
+            .lab
+            .command(2, &["bash", "-c", &receive].map(str::to_owned))
+            .spawn()
+            .unwrap(),
+    );
+    cluster.wait_until(1, "the receiver listens", || {
+        cluster.run(2, "ss -ltn").contains(":7000 ")
+    });
     let started = Instant::now();
-    cluster.run(1, &format!("tar -C {source} -cf - . >/dev/tcp/{}/7000", address(2)));
+    cluster.run(
+        1,
+        &format!("tar -C {source} -cf - . >/dev/tcp/{}/7000", address(2)),
+    );
     assert!(receiver.0.wait().unwrap().success());
     let tar_speed = f64::from(MEBIBYTES) / started.elapsed().as_secs_f64();
 
@@ -188,8 +299,14 @@ fn benchmark_move_against_tar_over_tcp() {
     }
     let move_speed = f64::from(MEBIBYTES) / started.elapsed().as_secs_f64();
     assert!(moving.0.wait().unwrap().success());
-    cluster.run(2, &format!("diff -r {plain} {}", volume_dir(&cluster, 2, "bench")));
-    eprintln!("tar over TCP: {tar_speed:.0} MiB/s; move: {move_speed:.0} MiB/s; ratio {:.2}", move_speed / tar_speed);
+    cluster.run(
+        2,
+        &format!("diff -r {plain} {}", volume_dir(&cluster, 2, "bench")),
+    );
+    eprintln!(
+        "tar over TCP: {tar_speed:.0} MiB/s; move: {move_speed:.0} MiB/s; ratio {:.2}",
+        move_speed / tar_speed
+    );
     eprintln!(
         "memory of the source and the destination: {before:?} MiB before the move, at most {peak:?} MiB during it"
     );

@@ -56,10 +56,21 @@ pub struct AnalysisChecker {
 impl AnalysisChecker {
     /// Records the attempts that a node has just made on one backend.
     pub fn record_traffic(&mut self, ctx: &Context, node: &Node, target: &Target) {
-        let Some(store) = node.core.as_ref().map(|core| core.inspect().store()) else { return };
-        let Some(rollout) = store.task(target.task).and_then(|task| store.rollout(task.service)) else { return };
-        let Some(canary) = rollout.active_canary() else { return };
-        let Some(release) = self.releases.get_mut(&(rollout.service, canary.id)) else { return };
+        let Some(store) = node.core.as_ref().map(|core| core.inspect().store()) else {
+            return;
+        };
+        let Some(rollout) = store
+            .task(target.task)
+            .and_then(|task| store.rollout(task.service))
+        else {
+            return;
+        };
+        let Some(canary) = rollout.active_canary() else {
+            return;
+        };
+        let Some(release) = self.releases.get_mut(&(rollout.service, canary.id)) else {
+            return;
+        };
         let attempts = target.counts.requests + target.counts.connections;
         let is_bad = match target.behavior {
             Some(ImageBehavior::Sluggish) => target.counts.requests > 0,
@@ -69,24 +80,50 @@ impl AnalysisChecker {
             release.has_unreachable_task |= target.behavior.is_none();
         } else {
             release.stable_attempts.0 += attempts;
-            release.stable_attempts.1 += if is_bad || target.behavior.is_none() { attempts } else { 0 };
+            release.stable_attempts.1 += if is_bad || target.behavior.is_none() {
+                attempts
+            } else {
+                0
+            };
         }
-        if canary.phase == CanaryPhase::Running && canary.step == release.step && ctx.is_calm_for(SETTLING_US) {
-            release.bad += if target.is_canary && is_bad { attempts } else { 0 };
+        if canary.phase == CanaryPhase::Running
+            && canary.step == release.step
+            && ctx.is_calm_for(SETTLING_US)
+        {
+            release.bad += if target.is_canary && is_bad {
+                attempts
+            } else {
+                0
+            };
             release.good += if target.is_canary { 0 } else { attempts };
         }
     }
 
     /// Checks C7. Must be called once per second.
     pub fn check_deadlines(&mut self, ctx: &mut Context, nodes: &Nodes) {
-        let Some(leader) = nodes.leader(ctx.now).and_then(|n| nodes[n].core.as_ref()) else { return };
+        let Some(leader) = nodes.leader(ctx.now).and_then(|n| nodes[n].core.as_ref()) else {
+            return;
+        };
         for rollout in leader.inspect().store().rollouts() {
-            let Some(canary) = rollout.active_canary() else { continue };
-            let Some(release) = self.releases.get_mut(&(rollout.service, canary.id)) else { continue };
-            if canary.step != release.step || canary.phase != CanaryPhase::Running || !ctx.is_calm_for(SETTLING_US) {
-                (release.step, release.good, release.bad, release.deadline) = (canary.step, 0, 0, None);
+            let Some(canary) = rollout.active_canary() else {
+                continue;
+            };
+            let Some(release) = self.releases.get_mut(&(rollout.service, canary.id)) else {
+                continue;
+            };
+            if canary.step != release.step
+                || canary.phase != CanaryPhase::Running
+                || !ctx.is_calm_for(SETTLING_US)
+            {
+                (release.step, release.good, release.bad, release.deadline) =
+                    (canary.step, 0, 0, None);
             }
-            let Observations { good, bad, stable_attempts: (stable, affected), .. } = *release;
+            let Observations {
+                good,
+                bad,
+                stable_attempts: (stable, affected),
+                ..
+            } = *release;
             let is_evident = good.min(bad) >= ENOUGH_REQUESTS && affected * STABLE_NOISE <= stable;
             if is_evident && *release.deadline.get_or_insert(ctx.now + REACTION_US) < ctx.now {
                 ctx.report_violation("C7", || {
@@ -106,20 +143,41 @@ impl AnalysisChecker {
     }
 
     fn check_rollout(&mut self, ctx: &mut Context, n: usize, core: &Core, rollout: &Rollout) {
-        let Some(canary) = &rollout.canary else { return };
-        let release = self.releases.entry((rollout.service, canary.id)).or_insert_with(|| {
-            let image = core.inspect().parsed_spec(canary.id).map(|spec| &spec.task.container.image);
-            let is_bad = image.is_none_or(|image| ImageBehavior::from_name(image).has_defect());
-            Observations { started_at: ctx.now, is_bad, ..Observations::default() }
-        });
+        let Some(canary) = &rollout.canary else {
+            return;
+        };
+        let release = self
+            .releases
+            .entry((rollout.service, canary.id))
+            .or_insert_with(|| {
+                let image = core
+                    .inspect()
+                    .parsed_spec(canary.id)
+                    .map(|spec| &spec.task.container.image);
+                let is_bad = image.is_none_or(|image| ImageBehavior::from_name(image).has_defect());
+                Observations {
+                    started_at: ctx.now,
+                    is_bad,
+                    ..Observations::default()
+                }
+            });
         if rollout.message.contains("waiting for at least") {
             ctx.coverage.hit("a canary step waited for more requests");
         }
         let was_fault_free = release.started_at >= ctx.disturbed_until;
-        let is_rejection =
-            canary.outcome == Some(CanaryOutcome::RolledBack) && rollout.message.starts_with("update rolled back: ");
-        if is_rejection && was_fault_free && !release.is_bad && !rollout.message.contains("could not be placed") {
-            ctx.report_violation("C8", || format!("n{n} rejected a good release without a fault: {}", rollout.message));
+        let is_rejection = canary.outcome == Some(CanaryOutcome::RolledBack)
+            && rollout.message.starts_with("update rolled back: ");
+        if is_rejection
+            && was_fault_free
+            && !release.is_bad
+            && !rollout.message.contains("could not be placed")
+        {
+            ctx.report_violation("C8", || {
+                format!(
+                    "n{n} rejected a good release without a fault: {}",
+                    rollout.message
+                )
+            });
         }
     }
 
@@ -134,7 +192,9 @@ impl AnalysisChecker {
         ctx.coverage.hit(probe);
         let release = self.releases.get(&(report.service, report.canary));
         if release.is_some_and(|release| !release.is_bad && !release.has_unreachable_task) {
-            ctx.report_violation("C8", || format!("n{n} rejected a good release: {}", report.summary));
+            ctx.report_violation("C8", || {
+                format!("n{n} rejected a good release: {}", report.summary)
+            });
         }
     }
 }

@@ -12,7 +12,9 @@
 
 use super::Checkers;
 use super::addresses::unsettled_address;
-use super::desired_state::{failing_rollout_allowance_us, stale_route, unconverged_service, unfinished_drain};
+use super::desired_state::{
+    failing_rollout_allowance_us, stale_route, unconverged_service, unfinished_drain,
+};
 use super::network::stale_table;
 use super::survivors::remaining_provisional;
 use super::volumes::remaining_hold;
@@ -67,7 +69,11 @@ pub struct ConvergenceChecker {
 impl ConvergenceChecker {
     /// Creates the checker for a run whose fault phase ends at `faults_end_at`.
     pub fn new(faults_end_at: u64, tombstone_retention: Duration) -> Self {
-        Self { faults_end_at, tombstone_retention, ..Self::default() }
+        Self {
+            faults_end_at,
+            tombstone_retention,
+            ..Self::default()
+        }
     }
 
     /// Checks all conditions. Must be called once per second after the fault phase.
@@ -78,14 +84,21 @@ impl ConvergenceChecker {
         let unmet = self.unmet_condition(nodes, check, now);
         // Keep the maximum, so that the extra time still applies after the failing rollout has
         // ended.
-        self.extra_convergence_us = self.extra_convergence_us.max(failing_rollout_allowance_us(nodes, now));
+        self.extra_convergence_us = self
+            .extra_convergence_us
+            .max(failing_rollout_allowance_us(nodes, now));
         match unmet {
             Some((id, reason)) => {
                 self.converged_since = None;
-                self.recovery_secs.insert(id, since_faults_ended / 1_000_000);
+                self.recovery_secs
+                    .insert(id, since_faults_ended / 1_000_000);
                 if since_faults_ended > CONVERGENCE_TIMEOUT_US + self.extra_convergence_us {
                     ctx.report_violation(id, || {
-                        format!("not converged {} s after the faults ended: {}", since_faults_ended / 1_000_000, reason)
+                        format!(
+                            "not converged {} s after the faults ended: {}",
+                            since_faults_ended / 1_000_000,
+                            reason
+                        )
                     });
                 }
             }
@@ -102,7 +115,12 @@ impl ConvergenceChecker {
     fn check_quiescence(&mut self, ctx: &mut Context, nodes: &Nodes, check: &Checkers) {
         let counters: Vec<(u64, u64)> = nodes
             .iter()
-            .map(|n| (n.core.as_ref().map_or(0, |c| c.inspect().store().own_seq()), n.engine.operations))
+            .map(|n| {
+                (
+                    n.core.as_ref().map_or(0, |c| c.inspect().store().own_seq()),
+                    n.engine.operations,
+                )
+            })
             .collect();
         let converged_at = *self.converged_since.get_or_insert(ctx.now);
         let changed = self.activity_counters != counters;
@@ -110,7 +128,9 @@ impl ConvergenceChecker {
         if changed && !has_failing_service(nodes) {
             self.last_activity_at = ctx.now;
             if ctx.now - converged_at > CONVERGENCE_TIMEOUT_US {
-                ctx.report_violation("P7", || "records or containers keep changing after convergence".to_owned());
+                ctx.report_violation("P7", || {
+                    "records or containers keep changing after convergence".to_owned()
+                });
             }
             return;
         }
@@ -127,10 +147,17 @@ impl ConvergenceChecker {
 
     /// Returns the first convergence condition that does not hold yet, as an invariant id and a
     /// description.
-    fn unmet_condition(&self, nodes: &Nodes, check: &Checkers, now: u64) -> Option<(&'static str, String)> {
+    fn unmet_condition(
+        &self,
+        nodes: &Nodes,
+        check: &Checkers,
+        now: u64,
+    ) -> Option<(&'static str, String)> {
         let live: Vec<(usize, &Core)> = nodes.running_cores().collect();
         let ids: BTreeSet<NodeId> = live.iter().map(|(n, _)| nodes[*n].id).collect();
-        let Some(leader) = nodes.leader(now) else { return Some(("L5", describe_missing_leader(nodes, &live))) };
+        let Some(leader) = nodes.leader(now) else {
+            return Some(("L5", describe_missing_leader(nodes, &live)));
+        };
         // A new machine cannot join without a leader, so this is checked second.
         if let Some(n) = (0..nodes.len()).find(|n| !nodes[*n].gone && nodes[*n].core.is_none()) {
             return Some(("boot", format!("n{n} is not up")));
@@ -140,15 +167,33 @@ impl ConvergenceChecker {
             for view in &views {
                 let other = nodes.index_of(view.id);
                 if ids.contains(&view.id) && view.liveness != Liveness::Alive {
-                    return Some(("M5", format!("n{n} sees the running node n{other:?} as {:?}", view.liveness)));
+                    return Some((
+                        "M5",
+                        format!(
+                            "n{n} sees the running node n{other:?} as {:?}",
+                            view.liveness
+                        ),
+                    ));
                 }
                 if !ids.contains(&view.id) && view.liveness < Liveness::Away {
-                    return Some(("M4", format!("n{n} sees the stopped node n{other:?} as {:?}", view.liveness)));
+                    return Some((
+                        "M4",
+                        format!(
+                            "n{n} sees the stopped node n{other:?} as {:?}",
+                            view.liveness
+                        ),
+                    ));
                 }
             }
             let listed: BTreeSet<NodeId> = views.iter().map(|v| v.id).collect();
             if let Some(missing) = ids.iter().find(|id| !listed.contains(id)) {
-                return Some(("M5", format!("{} is missing from the member list of n{n}", nodes.name(*missing))));
+                return Some((
+                    "M5",
+                    format!(
+                        "{} is missing from the member list of n{n}",
+                        nodes.name(*missing)
+                    ),
+                ));
             }
         }
         if let Some(divergence) = self.find_divergence(nodes, now, &live) {
@@ -167,17 +212,26 @@ impl ConvergenceChecker {
     }
 
     /// Checks W1, K2 and K3, unless no record has changed since they last held.
-    fn unconverged_keys(&self, nodes: &Nodes, check: &Checkers, leader: &Core) -> Option<(&'static str, String)> {
-        (self.converged_versions != store_versions(nodes)).then(|| check.keys.unmet_condition(nodes, leader))?
+    fn unconverged_keys(
+        &self,
+        nodes: &Nodes,
+        check: &Checkers,
+        leader: &Core,
+    ) -> Option<(&'static str, String)> {
+        (self.converged_versions != store_versions(nodes))
+            .then(|| check.keys.unmet_condition(nodes, leader))?
     }
 
     /// Checks N1 and N4, unless no record and no table has changed since they last held.
     fn unconverged_network(&self, nodes: &Nodes, leader: &Core) -> Option<(&'static str, String)> {
-        if self.converged_versions == store_versions(nodes) && self.converged_tables == table_versions(nodes) {
+        if self.converged_versions == store_versions(nodes)
+            && self.converged_tables == table_versions(nodes)
+        {
             return None;
         }
         let mut members = nodes.iter().filter(|node| !node.gone);
-        unsettled_address(nodes, leader).or_else(|| Some(("N4", members.find_map(|node| stale_table(nodes, node))?)))
+        unsettled_address(nodes, leader)
+            .or_else(|| Some(("N4", members.find_map(|node| stale_table(nodes, node))?)))
     }
 
     /// Describes a difference between the replicas (S1). While a failing service keeps producing
@@ -186,27 +240,33 @@ impl ConvergenceChecker {
         let (first, core) = live.first()?;
         // A log with no remaining records is in no node's version vector.
         let union = merged_version_vector(nodes);
-        let expiring = if live
-            .iter()
-            .all(|(_, other)| other.inspect().store().version_vector() == core.inspect().store().version_vector())
-        {
+        let expiring = if live.iter().all(|(_, other)| {
+            other.inspect().store().version_vector() == core.inspect().store().version_vector()
+        }) {
             BTreeSet::new()
         } else {
             self.expiring_logs(nodes, now, live)
         };
-        let before = self.older_vector.iter().filter(|(log, _)| union.contains_key(log));
+        let before = self
+            .older_vector
+            .iter()
+            .filter(|(log, _)| union.contains_key(log));
         let before = before.filter(|(log, _)| !expiring.contains(log));
         let before: Vec<(&LogId, &u32)> = before.collect();
         let unchanged_since_converged = self.converged_versions == store_versions(nodes);
         for (n, other) in live {
             let other_vector = other.inspect().store().version_vector();
-            let missing =
-                before.iter().find(|(log, number)| other_vector.get(log).is_none_or(|received| received < number));
+            let missing = before.iter().find(|(log, number)| {
+                other_vector
+                    .get(log)
+                    .is_none_or(|received| received < number)
+            });
             if let Some((log, number)) = missing {
                 let (author, generation) = (nodes.name(log.author), log.generation);
                 let received = other_vector.get(log).copied().unwrap_or(0);
-                let text =
-                    format!("n{n} has {received} of the {number} writes of {author} in generation {generation:x}");
+                let text = format!(
+                    "n{n} has {received} of the {number} writes of {author} in generation {generation:x}"
+                );
                 return Some(text + &describe_remaining_records(nodes, now, live, **log, received));
             }
             if unchanged_since_converged && core.inspect().store().version_vector() == other_vector
@@ -215,20 +275,29 @@ impl ConvergenceChecker {
                 continue;
             }
             let comparable = |vector: &VersionVector| -> Vec<(LogId, u32)> {
-                vector.iter().filter(|(log, _)| !expiring.contains(log)).map(|(log, number)| (*log, *number)).collect()
+                vector
+                    .iter()
+                    .filter(|(log, _)| !expiring.contains(log))
+                    .map(|(log, number)| (*log, *number))
+                    .collect()
             };
             if comparable(core.inspect().store().version_vector()) != comparable(other_vector) {
                 return Some(format!("n{first} and n{n} have different digests"));
             }
             // One node may have collected a tombstone that the other still has.
             let has_unmatched_record = |a: &Core, b: &Core| {
-                a.inspect().store().records().any(|r| match b.inspect().store().record(&r.key) {
-                    Some(stored) => stored != r,
-                    None => r.value.is_some(),
-                })
+                a.inspect()
+                    .store()
+                    .records()
+                    .any(|r| match b.inspect().store().record(&r.key) {
+                        Some(stored) => stored != r,
+                        None => r.value.is_some(),
+                    })
             };
             if has_unmatched_record(core, other) || has_unmatched_record(other, core) {
-                return Some(format!("n{first} and n{n} have equal digests and different records"));
+                return Some(format!(
+                    "n{first} and n{n} have equal digests and different records"
+                ));
             }
         }
         None
@@ -243,7 +312,11 @@ impl ConvergenceChecker {
     fn expiring_logs(&self, nodes: &Nodes, now: u64, live: &[(usize, &Core)]) -> BTreeSet<LogId> {
         let retention = self.tombstone_retention;
         let wall = |n: usize| nodes[n].clock.now(now).wall;
-        let latest = nodes.iter().map(|node| node.clock.latest_wall(now)).max().unwrap_or(WallTime(0));
+        let latest = nodes
+            .iter()
+            .map(|node| node.clock.latest_wall(now))
+            .max()
+            .unwrap_or(WallTime(0));
         let mut unexpired = BTreeSet::new();
         let mut disputed = BTreeSet::new();
         for (n, core) in live {
@@ -274,7 +347,10 @@ impl ConvergenceChecker {
 /// Returns each node's generation and change counter. The result changes whenever a record
 /// changes on any node.
 fn store_versions(nodes: &Nodes) -> Vec<(u32, u64)> {
-    nodes.iter().map(|n| (n.generation, n.core.as_ref().map_or(0, Core::change_count))).collect()
+    nodes
+        .iter()
+        .map(|n| (n.generation, n.core.as_ref().map_or(0, Core::change_count)))
+        .collect()
 }
 
 fn table_versions(nodes: &Nodes) -> Vec<u64> {
@@ -291,14 +367,32 @@ fn has_failing_service(nodes: &Nodes) -> bool {
         )
     };
     let has_failing_task = |core: &Core| {
-        let mut tasks = core.inspect().store().tasks().filter(|t| t.desired.is_live());
-        tasks.any(|t| core.inspect().parsed_spec(t.revision).is_some_and(|spec| fails(spec)))
+        let mut tasks = core
+            .inspect()
+            .store()
+            .tasks()
+            .filter(|t| t.desired.is_live());
+        tasks.any(|t| {
+            core.inspect()
+                .parsed_spec(t.revision)
+                .is_some_and(|spec| fails(spec))
+        })
     };
     // Check one node only: all nodes have the same services by now, and service views are
     // expensive to build.
-    let has_failing_spec = |core: &Core| core.query().services().iter().any(|service| fails(&service.spec));
-    nodes.running_cores().any(|(_, core)| has_failing_task(core))
-        || nodes.running_cores().next().is_some_and(|(_, core)| has_failing_spec(core))
+    let has_failing_spec = |core: &Core| {
+        core.query()
+            .services()
+            .iter()
+            .any(|service| fails(&service.spec))
+    };
+    nodes
+        .running_cores()
+        .any(|(_, core)| has_failing_task(core))
+        || nodes
+            .running_cores()
+            .next()
+            .is_some_and(|(_, core)| has_failing_spec(core))
 }
 
 /// Describes the voting state of each node, to explain why there is no leader.
@@ -307,7 +401,11 @@ fn describe_missing_leader(nodes: &Nodes, live: &[(usize, &Core)]) -> String {
     for (n, core) in live {
         let voter_set = core.inspect().lease().voter_set();
         let voters: Vec<_> = voter_set.voters.iter().map(|id| nodes.name(*id)).collect();
-        let recovering = if core.inspect().lease().is_recovering() { ", recovering" } else { "" };
+        let recovering = if core.inspect().lease().is_recovering() {
+            ", recovering"
+        } else {
+            ""
+        };
         text += &format!(
             "; n{n} uses voters [{}] of {:?}, promised round {}{recovering}",
             voters.join(", "),
@@ -320,14 +418,38 @@ fn describe_missing_leader(nodes: &Nodes, live: &[(usize, &Core)]) -> String {
 
 /// Describes which nodes still have records of `log` with a sequence number greater than
 /// `above`.
-fn describe_remaining_records(nodes: &Nodes, now: u64, live: &[(usize, &Core)], log: LogId, above: u32) -> String {
+fn describe_remaining_records(
+    nodes: &Nodes,
+    now: u64,
+    live: &[(usize, &Core)],
+    log: LogId,
+    above: u32,
+) -> String {
     let mut text = String::new();
     for (n, core) in live {
         let is_remaining = |r: &&Record| r.position().0 == log && r.position().1 > above;
-        for record in core.inspect().store().records().filter(is_remaining).take(3) {
-            let suffix = if record.value.is_some() { "" } else { " (removed)" };
-            let age = nodes[*n].clock.now(now).wall.since(record.stamp.hlc.wall()).as_secs();
-            text += &format!("; n{n} has {:?}{suffix}, {age} s old by its clock", record.key);
+        for record in core
+            .inspect()
+            .store()
+            .records()
+            .filter(is_remaining)
+            .take(3)
+        {
+            let suffix = if record.value.is_some() {
+                ""
+            } else {
+                " (removed)"
+            };
+            let age = nodes[*n]
+                .clock
+                .now(now)
+                .wall
+                .since(record.stamp.hlc.wall())
+                .as_secs();
+            text += &format!(
+                "; n{n} has {:?}{suffix}, {age} s old by its clock",
+                record.key
+            );
         }
     }
     text

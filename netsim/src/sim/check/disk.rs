@@ -66,13 +66,20 @@ impl DiskModel {
 
 /// Checks that a message from node `n` acknowledges only records that are on its disk.
 pub fn check_acknowledgement(ctx: &mut Context, nodes: &Nodes, n: usize, bytes: &[u8]) {
-    let Some(acknowledged) = peer_core::inspect::acknowledged_in(bytes) else { return };
+    let Some(acknowledged) = peer_core::inspect::acknowledged_in(bytes) else {
+        return;
+    };
     let image = nodes[n].disk.image();
     // A log with no remaining records is no longer on the disk.
     let on_disk = |log| image.log(log);
-    let not_durable = acknowledged.iter().find(|(log, number)| on_disk(**log).is_some_and(|disk| disk < **number));
+    let not_durable = acknowledged
+        .iter()
+        .find(|(log, number)| on_disk(**log).is_some_and(|disk| disk < **number));
     if let Some((log, number)) = not_durable {
-        let text = format!("n{n} acknowledged entry {number} of {log:?}, but its disk has {:?}", on_disk(*log));
+        let text = format!(
+            "n{n} acknowledged entry {number} of {log:?}, but its disk has {:?}",
+            on_disk(*log)
+        );
         ctx.report_violation("S5", || text);
     }
 }

@@ -52,7 +52,10 @@ impl HistoryChecker {
             self.bases.entry(pair[0]).or_insert(pair[1]);
         }
         if record.is_release() {
-            self.released.extend(std::iter::successors(Some(record.write_id()), |id| self.bases.get(id).copied()));
+            self.released
+                .extend(std::iter::successors(Some(record.write_id()), |id| {
+                    self.bases.get(id).copied()
+                }));
         }
     }
 
@@ -69,24 +72,41 @@ impl HistoryChecker {
                 && (&other.key, other.base) == (&write.key, write.base)
                 && !is_earlier_history
         };
-        if let Some((rival, _)) = self.responses.iter().find(is_rival).filter(|_| response == Response::Acknowledged) {
-            ctx.report_violation("S7", || format!("both {rival:?} and {:?} were acknowledged", write.id));
+        if let Some((rival, _)) = self
+            .responses
+            .iter()
+            .find(is_rival)
+            .filter(|_| response == Response::Acknowledged)
+        {
+            ctx.report_violation("S7", || {
+                format!("both {rival:?} and {:?} were acknowledged", write.id)
+            });
         }
         self.responses.push((write, response));
     }
 
     /// Checks S3 for a write that node `n` accepted as pending. The write must be on that node's
     /// disk, from where it replicates later, unless the node has reported a conflict.
-    pub fn check_pending_write(&self, ctx: &mut Context, n: usize, write: &OperatorWrite, on_disk: Option<&Record>) {
-        let is_stored =
-            on_disk.is_some_and(|record| record.lineage.includes(write.id) || self.is_based_on(record, write.id));
+    pub fn check_pending_write(
+        &self,
+        ctx: &mut Context,
+        n: usize,
+        write: &OperatorWrite,
+        on_disk: Option<&Record>,
+    ) {
+        let is_stored = on_disk.is_some_and(|record| {
+            record.lineage.includes(write.id) || self.is_based_on(record, write.id)
+        });
         if !is_stored && !self.conflicts.contains(&write.id) {
-            ctx.report_violation("S3", || format!("n{n} accepted {write:?} as pending, but it is not on its disk"));
+            ctx.report_violation("S3", || {
+                format!("n{n} accepted {write:?} as pending, but it is not on its disk")
+            });
         }
     }
 
     fn is_based_on(&self, record: &Record, write: WriteId) -> bool {
-        std::iter::successors(Some(record.write_id()), |id| self.bases.get(id).copied()).any(|id| id == write)
+        std::iter::successors(Some(record.write_id()), |id| self.bases.get(id).copied())
+            .any(|id| id == write)
     }
 
     /// Describes a response that contradicts the final state of a running node.
@@ -104,13 +124,17 @@ impl HistoryChecker {
                 let is_consistent = match response {
                     Response::Acknowledged => took_effect,
                     Response::Pending => {
-                        took_effect || self.conflicts.contains(&write.id) || !nodes.is_intact(write.id.author)
+                        took_effect
+                            || self.conflicts.contains(&write.id)
+                            || !nodes.is_intact(write.id.author)
                     }
                     Response::Rejected => !took_effect,
                 };
                 if !is_consistent {
                     let lineage = record.map(|record| &record.lineage);
-                    return Some(format!("the response to {write:?} was {response:?}, but n{n} has {lineage:?}"));
+                    return Some(format!(
+                        "the response to {write:?} was {response:?}, but n{n} has {lineage:?}"
+                    ));
                 }
             }
         }

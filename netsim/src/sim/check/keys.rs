@@ -48,25 +48,34 @@ pub struct KeyChecker {
 
 fn contains_plaintext(bytes: &[u8]) -> bool {
     let marker = PLAINTEXT_MARKER.as_bytes();
-    bytes.windows(marker.len()).any(|window| window[0] == marker[0] && window == marker)
+    bytes
+        .windows(marker.len())
+        .any(|window| window[0] == marker[0] && window == marker)
 }
 
 impl KeyChecker {
     /// Records the role with which a node joins.
     pub fn record_join(&mut self, node: NodeId, role: Role) {
-        self.always_workers.extend((role == Role::Worker).then_some(node));
+        self.always_workers
+            .extend((role == Role::Worker).then_some(node));
         self.has_workers |= role == Role::Worker;
     }
 
     /// Records an operator's request.
     pub fn record_request(&mut self, request: &Request) {
         match request {
-            Request::UpdateNode { id, role: Some(role), .. } => {
+            Request::UpdateNode {
+                id,
+                role: Some(role),
+                ..
+            } => {
                 self.demoted.extend((*role == Role::Worker).then_some(*id));
                 self.always_workers.remove(id);
                 self.has_workers = true;
             }
-            Request::UpdateService { spec_json, .. } => self.has_plaintext |= spec_json.contains(PLAINTEXT_MARKER),
+            Request::UpdateService { spec_json, .. } => {
+                self.has_plaintext |= spec_json.contains(PLAINTEXT_MARKER)
+            }
             Request::CreateObject { data, .. } => self.has_plaintext |= !data.is_empty(),
             _ => {}
         }
@@ -81,21 +90,36 @@ impl KeyChecker {
             (_, Some(Value::CurrentKey(_))) => ctx.coverage.hit("the cluster key was replaced"),
             _ if !self.has_plaintext => {}
             (_, Some(Value::Task(task))) => {
-                task.node.into_iter().for_each(|node| _ = self.assigned.entry(node).or_default().insert(task.revision));
+                task.node.into_iter().for_each(|node| {
+                    _ = self.assigned.entry(node).or_default().insert(task.revision)
+                });
             }
-            (_, Some(Value::Object(object))) => {
-                self.secrets.extend(data_key_id(&object.data).map(|id| (id, object.id)))
-            }
+            (_, Some(Value::Object(object))) => self
+                .secrets
+                .extend(data_key_id(&object.data).map(|id| (id, object.id))),
             (_, Some(Value::Revision(revision))) => {
-                let files = spec::parse(&revision.spec_json).map(|spec| spec.task.container.files.clone());
-                let secrets = files.unwrap_or_default().iter().map(|file| file.id.object()).collect();
-                let env = revision.env.as_ref().and_then(|env| data_key_id(&env.0).ok());
+                let files =
+                    spec::parse(&revision.spec_json).map(|spec| spec.task.container.files.clone());
+                let secrets = files
+                    .unwrap_or_default()
+                    .iter()
+                    .map(|file| file.id.object())
+                    .collect();
+                let env = revision
+                    .env
+                    .as_ref()
+                    .and_then(|env| data_key_id(&env.0).ok());
                 self.revisions.insert(revision.id, (env, secrets));
             }
             _ => {}
         }
-        if let Some(worker) = grantees.iter().find(|node| self.always_workers.contains(node)) {
-            ctx.report_violation("W2", || format!("n{n} granted a cluster key to the worker {worker}"));
+        if let Some(worker) = grantees
+            .iter()
+            .find(|node| self.always_workers.contains(node))
+        {
+            ctx.report_violation("W2", || {
+                format!("n{n} granted a cluster key to the worker {worker}")
+            });
         }
     }
 
@@ -107,7 +131,9 @@ impl KeyChecker {
         }
         if self.has_workers && (self.always_workers.contains(&node.id) || node.is_worker()) {
             if !ids.is_empty() {
-                ctx.report_violation("W2", || format!("the worker n{n} has the cluster keys {ids:?}"));
+                ctx.report_violation("W2", || {
+                    format!("the worker n{n} has the cluster keys {ids:?}")
+                });
             }
             if node.held_term(ctx.now).is_some() {
                 ctx.report_violation("W1", || format!("the worker n{n} holds the lease"));
@@ -117,13 +143,25 @@ impl KeyChecker {
 
     /// Checks W1 for a committed voter set.
     pub fn check_voters(&self, ctx: &mut Context, nodes: &Nodes, voters: &[NodeId]) {
-        if let Some(worker) = voters.iter().find(|voter| self.always_workers.contains(voter)) {
-            ctx.report_violation("W1", || format!("the worker {} became a voter", nodes.name(*worker)));
+        if let Some(worker) = voters
+            .iter()
+            .find(|voter| self.always_workers.contains(voter))
+        {
+            ctx.report_violation("W1", || {
+                format!("the worker {} became a voter", nodes.name(*worker))
+            });
         }
     }
 
     /// Checks W1 and W2 for a message that `sender` sends to `to`.
-    pub fn check_message(&self, ctx: &mut Context, nodes: &Nodes, sender: &Node, to: NodeId, bytes: &[u8]) {
+    pub fn check_message(
+        &self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        sender: &Node,
+        to: NodeId,
+        bytes: &[u8],
+    ) {
         if !self.has_workers {
             return;
         }
@@ -133,24 +171,43 @@ impl KeyChecker {
         }
         for id in data_keys_in(bytes) {
             ctx.coverage.hit("a node received a data key");
-            let mut values = self.assigned.get(&to).into_iter().flatten().filter_map(|id| self.revisions.get(id));
+            let mut values = self
+                .assigned
+                .get(&to)
+                .into_iter()
+                .flatten()
+                .filter_map(|id| self.revisions.get(id));
             let secret = self.secrets.get(&id);
-            if !values.any(|(env, secrets)| *env == Some(id) || secret.is_some_and(|id| secrets.contains(id))) {
+            if !values.any(|(env, secrets)| {
+                *env == Some(id) || secret.is_some_and(|id| secrets.contains(id))
+            }) {
                 ctx.report_violation("W2", || {
-                    format!("n{n} sent {} a key that none of its tasks needs", nodes.name(to))
+                    format!(
+                        "n{n} sent {} a key that none of its tasks needs",
+                        nodes.name(to)
+                    )
                 });
             }
         }
     }
 
     /// Checks K1 for a batch of node `n`'s disk writes.
-    pub fn check_disk_write(&self, ctx: &mut Context, n: usize, writes: &[(Vec<u8>, Option<Vec<u8>>)]) {
-        let is_leak = |(_, value): &&(Vec<u8>, Option<Vec<u8>>)| value.as_deref().is_some_and(contains_plaintext);
+    pub fn check_disk_write(
+        &self,
+        ctx: &mut Context,
+        n: usize,
+        writes: &[(Vec<u8>, Option<Vec<u8>>)],
+    ) {
+        let is_leak = |(_, value): &&(Vec<u8>, Option<Vec<u8>>)| {
+            value.as_deref().is_some_and(contains_plaintext)
+        };
         if self.has_plaintext
             && let Some((key, _)) = writes.iter().find(is_leak)
         {
             let key = peer_core::inspect::key_on_disk(key);
-            ctx.report_violation("K1", || format!("n{n} wrote plaintext to its disk, under {key:?}"));
+            ctx.report_violation("K1", || {
+                format!("n{n} wrote plaintext to its disk, under {key:?}")
+            });
         }
     }
 
@@ -158,19 +215,58 @@ impl KeyChecker {
     pub fn unmet_condition(&self, nodes: &Nodes, leader: &Core) -> Option<(&'static str, String)> {
         let (query, store) = (leader.query(), leader.inspect().store());
         let is_worker = |node: NodeId| query.role(node) == Role::Worker;
-        if let Some(voter) = leader.inspect().lease().voter_set().voters.iter().find(|voter| is_worker(**voter)) {
-            return Some(("W1", format!("the worker {} is still a voter", nodes.name(*voter))));
+        if let Some(voter) = leader
+            .inspect()
+            .lease()
+            .voter_set()
+            .voters
+            .iter()
+            .find(|voter| is_worker(**voter))
+        {
+            return Some((
+                "W1",
+                format!("the worker {} is still a voter", nodes.name(*voter)),
+            ));
         }
-        let Some(key) = leader.inspect().current_key().filter(|_| !query.is_key_rotation_due()) else {
+        let Some(key) = leader
+            .inspect()
+            .current_key()
+            .filter(|_| !query.is_key_rotation_due())
+        else {
             return Some(("K3", "the cluster key has not been replaced".to_owned()));
         };
-        let grants = store.key_grants().filter(|(id, _)| *id == key.id).map(|(_, node)| node);
-        let holders = self.holders.get(&key.id).into_iter().flatten().chain(key.grants.keys()).copied();
-        if let Some(node) = holders.chain(grants).find(|node| query.is_removed(*node) || is_worker(*node)) {
-            return Some(("K3", format!("{} is no full node, but has had the current key", nodes.name(node))));
+        let grants = store
+            .key_grants()
+            .filter(|(id, _)| *id == key.id)
+            .map(|(_, node)| node);
+        let holders = self
+            .holders
+            .get(&key.id)
+            .into_iter()
+            .flatten()
+            .chain(key.grants.keys())
+            .copied();
+        if let Some(node) = holders
+            .chain(grants)
+            .find(|node| query.is_removed(*node) || is_worker(*node))
+        {
+            return Some((
+                "K3",
+                format!(
+                    "{} is no full node, but has had the current key",
+                    nodes.name(node)
+                ),
+            ));
         }
-        let mut full_nodes = nodes.running_cores().filter(|(n, _)| !is_worker(nodes[*n].id));
-        full_nodes.find_map(|(n, core)| Some(("K2", format!("n{n} cannot open {}", unreadable_value(core)?))))
+        let mut full_nodes = nodes
+            .running_cores()
+            .filter(|(n, _)| !is_worker(nodes[*n].id));
+        full_nodes.find_map(|(n, core)| {
+            Some((
+                "K2",
+                format!("n{n} cannot open {}", unreadable_value(core)?),
+            ))
+        })
     }
 }
 
@@ -190,12 +286,19 @@ fn unreadable_value(core: &Core) -> Option<String> {
         }
         _ => false,
     };
-    core.inspect().store().records().find(is_unreadable).map(|record| format!("{:?}", record.key))
+    core.inspect()
+        .store()
+        .records()
+        .find(is_unreadable)
+        .map(|record| format!("{:?}", record.key))
 }
 
 /// Checks K1 for a container that `node` creates.
 pub fn check_container(ctx: &mut Context, node: &Node, plan: &ContainerPlan) {
-    let has_env = plan.env.iter().all(|entry| entry.contains(PLAINTEXT_MARKER));
+    let has_env = plan
+        .env
+        .iter()
+        .all(|entry| entry.contains(PLAINTEXT_MARKER));
     let has_files = plan.files.iter().all(|file| match &file.content {
         FileContent::Plain(content) => *content == secret_content(&file.file.name),
         // The secret was lost together with the node that had accepted it, or has not arrived.
@@ -203,7 +306,10 @@ pub fn check_container(ctx: &mut Context, node: &Node, plan: &ContainerPlan) {
     });
     if !has_env || !has_files {
         ctx.report_violation("K1", || {
-            format!("n{} gave {} {:?} and {:?}", node.index, plan.name, plan.env, plan.files)
+            format!(
+                "n{} gave {} {:?} and {:?}",
+                node.index, plan.name, plan.env, plan.files
+            )
         });
     }
     if !(plan.env.is_empty() && plan.files.is_empty()) && node.is_worker() {

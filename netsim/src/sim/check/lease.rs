@@ -27,7 +27,11 @@ impl LeaseChecker {
     /// Creates the checker for a cluster of `nodes` nodes.
     pub fn new(nodes: usize) -> Self {
         let grants = (0..nodes).map(|_| GrantHistory::default()).collect();
-        Self { leaders: LeaderHistory::default(), grants, terms: vec![None; nodes] }
+        Self {
+            leaders: LeaderHistory::default(),
+            grants,
+            terms: vec![None; nodes],
+        }
     }
 
     /// Returns the term and the index of the most recent leader.
@@ -70,31 +74,58 @@ impl LeaseChecker {
         }
         // Include every node whose lease is valid by its own clock at this instant, even a paused
         // node.
-        let others: Vec<(usize, Term)> =
-            nodes.running_cores().filter_map(|(o, _)| Some((o, nodes[o].held_term(ctx.now)?))).collect();
+        let others: Vec<(usize, Term)> = nodes
+            .running_cores()
+            .filter_map(|(o, _)| Some((o, nodes[o].held_term(ctx.now)?)))
+            .collect();
         let violation = self.leaders.check_acquired(n, term, others);
         ctx.report(violation);
     }
 
     fn check_grant(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
         let node = &nodes[n];
-        let Some(core) = node.core.as_ref() else { return };
+        let Some(core) = node.core.as_ref() else {
+            return;
+        };
         let grant = core.inspect().lease().granted(node.clock.now(ctx.now).mono);
         // Convert the expiry from the voter's clock to true time, with a 10 µs margin for rounding.
-        let grant = grant.map(|(ballot, until)| (ballot, node.clock.true_time_of(until).saturating_sub(10)));
-        let violation = self.grants[n].observe(n, node.generation, ctx.now, grant, core.inspect().lease().promised());
+        let grant = grant
+            .map(|(ballot, until)| (ballot, node.clock.true_time_of(until).saturating_sub(10)));
+        let violation = self.grants[n].observe(
+            n,
+            node.generation,
+            ctx.now,
+            grant,
+            core.inspect().lease().promised(),
+        );
         ctx.report(violation);
     }
 
     /// Checks the lease invariants if the message that node `n` sends to `to` is a promise.
-    pub fn check_promise_sent(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, to: NodeId, bytes: &[u8]) {
-        let Some(ballot) = peer_core::inspect::promise_in(to, bytes) else { return };
+    pub fn check_promise_sent(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        n: usize,
+        to: NodeId,
+        bytes: &[u8],
+    ) {
+        let Some(ballot) = peer_core::inspect::promise_in(to, bytes) else {
+            return;
+        };
         let violation = self.grants[n].check_promise_sent(n, ballot);
         ctx.report(violation);
-        let promised = nodes[n].disk.image().lease().map(|durable| durable.promised);
+        let promised = nodes[n]
+            .disk
+            .image()
+            .lease()
+            .map(|durable| durable.promised);
         if promised.is_none_or(|promised| promised < ballot) {
             ctx.report_violation("L4", || {
-                format!("n{n} sent a promise for round {}, but its disk has {promised:?}", ballot.round)
+                format!(
+                    "n{n} sent a promise for round {}, but its disk has {promised:?}",
+                    ballot.round
+                )
             });
         }
     }
@@ -103,10 +134,16 @@ impl LeaseChecker {
 /// Checks L5 when node `n` reports that it lost the lease.
 pub fn check_lease_lost(ctx: &mut Context, nodes: &Nodes, n: usize) {
     let node = &nodes[n];
-    let is_stopping =
-        node.restart_at.is_some() || node.gone || node.core.as_ref().is_none_or(|c| c.query().is_removed(node.id));
+    let is_stopping = node.restart_at.is_some()
+        || node.gone
+        || node
+            .core
+            .as_ref()
+            .is_none_or(|c| c.query().is_removed(node.id));
     if ctx.is_fault_free() && !is_stopping {
-        ctx.report_violation("L5", || format!("n{n} lost the lease during a fault-free period"));
+        ctx.report_violation("L5", || {
+            format!("n{n} lost the lease during a fault-free period")
+        });
     }
 }
 
@@ -119,9 +156,17 @@ pub fn check_voter_count(
     old: &[NodeId],
     new: &[NodeId],
 ) {
-    let Some(core) = nodes[n].core.as_ref() else { return };
+    let Some(core) = nodes[n].core.as_ref() else {
+        return;
+    };
     let has_left = |voter: &NodeId| core.query().is_removed(*voter) || demoted.contains(voter);
     if old.len() >= 3 && new.len() < 3 && !old.iter().any(has_left) {
-        ctx.report_violation("L7", || format!("n{n} reduced {} voters to {} without a removal", old.len(), new.len()));
+        ctx.report_violation("L7", || {
+            format!(
+                "n{n} reduced {} voters to {} without a removal",
+                old.len(),
+                new.len()
+            )
+        });
     }
 }

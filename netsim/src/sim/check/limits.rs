@@ -21,8 +21,15 @@ fn max_unused_revisions(core: &Core) -> usize {
     let mut counts: BTreeMap<_, usize> = BTreeMap::new();
     // Skip the revisions of an earlier service with the same name. They are deleted with its last
     // tasks.
-    let is_own = |service, revision| store.service(service).is_none_or(|s| !s.is_revision_of_predecessor(revision));
-    for (service, _) in store.all_revisions().filter(|(service, id)| is_own(*service, *id) && !in_use.contains(id)) {
+    let is_own = |service, revision| {
+        store
+            .service(service)
+            .is_none_or(|s| !s.is_revision_of_predecessor(revision))
+    };
+    for (service, _) in store
+        .all_revisions()
+        .filter(|(service, id)| is_own(*service, *id) && !in_use.contains(id))
+    {
         *counts.entry(service).or_default() += 1;
     }
     counts.into_values().max().unwrap_or(0)
@@ -30,23 +37,43 @@ fn max_unused_revisions(core: &Core) -> usize {
 
 /// Checks the sizes of node `n`'s queues and tables.
 pub fn check_sizes(ctx: &mut Context, nodes: &Nodes, n: usize) {
-    let Some(core) = nodes[n].core.as_ref() else { return };
-    let exceeded = core.inspect().bounded_sizes().into_iter().find(|(_, size, limit)| size > limit);
+    let Some(core) = nodes[n].core.as_ref() else {
+        return;
+    };
+    let exceeded = core
+        .inspect()
+        .bounded_sizes()
+        .into_iter()
+        .find(|(_, size, limit)| size > limit);
     // Check only the leader: it prunes revisions, and the other nodes converge to its state
     // (S1). The factor of two allows for revisions added since its last plan.
     let limit = 2 * MAX_REVISIONS;
-    let is_active_leader = core.inspect().is_active_leader(nodes[n].clock.now(ctx.now).mono);
-    let revisions = is_active_leader.then(|| max_unused_revisions(core)).filter(|count| *count > limit);
-    if let Some((name, size, limit)) = exceeded.or(revisions.map(|count| ("revisions of a service", count, limit))) {
-        ctx.report_violation("limit", || format!("n{n}: {size} {name}, at most {limit} are allowed"));
+    let is_active_leader = core
+        .inspect()
+        .is_active_leader(nodes[n].clock.now(ctx.now).mono);
+    let revisions = is_active_leader
+        .then(|| max_unused_revisions(core))
+        .filter(|count| *count > limit);
+    if let Some((name, size, limit)) =
+        exceeded.or(revisions.map(|count| ("revisions of a service", count, limit)))
+    {
+        ctx.report_violation("limit", || {
+            format!("n{n}: {size} {name}, at most {limit} are allowed")
+        });
     }
 }
 
 /// Checks the size of a message that node `n` sends.
 pub fn check_message_size(ctx: &mut Context, n: usize, datagram: bool, bytes: usize) {
-    let limit = if datagram { MAX_GOSSIP_PACKET_BYTES + ENVELOPE_BYTES } else { MAX_MESSAGE_BYTES };
+    let limit = if datagram {
+        MAX_GOSSIP_PACKET_BYTES + ENVELOPE_BYTES
+    } else {
+        MAX_MESSAGE_BYTES
+    };
     if bytes > limit {
-        ctx.report_violation("limit", || format!("n{n} sent a message of {bytes} bytes, but the limit is {limit}"));
+        ctx.report_violation("limit", || {
+            format!("n{n} sent a message of {bytes} bytes, but the limit is {limit}")
+        });
     }
 }
 
@@ -63,7 +90,11 @@ pub struct IdChecker {
 impl IdChecker {
     /// Creates the checker for a cluster of `nodes` nodes.
     pub fn new(nodes: usize) -> Self {
-        Self { last_persist: vec![None; nodes], ops: vec![BTreeSet::new(); nodes], replied: BTreeSet::new() }
+        Self {
+            last_persist: vec![None; nodes],
+            ops: vec![BTreeSet::new(); nodes],
+            replied: BTreeSet::new(),
+        }
     }
 
     /// Forgets the ids of node `n`, whose process is about to end.
@@ -76,14 +107,18 @@ impl IdChecker {
     pub fn check_persist_id(&mut self, ctx: &mut Context, n: usize, id: PersistId) {
         let last = self.last_persist[n].replace(id);
         if last.is_some_and(|last| last >= id) {
-            ctx.report_violation("once", || format!("n{n} issued disk write {id:?} after {last:?}"));
+            ctx.report_violation("once", || {
+                format!("n{n} issued disk write {id:?} after {last:?}")
+            });
         }
     }
 
     /// Checks that the id of an engine operation is unique within a generation.
     pub fn check_op_id(&mut self, ctx: &mut Context, n: usize, op: OpId) {
         if !self.ops[n].insert(op) {
-            ctx.report_violation("once", || format!("n{n} reused the engine operation id {op:?}"));
+            ctx.report_violation("once", || {
+                format!("n{n} reused the engine operation id {op:?}")
+            });
         }
     }
 

@@ -30,7 +30,11 @@ impl MembershipChecker {
     /// Creates the checker for a cluster of `nodes` nodes.
     pub fn new(nodes: usize) -> Self {
         let histories = (0..nodes).map(|_| GenerationHistory::default()).collect();
-        Self { histories, own_generations: vec![0; nodes], last_generations: BTreeMap::new() }
+        Self {
+            histories,
+            own_generations: vec![0; nodes],
+            last_generations: BTreeMap::new(),
+        }
     }
 
     /// Records node `n`'s own generation, as the baseline for its next event.
@@ -41,25 +45,46 @@ impl MembershipChecker {
     /// Forgets the view of a node whose process is about to end.
     pub fn on_process_end(&mut self, node: &Node) {
         let latest = self.last_generations.entry(node.id).or_default();
-        *latest = node.core.as_ref().map_or(0, |core| core.inspect().membership().generation()).max(*latest);
+        *latest = node
+            .core
+            .as_ref()
+            .map_or(0, |core| core.inspect().membership().generation())
+            .max(*latest);
         self.histories[node.index].clear();
     }
 
     /// Checks M2 and M5 when node `n` reports `node` as up or down.
-    pub fn check_liveness_notice(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, node: NodeId, up: bool) {
-        let Some(core) = nodes[n].core.as_ref() else { return };
+    pub fn check_liveness_notice(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        n: usize,
+        node: NodeId,
+        up: bool,
+    ) {
+        let Some(core) = nodes[n].core.as_ref() else {
+            return;
+        };
         // A "down" decision belongs to the generation that `n` had before this event. If the event
         // made `n` rejoin, the decision no longer counts.
-        let (own_generation, previous_generation) = (core.inspect().membership().generation(), self.own_generations[n]);
+        let (own_generation, previous_generation) = (
+            core.inspect().membership().generation(),
+            self.own_generations[n],
+        );
         // Read the current state, because the notice may have become outdated within the same
         // event.
-        let Some((generation, liveness)) = core.inspect().membership().member_generation(node) else { return };
+        let Some((generation, liveness)) = core.inspect().membership().member_generation(node)
+        else {
+            return;
+        };
         let history = &mut self.histories[n];
         let mut violation = None;
         // No node rejoins because of a worker's verdict, so the worker withdraws that verdict instead.
         let is_final = !nodes[n].is_worker();
         if up && liveness <= Liveness::Suspect {
-            violation = history.check_up(own_generation, node, generation).filter(|_| is_final);
+            violation = history
+                .check_up(own_generation, node, generation)
+                .filter(|_| is_final);
             history.mark_seen_up(node);
         } else if !up && liveness == Liveness::Down && history.was_seen_up(node) && is_final {
             history.mark_down(previous_generation, node, generation);
@@ -68,7 +93,9 @@ impl MembershipChecker {
         if !up
             && ctx.is_fault_free()
             && is_running_member(nodes, n)
-            && nodes.index_of(node).is_some_and(|o| is_running_member(nodes, o))
+            && nodes
+                .index_of(node)
+                .is_some_and(|o| is_running_member(nodes, o))
         {
             let other = nodes.index_of(node);
             ctx.report_violation("M5", || {
@@ -79,18 +106,28 @@ impl MembershipChecker {
 
     /// Checks M1, M3 and M6 for node `n`'s view of all other nodes.
     pub fn check_generations(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
-        let Some(core) = nodes[n].core.as_ref() else { return };
+        let Some(core) = nodes[n].core.as_ref() else {
+            return;
+        };
         let history = &mut self.histories[n];
         let mut violation = None;
         let mut refuted = false;
         for member in core.inspect().membership().members() {
-            let Some((generation, liveness)) = core.inspect().membership().member_generation(member.node) else {
+            let Some((generation, liveness)) =
+                core.inspect().membership().member_generation(member.node)
+            else {
                 continue;
             };
             let actual = nodes.index_of(member.node).map(|o| &nodes[o]);
-            let actual =
-                actual.and_then(|node| node.core.as_ref()).map_or(0, |core| core.inspect().membership().generation());
-            let actual = self.last_generations.get(&member.node).copied().unwrap_or(0).max(actual);
+            let actual = actual
+                .and_then(|node| node.core.as_ref())
+                .map_or(0, |core| core.inspect().membership().generation());
+            let actual = self
+                .last_generations
+                .get(&member.node)
+                .copied()
+                .unwrap_or(0)
+                .max(actual);
             refuted |= history.track_suspicion(member.node, generation, liveness);
             violation = violation.or(history.observe(member.node, generation, actual));
         }
@@ -102,7 +139,12 @@ impl MembershipChecker {
             return ctx.report_for_node(n, violation);
         }
         let forgotten = history.known_nodes().find(|node| {
-            !core.query().is_removed(*node) && core.inspect().membership().member_generation(*node).is_none()
+            !core.query().is_removed(*node)
+                && core
+                    .inspect()
+                    .membership()
+                    .member_generation(*node)
+                    .is_none()
         });
         let now = nodes[n].clock.now(ctx.now).mono;
         let late = core.inspect().membership().next_announce_at() > now + MAX_ANNOUNCE_DELAY;

@@ -209,10 +209,13 @@ impl Checkers {
     pub fn after_event(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
         let term_before = self.lease.term(n);
         self.lease.check_after_event(ctx, nodes, n);
-        let Some(core) = nodes[n].core.as_ref() else { return };
+        let Some(core) = nodes[n].core.as_ref() else {
+            return;
+        };
         self.membership.record_generation(n, core);
         if self.lease.term(n).is_some() {
-            self.records.record_leader_voters(ctx.now, core.inspect().lease().voter_set());
+            self.records
+                .record_leader_voters(ctx.now, core.inspect().lease().voter_set());
         }
         let changes = core.change_count();
         if changes != self.progress[n].changes {
@@ -250,14 +253,25 @@ impl Checkers {
             ctx.log_verbose(Some(n), || describe_write(nodes, record));
             self.analysis.check_record(ctx, n, core, record);
             match &record.value {
-                Some(Value::Task(task)) => self.budgets.record_cancelled_replacement(nodes, n, task),
-                Some(Value::Rebalance(rebalance)) => self.rebalance.check_record(ctx, n, core, rebalance),
+                Some(Value::Task(task)) => {
+                    self.budgets.record_cancelled_replacement(nodes, n, task)
+                }
+                Some(Value::Rebalance(rebalance)) => {
+                    self.rebalance.check_record(ctx, n, core, rebalance)
+                }
                 _ => {}
             }
         }
         addresses::check_decisions(ctx, n, core, &new_records);
-        self.canaries.check_decisions(ctx, &nodes[n], core, &new_records);
-        self.tasks.check_decisions(ctx, nodes, n, &new_records, [term_before, self.lease.term(n)]);
+        self.canaries
+            .check_decisions(ctx, &nodes[n], core, &new_records);
+        self.tasks.check_decisions(
+            ctx,
+            nodes,
+            n,
+            &new_records,
+            [term_before, self.lease.term(n)],
+        );
     }
 
     /// Runs the expensive checks on one node per call, in round-robin order.
@@ -304,12 +318,17 @@ fn describe_write(nodes: &Nodes, record: &Record) -> String {
         Some(Value::Task(task)) => {
             let (id, desired, reason) = (task.id, task.desired.as_str(), &task.message);
             let at = task.node.and_then(|node| nodes.index_of(node));
-            format!("write {}: {id:?} in {:?} on {at:?}: {desired} {reason}", record.seq, task.slot)
+            format!(
+                "write {}: {id:?} in {:?} on {at:?}: {desired} {reason}",
+                record.seq, task.slot
+            )
         }
         Some(value @ (Value::Volume(_) | Value::Rebalance(_) | Value::CanaryCommand(_))) => {
             format!("write {}: {value:?}", record.seq)
         }
-        Some(Value::Rollout(rollout)) if rollout.canary.is_some() => format!("write {}: {rollout:?}", record.seq),
+        Some(Value::Rollout(rollout)) if rollout.canary.is_some() => {
+            format!("write {}: {rollout:?}", record.seq)
+        }
         Some(_) => format!("write {}: {:?}", record.seq, record.key),
         None => format!("write {}: removes {:?}", record.seq, record.key),
     }

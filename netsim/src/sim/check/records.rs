@@ -9,7 +9,9 @@
 //! - S6: hybrid logical clock (HLC) timestamps are bounded.
 
 use crate::invariants::Violation;
-use crate::invariants::records::{VersionHistory, check_status_progress, check_timestamp_bound, covers, version_of};
+use crate::invariants::records::{
+    VersionHistory, check_status_progress, check_timestamp_bound, covers, version_of,
+};
 use crate::sim::context::Context;
 use crate::sim::exemptions::Exemption;
 use crate::sim::node::{Node, Nodes};
@@ -65,7 +67,11 @@ impl Tombstones {
 
     /// Returns the latest deletion of `key` that `node` can have received.
     fn last(&self, key: &Key, node: NodeId) -> Option<Stamp> {
-        let own = if self.rejected.is_empty() { None } else { self.rejected.get(&(node, key.clone())) };
+        let own = if self.rejected.is_empty() {
+            None
+        } else {
+            self.rejected.get(&(node, key.clone()))
+        };
         self.accepted.get(key).max(own).copied()
     }
 }
@@ -139,8 +145,11 @@ impl RecordChecker {
     /// Restarts the history of a worker that has discarded records which no full node has. S3 and S7
     /// still check that it has every acknowledged write in the end.
     pub fn on_records_discarded(&mut self, ctx: &mut Context, node: &Node) {
-        let (n, Some(core)) = (node.index, &node.core) else { return };
-        ctx.coverage.hit("a worker discarded records that no full node has");
+        let (n, Some(core)) = (node.index, &node.core) else {
+            return;
+        };
+        ctx.coverage
+            .hit("a worker discarded records that no full node has");
         if !node.is_worker() {
             ctx.report_violation("S2", || format!("the full node n{n} discarded records"));
         }
@@ -148,9 +157,13 @@ impl RecordChecker {
         self.is_discarding[n] = true;
         let store = core.inspect().store();
         self.written.retain(|(author, _), (key, stamp, _)| {
-            *author != node.id || store.record(key).is_some_and(|record| record.stamp >= *stamp)
+            *author != node.id
+                || store
+                    .record(key)
+                    .is_some_and(|record| record.stamp >= *stamp)
         });
-        self.task_statuses.retain(|task, status| status.node != node.id || store.status(*task) == Some(&*status));
+        self.task_statuses
+            .retain(|task, status| status.node != node.id || store.status(*task) == Some(&*status));
     }
 
     /// Returns whether `node` can have received a deletion of `key`.
@@ -160,7 +173,9 @@ impl RecordChecker {
 
     /// Checks S2, S4 and S6 for the records in node `n`'s memory.
     pub fn check_versions(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
-        let Some(core) = nodes[n].core.as_ref() else { return };
+        let Some(core) = nodes[n].core.as_ref() else {
+            return;
+        };
         if self.checked_changes[n] == Some(core.change_count()) {
             return;
         }
@@ -172,9 +187,14 @@ impl RecordChecker {
         let mut violation = None;
         let mut collected = 0;
         let records = &mut self.records[n];
-        let mut before = std::mem::replace(records, Vec::with_capacity(store.len())).into_iter().peekable();
+        let mut before = std::mem::replace(records, Vec::with_capacity(store.len()))
+            .into_iter()
+            .peekable();
         for r in store.shared_records() {
-            while before.next_if(|old| !Arc::ptr_eq(old, r) && old.key <= r.key).is_some() {}
+            while before
+                .next_if(|old| !Arc::ptr_eq(old, r) && old.key <= r.key)
+                .is_some()
+            {}
             if let Some(checked) = before.next_if(|old| Arc::ptr_eq(old, r)) {
                 records.push(checked);
                 continue;
@@ -205,7 +225,12 @@ impl RecordChecker {
 
     /// Returns a predicate that tests whether a tombstone is old enough to collect, by the highest
     /// time that node `n`'s clock has shown.
-    fn may_collect(&self, ctx: &Context, nodes: &Nodes, n: usize) -> impl Fn(Stamp) -> bool + use<> {
+    fn may_collect(
+        &self,
+        ctx: &Context,
+        nodes: &Nodes,
+        n: usize,
+    ) -> impl Fn(Stamp) -> bool + use<> {
         let now = nodes[n].clock.latest_wall(ctx.now);
         let retention = self.tombstone_retention;
         move |stamp| now.since(stamp.hlc.wall()) >= retention
@@ -214,7 +239,9 @@ impl RecordChecker {
     /// Checks S2: node `n` has every write that its version vector covers, or a later version of
     /// the same key.
     fn check_version_vector(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
-        let Some(core) = nodes[n].core.as_ref() else { return };
+        let Some(core) = nodes[n].core.as_ref() else {
+            return;
+        };
         let checked_up_to = &mut self.checked_vectors[n];
         let mut violation = None;
         let mut overridden = false;
@@ -231,15 +258,22 @@ impl RecordChecker {
                     Some(record) => self.tombstones.is_released(*stamp, record),
                     None => removed.is_some_and(|t| t >= *stamp),
                 };
-                overridden |= stored.is_some_and(|(_, stored)| stored.term > stamp.term && stored.hlc < stamp.hlc);
+                overridden |= stored
+                    .is_some_and(|(_, stored)| stored.term > stamp.term && stored.hlc < stamp.hlc);
                 // A worker does not relay the record that has superseded its own. That record
                 // arrives with its author's log.
-                let is_superseded =
-                    |((author, _), (other_key, other_stamp, _)): (&(NodeId, u64), &(Key, Stamp, bool))| {
-                        *author != log.author && other_key == key && other_stamp > stamp
-                    };
-                let is_in_transit = || self.workers.contains(&log.author) && self.written.iter().any(is_superseded);
-                if !gone && stored.is_none_or(|stored| stored < (*is_node_removal, *stamp)) && !is_in_transit() {
+                let is_superseded = |((author, _), (other_key, other_stamp, _)): (
+                    &(NodeId, u64),
+                    &(Key, Stamp, bool),
+                )| {
+                    *author != log.author && other_key == key && other_stamp > stamp
+                };
+                let is_in_transit =
+                    || self.workers.contains(&log.author) && self.written.iter().any(is_superseded);
+                if !gone
+                    && stored.is_none_or(|stored| stored < (*is_node_removal, *stamp))
+                    && !is_in_transit()
+                {
                     let stored = stored.map(|(_, stamp)| stamp);
                     violation = Some(format!(
                         "the version vector of n{n} covers {log:?} up to {number}, but n{n} has {stored:?} of {key:?} instead of {stamp:?} from write {seq}"
@@ -248,7 +282,8 @@ impl RecordChecker {
             }
         }
         if overridden {
-            ctx.coverage.hit("a write from a later term overrode a newer write from an earlier term");
+            ctx.coverage
+                .hit("a write from a later term overrode a newer write from an earlier term");
         }
         if let Some(text) = violation {
             ctx.report_violation("S2", || text);
@@ -258,18 +293,38 @@ impl RecordChecker {
     /// Records a new write by a node, and checks P3 if it is a task status.
     pub fn record_write(&mut self, ctx: &mut Context, nodes: &Nodes, record: &Record) {
         let entry = (record.key.clone(), record.stamp, record.is_final());
-        self.written.insert((record.stamp.author, record.seq), entry);
+        self.written
+            .insert((record.stamp.author, record.seq), entry);
         if record.value.is_none() {
             let is_rejected = is_stamp_rejected(ctx, nodes, record.stamp);
             // A final tombstone deletes the versions of all terms.
-            let term = if record.is_final() { Term { round: u64::MAX, ..Term::ZERO } } else { record.stamp.term };
-            self.tombstones.insert(record.key.clone(), Stamp { term, ..record.stamp }, is_rejected);
+            let term = if record.is_final() {
+                Term {
+                    round: u64::MAX,
+                    ..Term::ZERO
+                }
+            } else {
+                record.stamp.term
+            };
+            self.tombstones.insert(
+                record.key.clone(),
+                Stamp {
+                    term,
+                    ..record.stamp
+                },
+                is_rejected,
+            );
         }
         if let Some(Value::Admission(admission)) = &record.value {
-            self.workers.extend((admission.role == Role::Worker).then_some(admission.node));
+            self.workers
+                .extend((admission.role == Role::Worker).then_some(admission.node));
         }
         if record.is_release() {
-            let last = self.tombstones.released.entry(record.key.clone()).or_insert(record.stamp);
+            let last = self
+                .tombstones
+                .released
+                .entry(record.key.clone())
+                .or_insert(record.stamp);
             *last = record.stamp.max(*last);
         }
         if let (Key::TaskStatus(task), None) = (&record.key, &record.value) {
@@ -280,8 +335,12 @@ impl RecordChecker {
         if let Some(Value::TaskStatus(status)) = &record.value {
             let before = self.task_statuses.insert(status.task, status.clone());
             let violation = before.and_then(|before| check_status_progress(&before, status));
-            let was_restored = nodes.index_of(status.node).is_some_and(|n| nodes[n].was_restored);
-            if violation.is_some() && !(was_restored && ctx.is_exempt(Exemption::StatusAfterRestore)) {
+            let was_restored = nodes
+                .index_of(status.node)
+                .is_some_and(|n| nodes[n].was_restored);
+            if violation.is_some()
+                && !(was_restored && ctx.is_exempt(Exemption::StatusAfterRestore))
+            {
                 ctx.report(violation);
             }
         }
@@ -305,21 +364,35 @@ impl RecordChecker {
         match touched {
             None => {
                 for r in image.records() {
-                    violation = violation.or(durable.observe_record(&r, |old| tombstones.is_released(old, &r)));
+                    violation = violation
+                        .or(durable.observe_record(&r, |old| tombstones.is_released(old, &r)));
                 }
                 let is_present = |key: &Key| image.record(key).is_some();
-                violation = violation
-                    .or_else(|| durable.check_missing_keys(is_present, |key| tombstones.last(key, id), may_collect));
+                violation = violation.or_else(|| {
+                    durable.check_missing_keys(
+                        is_present,
+                        |key| tombstones.last(key, id),
+                        may_collect,
+                    )
+                });
             }
             Some(touched) => {
-                for key in touched.iter().filter_map(|key| peer_core::inspect::key_on_disk(key)) {
+                for key in touched
+                    .iter()
+                    .filter_map(|key| peer_core::inspect::key_on_disk(key))
+                {
                     let stored = image.record(&key);
                     if stored.is_none() && matches!(key, Key::Unknown(_)) {
-                        ctx.coverage.hit("the tombstone of an unknown record was collected");
+                        ctx.coverage
+                            .hit("the tombstone of an unknown record was collected");
                     }
                     let key_violation = match stored {
-                        Some(r) => durable.observe_record(&r, |old| tombstones.is_released(old, &r)),
-                        None => durable.check_missing_key(&key, tombstones.last(&key, id), &may_collect),
+                        Some(r) => {
+                            durable.observe_record(&r, |old| tombstones.is_released(old, &r))
+                        }
+                        None => {
+                            durable.check_missing_key(&key, tombstones.last(&key, id), &may_collect)
+                        }
                     };
                     violation = violation.or(key_violation);
                 }
@@ -327,7 +400,9 @@ impl RecordChecker {
         }
         ctx.report_for_node(
             n,
-            violation.map(|Violation { message: text, .. }| Violation::new("S5", format!("on disk: {text}"))),
+            violation.map(|Violation { message: text, .. }| {
+                Violation::new("S5", format!("on disk: {text}"))
+            }),
         );
     }
 
@@ -337,7 +412,9 @@ impl RecordChecker {
         let id = nodes[n].id;
         self.task_statuses.retain(|_, status| status.node != id);
         for record in nodes[n].disk.image().records() {
-            if let Some(Value::TaskStatus(status)) = record.value.filter(|_| record.stamp.author == id) {
+            if let Some(Value::TaskStatus(status)) =
+                record.value.filter(|_| record.stamp.author == id)
+            {
                 self.task_statuses.insert(status.task, status);
             }
         }
@@ -345,7 +422,11 @@ impl RecordChecker {
 
     /// Records the voter set of a node that holds the lease at the true time `now`.
     pub fn record_leader_voters(&mut self, now: u64, voter_set: &VoterSet) {
-        match self.leader_voters.last_mut().filter(|(last, _)| last.id == voter_set.id) {
+        match self
+            .leader_voters
+            .last_mut()
+            .filter(|(last, _)| last.id == voter_set.id)
+        {
             Some((_, used_at)) => *used_at = now,
             None => self.leader_voters.push((voter_set.clone(), now)),
         }
@@ -353,20 +434,37 @@ impl RecordChecker {
 
     /// Checks S3 for a write that was acknowledged: a majority of the voters must have it on disk.
     /// The voter set may have changed while the request was waiting.
-    pub fn check_committed_write(&mut self, ctx: &mut Context, nodes: &Nodes, request: &PendingRequest, index: Hlc) {
+    pub fn check_committed_write(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        request: &PendingRequest,
+        index: Hlc,
+    ) {
         let (n, key) = (request.node, &request.key);
-        let Some(core) = nodes[n].core.as_ref() else { return };
-        let used = self.leader_voters.iter().filter(|(_, used_at)| *used_at >= request.sent_at).map(|(set, _)| set);
+        let Some(core) = nodes[n].core.as_ref() else {
+            return;
+        };
+        let used = self
+            .leader_voters
+            .iter()
+            .filter(|(_, used_at)| *used_at >= request.sent_at)
+            .map(|(set, _)| set);
         let voter_sets: Vec<&VoterSet> = used.chain([core.inspect().lease().voter_set()]).collect();
         // A disk that was destroyed or restored since the request may have had the write.
         let has_write = |voter: &&NodeId| {
-            let Some(o) = nodes.index_of(**voter) else { return true };
+            let Some(o) = nodes.index_of(**voter) else {
+                return true;
+            };
             let stored = nodes[o].disk.image().record(key);
-            let is_restored =
-                nodes[o].was_restored && (nodes[o].starts_from_snapshot || nodes[o].started_at >= request.sent_at);
+            let is_restored = nodes[o].was_restored
+                && (nodes[o].starts_from_snapshot || nodes[o].started_at >= request.sent_at);
             is_restored || covers(stored.as_ref().map(version_of), index)
         };
-        if !voter_sets.iter().any(|set| set.is_majority(set.voters.iter().filter(has_write))) {
+        if !voter_sets
+            .iter()
+            .any(|set| set.is_majority(set.voters.iter().filter(has_write)))
+        {
             ctx.report_violation("S3", || {
                 format!("n{n} acknowledged {key:?}, but no majority of the voters has it on disk")
             });
@@ -376,10 +474,19 @@ impl RecordChecker {
 
     /// Checks S3 for a write that needs no order, such as the removal of a node, that node `n`
     /// accepted without a quorum. It must be on that node's disk, from where it replicates later.
-    pub fn check_pending_unordered(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, key: Key, index: Hlc) {
+    pub fn check_pending_unordered(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        n: usize,
+        key: Key,
+        index: Hlc,
+    ) {
         let stored = nodes[n].disk.image().record(&key);
         if !covers(stored.as_ref().map(version_of), index) {
-            ctx.report_violation("S3", || format!("n{n} accepted {key:?} as pending, but it is not on its disk"));
+            ctx.report_violation("S3", || {
+                format!("n{n} accepted {key:?} as pending, but it is not on its disk")
+            });
         }
         self.pending_unordered.push((nodes[n].id, (key, index)));
     }
@@ -388,14 +495,20 @@ impl RecordChecker {
     /// later one.
     pub fn find_lost_write(&self, nodes: &Nodes) -> Option<String> {
         for (n, core) in nodes.running_cores() {
-            let pending = self.pending_unordered.iter().filter(|(id, _)| nodes.is_intact(*id)).map(|(_, write)| write);
+            let pending = self
+                .pending_unordered
+                .iter()
+                .filter(|(id, _)| nodes.is_intact(*id))
+                .map(|(_, write)| write);
             for (key, index) in self.committed_writes.iter().chain(pending) {
                 let stored = core.inspect().store().record(key);
                 let removed = self.tombstones.last(key, nodes[n].id);
                 let gone = stored.is_none() && removed.is_some_and(|t| t.hlc >= *index);
                 if !gone && !covers(stored.map(version_of), *index) {
                     let stored_hlc = stored.map(|r| r.stamp.hlc);
-                    return Some(format!("n{n} has {stored_hlc:?} of {key:?}, but {index:?} was acknowledged"));
+                    return Some(format!(
+                        "n{n} has {stored_hlc:?} of {key:?}, but {index:?} was acknowledged"
+                    ));
                 }
             }
         }
@@ -415,20 +528,31 @@ fn max_timestamp(ctx: &Context, nodes: &Nodes, n: usize) -> WallTime {
 /// corrected.
 fn is_stamp_rejected(ctx: &Context, nodes: &Nodes, stamp: Stamp) -> bool {
     let is_clock_ahead = |n: usize| nodes[n].writes_rejected;
-    let others = (0..nodes.len()).filter(|n| !is_clock_ahead(*n)).map(|n| nodes[n].clock.latest_wall(ctx.now).0);
+    let others = (0..nodes.len())
+        .filter(|n| !is_clock_ahead(*n))
+        .map(|n| nodes[n].clock.latest_wall(ctx.now).0);
     let half_max_drift = MAX_CLOCK_DRIFT.as_millis() as u64 / 2;
     nodes.index_of(stamp.author).is_some_and(is_clock_ahead)
-        && others.max().is_some_and(|latest| stamp.hlc.wall().0 > latest + half_max_drift)
+        && others
+            .max()
+            .is_some_and(|latest| stamp.hlc.wall().0 > latest + half_max_drift)
 }
 
 /// Checks S5 after a start: the core has loaded every record on its disk.
 pub fn check_loaded_records(ctx: &mut Context, nodes: &Nodes, n: usize) {
-    let Some(core) = nodes[n].core.as_ref() else { return };
+    let Some(core) = nodes[n].core.as_ref() else {
+        return;
+    };
     let missing = nodes[n].disk.image().records().find(|r| {
         let stored = core.inspect().store().record(&r.key).map(version_of);
         stored.is_none_or(|stored| stored < version_of(r))
     });
     if let Some(record) = missing {
-        ctx.report_violation("S5", || format!("n{n} started without {:?}, which is on its disk", record.key));
+        ctx.report_violation("S5", || {
+            format!(
+                "n{n} started without {:?}, which is on its disk",
+                record.key
+            )
+        });
     }
 }

@@ -36,11 +36,16 @@ impl ReleaseChecker {
     pub fn check_start(&mut self, ctx: &mut Context, node: &Node) {
         *self.was_upgraded.entry(node.id).or_default() |= node.runs_next_release();
         self.reported_up.remove(&node.id);
-        let Some(core) = node.core.as_ref().filter(|_| !self.values.is_empty()) else { return };
+        let Some(core) = node.core.as_ref().filter(|_| !self.values.is_empty()) else {
+            return;
+        };
         for record in core.inspect().store().records() {
-            let Some(Value::Unknown(value)) = &record.value else { continue };
+            let Some(Value::Unknown(value)) = &record.value else {
+                continue;
+            };
             if !node.runs_next_release() {
-                ctx.coverage.hit("an older node restarted with an unknown record on its disk");
+                ctx.coverage
+                    .hit("an older node restarted with an unknown record on its disk");
             }
             self.check_unchanged(ctx, node, record, value);
         }
@@ -51,9 +56,12 @@ impl ReleaseChecker {
         if let Some(Value::NodeSpec(spec)) = &record.value {
             self.removed.extend(spec.removed.then_some(spec.id));
         }
-        let Some(Value::Unknown(value)) = &record.value else { return };
+        let Some(Value::Unknown(value)) = &record.value else {
+            return;
+        };
         if record.is_confirmed() && !node.runs_next_release() {
-            ctx.coverage.hit("an older leader confirmed an unknown record");
+            ctx.coverage
+                .hit("an older leader confirmed an unknown record");
         }
         if self.values.contains_key(&write_of(record)) {
             return self.check_unchanged(ctx, node, record, value);
@@ -63,7 +71,9 @@ impl ReleaseChecker {
             ctx.coverage.hit("a new feature was accepted");
             if let Some(member) = self.outdated_member(node) {
                 let n = node.index;
-                ctx.report_violation("F1", || format!("n{n} accepted a new feature, but {member} was never upgraded"));
+                ctx.report_violation("F1", || {
+                    format!("n{n} accepted a new feature, but {member} was never upgraded")
+                });
             }
         }
     }
@@ -71,7 +81,12 @@ impl ReleaseChecker {
     fn check_unchanged(&self, ctx: &mut Context, node: &Node, record: &Record, value: &RawValue) {
         let written = self.values.get(&write_of(record));
         if written.is_some_and(|written| written != value) {
-            ctx.report_violation("F2", || format!("n{} has {record:?}, but {written:?} was written", node.index));
+            ctx.report_violation("F2", || {
+                format!(
+                    "n{} has {record:?}, but {written:?} was written",
+                    node.index
+                )
+            });
         }
     }
 
@@ -79,28 +94,47 @@ impl ReleaseChecker {
     /// as soon as `node` has reported it as up or has stored its description.
     fn outdated_member(&self, node: &Node) -> Option<NodeId> {
         let has_joined = |id: &NodeId| {
-            self.reported_up.get(&node.id).is_some_and(|up| up.contains(id))
-                || node.disk.image().record(&Key::NodeDescription(*id)).is_some()
+            self.reported_up
+                .get(&node.id)
+                .is_some_and(|up| up.contains(id))
+                || node
+                    .disk
+                    .image()
+                    .record(&Key::NodeDescription(*id))
+                    .is_some()
         };
-        let outdated = self.was_upgraded.iter().filter(|(_, was_upgraded)| !**was_upgraded).map(|(id, _)| *id);
-        outdated.filter(|id| !self.removed.contains(id)).find(has_joined)
+        let outdated = self
+            .was_upgraded
+            .iter()
+            .filter(|(_, was_upgraded)| !**was_upgraded)
+            .map(|(id, _)| *id);
+        outdated
+            .filter(|id| !self.removed.contains(id))
+            .find(has_joined)
     }
 
     /// Returns whether every node that has ever started runs the next release or was removed. The
     /// cluster must have converged.
     pub fn is_upgrade_complete(&self, nodes: &Nodes) -> bool {
-        let is_upgraded = |node: &Node| node.core.is_some() && !node.gone && node.runs_next_release();
+        let is_upgraded =
+            |node: &Node| node.core.is_some() && !node.gone && node.runs_next_release();
         // A removal may have been lost together with the node that wrote it.
-        let is_removed = |id: NodeId| nodes.running_cores().all(|(_, core)| core.query().is_removed(id));
-        self.was_upgraded
-            .keys()
-            .all(|id| nodes.index_of(*id).is_some_and(|n| is_upgraded(&nodes[n])) || is_removed(*id))
+        let is_removed = |id: NodeId| {
+            nodes
+                .running_cores()
+                .all(|(_, core)| core.query().is_removed(id))
+        };
+        self.was_upgraded.keys().all(|id| {
+            nodes.index_of(*id).is_some_and(|n| is_upgraded(&nodes[n])) || is_removed(*id)
+        })
     }
 
     /// Records the members that a node reports, and checks that it drops no message with a warning.
     pub fn check_notice(&mut self, ctx: &mut Context, node: &Node, notice: &Notice) {
         match notice {
-            Notice::NodeUp(member) => _ = self.reported_up.entry(node.id).or_default().insert(*member),
+            Notice::NodeUp(member) => {
+                _ = self.reported_up.entry(node.id).or_default().insert(*member)
+            }
             Notice::Warning(text) if text.starts_with("dropped a message") => {
                 ctx.report_violation("F2", || format!("n{} {text}", node.index));
             }
@@ -117,13 +151,20 @@ fn write_of(record: &Record) -> (Key, WriteId) {
 /// Checks that a node requires an upgrade only for the new feature, and names a node to upgrade. The
 /// first use of an older feature may also be refused, because a joining node's version is unknown.
 pub fn check_refusal(ctx: &mut Context, node: &Node, error: &RequestError) {
-    let RequestError::UpgradeRequired { feature, nodes } = error else { return };
+    let RequestError::UpgradeRequired { feature, nodes } = error else {
+        return;
+    };
     let (n, is_new) = (node.index, feature.since == NEXT_RELEASE.max);
     if is_new {
         ctx.coverage.hit("a new feature was refused");
     }
-    let is_first_use = node.core.as_ref().is_some_and(|core| core.inspect().store().min_protocol() < feature.since);
+    let is_first_use = node
+        .core
+        .as_ref()
+        .is_some_and(|core| core.inspect().store().min_protocol() < feature.since);
     if nodes.is_empty() || !(is_new || is_first_use) {
-        ctx.report_violation("F1", || format!("n{n} refused a request without a valid reason: {error}"));
+        ctx.report_violation("F1", || {
+            format!("n{n} refused a request without a valid reason: {error}")
+        });
     }
 }

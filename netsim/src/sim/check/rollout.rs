@@ -25,14 +25,24 @@ impl BudgetChecker {
     /// Checks E1, N2, U1, U2 and D2 just before node `n` stops the container `name`.
     pub fn check_stop(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, name: &str) {
         let now = ctx.now;
-        let Some(container) = nodes[n].engine.containers.get(name) else { return };
+        let Some(container) = nodes[n].engine.containers.get(name) else {
+            return;
+        };
         let id = container.plan.task;
         let serving = container.is_running() && container.accepts_at <= now;
-        let Some(core) = nodes[n].core.as_ref() else { return };
-        let Some(task) = core.inspect().store().task(id).cloned() else { return };
+        let Some(core) = nodes[n].core.as_ref() else {
+            return;
+        };
+        let Some(task) = core.inspect().store().task(id).cloned() else {
+            return;
+        };
         ctx.log(Some(n), || {
             let (slot, reason) = (task.slot, &task.message);
-            let phase = core.inspect().store().status(id).map_or("-", |s| s.phase.as_str());
+            let phase = core
+                .inspect()
+                .store()
+                .status(id)
+                .map_or("-", |s| s.phase.as_str());
             format!("stopping {id:?} of {slot:?} ({phase}, serving: {serving}): {reason}")
         });
         if task.message == "another task has its slot" {
@@ -41,14 +51,20 @@ impl BudgetChecker {
         if !task.desired.is_live() && !is_replaced(&task) {
             self.budgets.mark_not_replaced(&task);
         }
-        let reported_running = core.inspect().store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
+        let reported_running = core
+            .inspect()
+            .store()
+            .status(id)
+            .is_some_and(|s| s.phase == TaskPhase::Running);
         if !serving || !reported_running || task.desired.is_live() || nodes[n].gone {
             return;
         }
         let replaced = is_replaced(&task) && core.inspect().store().service(task.service).is_some();
         // It is enough that the replacement was running when the leader ordered the stop, even if
         // it has exited since.
-        let ran = |s: &TaskStatus| matches!(s.phase, TaskPhase::Running | TaskPhase::Complete) || s.ever_failed();
+        let ran = |s: &TaskStatus| {
+            matches!(s.phase, TaskPhase::Running | TaskPhase::Complete) || s.ever_failed()
+        };
         let is_replacement = |t: &Task| {
             let status = core.inspect().store().status(t.id);
             let serves = t.desired.is_live() && status.is_some_and(ran);
@@ -65,11 +81,16 @@ impl BudgetChecker {
             return;
         }
         self.load_revisions(nodes, n, task.service);
-        let stopped_successor = self.stopped_successors.remove(&id).filter(|next| next.updated > task.updated);
-        self.stopped_successors.extend(task.replaces.map(|old| (old, task.clone())));
+        let stopped_successor = self
+            .stopped_successors
+            .remove(&id)
+            .filter(|next| next.updated > task.updated);
+        self.stopped_successors
+            .extend(task.replaces.map(|old| (old, task.clone())));
         if has_replacement || is_served(nodes, now, task.service, task.slot, id) {
             if self.budgets.starts_first_only_for_drain(&task) {
-                ctx.coverage.hit("a drain used start-first for a service that updates stop-first");
+                ctx.coverage
+                    .hit("a drain used start-first for a service that updates stop-first");
             }
             return;
         }
@@ -79,9 +100,12 @@ impl BudgetChecker {
         // A later update may have stopped the serving successor while this task was still
         // deregistering. That later decision is the one that disrupts the slot.
         let cause = stopped_successor.unwrap_or(task);
-        let violations =
-            self.budgets.check_stop(&cause, now, |service, slot| is_disruption_over(nodes, now, service, slot));
-        if !violations.is_empty() && (ctx.is_fault_free() || !ctx.is_exempt(Exemption::BudgetDuringFault)) {
+        let violations = self.budgets.check_stop(&cause, now, |service, slot| {
+            is_disruption_over(nodes, now, service, slot)
+        });
+        if !violations.is_empty()
+            && (ctx.is_fault_free() || !ctx.is_exempt(Exemption::BudgetDuringFault))
+        {
             for violation in violations {
                 ctx.report(Some(violation));
             }
@@ -93,9 +117,20 @@ impl BudgetChecker {
     pub fn record_cancelled_replacement(&mut self, nodes: &Nodes, n: usize, task: &Task) {
         // A replacement that is between two attempts has no container to stop, so `check_stop` misses it.
         self.budgets.record_removed_slot(task);
-        let (Some(core), Some(old)) = (nodes[n].core.as_ref(), task.replaces) else { return };
-        let runs = |id| core.inspect().store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
-        let old_stays = core.inspect().store().task(old).is_some_and(|t| t.desired.is_live());
+        let (Some(core), Some(old)) = (nodes[n].core.as_ref(), task.replaces) else {
+            return;
+        };
+        let runs = |id| {
+            core.inspect()
+                .store()
+                .status(id)
+                .is_some_and(|s| s.phase == TaskPhase::Running)
+        };
+        let old_stays = core
+            .inspect()
+            .store()
+            .task(old)
+            .is_some_and(|t| t.desired.is_live());
         if task.desired == DesiredState::Shutdown && old_stays && !runs(old) && !runs(task.id) {
             self.cancelled.insert(task.id);
         }
@@ -103,13 +138,17 @@ impl BudgetChecker {
 
     /// Forgets the disruptions that are over.
     pub fn prune_disruptions(&mut self, nodes: &Nodes, now: u64) {
-        self.budgets.prune(|service, slot| is_disruption_over(nodes, now, service, slot));
+        self.budgets
+            .prune(|service, slot| is_disruption_over(nodes, now, service, slot));
     }
 
     fn load_revisions(&mut self, nodes: &Nodes, n: usize, service: ServiceId) {
-        let Some(core) = nodes[n].core.as_ref() else { return };
+        let Some(core) = nodes[n].core.as_ref() else {
+            return;
+        };
         for revision in core.inspect().store().revisions(service) {
-            self.budgets.add_revision(service, revision.id, &revision.spec_json);
+            self.budgets
+                .add_revision(service, revision.id, &revision.spec_json);
         }
     }
 }
@@ -127,7 +166,10 @@ fn is_served(nodes: &Nodes, now: u64, service: ServiceId, slot: Slot, except: Ta
 }
 
 fn slot_of(nodes: &Nodes, task: TaskId) -> Option<Slot> {
-    nodes.running_cores().find_map(|(_, core)| core.inspect().store().task(task)).map(|t: &Task| t.slot)
+    nodes
+        .running_cores()
+        .find_map(|(_, core)| core.inspect().store().task(task))
+        .map(|t: &Task| t.slot)
 }
 
 /// Returns whether a slot no longer counts against the disruption budget. That is the case if:
@@ -149,7 +191,9 @@ fn is_disruption_over(nodes: &Nodes, now: u64, service: ServiceId, slot: Slot) -
             slot_tasks.is_empty()
                 || slot_tasks.iter().any(|t| {
                     let status = core.inspect().store().status(t.id);
-                    let has_result = |s: &TaskStatus| s.phase == TaskPhase::Running || s.ever_failed() || s.has_ended();
+                    let has_result = |s: &TaskStatus| {
+                        s.phase == TaskPhase::Running || s.ever_failed() || s.has_ended()
+                    };
                     t.node.is_none() || status.is_some_and(has_result)
                 })
         })

@@ -13,7 +13,8 @@ use super::records::RecordChecker;
 use super::survivors::check_provisional;
 use crate::invariants::rollout::check_rollout_progress;
 use crate::invariants::tasks::{
-    Reservations, check_at_most_once, check_single_container, reverts_without_rollback, uses_paused_revision,
+    Reservations, check_at_most_once, check_single_container, reverts_without_rollback,
+    uses_paused_revision,
 };
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
@@ -111,7 +112,8 @@ impl TaskChecker {
                     let from = self.rollout_versions[n].get(&rollout.service).copied();
                     let violation = check_rollout_progress(known, from, record.stamp, rollout);
                     let is_other_leader = known.last().is_some_and(|(stamp, old)| {
-                        stamp.author != record.stamp.author && (old.to, old.started) == (rollout.to, rollout.started)
+                        stamp.author != record.stamp.author
+                            && (old.to, old.started) == (rollout.to, rollout.started)
                     });
                     known.push((record.stamp, rollout.clone()));
                     if is_other_leader {
@@ -131,7 +133,11 @@ impl TaskChecker {
     /// Records node `n`'s version of each rollout, as the baseline for its next event.
     pub fn record_rollout_versions(&mut self, n: usize, core: &Core) {
         for rollout in core.inspect().store().rollouts() {
-            if let Some(record) = core.inspect().store().record(&Key::Rollout(rollout.service)) {
+            if let Some(record) = core
+                .inspect()
+                .store()
+                .record(&Key::Rollout(rollout.service))
+            {
                 self.rollout_versions[n].insert(rollout.service, record.stamp);
             }
         }
@@ -155,19 +161,46 @@ impl TaskChecker {
             }
             None => drop(self.task_nodes.insert(task.id, target)),
         }
-        let Some(core) = nodes[n].core.as_ref() else { return };
+        let Some(core) = nodes[n].core.as_ref() else {
+            return;
+        };
         let mut violation = check_placement(ctx, core, task, target);
         let rollout = core.inspect().store().rollout(task.service);
-        let current = core.inspect().store().service(task.service).map(|s| s.current);
-        let spec = |revision| spec::parse(&core.inspect().store().revision(task.service, revision)?.spec_json).ok();
+        let current = core
+            .inspect()
+            .store()
+            .service(task.service)
+            .map(|s| s.current);
+        let spec = |revision| {
+            spec::parse(
+                &core
+                    .inspect()
+                    .store()
+                    .revision(task.service, revision)?
+                    .spec_json,
+            )
+            .ok()
+        };
         if uses_paused_revision(task, rollout, current, spec) {
-            violation = violation
-                .or(Some(("U3", format!("{:?} was created from a revision whose rollout is paused", task.id))));
+            violation = violation.or(Some((
+                "U3",
+                format!(
+                    "{:?} was created from a revision whose rollout is paused",
+                    task.id
+                ),
+            )));
         }
-        let replaced = task.replaces.and_then(|old| core.inspect().store().task(old));
+        let replaced = task
+            .replaces
+            .and_then(|old| core.inspect().store().task(old));
         if reverts_without_rollback(task, replaced, rollout, current) {
-            violation =
-                violation.or(Some(("U3", format!("{:?} returns to the old revision without a rollback", task.id))));
+            violation = violation.or(Some((
+                "U3",
+                format!(
+                    "{:?} returns to the old revision without a rollback",
+                    task.id
+                ),
+            )));
         }
         if task.replaces.is_some() && task.desired == DesiredState::Running {
             ctx.coverage.hit("a replacement used start-first");
@@ -180,7 +213,9 @@ impl TaskChecker {
 
 /// Checks P2, P5 and P8 after node `n` started a container of `task`.
 pub fn check_started(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
-    let container_nodes = nodes.iter().flat_map(|node| node.engine.running(task).map(|_| node.index));
+    let container_nodes = nodes
+        .iter()
+        .flat_map(|node| node.engine.running(task).map(|_| node.index));
     let violation = check_single_container(task, n, container_nodes);
     ctx.report(violation);
     check_slot(ctx, nodes, n, task);
@@ -190,16 +225,24 @@ pub fn check_started(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
 /// because its agent, engine or disk is down or stalled, or was until recently.
 fn check_slot(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
     let slot_of = |c: &Container| {
-        let is_at_most_once = c.is_running() && c.plan.spec.container.stop_after_disconnect.is_some();
+        let is_at_most_once =
+            c.is_running() && c.plan.spec.container.stop_after_disconnect.is_some();
         is_at_most_once.then_some((c.plan.service, c.plan.context.slot))
     };
-    let Some(slot) = nodes[n].engine.running(task).find_map(slot_of) else { return };
+    let Some(slot) = nodes[n].engine.running(task).find_map(slot_of) else {
+        return;
+    };
     let containers = nodes.iter().enumerate().flat_map(|(o, node)| {
-        let here = node.engine.containers.values().filter(|c| slot_of(c) == Some(slot) && c.plan.task != task);
+        let here = node
+            .engine
+            .containers
+            .values()
+            .filter(|c| slot_of(c) == Some(slot) && c.plan.task != task);
         here.map(move |c| (c.plan.task, o))
     });
     for (other, o) in containers {
-        let is_excusable = !can_stop_containers(ctx, nodes, n) || !can_stop_containers(ctx, nodes, o);
+        let is_excusable =
+            !can_stop_containers(ctx, nodes, n) || !can_stop_containers(ctx, nodes, o);
         if !(is_excusable && ctx.is_exempt(Exemption::FencingWithoutAgent)) {
             ctx.report(check_at_most_once(task, n, [(other, o)]));
         }
@@ -218,19 +261,34 @@ fn can_stop_containers(ctx: &Context, nodes: &Nodes, n: usize) -> bool {
         node.disk.slow_until,
     ];
     let last = fault_end_times.into_iter().max().unwrap_or(0);
-    node.core.is_some() && node.restart_at.is_none() && node.engine.up && ctx.now >= last + FENCING_GRACE_US
+    node.core.is_some()
+        && node.restart_at.is_none()
+        && node.engine.up
+        && ctx.now >= last + FENCING_GRACE_US
 }
 
 /// Checks P2 and P5 if node `n` creates a container.
-pub fn check_engine_op(ctx: &mut Context, nodes: &Nodes, records: &RecordChecker, n: usize, operation: &EngineOp) {
-    let EngineOp::Create(plan) = operation else { return };
+pub fn check_engine_op(
+    ctx: &mut Context,
+    nodes: &Nodes,
+    records: &RecordChecker,
+    n: usize,
+    operation: &EngineOp,
+) {
+    let EngineOp::Create(plan) = operation else {
+        return;
+    };
     let task = plan.task;
-    let Some(core) = nodes[n].core.as_ref() else { return };
+    let Some(core) = nodes[n].core.as_ref() else {
+        return;
+    };
     match core.inspect().store().task(task) {
         // The task may have been deleted while this operation waited for a disk write. The node
         // removes the container next.
         None if records.was_deleted(&Key::Task(task), nodes[n].id) => {}
-        None => ctx.report_violation("P5", || format!("n{n} created a container for {task:?} without a task record")),
+        None => ctx.report_violation("P5", || {
+            format!("n{n} created a container for {task:?} without a task record")
+        }),
         Some(known) if known.node != Some(nodes[n].id) => {
             ctx.report_violation("P2", || {
                 format!("n{n} created a container for task {task:?}, which is not assigned to it")
@@ -242,71 +300,125 @@ pub fn check_engine_op(ctx: &mut Context, nodes: &Nodes, records: &RecordChecker
 
 fn check_replan_is_noop(ctx: &mut Context, nodes: &Nodes, n: usize) {
     let node = &nodes[n];
-    let Some(core) = node.core.as_ref() else { return };
+    let Some(core) = node.core.as_ref() else {
+        return;
+    };
     let changes = core.inspect().dry_run_plan(node.clock.now(ctx.now));
     if let Some(first) = changes.first() {
         ctx.report_violation("P7", || {
-            format!("planning again on n{n} would make {} more changes, starting with: {first}", changes.len())
+            format!(
+                "planning again on n{n} would make {} more changes, starting with: {first}",
+                changes.len()
+            )
         });
     }
 }
 
 /// Returns the invariant id and a message if assigning `task` to `target` is invalid according to
 /// the leader's own state.
-pub fn check_placement(ctx: &mut Context, core: &Core, task: &Task, target: NodeId) -> Option<(&'static str, String)> {
+pub fn check_placement(
+    ctx: &mut Context,
+    core: &Core,
+    task: &Task,
+    target: NodeId,
+) -> Option<(&'static str, String)> {
     let id = task.id;
     let views = core.query().nodes();
     let Some(view) = views.iter().find(|v| v.id == target) else {
-        return Some(("P4", format!("{id:?} was assigned to a node that is not a member")));
+        return Some((
+            "P4",
+            format!("{id:?} was assigned to a node that is not a member"),
+        ));
     };
     if view.liveness > Liveness::Suspect {
-        return Some(("P4", format!("{id:?} was assigned to a node that is {:?}", view.liveness)));
+        return Some((
+            "P4",
+            format!("{id:?} was assigned to a node that is {:?}", view.liveness),
+        ));
     }
     // A task that was stopped for a copy of its volume resumes on its node.
     let was_held = |t: &Task| {
-        (t.service, t.slot, t.node) == (task.service, task.slot, Some(target)) && t.message == VOLUME_STOP_REASON
+        (t.service, t.slot, t.node) == (task.service, task.slot, Some(target))
+            && t.message == VOLUME_STOP_REASON
     };
     let resumes = || core.inspect().store().tasks().any(was_held);
-    if view.spec.availability != Availability::Active && matches!(task.slot, Slot::Replica(_)) && !resumes() {
-        return Some(("D1", format!("{id:?} was assigned to a node that is {:?}", view.spec.availability)));
+    if view.spec.availability != Availability::Active
+        && matches!(task.slot, Slot::Replica(_))
+        && !resumes()
+    {
+        return Some((
+            "D1",
+            format!(
+                "{id:?} was assigned to a node that is {:?}",
+                view.spec.availability
+            ),
+        ));
     }
     if has_pressure_record(core, target) && !resumes() {
-        return Some(("P9", format!("{id:?} was assigned to a node that is short of disk space")));
+        return Some((
+            "P9",
+            format!("{id:?} was assigned to a node that is short of disk space"),
+        ));
     }
-    if views.iter().any(|other| has_pressure_record(core, other.id)) {
-        ctx.coverage.hit("a task was placed while a node was short of disk space");
+    if views
+        .iter()
+        .any(|other| has_pressure_record(core, other.id))
+    {
+        ctx.coverage
+            .hit("a task was placed while a node was short of disk space");
     }
     let spec = core.inspect().parsed_spec(task.revision)?;
-    let hostname = view.description.as_ref().map_or("", |description| description.hostname.as_str());
+    let hostname = view
+        .description
+        .as_ref()
+        .map_or("", |description| description.hostname.as_str());
     if let Some(unmet) = crate::invariants::tasks::unmet_constraint(spec, hostname) {
-        return Some(("P4", format!("{id:?} was assigned to {hostname}, which violates {unmet}")));
+        return Some((
+            "P4",
+            format!("{id:?} was assigned to {hostname}, which violates {unmet}"),
+        ));
     }
     let mut reserved = Reservations::default();
-    let tasks_on_node = core.inspect().store().tasks().filter(|t| t.node == Some(target));
+    let tasks_on_node = core
+        .inspect()
+        .store()
+        .tasks()
+        .filter(|t| t.node == Some(target));
     // A task's reservation does not count if its replacement is waiting on the same node to take it
     // over.
     let has_waiting_replacement = |old: TaskId| {
-        core.inspect()
-            .store()
-            .tasks()
-            .any(|t| t.replaces == Some(old) && t.node == Some(target) && t.desired == DesiredState::Ready)
+        core.inspect().store().tasks().any(|t| {
+            t.replaces == Some(old) && t.node == Some(target) && t.desired == DesiredState::Ready
+        })
     };
     for other in tasks_on_node {
-        let finished =
-            core.inspect().store().status(other.id).is_some_and(|s| s.has_ended()) && !other.desired.is_live();
+        let finished = core
+            .inspect()
+            .store()
+            .status(other.id)
+            .is_some_and(|s| s.has_ended())
+            && !other.desired.is_live();
         if !finished && !has_waiting_replacement(other.id) && other.id != id {
             reserved.add(core.inspect().parsed_spec(other.revision)?);
         }
     }
-    let (cpus, memory) =
-        view.description.as_ref().map_or((0, 0), |description| (description.nano_cpus, description.memory_bytes));
+    let (cpus, memory) = view.description.as_ref().map_or((0, 0), |description| {
+        (description.nano_cpus, description.memory_bytes)
+    });
     // Two leaders may have overcommitted the node earlier. This assignment is not the cause of
     // that.
-    if reserved.check_capacity(cpus, memory).is_some() && ctx.is_exempt(Exemption::OvercommittedNode) {
+    if reserved.check_capacity(cpus, memory).is_some()
+        && ctx.is_exempt(Exemption::OvercommittedNode)
+    {
         return None;
     }
     reserved.add(spec);
     reserved
         .check_capacity(cpus, memory)
-        .map(|(invariant, text)| (invariant, format!("{id:?} was assigned to {hostname}: {text}")))
+        .map(|(invariant, text)| {
+            (
+                invariant,
+                format!("{id:?} was assigned to {hostname}: {text}"),
+            )
+        })
 }

@@ -38,17 +38,36 @@ impl TokenChecker {
     }
 
     /// Records a request that a node with the wall time `now` is about to receive.
-    pub fn record_request(&mut self, id: RequestId, request: &Request, cluster: ClusterId, now: WallTime) {
+    pub fn record_request(
+        &mut self,
+        id: RequestId,
+        request: &Request,
+        cluster: ClusterId,
+        now: WallTime,
+    ) {
         self.admission = None;
         match request {
-            Request::CreateToken { secret, lifetime, max_uses, .. } => {
+            Request::CreateToken {
+                secret,
+                lifetime,
+                max_uses,
+                ..
+            } => {
                 let token = self.tokens.entry(secret.id(cluster)).or_default();
-                token.expires = token.expires.max(Some(WallTime(now.0 + lifetime.as_millis() as u64)));
+                token.expires = token
+                    .expires
+                    .max(Some(WallTime(now.0 + lifetime.as_millis() as u64)));
                 token.max_uses = *max_uses;
             }
             Request::RevokeToken { id: token } => _ = self.invalidations.insert(id, vec![*token]),
-            Request::RotateTokens => _ = self.invalidations.insert(id, self.tokens.keys().copied().collect()),
-            Request::Admit(candidate) => self.admission = Some((candidate.node, TokenId::from_key(&candidate.token))),
+            Request::RotateTokens => {
+                _ = self
+                    .invalidations
+                    .insert(id, self.tokens.keys().copied().collect())
+            }
+            Request::Admit(candidate) => {
+                self.admission = Some((candidate.node, TokenId::from_key(&candidate.token)))
+            }
             _ => {}
         }
     }
@@ -56,8 +75,15 @@ impl TokenChecker {
     /// Records the reply to a request.
     pub fn record_reply(&mut self, id: RequestId, reply: &Reply) {
         self.admission.take_if(|_| reply.is_err());
-        let is_acknowledged = reply.as_ref().is_ok_and(|receipt| receipt.pending().is_none());
-        for token in self.invalidations.remove(&id).filter(|_| is_acknowledged).unwrap_or_default() {
+        let is_acknowledged = reply
+            .as_ref()
+            .is_ok_and(|receipt| receipt.pending().is_none());
+        for token in self
+            .invalidations
+            .remove(&id)
+            .filter(|_| is_acknowledged)
+            .unwrap_or_default()
+        {
             self.tokens.entry(token).or_default().is_invalidated = true;
         }
     }
@@ -65,15 +91,30 @@ impl TokenChecker {
     /// Checks T1 and T2 if `record`, which `leader` has just written, results from the latest
     /// request. Even an admission that is not committed yet can take effect later.
     pub fn check_record(&mut self, ctx: &mut Context, leader: &Node, record: &Record) {
-        let Some(Value::Admission(admission)) = &record.value else { return };
-        let Some((node, id)) = self.admission.take_if(|(node, _)| *node == admission.node) else { return };
+        let Some(Value::Admission(admission)) = &record.value else {
+            return;
+        };
+        let Some((node, id)) = self.admission.take_if(|(node, _)| *node == admission.node) else {
+            return;
+        };
         let (n, token) = (leader.index, self.tokens.entry(id).or_default());
         token.admitted.insert(node);
-        if let Some(max_uses) = token.max_uses.filter(|max_uses| token.admitted.len() > *max_uses as usize) {
-            ctx.report_violation("T1", || format!("n{n} admitted more than {max_uses} nodes with token {id}"));
+        if let Some(max_uses) = token
+            .max_uses
+            .filter(|max_uses| token.admitted.len() > *max_uses as usize)
+        {
+            ctx.report_violation("T1", || {
+                format!("n{n} admitted more than {max_uses} nodes with token {id}")
+            });
         }
-        if token.is_invalidated || token.expires.is_some_and(|expires| expires <= leader.clock.now(ctx.now).wall) {
-            ctx.report_violation("T2", || format!("n{n} admitted a node with the invalid token {id}: {token:?}"));
+        if token.is_invalidated
+            || token
+                .expires
+                .is_some_and(|expires| expires <= leader.clock.now(ctx.now).wall)
+        {
+            ctx.report_violation("T2", || {
+                format!("n{n} admitted a node with the invalid token {id}: {token:?}")
+            });
         }
     }
 }

@@ -24,8 +24,12 @@ pub struct VolumeChecker {
 /// Returns true if the newest binding that any node has puts the volume on another node than `n`.
 fn has_moved_away(nodes: &Nodes, n: usize, volume: &str) -> bool {
     let key = Key::Volume(volume.to_owned());
-    let records = nodes.running_cores().filter_map(|(_, core)| core.inspect().store().record(&key));
-    let newest = records.max_by_key(|record| record.stamp).and_then(|record| record.value.as_ref());
+    let records = nodes
+        .running_cores()
+        .filter_map(|(_, core)| core.inspect().store().record(&key));
+    let newest = records
+        .max_by_key(|record| record.stamp)
+        .and_then(|record| record.value.as_ref());
     matches!(newest, Some(Value::Volume(binding)) if binding.node != nodes[n].id)
 }
 
@@ -37,17 +41,33 @@ impl VolumeChecker {
 
     /// Checks V1 and V2 after node `n` started a container of `task`, which then changes the data.
     pub fn check_started(&mut self, ctx: &mut Context, nodes: &mut Nodes, n: usize, task: TaskId) {
-        let Some(volume) = nodes[n].engine.running(task).find_map(|c| c.volume()).map(str::to_owned) else { return };
+        let Some(volume) = nodes[n]
+            .engine
+            .running(task)
+            .find_map(|c| c.volume())
+            .map(str::to_owned)
+        else {
+            return;
+        };
         // The old copy of a moved volume can still equal the latest data. Writing to it must not make
         // the rightful copy look outdated.
-        if nodes[n].was_restored && has_moved_away(nodes, n, &volume) && ctx.is_exempt(Exemption::VolumeAfterRestore) {
+        if nodes[n].was_restored
+            && has_moved_away(nodes, n, &volume)
+            && ctx.is_exempt(Exemption::VolumeAfterRestore)
+        {
             return;
         }
         let node = &mut nodes[n];
-        if let Some(other) = node.engine.users_of(&volume).map(|c| c.plan.task).find(|other| *other != task)
+        if let Some(other) = node
+            .engine
+            .users_of(&volume)
+            .map(|c| c.plan.task)
+            .find(|other| *other != task)
             && !(node.was_restored && ctx.is_exempt(Exemption::VolumeAfterRestore))
         {
-            ctx.report_violation("V2", || format!("n{n} started {task:?} while {other:?} runs on volume {volume}"));
+            ctx.report_violation("V2", || {
+                format!("n{n} started {task:?} while {other:?} runs on volume {volume}")
+            });
         }
         let found = node.engine.volumes.get(&volume).copied().unwrap_or(0);
         let (latest, writer) = self.latest.get(&volume).copied().unwrap_or((0, node.id));
@@ -69,6 +89,10 @@ impl VolumeChecker {
 
 /// Describes a volume that is still held (V3).
 pub fn remaining_hold(core: &Core) -> Option<(&'static str, String)> {
-    let held = core.inspect().store().volumes().find(|binding| binding.hold.is_some())?;
+    let held = core
+        .inspect()
+        .store()
+        .volumes()
+        .find(|binding| binding.hold.is_some())?;
     Some(("V3", format!("volume {} is still held", held.name)))
 }

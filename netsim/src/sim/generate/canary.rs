@@ -3,7 +3,9 @@
 
 use super::{Profile, random_service_params};
 use crate::rng::Rng;
-use crate::sim::plan::{Change, Fault, NetworkAttachment, Op, Plan, PlannedFault, PlannedOp, ServiceParams};
+use crate::sim::plan::{
+    Change, Fault, NetworkAttachment, Op, Plan, PlannedFault, PlannedOp, ServiceParams,
+};
 
 const SERVICE: &str = "shop";
 const PORT: u16 = 8_400;
@@ -24,10 +26,18 @@ const POLICIES: [&str; 8] = [
 pub fn add_canary_releases(plan: &mut Plan, profile: Profile) {
     let rng = Rng::for_purpose(plan.seed, &format!("canary releases of {}", plan.profile));
     // R2 is checked only if a power failure is the only recent fault.
-    let checks_survivors =
-        profile == Profile::One && plan.faults.iter().any(|f| matches!(f.fault, Fault::PowerOffOthers { .. }));
+    let checks_survivors = profile == Profile::One
+        && plan
+            .faults
+            .iter()
+            .any(|f| matches!(f.fault, Fault::PowerOffOthers { .. }));
     let has_faults = profile != Profile::Calm && !checks_survivors;
-    let mut generator = Generator { plan, rng, has_faults, version: 1 };
+    let mut generator = Generator {
+        plan,
+        rng,
+        has_faults,
+        version: 1,
+    };
     if generator.rng.permille(200) {
         if generator.rng.permille(500) {
             generator.add_policy_to_first_service();
@@ -67,8 +77,14 @@ impl Generator<'_> {
 
     fn create_service(&mut self) {
         let rng = &mut self.rng;
-        let network = rng.pick(&[None, Some("front"), Some("front"), Some("small")]).copied().flatten();
-        let attachment = |network: &str| NetworkAttachment { network: network.to_owned(), aliases: Vec::new() };
+        let network = rng
+            .pick(&[None, Some("front"), Some("front"), Some("small")])
+            .copied()
+            .flatten();
+        let attachment = |network: &str| NetworkAttachment {
+            network: network.to_owned(),
+            aliases: Vec::new(),
+        };
         let spec = ServiceParams {
             replicas: Some(rng.between(1, 4)),
             host_port: 0,
@@ -78,7 +94,13 @@ impl Generator<'_> {
             networks: network.map(attachment).into_iter().collect(),
             ..random_service_params(rng, PORT)
         };
-        self.add(7_200, Op::Create { service: SERVICE.to_owned(), spec });
+        self.add(
+            7_200,
+            Op::Create {
+                service: SERVICE.to_owned(),
+                spec,
+            },
+        );
     }
 
     /// Starts one release after another, and acts up to three times during each.
@@ -101,30 +123,72 @@ impl Generator<'_> {
     }
 
     fn random_delay_ms(&mut self) -> u64 {
-        if self.rng.permille(200) { self.rng.below(1_000) } else { self.rng.between(1_000, 12_000) }
+        if self.rng.permille(200) {
+            self.rng.below(1_000)
+        } else {
+            self.rng.between(1_000, 12_000)
+        }
     }
 
     fn random_release(&mut self) -> Op {
         self.version += 1;
-        let suffixes =
-            ["", "", "", "", "-flaky", "-flaky", "-sluggish", "-sluggish", "-slow", "-stubborn", "-bad", "-missing"];
-        let image = format!("shop:{}{}", self.version, suffixes[self.rng.index(suffixes.len())]);
-        let steps = if self.rng.permille(100) { "off".to_owned() } else { self.random_policy() };
-        Op::Update { service: SERVICE.to_owned(), change: Change::Release { image, steps } }
+        let suffixes = [
+            "",
+            "",
+            "",
+            "",
+            "-flaky",
+            "-flaky",
+            "-sluggish",
+            "-sluggish",
+            "-slow",
+            "-stubborn",
+            "-bad",
+            "-missing",
+        ];
+        let image = format!(
+            "shop:{}{}",
+            self.version,
+            suffixes[self.rng.index(suffixes.len())]
+        );
+        let steps = if self.rng.permille(100) {
+            "off".to_owned()
+        } else {
+            self.random_policy()
+        };
+        Op::Update {
+            service: SERVICE.to_owned(),
+            change: Change::Release { image, steps },
+        }
     }
 
     fn add_action(&mut self, at_ms: u64) {
         let (service, target) = (SERVICE.to_owned(), self.rng.index(self.plan.nodes));
         let op = match self.rng.below(16) {
-            0..=4 => Op::PromoteCanary { service, full: self.rng.permille(250) },
+            0..=4 => Op::PromoteCanary {
+                service,
+                full: self.rng.permille(250),
+            },
             5..=7 => Op::AbortCanary { service },
-            8..=10 => Op::Update { service, change: Change::Replicas(self.rng.between(0, 6)) },
+            8..=10 => Op::Update {
+                service,
+                change: Change::Replicas(self.rng.between(0, 6)),
+            },
             11 => Op::Rollback { service },
             12 | 13 => self.random_release(),
             _ => {
                 let end_ms = at_ms + self.rng.between(2_000, 15_000);
-                self.add(end_ms, Op::Availability { target, to: "active".to_owned() });
-                Op::Availability { target, to: "drain".to_owned() }
+                self.add(
+                    end_ms,
+                    Op::Availability {
+                        target,
+                        to: "active".to_owned(),
+                    },
+                );
+                Op::Availability {
+                    target,
+                    to: "drain".to_owned(),
+                }
             }
         };
         self.add(at_ms, op);
@@ -134,17 +198,38 @@ impl Generator<'_> {
     fn add(&mut self, at_ms: u64, op: Op) {
         let node = self.rng.index(self.plan.nodes);
         let retry_after_ms = self.rng.permille(80).then(|| self.rng.between(1, 4_000));
-        self.plan.ops.push(PlannedOp { at_ms, node, retry_after_ms, op });
+        self.plan.ops.push(PlannedOp {
+            at_ms,
+            node,
+            retry_after_ms,
+            op,
+        });
         if !self.has_faults || at_ms < 15_000 || !self.rng.permille(120) {
             return;
         }
         let duration_ms = self.rng.between(2_000, 15_000);
         let fault = match self.rng.below(3) {
-            0 => Fault::IsolateLeader { duration_ms, bidirectional: true },
-            1 => Fault::CrashLeader { down_ms: duration_ms },
-            _ => Fault::Crash { node: self.rng.index(self.plan.nodes), down_ms: duration_ms, power_loss: true },
+            0 => Fault::IsolateLeader {
+                duration_ms,
+                bidirectional: true,
+            },
+            1 => Fault::CrashLeader {
+                down_ms: duration_ms,
+            },
+            _ => Fault::Crash {
+                node: self.rng.index(self.plan.nodes),
+                down_ms: duration_ms,
+                power_loss: true,
+            },
         };
-        let delay_ms = if self.rng.permille(500) { self.rng.below(20) } else { self.random_delay_ms() };
-        self.plan.faults.push(PlannedFault { at_ms: at_ms + delay_ms - 2, fault });
+        let delay_ms = if self.rng.permille(500) {
+            self.rng.below(20)
+        } else {
+            self.random_delay_ms()
+        };
+        self.plan.faults.push(PlannedFault {
+            at_ms: at_ms + delay_ms - 2,
+            fault,
+        });
     }
 }

@@ -14,7 +14,11 @@ const TEMPORARY: [&str; 2] = ["temp", "twin"];
 /// rest of the plan does not change.
 pub fn add_networks(plan: &mut Plan) {
     let rng = Rng::for_purpose(plan.seed, &format!("networks of {}", plan.profile));
-    let mut generator = Generator { plan, rng, services: Vec::new() };
+    let mut generator = Generator {
+        plan,
+        rng,
+        services: Vec::new(),
+    };
     generator.choose_routers();
     generator.attach_services();
     generator.create_permanent_networks();
@@ -32,14 +36,18 @@ impl Generator<'_> {
         let conditions = &mut self.plan.conditions;
         conditions.router_stall_permille = *self.rng.pick(&[0, 5, 30]).unwrap_or(&0);
         if self.rng.permille(200) {
-            conditions.nodes_without_router.push(self.rng.index(self.plan.nodes));
+            conditions
+                .nodes_without_router
+                .push(self.rng.index(self.plan.nodes));
         }
     }
 
     fn attach_services(&mut self) {
         let mut ops = std::mem::take(&mut self.plan.ops);
         for op in &mut ops {
-            let Op::Create { service, spec } = &mut op.op else { continue };
+            let Op::Create { service, spec } = &mut op.op else {
+                continue;
+            };
             spec.networks = self.random_attachments(service);
             // DNS round robin excludes ports on the routing mesh.
             spec.dns_round_robin = spec.port == 0 && self.rng.permille(600);
@@ -54,7 +62,10 @@ impl Generator<'_> {
     fn random_attachments(&mut self, service: &str) -> Vec<NetworkAttachment> {
         let count = *self.rng.pick(&[0, 1, 1, 1, 1, 2, 2, 3]).unwrap_or(&1);
         let order = super::shuffled(PERMANENT.len(), &mut self.rng);
-        order[..count].iter().map(|index| self.attachment(service, PERMANENT[*index])).collect()
+        order[..count]
+            .iter()
+            .map(|index| self.attachment(service, PERMANENT[*index]))
+            .collect()
     }
 
     fn attachment(&mut self, service: &str, network: &str) -> NetworkAttachment {
@@ -64,21 +75,44 @@ impl Generator<'_> {
             1 => vec!["App".to_owned()],
             _ => Vec::new(),
         };
-        NetworkAttachment { network: network.to_owned(), aliases }
+        NetworkAttachment {
+            network: network.to_owned(),
+            aliases,
+        }
     }
 
     fn create_permanent_networks(&mut self) {
-        let small = self.rng.pick(&["10.9.0.0/29", "10.9.0.0/28", "10.9.0.0/28", "10.9.0.0/27"]);
+        let small = self
+            .rng
+            .pick(&["10.9.0.0/29", "10.9.0.0/28", "10.9.0.0/28", "10.9.0.0/27"]);
         let shared = self.rng.permille(500).then(|| "10.9.1.0/26".to_owned());
         let specs = [
             NetworkParams::default(),
-            NetworkParams { internal: true, ..NetworkParams::default() },
-            NetworkParams { subnet: small.map(|subnet| (*subnet).to_owned()), ..NetworkParams::default() },
-            NetworkParams { subnet: shared, attachable: true, internal: self.rng.permille(200) },
+            NetworkParams {
+                internal: true,
+                ..NetworkParams::default()
+            },
+            NetworkParams {
+                subnet: small.map(|subnet| (*subnet).to_owned()),
+                ..NetworkParams::default()
+            },
+            NetworkParams {
+                subnet: shared,
+                attachable: true,
+                internal: self.rng.permille(200),
+            },
         ];
         for (network, spec) in PERMANENT.into_iter().zip(specs) {
-            let op = Op::CreateNetwork { network: network.to_owned(), spec };
-            self.plan.ops.push(PlannedOp { at_ms: 2_000, node: 0, retry_after_ms: None, op });
+            let op = Op::CreateNetwork {
+                network: network.to_owned(),
+                spec,
+            };
+            self.plan.ops.push(PlannedOp {
+                at_ms: 2_000,
+                node: 0,
+                retry_after_ms: None,
+                op,
+            });
         }
     }
 
@@ -94,10 +128,19 @@ impl Generator<'_> {
                     self.add(at_ms, Op::Update { service, change });
                 }
                 5 => {
-                    let pool = self.rng.pick(&["10.192.0.0/10", "10.0.0.0/14", "172.24.0.0/20"]);
+                    let pool = self
+                        .rng
+                        .pick(&["10.192.0.0/10", "10.0.0.0/14", "172.24.0.0/20"]);
                     let pool = pool.copied().unwrap_or_default().to_owned();
                     let encrypted = self.rng.permille(500);
-                    self.add(at_ms, Op::NetworkSettings { pool, subnet_prefix_len: 24, encrypted });
+                    self.add(
+                        at_ms,
+                        Op::NetworkSettings {
+                            pool,
+                            subnet_prefix_len: 24,
+                            encrypted,
+                        },
+                    );
                 }
                 _ => at_ms = self.use_temporary_network(at_ms, &service),
             }
@@ -107,7 +150,13 @@ impl Generator<'_> {
 
     fn add_standalone_container(&mut self, at_ms: u64, network: &str) {
         let container = format!("c{at_ms}");
-        self.add(at_ms, Op::RunContainer { container: container.clone(), network: network.to_owned() });
+        self.add(
+            at_ms,
+            Op::RunContainer {
+                container: container.clone(),
+                network: network.to_owned(),
+            },
+        );
         if self.rng.permille(600) {
             let at_ms = at_ms + self.rng.between(500, 60_000);
             self.add(at_ms, Op::RemoveContainer { container });
@@ -128,29 +177,65 @@ impl Generator<'_> {
         }
         let mut networks = self.random_attachments(service);
         networks.push(self.attachment(service, network));
-        self.add(at_ms, Op::Update { service: service.to_owned(), change: Change::Networks(networks.clone()) });
+        self.add(
+            at_ms,
+            Op::Update {
+                service: service.to_owned(),
+                change: Change::Networks(networks.clone()),
+            },
+        );
         // Another operator removes the network at the same time, or replaces it.
         if self.rng.permille(150) {
-            self.add(at_ms, Op::RemoveNetwork { network: network.to_owned() });
+            self.add(
+                at_ms,
+                Op::RemoveNetwork {
+                    network: network.to_owned(),
+                },
+            );
             let at_ms = at_ms + self.rng.between(1, 5_000);
             self.create_temporary_network(at_ms);
         }
         at_ms += self.rng.between(5_000, 30_000);
         networks.pop();
-        self.add(at_ms, Op::Update { service: service.to_owned(), change: Change::Networks(networks) });
+        self.add(
+            at_ms,
+            Op::Update {
+                service: service.to_owned(),
+                change: Change::Networks(networks),
+            },
+        );
         at_ms += self.rng.between(1_000, 25_000);
         for network in TEMPORARY {
-            self.add(at_ms, Op::RemoveNetwork { network: network.to_owned() });
+            self.add(
+                at_ms,
+                Op::RemoveNetwork {
+                    network: network.to_owned(),
+                },
+            );
         }
         at_ms
     }
 
     fn create_temporary_network(&mut self, at_ms: u64) -> &'static str {
         let network = TEMPORARY[self.rng.index(TEMPORARY.len())];
-        let subnet = self.rng.pick(&[None, Some("10.9.2.0/28"), Some("10.9.2.0/27")]).copied().flatten();
+        let subnet = self
+            .rng
+            .pick(&[None, Some("10.9.2.0/28"), Some("10.9.2.0/27")])
+            .copied()
+            .flatten();
         let (internal, attachable) = (self.rng.permille(300), self.rng.permille(300));
-        let spec = NetworkParams { subnet: subnet.map(str::to_owned), internal, attachable };
-        self.add(at_ms, Op::CreateNetwork { network: network.to_owned(), spec });
+        let spec = NetworkParams {
+            subnet: subnet.map(str::to_owned),
+            internal,
+            attachable,
+        };
+        self.add(
+            at_ms,
+            Op::CreateNetwork {
+                network: network.to_owned(),
+                spec,
+            },
+        );
         network
     }
 
@@ -158,7 +243,12 @@ impl Generator<'_> {
     fn add(&mut self, at_ms: u64, op: Op) {
         let node = self.rng.index(self.plan.nodes);
         if at_ms + 2_000 < self.plan.secs * 1_000 {
-            self.plan.ops.push(PlannedOp { at_ms, node, retry_after_ms: None, op });
+            self.plan.ops.push(PlannedOp {
+                at_ms,
+                node,
+                retry_after_ms: None,
+                op,
+            });
         }
     }
 }

@@ -10,8 +10,11 @@ use crate::sim::releases::NEXT_RELEASE;
 pub fn add_mixed_releases(plan: &mut Plan, profile: Profile) {
     let mut rng = Rng::for_purpose(plan.seed, &format!("releases of {}", plan.profile));
     // R2 is checked only if a power failure is the only recent fault.
-    let checks_survivors =
-        profile == Profile::One && plan.faults.iter().any(|f| matches!(f.fault, Fault::PowerOffOthers { .. }));
+    let checks_survivors = profile == Profile::One
+        && plan
+            .faults
+            .iter()
+            .any(|f| matches!(f.fault, Fault::PowerOffOthers { .. }));
     if profile != Profile::Calm && !checks_survivors && rng.permille(300) {
         add_restarts(plan, &mut rng);
         add_operations(plan, &mut rng);
@@ -26,8 +29,13 @@ fn add_restarts(plan: &mut Plan, rng: &mut Rng) {
     while at_ms < end_ms {
         for &node in &nodes {
             let down_ms = rng.between(1_000, 3_000);
-            let fault = if is_upgrade { Fault::Upgrade { node, down_ms } } else { Fault::Downgrade { node, down_ms } };
-            plan.faults.extend((at_ms < end_ms).then_some(PlannedFault { at_ms, fault }));
+            let fault = if is_upgrade {
+                Fault::Upgrade { node, down_ms }
+            } else {
+                Fault::Downgrade { node, down_ms }
+            };
+            plan.faults
+                .extend((at_ms < end_ms).then_some(PlannedFault { at_ms, fault }));
             at_ms += down_ms + rng.between(500, 6_000);
         }
         at_ms += rng.between(5_000, 90_000);
@@ -41,28 +49,63 @@ fn add_restarts(plan: &mut Plan, rng: &mut Rng) {
 
 fn add_operations(plan: &mut Plan, rng: &mut Rng) {
     let (nodes, end_ms) = (plan.nodes, plan.secs * 1_000);
-    let mut add = |at_ms: u64, node: usize, op: Op| plan.ops.push(PlannedOp { at_ms, node, retry_after_ms: None, op });
+    let mut add = |at_ms: u64, node: usize, op: Op| {
+        plan.ops.push(PlannedOp {
+            at_ms,
+            node,
+            retry_after_ms: None,
+            op,
+        })
+    };
     let mut at_ms = 17_000;
     while at_ms + 2_000 < end_ms {
-        let version = Some(if rng.permille(500) { NEXT_RELEASE.max } else { NEXT_RELEASE.min });
-        let (id, version_or_deletion) = (rng.below(3) as u32, version.filter(|_| rng.permille(650)));
+        let version = Some(if rng.permille(500) {
+            NEXT_RELEASE.max
+        } else {
+            NEXT_RELEASE.min
+        });
+        let (id, version_or_deletion) =
+            (rng.below(3) as u32, version.filter(|_| rng.permille(650)));
         let op = match rng.below(10) {
             0..=3 => {
                 let kind = UnknownKind::Operator;
                 if rng.permille(200) {
-                    add(at_ms, rng.index(nodes), Op::WriteUnknown { kind, id, version });
+                    add(
+                        at_ms,
+                        rng.index(nodes),
+                        Op::WriteUnknown { kind, id, version },
+                    );
                 }
-                Op::WriteUnknown { kind, id, version: version_or_deletion }
+                Op::WriteUnknown {
+                    kind,
+                    id,
+                    version: version_or_deletion,
+                }
             }
-            4 | 5 => Op::WriteUnknown { kind: UnknownKind::Node, id: 0, version: version_or_deletion },
+            4 | 5 => Op::WriteUnknown {
+                kind: UnknownKind::Node,
+                id: 0,
+                version: version_or_deletion,
+            },
             6 => {
                 // An immutable record has a unique key.
                 let (kind, id) = (UnknownKind::Any, at_ms as u32);
-                add(at_ms + rng.below(60_000), rng.index(nodes), Op::WriteUnknown { kind, id, version: None });
+                add(
+                    at_ms + rng.below(60_000),
+                    rng.index(nodes),
+                    Op::WriteUnknown {
+                        kind,
+                        id,
+                        version: None,
+                    },
+                );
                 Op::WriteUnknown { kind, id, version }
             }
             // Tags above 250 are encoded in more than one byte.
-            _ => Op::SendUnknown { target: rng.index(nodes), tag: rng.between(200, 300) as u32 },
+            _ => Op::SendUnknown {
+                target: rng.index(nodes),
+                tag: rng.between(200, 300) as u32,
+            },
         };
         add(at_ms, rng.index(nodes), op);
         at_ms += rng.between(200, 6_000);

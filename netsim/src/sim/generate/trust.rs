@@ -8,8 +8,9 @@ use crate::sim::plan::{Change, Fault, Op, Plan, PlannedFault, PlannedOp};
 /// Adds tokens to a quarter of the plans, and workers to another random quarter. Those plans, and a
 /// fifth of the others, also get sealed values and rotations.
 pub fn add_trust_operations(plan: &mut Plan, profile: Profile) {
-    let [mut tokens, mut workers, mut sealing, mut faults] = ["tokens", "workers", "sealing", "trust faults"]
-        .map(|purpose| Rng::for_purpose(plan.seed, &format!("{purpose} of {}", plan.profile)));
+    let [mut tokens, mut workers, mut sealing, mut faults] =
+        ["tokens", "workers", "sealing", "trust faults"]
+            .map(|purpose| Rng::for_purpose(plan.seed, &format!("{purpose} of {}", plan.profile)));
     let first_new = plan.ops.len();
     if tokens.permille(250) {
         add_tokens(plan, &mut tokens);
@@ -25,15 +26,23 @@ pub fn add_trust_operations(plan: &mut Plan, profile: Profile) {
         keep_rollbacks_of_workers(plan);
     }
     // R2 is checked only if a power failure is the only recent fault.
-    let checks_survivors =
-        profile == Profile::One && plan.faults.iter().any(|f| matches!(f.fault, Fault::PowerOffOthers { .. }));
+    let checks_survivors = profile == Profile::One
+        && plan
+            .faults
+            .iter()
+            .any(|f| matches!(f.fault, Fault::PowerOffOthers { .. }));
     if profile != Profile::Calm && !checks_survivors {
         add_leader_faults(plan, first_new, &mut faults);
     }
 }
 
 fn add(plan: &mut Plan, rng: &mut Rng, at_ms: u64, op: Op) {
-    plan.ops.push(PlannedOp { at_ms, node: rng.index(plan.nodes), retry_after_ms: None, op });
+    plan.ops.push(PlannedOp {
+        at_ms,
+        node: rng.index(plan.nodes),
+        retry_after_ms: None,
+        op,
+    });
 }
 
 /// Obtains tokens, sometimes invalidates them, and uses each several times. At most two of those
@@ -41,18 +50,36 @@ fn add(plan: &mut Plan, rng: &mut Rng, at_ms: u64, op: Op) {
 fn add_tokens(plan: &mut Plan, rng: &mut Rng) {
     let mut machines = rng.between(1, 2);
     for n in 0..rng.between(2, 4) {
-        let (token, worker, created_ms) = (format!("t{n}"), rng.permille(400), random_time_ms(plan, rng));
+        let (token, worker, created_ms) = (
+            format!("t{n}"),
+            rng.permille(400),
+            random_time_ms(plan, rng),
+        );
         let lifetime_s = *rng.pick(&[8, 3_600, 3_600]).unwrap_or(&3_600);
         let op = match rng.below(4) {
-            0 => Op::ReadToken { token: token.clone(), worker },
+            0 => Op::ReadToken {
+                token: token.clone(),
+                worker,
+            },
             uses => {
                 let max_uses = (uses < 3).then_some(uses as u32);
-                Op::CreateToken { token: token.clone(), worker, lifetime_s, max_uses }
+                Op::CreateToken {
+                    token: token.clone(),
+                    worker,
+                    lifetime_s,
+                    max_uses,
+                }
             }
         };
         add(plan, rng, created_ms, op);
         if rng.permille(500) {
-            let op = if rng.permille(500) { Op::RotateTokens } else { Op::RevokeToken { token: token.clone() } };
+            let op = if rng.permille(500) {
+                Op::RotateTokens
+            } else {
+                Op::RevokeToken {
+                    token: token.clone(),
+                }
+            };
             let at_ms = created_ms + rng.between(100, 12_000);
             add(plan, rng, at_ms, op);
         }
@@ -65,9 +92,17 @@ fn add_tokens(plan: &mut Plan, rng: &mut Rng) {
                 plan,
                 rng,
                 at_ms,
-                if has_machine { Op::Join { token: Some(token) } } else { Op::AbandonedJoin { token } },
+                if has_machine {
+                    Op::Join { token: Some(token) }
+                } else {
+                    Op::AbandonedJoin { token }
+                },
             );
-            at_ms += if rng.permille(300) { 0 } else { rng.between(1, 8_000) };
+            at_ms += if rng.permille(300) {
+                0
+            } else {
+                rng.between(1, 8_000)
+            };
         }
     }
 }
@@ -75,9 +110,15 @@ fn add_tokens(plan: &mut Plan, rng: &mut Rng) {
 /// Makes some of the initial nodes workers, and changes roles later.
 fn add_workers(plan: &mut Plan, rng: &mut Rng) {
     let count = 1 + rng.index(plan.nodes - 1);
-    plan.conditions.workers = shuffled(plan.nodes - 1, rng).into_iter().take(count).map(|n| n + 1).collect();
+    plan.conditions.workers = shuffled(plan.nodes - 1, rng)
+        .into_iter()
+        .take(count)
+        .map(|n| n + 1)
+        .collect();
     let mut workers = plan.conditions.workers.clone();
-    let mut times: Vec<u64> = (0..rng.below(5)).map(|_| random_time_ms(plan, rng)).collect();
+    let mut times: Vec<u64> = (0..rng.below(5))
+        .map(|_| random_time_ms(plan, rng))
+        .collect();
     times.sort_unstable();
     for at_ms in times {
         let target = rng.index(plan.nodes);
@@ -98,9 +139,17 @@ fn add_workers(plan: &mut Plan, rng: &mut Rng) {
 /// Removes the disk rollbacks of nodes that are ever full nodes. With few full nodes, they could
 /// restore every voter's disk, which loses acknowledged writes.
 fn keep_rollbacks_of_workers(plan: &mut Plan) {
-    let Plan { ops, faults, conditions, .. } = plan;
+    let Plan {
+        ops,
+        faults,
+        conditions,
+        ..
+    } = plan;
     let is_always_worker = |node: usize| {
-        conditions.workers.contains(&node) && ops.iter().all(|planned| planned.op != Op::Promote { target: node })
+        conditions.workers.contains(&node)
+            && ops
+                .iter()
+                .all(|planned| planned.op != Op::Promote { target: node })
     };
     faults.retain(|planned| !matches!(planned.fault, Fault::DiskRollback { node, .. } if !is_always_worker(node)));
 }
@@ -114,7 +163,14 @@ fn add_sealed_values(plan: &mut Plan, rng: &mut Rng) {
             Change::Env(version.to_string())
         } else {
             let secret = format!("secret{version}");
-            add(plan, rng, at_ms, Op::CreateSecret { secret: secret.clone() });
+            add(
+                plan,
+                rng,
+                at_ms,
+                Op::CreateSecret {
+                    secret: secret.clone(),
+                },
+            );
             at_ms += rng.between(10, 2_000);
             Change::Secret(secret)
         };
@@ -129,12 +185,18 @@ fn add_sealed_values(plan: &mut Plan, rng: &mut Rng) {
 fn add_rotations(plan: &mut Plan, profile: Profile, rng: &mut Rng) {
     for _ in 0..rng.below(5) {
         // A disk from before a rotation has a signing key that the other nodes refuse.
-        let op =
-            if rng.permille(500) && profile != Profile::Rewind { Op::RotateNodeKeys } else { Op::RotateClusterKey };
+        let op = if rng.permille(500) && profile != Profile::Rewind {
+            Op::RotateNodeKeys
+        } else {
+            Op::RotateClusterKey
+        };
         let at_ms = random_time_ms(plan, rng);
         add(plan, rng, at_ms, op);
     }
-    let has_removal = plan.ops.iter().any(|planned| matches!(planned.op, Op::RemoveNode { .. }));
+    let has_removal = plan
+        .ops
+        .iter()
+        .any(|planned| matches!(planned.op, Op::RemoveNode { .. }));
     if !has_removal && plan.nodes > 3 && rng.permille(400) {
         let (at_ms, target) = (random_time_ms(plan, rng), rng.index(plan.nodes));
         add(plan, rng, at_ms, Op::RemoveNode { target });
@@ -149,10 +211,18 @@ fn add_leader_faults(plan: &mut Plan, first: usize, rng: &mut Rng) {
             continue;
         }
         let fault = if rng.permille(500) {
-            Fault::IsolateLeader { duration_ms: rng.between(4_000, 15_000), bidirectional: true }
+            Fault::IsolateLeader {
+                duration_ms: rng.between(4_000, 15_000),
+                bidirectional: true,
+            }
         } else {
-            Fault::CrashLeader { down_ms: rng.between(500, 10_000) }
+            Fault::CrashLeader {
+                down_ms: rng.between(500, 10_000),
+            }
         };
-        plan.faults.push(PlannedFault { at_ms: planned.at_ms + rng.below(20) - 2, fault });
+        plan.faults.push(PlannedFault {
+            at_ms: planned.at_ms + rng.below(20) - 2,
+            fault,
+        });
     }
 }

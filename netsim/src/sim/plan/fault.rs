@@ -325,21 +325,40 @@ impl Fault {
             Partition { from, to, .. } => from.iter().chain(to).copied().collect(),
             StaggeredStalls { stalls } => stalls.iter().map(|stall| stall.node).collect(),
             PowerOffOthers { survivors, .. } => survivors.clone(),
-            Crash { node, .. } | Restart { node, .. } | Pause { node, .. } | SlowProcess { node, .. } => vec![*node],
-            ClockJump { node, .. } | DiskSlow { node, .. } | DiskFull { node, .. } | DiskRollback { node, .. } => {
+            Crash { node, .. }
+            | Restart { node, .. }
+            | Pause { node, .. }
+            | SlowProcess { node, .. } => vec![*node],
+            ClockJump { node, .. }
+            | DiskSlow { node, .. }
+            | DiskFull { node, .. }
+            | DiskRollback { node, .. } => {
                 vec![*node]
             }
-            EngineDown { node, .. } | EngineRestart { node, .. } | EngineHang { node, .. } => vec![*node],
-            PullsFail { node, .. } | StartsFail { node, .. } | EngineResponsesLost { node, .. } => vec![*node],
-            EngineEventsLost { node, .. } | KillContainer { node, .. } | NetworkStall { node, .. } => vec![*node],
-            Suspend { node, .. } | ReplaceMachine { node, .. } | LargeClockJump { node, .. } => vec![*node],
-            Upgrade { node, .. } | Downgrade { node, .. } | DiskPressure { node, .. } => vec![*node],
-            CrashLeader { .. } | IsolateLeader { .. } | IsolateLeaderCrashOthers { .. } | PauseLeader { .. } => {
-                Vec::new()
+            EngineDown { node, .. } | EngineRestart { node, .. } | EngineHang { node, .. } => {
+                vec![*node]
             }
-            PacketLoss { .. } | Latency { .. } | BandwidthLimit { .. } | RingPartition { .. } | Redeliver { .. } => {
-                Vec::new()
+            PullsFail { node, .. } | StartsFail { node, .. } | EngineResponsesLost { node, .. } => {
+                vec![*node]
             }
+            EngineEventsLost { node, .. }
+            | KillContainer { node, .. }
+            | NetworkStall { node, .. } => vec![*node],
+            Suspend { node, .. } | ReplaceMachine { node, .. } | LargeClockJump { node, .. } => {
+                vec![*node]
+            }
+            Upgrade { node, .. } | Downgrade { node, .. } | DiskPressure { node, .. } => {
+                vec![*node]
+            }
+            CrashLeader { .. }
+            | IsolateLeader { .. }
+            | IsolateLeaderCrashOthers { .. }
+            | PauseLeader { .. } => Vec::new(),
+            PacketLoss { .. }
+            | Latency { .. }
+            | BandwidthLimit { .. }
+            | RingPartition { .. }
+            | Redeliver { .. } => Vec::new(),
         }
     }
 
@@ -363,13 +382,15 @@ impl Fault {
             | PauseLeader { duration_ms }
             | SlowProcess { duration_ms, .. }
             | DiskSlow { duration_ms, .. } => *duration_ms,
-            DiskFull { duration_ms, .. } | EngineDown { duration_ms, .. } | EngineRestart { duration_ms, .. } => {
+            DiskFull { duration_ms, .. }
+            | EngineDown { duration_ms, .. }
+            | EngineRestart { duration_ms, .. } => *duration_ms,
+            EngineHang { duration_ms, .. }
+            | PullsFail { duration_ms, .. }
+            | StartsFail { duration_ms, .. } => *duration_ms,
+            EngineResponsesLost { duration_ms, .. } | EngineEventsLost { duration_ms, .. } => {
                 *duration_ms
             }
-            EngineHang { duration_ms, .. } | PullsFail { duration_ms, .. } | StartsFail { duration_ms, .. } => {
-                *duration_ms
-            }
-            EngineResponsesLost { duration_ms, .. } | EngineEventsLost { duration_ms, .. } => *duration_ms,
             ClockJump { .. } | KillContainer { .. } => 0,
             LargeClockJump { duration_ms, .. } | DiskPressure { duration_ms, .. } => *duration_ms,
             NetworkStall { duration_ms, .. }
@@ -377,7 +398,9 @@ impl Fault {
             | RingPartition { duration_ms, .. } => *duration_ms,
             Redeliver { duration_ms, .. } | Suspend { duration_ms, .. } => *duration_ms,
             ReplaceMachine { down_ms, .. } => *down_ms,
-            StaggeredStalls { stalls } => stalls.iter().map(|stall| stall.until_ms).max().unwrap_or(0),
+            StaggeredStalls { stalls } => {
+                stalls.iter().map(|stall| stall.until_ms).max().unwrap_or(0)
+            }
         }
     }
 }

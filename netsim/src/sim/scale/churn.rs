@@ -54,22 +54,73 @@ pub struct Churn {
 pub fn measure(nodes: usize, names: usize, seed: u64) -> Churn {
     let mut plan = plan(PERMANENT_NODES, seed);
     plan.conditions.tombstone_retention_s = Some(TOMBSTONE_RETENTION_S);
-    let mut add = |at_ms, node, op| plan.ops.push(PlannedOp { at_ms, node, retry_after_ms: None, op });
-    let global = ServiceParams { replicas: None, ..ServiceParams::plain(1, 0) };
-    add(5_000, 0, Op::Create { service: "global".to_owned(), spec: global });
+    let mut add = |at_ms, node, op| {
+        plan.ops.push(PlannedOp {
+            at_ms,
+            node,
+            retry_after_ms: None,
+            op,
+        })
+    };
+    let global = ServiceParams {
+        replicas: None,
+        ..ServiceParams::plain(1, 0)
+    };
+    add(
+        5_000,
+        0,
+        Op::Create {
+            service: "global".to_owned(),
+            spec: global,
+        },
+    );
     let start_of = |wave: usize| START_MS + wave as u64 * WAVE_INTERVAL_MS;
     for n in 0..nodes {
         let at = start_of(n / WAVE_SIZE);
         add(at, 0, Op::Join { token: None });
-        add(at + WAVE_INTERVAL_MS * 9 / 10, n % PERMANENT_NODES, Op::RemoveNode { target: PERMANENT_NODES + n });
+        add(
+            at + WAVE_INTERVAL_MS * 9 / 10,
+            n % PERMANENT_NODES,
+            Op::RemoveNode {
+                target: PERMANENT_NODES + n,
+            },
+        );
     }
     for n in 0..names {
         let (at, node, name) = (start_of(n), n % PERMANENT_NODES, format!("name-{n}"));
-        let network = NetworkParams { subnet: None, internal: false, attachable: false };
-        add(at, node, Op::Create { service: name.clone(), spec: ServiceParams::plain(1, 0) });
-        add(at, node, Op::CreateNetwork { network: name.clone(), spec: network });
-        add(at + WAVE_INTERVAL_MS, node, Op::RemoveService { service: name.clone() });
-        add(at + WAVE_INTERVAL_MS, node, Op::RemoveNetwork { network: name });
+        let network = NetworkParams {
+            subnet: None,
+            internal: false,
+            attachable: false,
+        };
+        add(
+            at,
+            node,
+            Op::Create {
+                service: name.clone(),
+                spec: ServiceParams::plain(1, 0),
+            },
+        );
+        add(
+            at,
+            node,
+            Op::CreateNetwork {
+                network: name.clone(),
+                spec: network,
+            },
+        );
+        add(
+            at + WAVE_INTERVAL_MS,
+            node,
+            Op::RemoveService {
+                service: name.clone(),
+            },
+        );
+        add(
+            at + WAVE_INTERVAL_MS,
+            node,
+            Op::RemoveNetwork { network: name },
+        );
     }
     let end_ms = start_of(names.max(nodes / WAVE_SIZE)) + COLLECTION_MS;
     add(end_ms + 1, 0, Op::Join { token: None });
@@ -81,24 +132,49 @@ pub fn measure(nodes: usize, names: usize, seed: u64) -> Churn {
     let after = state_size(&world);
     world.run_to(end_ms * MS + 10 * SECOND);
     let banned_by_new_node = world.cluster.nodes[PERMANENT_NODES + nodes].banned.len();
-    Churn { before, after, banned_by_new_node, violation: world.ctx.violation.as_ref().map(|v| format!("{v:?}")) }
+    Churn {
+        before,
+        after,
+        banned_by_new_node,
+        violation: world.ctx.violation.as_ref().map(|v| format!("{v:?}")),
+    }
 }
 
 fn state_size(world: &World) -> StateSize {
     let mut size = StateSize::default();
-    for (n, core) in world.cluster.nodes.running_cores().filter(|(n, _)| *n < PERMANENT_NODES) {
-        let (store, disk) = (core.inspect().store(), world.cluster.nodes[n].disk.image().to_map());
-        let is_key = |record: &&Record| matches!(record.key, Key::ClusterKey(_) | Key::KeyGrant(..) | Key::CurrentKey);
-        let (audit_entries, key_records) = (store.audit_count(), store.records().filter(is_key).count());
-        let disk = disk.iter().filter(|(key, _)| !matches!(key_on_disk(key), Some(Key::Audit(_))));
+    for (n, core) in world
+        .cluster
+        .nodes
+        .running_cores()
+        .filter(|(n, _)| *n < PERMANENT_NODES)
+    {
+        let (store, disk) = (
+            core.inspect().store(),
+            world.cluster.nodes[n].disk.image().to_map(),
+        );
+        let is_key = |record: &&Record| {
+            matches!(
+                record.key,
+                Key::ClusterKey(_) | Key::KeyGrant(..) | Key::CurrentKey
+            )
+        };
+        let (audit_entries, key_records) =
+            (store.audit_count(), store.records().filter(is_key).count());
+        let disk = disk
+            .iter()
+            .filter(|(key, _)| !matches!(key_on_disk(key), Some(Key::Audit(_))));
         size = StateSize {
             records: size.records.max(store.len() - audit_entries - key_records),
             audit_entries: size.audit_entries.max(audit_entries),
             key_records: size.key_records.max(key_records),
             logs: size.logs.max(store.version_vector().len()),
-            members: size.members.max(core.inspect().membership().members().count()),
+            members: size
+                .members
+                .max(core.inspect().membership().members().count()),
             acks: size.acks.max(store.tracked_acks()),
-            disk_bytes: size.disk_bytes.max(disk.map(|(key, value)| key.len() + value.len()).sum()),
+            disk_bytes: size
+                .disk_bytes
+                .max(disk.map(|(key, value)| key.len() + value.len()).sum()),
         };
     }
     size

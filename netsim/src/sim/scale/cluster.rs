@@ -34,7 +34,9 @@ impl Durations {
     /// Returns the quantile `share` (0.0 to 1.0) in seconds, or 0 if there are no samples.
     pub fn quantile(&self, share: f64) -> f64 {
         let last = self.0.len().saturating_sub(1);
-        self.0.get((last as f64 * share).round() as usize).map_or(0.0, |us| *us as f64 / 1e6)
+        self.0
+            .get((last as f64 * share).round() as usize)
+            .map_or(0.0, |us| *us as f64 / 1e6)
     }
 }
 
@@ -95,20 +97,32 @@ impl BenchCluster {
     /// until every node had the records of all nodes.
     pub fn join(nodes: usize, seed: u64) -> (Self, f64, f64) {
         let world = World::for_benchmark(&plan(nodes, seed), SECOND);
-        let mut cluster = Self { world, rng: Rng::for_purpose(seed, "scale") };
+        let mut cluster = Self {
+            world,
+            rng: Rng::for_purpose(seed, "scale"),
+        };
         cluster.run(SECOND + 1);
         let start = cluster.world.ctx.now;
-        let membership_converged = cluster.run_until(120 * SECOND, 50 * MS, Self::membership_is_complete);
-        let records_converged = cluster.run_until(120 * SECOND, 50 * MS, Self::all_have_node_records);
+        let membership_converged =
+            cluster.run_until(120 * SECOND, 50 * MS, Self::membership_is_complete);
+        let records_converged =
+            cluster.run_until(120 * SECOND, 50 * MS, Self::all_have_node_records);
         let since = |at: u64| (at - start) as f64 / 1e6;
-        (cluster, since(membership_converged), since(records_converged))
+        (
+            cluster,
+            since(membership_converged),
+            since(records_converged),
+        )
     }
 
     /// Starts a cluster as [`BenchCluster::join`] does. Returns the seconds until two nodes use a
     /// voter set with at least three members.
     pub fn time_to_three_voters(nodes: usize, seed: u64) -> f64 {
         let world = World::for_benchmark(&plan(nodes, seed), SECOND);
-        let mut cluster = Self { world, rng: Rng::for_purpose(seed, "scale") };
+        let mut cluster = Self {
+            world,
+            rng: Rng::for_purpose(seed, "scale"),
+        };
         cluster.run(SECOND + 1);
         let start = cluster.world.ctx.now;
         let grown = |c: &Self| {
@@ -128,15 +142,33 @@ impl BenchCluster {
     pub fn time_to_collect_tombstones(nodes: usize, seed: u64) -> Option<f64> {
         let mut plan = plan(nodes, seed);
         plan.conditions.tombstone_retention_s = Some(10);
-        let mut cluster = Self { world: World::for_benchmark(&plan, SECOND), rng: Rng::for_purpose(seed, "scale") };
+        let mut cluster = Self {
+            world: World::for_benchmark(&plan, SECOND),
+            rng: Rng::for_purpose(seed, "scale"),
+        };
         let has_task_records = |c: &Self| {
             let is_task = |record: &Record| matches!(record.key, Key::Task(_));
-            c.world.cluster.nodes.running_cores().any(|(_, core)| core.inspect().store().records().any(is_task))
+            c.world
+                .cluster
+                .nodes
+                .running_cores()
+                .any(|(_, core)| core.inspect().store().records().any(is_task))
         };
         cluster.run(10 * SECOND);
-        cluster.run_operation(0, Op::Create { service: "scale".to_owned(), spec: ServiceParams::plain(3, 8_080) });
+        cluster.run_operation(
+            0,
+            Op::Create {
+                service: "scale".to_owned(),
+                spec: ServiceParams::plain(3, 8_080),
+            },
+        );
         cluster.run_until(TIMEOUT_US, SECOND, has_task_records);
-        cluster.run_operation(0, Op::RemoveService { service: "scale".to_owned() });
+        cluster.run_operation(
+            0,
+            Op::RemoveService {
+                service: "scale".to_owned(),
+            },
+        );
         let start = cluster.world.ctx.now;
         let end = cluster.run_until(600 * SECOND, SECOND, |c| !has_task_records(c));
         (!has_task_records(&cluster)).then(|| (end - start) as f64 / 1e6)
@@ -153,7 +185,12 @@ impl BenchCluster {
     }
 
     /// Runs until `done` returns true or the timeout expires, and returns the true time.
-    fn run_until(&mut self, timeout_us: u64, poll_interval_us: u64, done: impl Fn(&Self) -> bool) -> u64 {
+    fn run_until(
+        &mut self,
+        timeout_us: u64,
+        poll_interval_us: u64,
+        done: impl Fn(&Self) -> bool,
+    ) -> u64 {
         let end = self.world.ctx.now + timeout_us;
         while self.world.ctx.now < end && !done(self) {
             self.run(poll_interval_us);
@@ -164,13 +201,23 @@ impl BenchCluster {
     fn membership_is_complete(&self) -> bool {
         let up = self.world.cluster.nodes.running_cores().count();
         self.world.cluster.nodes.running_cores().all(|(_, core)| {
-            core.inspect().membership().members().filter(|m| m.liveness == Liveness::Alive).count() + 1 == up
+            core.inspect()
+                .membership()
+                .members()
+                .filter(|m| m.liveness == Liveness::Alive)
+                .count()
+                + 1
+                == up
         })
     }
 
     fn all_have_node_records(&self) -> bool {
         let node_count = self.size();
-        self.world.cluster.nodes.running_cores().all(|(_, core)| core.inspect().store().nodes().len() >= node_count)
+        self.world
+            .cluster
+            .nodes
+            .running_cores()
+            .all(|(_, core)| core.inspect().store().nodes().len() >= node_count)
     }
 
     /// Sets the packet loss rate of all links.
@@ -186,13 +233,27 @@ impl BenchCluster {
         self.run(secs * SECOND);
         let after = self.world.cluster.net.traffic;
         let per_node_second = |n: u64| n as f64 / (secs * self.size() as u64) as f64;
-        let messages = after.iter().zip(&before).map(|(a, b)| per_node_second(a.0 - b.0)).sum();
+        let messages = after
+            .iter()
+            .zip(&before)
+            .map(|(a, b)| per_node_second(a.0 - b.0))
+            .sum();
         let parts: [f64; 3] = std::array::from_fn(|n| per_node_second(after[n].1 - before[n].1));
         let (net, nodes) = (&self.world.cluster.net, &self.world.cluster.nodes);
-        let links_of = |from| (0..nodes.len()).filter(|to| net.is_open(nodes, from, *to, self.world.ctx.now)).count();
+        let links_of = |from| {
+            (0..nodes.len())
+                .filter(|to| net.is_open(nodes, from, *to, self.world.ctx.now))
+                .count()
+        };
         let max_links = (0..nodes.len()).map(links_of).max().unwrap_or(0);
         let dials = per_node_second(net.dials - dials_before);
-        IdleTraffic { bytes: parts.iter().sum(), messages, parts, dials, max_links }
+        IdleTraffic {
+            bytes: parts.iter().sum(),
+            messages,
+            parts,
+            dials,
+            max_links,
+        }
     }
 
     /// Estimates the memory used by one core's records. Uses a record's encoded length as the size
@@ -211,14 +272,22 @@ impl BenchCluster {
     }
 
     fn run_operation(&mut self, node: usize, op: Op) {
-        self.world.workload.run_unplanned(&mut self.world.ctx, &mut self.world.cluster, node, op);
+        self.world
+            .workload
+            .run_unplanned(&mut self.world.ctx, &mut self.world.cluster, node, op);
     }
 
     /// Measures the time from an operator's write on a random node until each node has it.
     pub fn measure_update_propagation(&mut self, updates: usize) -> Durations {
         let name = "scale".to_owned();
         let spec = ServiceParams::plain(3, 8_080);
-        self.run_operation(0, Op::Create { service: name.clone(), spec });
+        self.run_operation(
+            0,
+            Op::Create {
+                service: name.clone(),
+                spec,
+            },
+        );
         self.run(20 * SECOND);
         let key = Key::Service(ServiceId::from_name(self.world.cluster.id, &name));
         let mut durations = Vec::new();
@@ -226,14 +295,38 @@ impl BenchCluster {
             let node = self.rng.index(self.size());
             let image = format!("app:{}", n + 2);
             let start = self.world.ctx.now;
-            self.run_operation(node, Op::Update { service: name.clone(), change: Change::Image(image) });
-            let version = self.world.cluster.nodes[node].core.as_ref().and_then(|c| c.inspect().store().index(&key));
+            self.run_operation(
+                node,
+                Op::Update {
+                    service: name.clone(),
+                    change: Change::Image(image),
+                },
+            );
+            let version = self.world.cluster.nodes[node]
+                .core
+                .as_ref()
+                .and_then(|c| c.inspect().store().index(&key));
             if let Some(metrics) = &mut self.world.cluster.metrics {
-                metrics.watch(&self.world.cluster.nodes, start, key.clone(), version.unwrap_or_default());
+                metrics.watch(
+                    &self.world.cluster.nodes,
+                    start,
+                    key.clone(),
+                    version.unwrap_or_default(),
+                );
             }
             self.run(10 * SECOND);
-            let reached = self.world.cluster.metrics.as_ref().map(|m| m.reached.clone()).unwrap_or_default();
-            durations.extend(reached.into_iter().map(|at| at.map_or(TIMEOUT_US, |at| at - start)));
+            let reached = self
+                .world
+                .cluster
+                .metrics
+                .as_ref()
+                .map(|m| m.reached.clone())
+                .unwrap_or_default();
+            durations.extend(
+                reached
+                    .into_iter()
+                    .map(|at| at.map_or(TIMEOUT_US, |at| at - start)),
+            );
         }
         if let Some(metrics) = &mut self.world.cluster.metrics {
             metrics.unwatch();
@@ -252,15 +345,32 @@ impl BenchCluster {
             false_positives += self.take_down_count();
             let id = self.world.cluster.nodes[victim].id;
             let start = self.world.ctx.now;
-            self.world.cluster.stop_process(&mut self.world.ctx, victim, false, true);
+            self.world
+                .cluster
+                .stop_process(&mut self.world.ctx, victim, false, true);
             let others = self.size() - 1;
             let all_detected = move |c: &Self| {
-                let downs =
-                    c.world.cluster.metrics.iter().flat_map(|m| &m.downs).filter(|(.., subject)| *subject == id);
-                downs.map(|(_, observer, _)| *observer).collect::<BTreeSet<_>>().len() == others
+                let downs = c
+                    .world
+                    .cluster
+                    .metrics
+                    .iter()
+                    .flat_map(|m| &m.downs)
+                    .filter(|(.., subject)| *subject == id);
+                downs
+                    .map(|(_, observer, _)| *observer)
+                    .collect::<BTreeSet<_>>()
+                    .len()
+                    == others
             };
             self.run_until(TIMEOUT_US, 100 * MS, all_detected);
-            let downs = self.world.cluster.metrics.as_mut().map(|m| std::mem::take(&mut m.downs)).unwrap_or_default();
+            let downs = self
+                .world
+                .cluster
+                .metrics
+                .as_mut()
+                .map(|m| std::mem::take(&mut m.downs))
+                .unwrap_or_default();
             let mut first = vec![None; self.size()];
             for (at, observer, subject) in downs {
                 if subject == id {
@@ -271,7 +381,9 @@ impl BenchCluster {
             }
             let detections = first.into_iter().enumerate().filter(|(n, _)| *n != victim);
             durations.extend(detections.map(|(_, at)| at.unwrap_or(TIMEOUT_US)));
-            self.world.ctx.schedule_in(0, SimEvent::Start { node: victim });
+            self.world
+                .ctx
+                .schedule_in(0, SimEvent::Start { node: victim });
             self.run_until(30 * SECOND, 100 * MS, Self::membership_is_complete);
         }
         (Durations::new(durations), false_positives)
@@ -280,7 +392,11 @@ impl BenchCluster {
     /// Returns and resets the number of "node down" notices. They are false positives if all nodes
     /// were running.
     fn take_down_count(&mut self) -> usize {
-        self.world.cluster.metrics.as_mut().map_or(0, |m| std::mem::take(&mut m.downs).len())
+        self.world
+            .cluster
+            .metrics
+            .as_mut()
+            .map_or(0, |m| std::mem::take(&mut m.downs).len())
     }
 
     /// Runs for `secs` seconds without crashes, and returns how often a node was marked down.
@@ -296,7 +412,8 @@ impl BenchCluster {
         let until = self.world.ctx.now + secs * SECOND;
         for node in self.world.cluster.nodes.iter_mut() {
             // Nodes with equal costs would run in lockstep.
-            (node.slow_until, node.slow_cost_us) = (until, self.rng.between(cost_ms * 750, cost_ms * 1_250));
+            (node.slow_until, node.slow_cost_us) =
+                (until, self.rng.between(cost_ms * 750, cost_ms * 1_250));
         }
         self.measure_false_positives(secs + 30)
     }
@@ -305,16 +422,24 @@ impl BenchCluster {
     /// down, the number of times another node was marked down, and the times from the end of each
     /// pause until every node saw all others alive.
     pub fn measure_stalls(&mut self, stalls: usize, length_ms: u64) -> (usize, usize, Durations) {
-        let (mut detected, mut false_positives, mut recovery_times) = (0, self.take_down_count(), Vec::new());
+        let (mut detected, mut false_positives, mut recovery_times) =
+            (0, self.take_down_count(), Vec::new());
         for _ in 0..stalls {
             let node = self.rng.index(self.size());
             let id = self.world.cluster.nodes[node].id;
             self.world.cluster.nodes[node].paused_until = self.world.ctx.now + length_ms * MS;
             self.run(length_ms * MS);
             let end = self.world.ctx.now;
-            recovery_times.push(self.run_until(30 * SECOND, 10 * MS, Self::membership_is_complete) - end);
+            recovery_times
+                .push(self.run_until(30 * SECOND, 10 * MS, Self::membership_is_complete) - end);
             self.run(3 * SECOND);
-            let downs = self.world.cluster.metrics.as_mut().map(|m| std::mem::take(&mut m.downs)).unwrap_or_default();
+            let downs = self
+                .world
+                .cluster
+                .metrics
+                .as_mut()
+                .map(|m| std::mem::take(&mut m.downs))
+                .unwrap_or_default();
             detected += usize::from(downs.iter().any(|(.., subject)| *subject == id));
             false_positives += downs.iter().filter(|(.., subject)| *subject != id).count();
         }
@@ -323,15 +448,27 @@ impl BenchCluster {
 
     /// Separates the first `count` nodes from the others for `us` microseconds.
     fn partition(&mut self, count: usize, us: u64) {
-        let pairs: Vec<(usize, usize)> = (0..count).flat_map(|a| (count..self.size()).map(move |b| (a, b))).collect();
+        let pairs: Vec<(usize, usize)> = (0..count)
+            .flat_map(|a| (count..self.size()).map(move |b| (a, b)))
+            .collect();
         for (a, b) in &pairs {
             self.world.cluster.net.cut(&mut self.world.ctx, *a, *b);
             self.world.cluster.net.cut(&mut self.world.ctx, *b, *a);
         }
         self.run(us);
         for (a, b) in &pairs {
-            self.world.cluster.net.reconnect(&mut self.world.ctx, &self.world.cluster.nodes, *a, *b);
-            self.world.cluster.net.reconnect(&mut self.world.ctx, &self.world.cluster.nodes, *b, *a);
+            self.world.cluster.net.reconnect(
+                &mut self.world.ctx,
+                &self.world.cluster.nodes,
+                *a,
+                *b,
+            );
+            self.world.cluster.net.reconnect(
+                &mut self.world.ctx,
+                &self.world.cluster.nodes,
+                *b,
+                *a,
+            );
         }
     }
 
@@ -342,9 +479,22 @@ impl BenchCluster {
         self.take_down_count();
         self.partition(majority, cut_ms * MS);
         self.run(20 * SECOND);
-        let is_in_majority = |id| self.world.cluster.nodes.index_of(id).is_some_and(|n| n < majority);
-        let downs = self.world.cluster.metrics.iter().flat_map(|metrics| &metrics.downs);
-        downs.filter(|(_, observer, subject)| *observer < majority && is_in_majority(*subject)).count()
+        let is_in_majority = |id| {
+            self.world
+                .cluster
+                .nodes
+                .index_of(id)
+                .is_some_and(|n| n < majority)
+        };
+        let downs = self
+            .world
+            .cluster
+            .metrics
+            .iter()
+            .flat_map(|metrics| &metrics.downs);
+        downs
+            .filter(|(_, observer, subject)| *observer < majority && is_in_majority(*subject))
+            .count()
     }
 
     /// Splits the cluster into two halves for `cut_secs`. Returns the seconds from the end of the
@@ -366,13 +516,19 @@ impl BenchCluster {
             let pause = 5 * SECOND + self.rng.below(SECOND);
             self.run(pause);
             self.run_until(60 * SECOND, 10 * MS, |c| c.active_leader().is_some());
-            let Some(leader) = self.active_leader() else { continue };
+            let Some(leader) = self.active_leader() else {
+                continue;
+            };
             let start = self.world.ctx.now;
-            self.world.cluster.stop_process(&mut self.world.ctx, leader, false, true);
+            self.world
+                .cluster
+                .stop_process(&mut self.world.ctx, leader, false, true);
             let recovered_at = self.run_until(TIMEOUT_US, MS, |c| c.active_leader().is_some());
             durations.push(recovered_at - start);
             self.run(15 * SECOND);
-            self.world.ctx.schedule_in(0, SimEvent::Start { node: leader });
+            self.world
+                .ctx
+                .schedule_in(0, SimEvent::Start { node: leader });
             self.run(5 * SECOND);
         }
         self.run_until(60 * SECOND, 100 * MS, Self::membership_is_complete);
@@ -386,13 +542,22 @@ impl BenchCluster {
             .nodes
             .running_cores()
             .find(|(n, core)| {
-                core.inspect().is_active_leader(self.world.cluster.nodes[*n].clock.now(self.world.ctx.now).mono)
+                core.inspect().is_active_leader(
+                    self.world.cluster.nodes[*n]
+                        .clock
+                        .now(self.world.ctx.now)
+                        .mono,
+                )
             })
             .map(|(n, _)| n)
     }
 
     /// Returns the violation that stopped the simulation, if any.
     pub fn violation(&self) -> Option<String> {
-        self.world.ctx.violation.as_ref().map(|v| format!("{}: {}", v.invariant, v.message))
+        self.world
+            .ctx
+            .violation
+            .as_ref()
+            .map(|v| format!("{}: {}", v.invariant, v.message))
     }
 }

@@ -11,7 +11,9 @@ use crate::sim::plan::{NetworkAttachment, NetworkParams, ServiceParams};
 use crate::sim::spec;
 use peer_core::Core;
 use peer_core::io::{Effect, Event, MeshEvent, NetworkEvent, Request, RequestId};
-use peer_model::engine::{ContainerState, ContainersByTask, EngineEvent, EngineOp, Health, ObservedContainer};
+use peer_model::engine::{
+    ContainerState, ContainersByTask, EngineEvent, EngineOp, Health, ObservedContainer,
+};
 use peer_model::ids::{ClusterId, ServiceId};
 use peer_model::network::{NetworkSupport, NodeNetwork};
 use peer_model::node::Availability;
@@ -75,39 +77,72 @@ struct Cluster {
 /// Fails if a size exceeds a limit of the cluster, or if the cores do not converge.
 pub fn run(services: usize, replicas: usize) -> Result<(), LifecycleError> {
     let mut cluster = Cluster::form()?;
-    let network = NetworkParams { subnet: Some("10.200.0.0/15".to_owned()), internal: false, attachable: false };
+    let network = NetworkParams {
+        subnet: Some("10.200.0.0/15".to_owned()),
+        internal: false,
+        attachable: false,
+    };
     let spec_json = spec::network_json("net", &network);
-    cluster.request(Request::CreateObject { kind: ObjectKind::Network, spec_json, data: Vec::new() });
+    cluster.request(Request::CreateObject {
+        kind: ObjectKind::Network,
+        spec_json,
+        data: Vec::new(),
+    });
     cluster.run_until("creating the network", |_| true)?;
 
     let cluster_id = cluster.id;
     let service_id = |n: usize| ServiceId::from_name(cluster_id, &format!("s{n}"));
     let spec_json = |n: usize, image: &str| {
-        let port = if n < PUBLISHED_SERVICES { 8_000 + n as u16 } else { 0 };
+        let port = if n < PUBLISHED_SERVICES {
+            8_000 + n as u16
+        } else {
+            0
+        };
         let params = ServiceParams {
             image: image.to_owned(),
             parallelism: BATCH as u64,
             monitor_ms: 10,
-            networks: vec![NetworkAttachment { network: "net".to_owned(), aliases: Vec::new() }],
+            networks: vec![NetworkAttachment {
+                network: "net".to_owned(),
+                aliases: Vec::new(),
+            }],
             ..ServiceParams::plain(replicas as u64, port)
         };
         spec::spec_json(&format!("s{n}"), &params)
     };
     let numbers: Vec<usize> = (0..services).collect();
-    let batches = || numbers.chunks((BATCH / replicas.max(1)).max(1)).map(|batch| (batch, batch[batch.len() - 1] + 1));
+    let batches = || {
+        numbers
+            .chunks((BATCH / replicas.max(1)).max(1))
+            .map(|batch| (batch, batch[batch.len() - 1] + 1))
+    };
     for (batch, done) in batches() {
         for n in batch {
-            cluster.request(Request::CreateService { spec_json: spec_json(*n, "app:1"), auth: None });
+            cluster.request(Request::CreateService {
+                spec_json: spec_json(*n, "app:1"),
+                auth: None,
+            });
         }
-        cluster.run_until("deploying", |cluster| cluster.running("app:1") == done * replicas)?;
+        cluster.run_until("deploying", |cluster| {
+            cluster.running("app:1") == done * replicas
+        })?;
     }
     for (batch, done) in batches() {
         for n in batch {
             let (id, spec_json) = (service_id(*n), spec_json(*n, "app:2"));
-            cluster.request(Request::UpdateService { id, version: None, spec_json, auth: None });
+            cluster.request(Request::UpdateService {
+                id,
+                version: None,
+                spec_json,
+                auth: None,
+            });
         }
-        cluster.run_until("updating", |cluster| cluster.running("app:2") == done * replicas)?;
-        batch.iter().for_each(|n| cluster.inspect_service(&format!("s{n}")));
+        cluster.run_until("updating", |cluster| {
+            cluster.running("app:2") == done * replicas
+        })?;
+        batch
+            .iter()
+            .for_each(|n| cluster.inspect_service(&format!("s{n}")));
     }
     let (drained, availability) = (NODES - 1, Some(Availability::Drain));
     cluster.request(Request::UpdateNode {
@@ -119,10 +154,16 @@ pub fn run(services: usize, replicas: usize) -> Result<(), LifecycleError> {
         role: None,
     });
     let is_drained = |cluster: &Cluster| cluster.nodes[drained].running == 0;
-    cluster.run_until("draining", |cluster| is_drained(cluster) && cluster.running("app:2") == services * replicas)?;
+    cluster.run_until("draining", |cluster| {
+        is_drained(cluster) && cluster.running("app:2") == services * replicas
+    })?;
     for (batch, done) in batches() {
-        batch.iter().for_each(|n| cluster.request(Request::RemoveService { id: service_id(*n) }));
-        cluster.run_until("removing", |cluster| cluster.running("app:2") == (services - done) * replicas)?;
+        batch
+            .iter()
+            .for_each(|n| cluster.request(Request::RemoveService { id: service_id(*n) }));
+        cluster.run_until("removing", |cluster| {
+            cluster.running("app:2") == (services - done) * replicas
+        })?;
     }
     Ok(())
 }
@@ -135,10 +176,22 @@ impl Cluster {
     fn form() -> Result<Self, LifecycleError> {
         let (nodes, queue, running) = (Vec::new(), VecDeque::new(), BTreeMap::new());
         let id = boot_config(0, NODES).cluster;
-        let mut cluster = Self { id, nodes, now: 0, queue, running, requests: 0, open_requests: 0 };
+        let mut cluster = Self {
+            id,
+            nodes,
+            now: 0,
+            queue,
+            running,
+            requests: 0,
+            open_requests: 0,
+        };
         for n in 0..NODES {
             let mut boot = boot_config(n, NODES);
-            let network = NodeNetwork { public_key: [n as u8; 32], accepts_ingress: true, routes: Vec::new() };
+            let network = NodeNetwork {
+                public_key: [n as u8; 32],
+                accepts_ingress: true,
+                routes: Vec::new(),
+            };
             boot.network = NetworkSupport::Available(network);
             let mut core = Core::boot(boot, clock_at(0))?;
             core.enable_event_recording(clock_at(0));
@@ -149,8 +202,12 @@ impl Cluster {
                 changes: BTreeMap::new(),
                 running: 0,
             });
-            cluster.queue.push_back((n, Event::Engine(EngineEvent::Reachable(engine_info()))));
-            cluster.queue.push_back((n, Event::Engine(EngineEvent::Observed(Vec::new()))));
+            cluster
+                .queue
+                .push_back((n, Event::Engine(EngineEvent::Reachable(engine_info()))));
+            cluster
+                .queue
+                .push_back((n, Event::Engine(EngineEvent::Observed(Vec::new()))));
         }
         cluster.run_until("forming", |cluster| cluster.now >= 2 * SECOND)?;
         Ok(cluster)
@@ -165,18 +222,31 @@ impl Cluster {
         let query = self.nodes[1].core.query();
         for service in query.find_services(name) {
             black_box(query.service(service));
-            query.task_ids_of(service).for_each(|task| drop(black_box(query.tasks_by_id([task]))));
+            query
+                .task_ids_of(service)
+                .for_each(|task| drop(black_box(query.tasks_by_id([task]))));
         }
     }
 
     fn request(&mut self, request: Request) {
         self.requests += 1;
         self.open_requests += 1;
-        self.queue.push_back((1, Event::Request { id: RequestId(self.requests), actor: None, request }));
+        self.queue.push_back((
+            1,
+            Event::Request {
+                id: RequestId(self.requests),
+                actor: None,
+                request,
+            },
+        ));
     }
 
     /// Runs until all requests have a reply and `is_done` returns true.
-    fn run_until(&mut self, step: &'static str, is_done: impl Fn(&Self) -> bool) -> Result<(), LifecycleError> {
+    fn run_until(
+        &mut self,
+        step: &'static str,
+        is_done: impl Fn(&Self) -> bool,
+    ) -> Result<(), LifecycleError> {
         let end = self.now + TIMEOUT_US;
         while self.open_requests > 0 || !is_done(self) {
             if self.now >= end {
@@ -187,12 +257,21 @@ impl Cluster {
                 self.handle(n, event)?;
             }
             for n in 0..NODES {
-                if self.nodes[n].core.deadline().is_some_and(|at| at.0 <= self.now) {
+                if self.nodes[n]
+                    .core
+                    .deadline()
+                    .is_some_and(|at| at.0 <= self.now)
+                {
                     self.handle(n, Event::Wake)?;
                 }
-                if self.nodes[n].list_at.take_if(|at| *at <= self.now).is_some() {
+                if self.nodes[n]
+                    .list_at
+                    .take_if(|at| *at <= self.now)
+                    .is_some()
+                {
                     let changes = std::mem::take(&mut self.nodes[n].changes);
-                    self.queue.push_back((n, Event::Engine(EngineEvent::Changed(changes))));
+                    self.queue
+                        .push_back((n, Event::Engine(EngineEvent::Changed(changes))));
                 }
             }
         }
@@ -207,7 +286,8 @@ impl Cluster {
             let response = match effect {
                 Effect::Send { to, bytes, .. } => {
                     let receiver = (0..NODES).find(|other| id(*other) == to);
-                    self.queue.extend(receiver.map(|to| (to, Event::Message { from: id(n), bytes })));
+                    self.queue
+                        .extend(receiver.map(|to| (to, Event::Message { from: id(n), bytes })));
                     continue;
                 }
                 Effect::Reply { reply, .. } => {
@@ -222,8 +302,12 @@ impl Cluster {
                 }
                 Effect::Publish { version, .. } => Event::Mesh(MeshEvent::Applied { version }),
                 Effect::AwaitDrained { task, .. } => Event::Mesh(MeshEvent::Drained { task }),
-                Effect::UpdateNetwork { version, .. } => Event::Network(NetworkEvent::Applied { version }),
-                Effect::AwaitNetworkDrained { task, .. } => Event::Network(NetworkEvent::Drained { task }),
+                Effect::UpdateNetwork { version, .. } => {
+                    Event::Network(NetworkEvent::Applied { version })
+                }
+                Effect::AwaitNetworkDrained { task, .. } => {
+                    Event::Network(NetworkEvent::Drained { task })
+                }
                 _ => continue,
             };
             self.queue.push_back((n, response));
@@ -248,24 +332,46 @@ impl Cluster {
                     bound_ports: Vec::new(),
                 };
                 node.changes.insert(plan.task, vec![container.clone()]);
-                node.containers.insert(plan.name.clone(), (container, plan.spec.container.image.clone()));
+                node.containers.insert(
+                    plan.name.clone(),
+                    (container, plan.spec.container.image.clone()),
+                );
                 return;
             }
-            EngineOp::Start { name } => (name, ContainerState::Running { health: Health::None }),
-            EngineOp::Stop { name, .. } => {
-                (name, ContainerState::Exited { code: 0, error: String::new(), at: clock_at(self.now).wall })
-            }
+            EngineOp::Start { name } => (
+                name,
+                ContainerState::Running {
+                    health: Health::None,
+                },
+            ),
+            EngineOp::Stop { name, .. } => (
+                name,
+                ContainerState::Exited {
+                    code: 0,
+                    error: String::new(),
+                    at: clock_at(self.now).wall,
+                },
+            ),
             EngineOp::Remove { name } => {
-                node.changes.extend(node.containers.remove(&name).map(|(container, _)| (container.task, Vec::new())));
+                node.changes.extend(
+                    node.containers
+                        .remove(&name)
+                        .map(|(container, _)| (container.task, Vec::new())),
+                );
                 return;
             }
             EngineOp::Pull { .. } | EngineOp::Probe { .. } | EngineOp::List => return,
         };
-        let Some((container, image)) = node.containers.get_mut(&name) else { return };
+        let Some((container, image)) = node.containers.get_mut(&name) else {
+            return;
+        };
         let was_running = is_running(container);
         container.state = state;
         node.changes.insert(container.task, vec![container.clone()]);
-        for count in [self.running.entry(image.clone()).or_default(), &mut node.running] {
+        for count in [
+            self.running.entry(image.clone()).or_default(),
+            &mut node.running,
+        ] {
             *count = *count + usize::from(is_running(container)) - usize::from(was_running);
         }
     }

@@ -30,8 +30,17 @@ pub struct Options {
 }
 
 /// The names of all rows.
-pub const ROWS: &[&str] =
-    &["idle", "update", "detect", "false-positives", "stalls", "overload", "partition", "failover", "schedule"];
+pub const ROWS: &[&str] = &[
+    "idle",
+    "update",
+    "detect",
+    "false-positives",
+    "stalls",
+    "overload",
+    "partition",
+    "failover",
+    "schedule",
+];
 
 /// A cluster size to measure, written as `1000`, or with its own rows as `3000:idle+update`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,9 +61,16 @@ impl FromStr for ClusterSize {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (nodes, rows) = text.split_once(':').unwrap_or((text, ""));
-        let count = nodes.parse().ok().filter(|count| (1..=MAX_NODES).contains(count));
+        let count = nodes
+            .parse()
+            .ok()
+            .filter(|count| (1..=MAX_NODES).contains(count));
         let nodes = count.ok_or_else(|| InvalidNodeCount(nodes.to_owned()))?;
-        let rows = rows.split('+').filter(|row| !row.is_empty()).map(str::to_owned).collect();
+        let rows = rows
+            .split('+')
+            .filter(|row| !row.is_empty())
+            .map(str::to_owned)
+            .collect();
         Ok(Self { nodes, rows })
     }
 }
@@ -91,7 +107,12 @@ pub fn estimate(nodes: usize, crashes: usize) -> Estimate {
     cluster.run(20_000_000);
     let idle_bytes_per_sec = cluster.measure_idle_traffic(20).bytes;
     let memory_mib = mib(memory_per_node(&cluster, nodes, baseline));
-    Estimate { form_secs, memory_mib, idle_bytes_per_sec, detection: cluster.measure_crash_detection(crashes).0 }
+    Estimate {
+        form_secs,
+        memory_mib,
+        idle_bytes_per_sec,
+        detection: cluster.measure_crash_detection(crashes).0,
+    }
 }
 
 /// Returns the bytes of memory per node, given the resident memory before the cluster was created.
@@ -113,35 +134,69 @@ pub fn measure_scheduling(nodes: usize, cpu: fn() -> f64) -> Option<Measurement>
         "{} tasks on {} nodes in {:.0} ms simulated, {:.2} CPU-s on the leader; planning again takes {:.0} ms",
         result.placed, result.nodes_used, result.took_ms, result.cpu_secs, result.replan_ms
     );
-    Some(Measurement { row: "schedule 50 tasks per node".to_owned(), nodes, text })
+    Some(Measurement {
+        row: "schedule 50 tasks per node".to_owned(),
+        nodes,
+        text,
+    })
 }
 
 /// Measures the selected rows, except `schedule`, for one cluster size. Calls `on_result` after
 /// each one.
-pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measurement)) -> Vec<Measurement> {
+pub fn measure(
+    nodes: usize,
+    options: &Options,
+    on_result: &mut dyn FnMut(&Measurement),
+) -> Vec<Measurement> {
     let mut measurements = Vec::new();
     let mut record = |row: &str, text: String| {
-        let measurement = Measurement { row: row.to_owned(), nodes, text };
+        let measurement = Measurement {
+            row: row.to_owned(),
+            nodes,
+            text,
+        };
         on_result(&measurement);
         measurements.push(measurement);
     };
     let is_selected = |row: &str| options.rows.is_empty() || options.rows.iter().any(|r| r == row);
     let memory = resident_bytes();
     let (mut cluster, membership_secs, records_secs) = BenchCluster::join(nodes, options.seed);
-    record("simultaneous join: membership complete", format!("{membership_secs:.1} s"));
-    record("simultaneous join: records replicated", format!("{records_secs:.1} s"));
+    record(
+        "simultaneous join: membership complete",
+        format!("{membership_secs:.1} s"),
+    );
+    record(
+        "simultaneous join: records replicated",
+        format!("{records_secs:.1} s"),
+    );
     cluster.run(20_000_000);
     if is_selected("idle") {
         let traffic = cluster.measure_idle_traffic(20);
-        record("idle traffic, bytes per node and second", format_idle_traffic(&traffic));
-        record("idle links of the node with the most", traffic.max_links.to_string());
+        record(
+            "idle traffic, bytes per node and second",
+            format_idle_traffic(&traffic),
+        );
+        record(
+            "idle links of the node with the most",
+            traffic.max_links.to_string(),
+        );
     }
-    let (total, records) = (memory_per_node(&cluster, nodes, memory), cluster.record_bytes());
-    let text = format!("{:.2} MiB, of which records about {:.2}", mib(total), mib(records));
+    let (total, records) = (
+        memory_per_node(&cluster, nodes, memory),
+        cluster.record_bytes(),
+    );
+    let text = format!(
+        "{:.2} MiB, of which records about {:.2}",
+        mib(total),
+        mib(records)
+    );
     record("memory per node, including the simulated disk", text);
     if is_selected("update") {
         let times = cluster.measure_update_propagation(5);
-        record("update reaches each node, p50 / p99 / max", format_quantiles(&times));
+        record(
+            "update reaches each node, p50 / p99 / max",
+            format_quantiles(&times),
+        );
     }
     if is_selected("partition") {
         record(
@@ -154,7 +209,10 @@ pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measu
         let percent = f64::from(*permille) / 10.0;
         if is_selected("detect") {
             let (times, false_positives) = cluster.measure_crash_detection(options.crashes);
-            record(&format!("crash detection at {percent} % loss, p50 / p99 / max"), format_quantiles(&times));
+            record(
+                &format!("crash detection at {percent} % loss, p50 / p99 / max"),
+                format_quantiles(&times),
+            );
             if false_positives > 0 {
                 record(
                     &format!("false positives during crash detection at {percent} % loss"),
@@ -175,13 +233,20 @@ pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measu
     cluster.set_packet_loss(0);
     if is_selected("stalls") {
         for length in [1_000, 1_800, 5_000] {
-            let (detected, false_positives, recovery_times) = cluster.measure_stalls(options.crashes, length);
+            let (detected, false_positives, recovery_times) =
+                cluster.measure_stalls(options.crashes, length);
             let text = format!(
                 "{detected} of {} ({false_positives} others); {}",
                 options.crashes,
                 format_quantiles(&recovery_times)
             );
-            record(&format!("marked down during a {:.1} s pause; recovery p50 / p99 / max", length as f64 / 1e3), text);
+            record(
+                &format!(
+                    "marked down during a {:.1} s pause; recovery p50 / p99 / max",
+                    length as f64 / 1e3
+                ),
+                text,
+            );
         }
     }
     if is_selected("overload") {
@@ -192,7 +257,10 @@ pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measu
     }
     if is_selected("failover") {
         let times = cluster.measure_failover(options.leader_crashes);
-        record("leader failover after a crash, p50 / p99 / max", format_quantiles(&times));
+        record(
+            "leader failover after a crash, p50 / p99 / max",
+            format_quantiles(&times),
+        );
     }
     if let Some(violation) = cluster.violation() {
         record("VIOLATION", violation);
@@ -201,7 +269,11 @@ pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measu
 }
 
 fn format_quantiles(times: &Durations) -> String {
-    let (p50, p99, last) = (times.quantile(0.5), times.quantile(0.99), times.quantile(1.0));
+    let (p50, p99, last) = (
+        times.quantile(0.5),
+        times.quantile(0.99),
+        times.quantile(1.0),
+    );
     if last < 0.1 {
         return format!("{:.1} / {:.1} / {:.1} ms", p50 * 1e3, p99 * 1e3, last * 1e3);
     }
@@ -235,7 +307,9 @@ pub fn table(measurements: &[Measurement]) -> String {
     for row in rows {
         let _ = write!(text, "\n| {row} |");
         for size in &sizes {
-            let found = measurements.iter().find(|m| m.row == row && m.nodes == *size);
+            let found = measurements
+                .iter()
+                .find(|m| m.row == row && m.nodes == *size);
             let _ = write!(text, " {} |", found.map_or("", |m| m.text.as_str()));
         }
     }
@@ -244,9 +318,20 @@ pub fn table(measurements: &[Measurement]) -> String {
 }
 
 /// Returns the resident memory of this process, or 0 if it cannot be read.
-#[allow(clippy::disallowed_types, reason = "the result is only reported and does not affect the run")]
+#[allow(
+    clippy::disallowed_types,
+    reason = "the result is only reported and does not affect the run"
+)]
 fn resident_bytes() -> u64 {
-    let Ok(file) = std::fs::File::open("/proc/self/statm") else { return 0 };
-    let Ok(text) = std::io::read_to_string(file) else { return 0 };
-    text.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * 4_096
+    let Ok(file) = std::fs::File::open("/proc/self/statm") else {
+        return 0;
+    };
+    let Ok(text) = std::io::read_to_string(file) else {
+        return 0;
+    };
+    text.split_whitespace()
+        .nth(1)
+        .and_then(|pages| pages.parse::<u64>().ok())
+        .unwrap_or(0)
+        * 4_096
 }

@@ -43,7 +43,10 @@ struct BenchNode {
 }
 
 pub(super) fn clock_at(us: u64) -> Now {
-    Now { mono: MonoTime(us), wall: WallTime(1_767_225_600_000 + us / 1_000) }
+    Now {
+        mono: MonoTime(us),
+        wall: WallTime(1_767_225_600_000 + us / 1_000),
+    }
 }
 
 pub(super) fn id(n: usize) -> NodeId {
@@ -57,10 +60,15 @@ fn addr(n: usize) -> SocketAddr {
 /// Returns the configuration of node `n`. Node 0 founds the cluster and admits the other `nodes`.
 pub(super) fn boot_config(n: usize, nodes: usize) -> Boot {
     let identity = Identity::new(id(n), Role::Full);
-    let admissions = |other| Identity::new(id(other), Role::Full).initial_values(format!("n{other}"), id(0));
+    let admissions =
+        |other| Identity::new(id(other), Role::Full).initial_values(format!("n{other}"), id(0));
     let first = FirstBoot {
         members: (n > 0).then(|| vec![member_entry(0)]),
-        initial_values: if n == 0 { (1..nodes).flat_map(admissions).collect() } else { Vec::new() },
+        initial_values: if n == 0 {
+            (1..nodes).flat_map(admissions).collect()
+        } else {
+            Vec::new()
+        },
         network_settings: Default::default(),
         availability: Availability::Active,
         labels: BTreeMap::new(),
@@ -85,7 +93,13 @@ pub(super) fn boot_config(n: usize, nodes: usize) -> Boot {
 }
 
 fn member_entry(n: usize) -> MemberEntry {
-    MemberEntry { node: id(n), addr: addr(n), generation: 1, incarnation: 0, state: MemberState::Alive }
+    MemberEntry {
+        node: id(n),
+        addr: addr(n),
+        generation: 1,
+        incarnation: 0,
+        state: MemberState::Alive,
+    }
 }
 
 pub(super) fn engine_info() -> EngineInfo {
@@ -116,7 +130,10 @@ impl BenchNode {
 
     fn receive_records(&mut self, other: &Self, from: NodeId) {
         let records = other.core.inspect().store().records().cloned().collect();
-        self.dispatch(Event::Message { from, bytes: codec::encode(&Message::Push { records }) });
+        self.dispatch(Event::Message {
+            from,
+            bytes: codec::encode(&Message::Push { records }),
+        });
     }
 
     fn wake_until(&mut self, end: u64) {
@@ -132,19 +149,31 @@ impl BenchNode {
 fn create(n: usize, replicas: u64) -> Event {
     let params = ServiceParams::plain(replicas, 0);
     let spec_json = spec::spec_json(&format!("s{n}"), &params);
-    Event::Request { id: RequestId(n as u64), actor: None, request: Request::CreateService { spec_json, auth: None } }
+    Event::Request {
+        id: RequestId(n as u64),
+        actor: None,
+        request: Request::CreateService {
+            spec_json,
+            auth: None,
+        },
+    }
 }
 
 /// Schedules `tasks` tasks of at least ten services on `nodes` nodes. `cpu` returns the CPU seconds used by
 /// this process. Returns `None` if a core fails to boot.
 pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingResult> {
-    let mut leader = BenchNode { core: Core::boot(boot_config(0, nodes), clock_at(0)).ok()?, now: 0 };
+    let mut leader = BenchNode {
+        core: Core::boot(boot_config(0, nodes), clock_at(0)).ok()?,
+        now: 0,
+    };
     leader.execute_effects();
     leader.dispatch(Event::Engine(EngineEvent::Reachable(engine_info())));
     leader.wake_until(200 * MS);
     for n in 1..nodes {
-        let mut other =
-            BenchNode { core: Core::boot(boot_config(n, nodes), clock_at(leader.now)).ok()?, now: leader.now };
+        let mut other = BenchNode {
+            core: Core::boot(boot_config(n, nodes), clock_at(leader.now)).ok()?,
+            now: leader.now,
+        };
         other.execute_effects();
         // Push the records before and after the engine event, as a real node would, so that no
         // sequence number is missing.
@@ -153,15 +182,31 @@ pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingRes
         leader.receive_records(&other, id(n));
     }
     let members = (1..nodes).map(member_entry).collect();
-    let members_message = codec::encode(&Message::Members { members, reply_requested: false });
-    leader.dispatch(Event::Message { from: id(1), bytes: members_message });
+    let members_message = codec::encode(&Message::Members {
+        members,
+        reply_requested: false,
+    });
+    leader.dispatch(Event::Message {
+        from: id(1),
+        bytes: members_message,
+    });
 
     let (start, before) = (leader.now, cpu());
-    let services = 10.min(tasks).max(tasks.div_ceil(peer_model::limits::MAX_REPLICAS as usize));
+    let services = 10
+        .min(tasks)
+        .max(tasks.div_ceil(peer_model::limits::MAX_REPLICAS as usize));
     for n in 0..services {
         leader.dispatch(create(n, (tasks / services) as u64));
     }
-    let placed = |leader: &BenchNode| leader.core.inspect().store().tasks().filter(|t| t.node.is_some()).count();
+    let placed = |leader: &BenchNode| {
+        leader
+            .core
+            .inspect()
+            .store()
+            .tasks()
+            .filter(|t| t.node.is_some())
+            .count()
+    };
     // No node responds to the leader's probes, so the measurement must end before the leader
     // suspects them.
     while placed(&leader) < tasks / services * services && leader.now < start + 400 * MS {
@@ -177,8 +222,14 @@ pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingRes
     let next = leader.now + 300 * MS;
     leader.wake_until(next);
     let replan = cpu() - replan;
-    let used =
-        leader.core.inspect().store().tasks().filter_map(|t| t.node).collect::<std::collections::BTreeSet<_>>().len();
+    let used = leader
+        .core
+        .inspect()
+        .store()
+        .tasks()
+        .filter_map(|t| t.node)
+        .collect::<std::collections::BTreeSet<_>>()
+        .len();
     Some(SchedulingResult {
         placed: placed(&leader).min(tasks),
         nodes_used: used,

@@ -45,9 +45,19 @@ pub struct Caller {
 /// Every process that can open the agent's socket is an administrator.
 impl Connected<IncomingStream<'_, UnixListener>> for Caller {
     fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Self {
-        let uid = stream.io().peer_cred().map_or_else(|_| "unknown".to_owned(), |peer| peer.uid().to_string());
-        let actor = Actor { client: format!("uid {uid}"), source: "socket".to_owned() };
-        Self { actor, role: ClientRole::Admin, relay: None }
+        let uid = stream
+            .io()
+            .peer_cred()
+            .map_or_else(|_| "unknown".to_owned(), |peer| peer.uid().to_string());
+        let actor = Actor {
+            client: format!("uid {uid}"),
+            source: "socket".to_owned(),
+        };
+        Self {
+            actor,
+            role: ClientRole::Admin,
+            relay: None,
+        }
     }
 }
 
@@ -64,35 +74,65 @@ pub fn not_a_manager() -> ApiError {
 /// Checks a request's permissions, routes it, and removes from the response what the caller may not
 /// read.
 pub async fn check_and_route(api: Arc<Api>, request: Request) -> Response {
-    let Some(ConnectInfo(caller)) = request.extensions().get::<ConnectInfo<Caller>>().cloned() else {
-        return ApiError::new(StatusCode::FORBIDDEN, "the client is not authenticated").into_response();
+    let Some(ConnectInfo(caller)) = request.extensions().get::<ConnectInfo<Caller>>().cloned()
+    else {
+        return ApiError::new(StatusCode::FORBIDDEN, "the client is not authenticated")
+            .into_response();
     };
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let filter = match authorize(&caller, api.backend.is_worker(), request.method().as_str(), &segments) {
+    let filter = match authorize(
+        &caller,
+        api.backend.is_worker(),
+        request.method().as_str(),
+        &segments,
+    ) {
         Ok(filter) => filter,
         Err(error) => {
             log_refusal(&api, &caller.actor, &error);
             request::discard(request.into_body()).await;
             let mut response = error.into_response();
-            router::add_server_headers(api.api_version(), &api.agent_version, response.headers_mut());
+            router::add_server_headers(
+                api.api_version(),
+                &api.agent_version,
+                response.headers_mut(),
+            );
             return response;
         }
     };
     // A lookup in a registry is the only use of the engine that is the same on every machine.
-    let api =
-        if caller.relay.is_some() && segments.first() != Some(&"distribution") { api.without_engine() } else { api };
-    let request = if caller.role == ClientRole::Read { request_line_only(&request) } else { request };
-    let response = ACTOR.scope(caller.actor, RELAY.scope(caller.relay, router::respond(api, request))).await;
+    let api = if caller.relay.is_some() && segments.first() != Some(&"distribution") {
+        api.without_engine()
+    } else {
+        api
+    };
+    let request = if caller.role == ClientRole::Read {
+        request_line_only(&request)
+    } else {
+        request
+    };
+    let response = ACTOR
+        .scope(
+            caller.actor,
+            RELAY.scope(caller.relay, router::respond(api, request)),
+        )
+        .await;
     match filter {
         Filter::None => response,
-        Filter::Redact => redact::response(response).await.unwrap_or_else(ApiError::into_response),
+        Filter::Redact => redact::response(response)
+            .await
+            .unwrap_or_else(ApiError::into_response),
     }
 }
 
 fn log_refusal(api: &Api, Actor { client, source }: &Actor, error: &ApiError) {
-    let (status, is_due) =
-        (error.status.as_u16(), api.refusal_log.lock().unwrap_or_else(PoisonError::into_inner).allow(Instant::now()));
+    let (status, is_due) = (
+        error.status.as_u16(),
+        api.refusal_log
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .allow(Instant::now()),
+    );
     if is_due {
         tracing::warn!(client, source, status, "refused an API request");
     } else {
@@ -106,7 +146,9 @@ fn request_line_only(request: &Request) -> Request {
     let mut plain = Request::new(Body::empty());
     request.method().clone_into(plain.method_mut());
     request.uri().clone_into(plain.uri_mut());
-    plain.headers_mut().insert(header::HOST, HeaderValue::from_static("docker"));
+    plain
+        .headers_mut()
+        .insert(header::HOST, HeaderValue::from_static("docker"));
     plain
 }
 
@@ -118,12 +160,20 @@ enum Filter {
     Redact,
 }
 
-fn authorize(caller: &Caller, is_worker: bool, method: &str, segments: &[&str]) -> Result<Filter, ApiError> {
+fn authorize(
+    caller: &Caller,
+    is_worker: bool,
+    method: &str,
+    segments: &[&str],
+) -> Result<Filter, ApiError> {
     let route = || format!("{method} /{}", segments.join("/"));
     let filter = match caller.role {
         ClientRole::Admin => Filter::None,
         ClientRole::Read => read_filter(method, segments).ok_or_else(|| {
-            let reason = format!("{} is not permitted: this client has read-only access", route());
+            let reason = format!(
+                "{} is not permitted: this client has read-only access",
+                route()
+            );
             ApiError::new(StatusCode::FORBIDDEN, reason)
         })?,
     };
@@ -143,7 +193,10 @@ fn authorize(caller: &Caller, is_worker: bool, method: &str, segments: &[&str]) 
 
 /// Returns whether the engine, which decodes and cleans a path itself, leaves this segment unchanged.
 pub fn is_plain(segment: &str) -> bool {
-    !segment.starts_with('.') && segment.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+    !segment.starts_with('.')
+        && segment
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
 }
 
 /// Returns the filter for a route that read-only clients may use, or `None` for any other route.
@@ -152,15 +205,23 @@ fn read_filter(method: &str, segments: &[&str]) -> Option<Filter> {
         return None;
     }
     match (method, segments) {
-        ("GET" | "HEAD", ["_ping"]) | ("GET", ["events"] | ["containers", _, "stats"]) => Some(Filter::None),
+        ("GET" | "HEAD", ["_ping"]) | ("GET", ["events"] | ["containers", _, "stats"]) => {
+            Some(Filter::None)
+        }
         (
             "GET",
             ["version" | "info" | "swarm"]
             | ["nodes" | "services" | "tasks" | "networks" | "secrets" | "configs"]
-            | ["nodes" | "services" | "tasks" | "networks" | "secrets" | "configs", _]
+            | [
+                "nodes" | "services" | "tasks" | "networks" | "secrets" | "configs",
+                _,
+            ]
             | ["containers" | "images", "json"]
             | ["containers", _, "json"]
-            | ["peer", "status" | "mesh" | "settings" | "volumes" | "images" | "audit"]
+            | [
+                "peer",
+                "status" | "mesh" | "settings" | "volumes" | "images" | "audit",
+            ]
             | ["peer", "network", "settings"]
             | ["peer", "volumes", _]
             | ["peer", "services", _, "history" | "canary"],
@@ -174,8 +235,14 @@ fn is_open_on_worker(method: &str, segments: &[&str]) -> bool {
     matches!(
         (method, segments),
         ("GET" | "HEAD", ["_ping"])
-            | ("GET", ["version" | "info"] | ["peer", "status" | "dashboard" | "doctor"])
-            | ("POST", ["swarm", "init" | "join" | "leave" | "unlock"] | ["peer", "stop"])
+            | (
+                "GET",
+                ["version" | "info"] | ["peer", "status" | "dashboard" | "doctor"]
+            )
+            | (
+                "POST",
+                ["swarm", "init" | "join" | "leave" | "unlock"] | ["peer", "stop"]
+            )
     ) || !router::is_agent_path(segments)
 }
 
@@ -196,9 +263,17 @@ mod tests {
     fn read_access_refuses_paths_that_the_engine_would_rewrite() {
         let is_readable = |path: &str| {
             let segments = request::segments(&path.parse().unwrap());
-            read_filter("GET", &segments.iter().map(String::as_str).collect::<Vec<_>>()).is_some()
+            read_filter(
+                "GET",
+                &segments.iter().map(String::as_str).collect::<Vec<_>>(),
+            )
+            .is_some()
         };
-        for path in ["/v1.47/containers/web.1.abc/json", "/containers/json?all=1", "/%73ervices"] {
+        for path in [
+            "/v1.47/containers/web.1.abc/json",
+            "/containers/json?all=1",
+            "/%73ervices",
+        ] {
             assert!(is_readable(path), "{path}");
         }
         for path in [

@@ -21,8 +21,12 @@ pub async fn response(response: Response) -> ApiResult {
         return Ok(response);
     }
     let (mut parts, body) = response.into_parts();
-    let failed = |error: &dyn std::fmt::Display| ApiError::unavailable(format!("cannot read the response: {error}"));
-    let bytes = axum::body::to_bytes(body, MAX_RESPONSE_BYTES).await.map_err(|error| failed(&error))?;
+    let failed = |error: &dyn std::fmt::Display| {
+        ApiError::unavailable(format!("cannot read the response: {error}"))
+    };
+    let bytes = axum::body::to_bytes(body, MAX_RESPONSE_BYTES)
+        .await
+        .map_err(|error| failed(&error))?;
     let redacted = document(&bytes).map_err(|error| failed(&error))?;
     parts.headers.remove(CONTENT_LENGTH);
     parts.headers.remove(TRANSFER_ENCODING);
@@ -37,7 +41,12 @@ fn document(bytes: &[u8]) -> serde_json::Result<Vec<u8>> {
     };
     // A list is parsed one element at a time, because a parsed value is many times larger.
     match serde_json::from_slice::<Vec<&RawValue>>(bytes) {
-        Ok(items) => serde_json::to_vec(&items.into_iter().map(redacted).collect::<Result<Vec<_>, _>>()?),
+        Ok(items) => serde_json::to_vec(
+            &items
+                .into_iter()
+                .map(redacted)
+                .collect::<Result<Vec<_>, _>>()?,
+        ),
         Err(_) => serde_json::to_vec(&redacted(serde_json::from_slice(bytes)?)?),
     }
 }
@@ -53,7 +62,9 @@ fn redact(name: &str, value: &mut Value) {
                 *entry = format!("{variable}={PLACEHOLDER}");
             }
         }
-        Value::Object(tokens) if name == "jointokens" => tokens.values_mut().for_each(|token| *token = "".into()),
+        Value::Object(tokens) if name == "jointokens" => {
+            tokens.values_mut().for_each(|token| *token = "".into())
+        }
         Value::Object(fields) => fields.retain(|key, value| {
             let key = key.to_ascii_lowercase();
             let is_sensitive = match (name, key.as_str()) {
@@ -86,7 +97,8 @@ mod tests {
             "State": { "Health": { "Status": "healthy", "Log": [{ "Output": "hunter2" }] } },
             "Version": { "Index": u64::MAX },
         }]);
-        let output: Value = serde_json::from_slice(&document(input.to_string().as_bytes()).unwrap()).unwrap();
+        let output: Value =
+            serde_json::from_slice(&document(input.to_string().as_bytes()).unwrap()).unwrap();
         let expected = json!([{
             "JoinTokens": { "Worker": "", "Manager": "" },
             "Spec": { "Labels": labels, "LogDriver": { "Name": "splunk" } },

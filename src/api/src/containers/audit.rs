@@ -31,7 +31,9 @@ impl RecentReads {
     }
 
     fn contains(&self, key: &ReadKey) -> bool {
-        self.lock().get(key).is_some_and(|time| time.elapsed() < READ_INTERVAL)
+        self.lock()
+            .get(key)
+            .is_some_and(|time| time.elapsed() < READ_INTERVAL)
     }
 
     fn insert(&self, key: ReadKey) {
@@ -52,16 +54,33 @@ pub async fn record(api: &Api, operation: Operation, task_name: &str) -> Result<
         Operation::CopyOut => ContainerAccess::CopyOut,
         Operation::CopyIn => ContainerAccess::CopyIn,
         Operation::CreateExec => ContainerAccess::Exec,
-        Operation::Stats | Operation::StartExec | Operation::ResizeExec | Operation::InspectExec => return Ok(()),
+        Operation::Stats
+        | Operation::StartExec
+        | Operation::ResizeExec
+        | Operation::InspectExec => return Ok(()),
     };
-    let slot = task_name.rsplit_once('.').map_or(task_name, |(slot, _)| slot).to_owned();
-    let read = access.is_polled().then(|| (current_actor().client, access, slot.clone()));
-    if read.as_ref().is_some_and(|read| api.recent_reads.contains(read)) {
+    let slot = task_name
+        .rsplit_once('.')
+        .map_or(task_name, |(slot, _)| slot)
+        .to_owned();
+    let read = access
+        .is_polled()
+        .then(|| (current_actor().client, access, slot.clone()));
+    if read
+        .as_ref()
+        .is_some_and(|read| api.recent_reads.contains(read))
+    {
         return Ok(());
     }
-    let recorded = api.backend.request(Request::RecordContainerAccess { access, slot }).await;
-    recorded.map_err(|error| ApiError::unavailable(format!("cannot add this access to the audit log: {error}")))?;
-    read.into_iter().for_each(|read| api.recent_reads.insert(read));
+    let recorded = api
+        .backend
+        .request(Request::RecordContainerAccess { access, slot })
+        .await;
+    recorded.map_err(|error| {
+        ApiError::unavailable(format!("cannot add this access to the audit log: {error}"))
+    })?;
+    read.into_iter()
+        .for_each(|read| api.recent_reads.insert(read));
     Ok(())
 }
 

@@ -98,12 +98,16 @@ pub(crate) fn is_route(method: &str, segments: &[&str]) -> bool {
 /// Audits a request for a task's container, and forwards it unless the local engine has that container.
 pub(crate) async fn dispatch(api: &Api, segments: &[&str], request: Request) -> Dispatched {
     let caller = request.extensions().get::<ConnectInfo<Caller>>();
-    let is_permitted = caller.is_some_and(|caller| caller.role == ClientRole::Admin) && !api.backend.is_worker();
-    let Some(route) = Route::parse(request.method().as_str(), segments).filter(|_| is_permitted) else {
+    let is_permitted =
+        caller.is_some_and(|caller| caller.role == ClientRole::Admin) && !api.backend.is_worker();
+    let Some(route) = Route::parse(request.method().as_str(), segments).filter(|_| is_permitted)
+    else {
         return Dispatched::Local(request);
     };
     let error = match locate(api, route).await {
-        Ok(Some(destination)) => return Dispatched::Response(forward(api, route, destination, request).await),
+        Ok(Some(destination)) => {
+            return Dispatched::Response(forward(api, route, destination, request).await);
+        }
         Ok(None) if access::relaying_worker().is_none() => return Dispatched::Local(request),
         Ok(None) => route.not_found(),
         Err(error) => error,
@@ -115,21 +119,31 @@ pub(crate) async fn dispatch(api: &Api, segments: &[&str], request: Request) -> 
 /// Returns the destination of a request, or `None` if it is for the local engine.
 async fn locate(api: &Api, route: Route<'_>) -> Result<Option<Destination>, ApiError> {
     if route.is_exec_instance() {
-        let Some((id, node)) = route.reference.split_once('-') else { return Ok(None) };
-        return Ok(node.parse().ok().map(|node| Destination { node, id: id.to_owned(), task_name: None }));
+        let Some((id, node)) = route.reference.split_once('-') else {
+            return Ok(None);
+        };
+        return Ok(node.parse().ok().map(|node| Destination {
+            node,
+            id: id.to_owned(),
+            task_name: None,
+        }));
     }
     if let Some(engine) = &api.engine {
         match inspect::<InspectedContainer>(engine, "containers", route.reference).await {
             Ok(container) => {
                 // A failing disk must not prevent the repair of this machine.
-                if let Some(name) = container.label(LABEL_TASK).and(container.label(TASK_NAME_LABEL))
+                if let Some(name) = container
+                    .label(LABEL_TASK)
+                    .and(container.label(TASK_NAME_LABEL))
                     && let Err(error) = audit::record(api, route.operation, name).await
                 {
                     tracing::warn!(task = name, "{}", error.body.message);
                 }
                 return Ok(None);
             }
-            Err(error @ FetchError::Timeout(_)) => return Err(ApiError::unavailable(error.to_string())),
+            Err(error @ FetchError::Timeout(_)) => {
+                return Err(ApiError::unavailable(error.to_string()));
+            }
             // The engine has no such container or is not running. Other nodes are still reachable.
             Err(_) => {}
         }
@@ -138,12 +152,26 @@ async fn locate(api: &Api, route: Route<'_>) -> Result<Option<Destination>, ApiE
 }
 
 /// Inspects a container or an exec instance.
-async fn inspect<T: DeserializeOwned>(engine: &EngineProxy, kind: &str, reference: &str) -> Result<T, FetchError> {
-    let request = passthrough::empty_request(axum::http::Method::GET, &format!("/{kind}/{reference}/json"));
-    Ok(serde_json::from_slice(&engine.fetch_body(request, RESPONSE_TIMEOUT).await?)?)
+async fn inspect<T: DeserializeOwned>(
+    engine: &EngineProxy,
+    kind: &str,
+    reference: &str,
+) -> Result<T, FetchError> {
+    let request = passthrough::empty_request(
+        axum::http::Method::GET,
+        &format!("/{kind}/{reference}/json"),
+    );
+    Ok(serde_json::from_slice(
+        &engine.fetch_body(request, RESPONSE_TIMEOUT).await?,
+    )?)
 }
 
-async fn forward(api: &Api, route: Route<'_>, destination: Destination, mut request: Request) -> ApiResult {
+async fn forward(
+    api: &Api,
+    route: Route<'_>,
+    destination: Destination,
+    mut request: Request,
+) -> ApiResult {
     let (hostname, connection) = match connect(api, route, &destination).await {
         Ok(connected) => connected,
         Err(error) => {
@@ -152,14 +180,28 @@ async fn forward(api: &Api, route: Route<'_>, destination: Destination, mut requ
         }
     };
     let version = request::version_prefix(request.uri());
-    Route { reference: &destination.id, ..route }.rewrite(version, &mut request)?;
-    let failed = |error: &dyn std::fmt::Display| ApiError::unavailable(format!("node {hostname} failed: {error}"));
-    let limit = if route.operation == Operation::CopyIn { Duration::MAX } else { RESPONSE_TIMEOUT };
+    Route {
+        reference: &destination.id,
+        ..route
+    }
+    .rewrite(version, &mut request)?;
+    let failed = |error: &dyn std::fmt::Display| {
+        ApiError::unavailable(format!("node {hostname} failed: {error}"))
+    };
+    let limit = if route.operation == Operation::CopyIn {
+        Duration::MAX
+    } else {
+        RESPONSE_TIMEOUT
+    };
     let send = |request| async move {
         let response = timeout(limit, passthrough::send_on(connection, request)).await;
-        let response = response.map_err(|_| failed(&FetchError::Timeout(limit)))?.map_err(|error| failed(&error))?;
+        let response = response
+            .map_err(|_| failed(&FetchError::Timeout(limit)))?
+            .map_err(|error| failed(&error))?;
         let status = response.status();
-        if status.is_redirection() || (status.is_informational() && route.operation != Operation::StartExec) {
+        if status.is_redirection()
+            || (status.is_informational() && route.operation != Operation::StartExec)
+        {
             return Err(failed(&FetchError::Status(status)));
         }
         Ok(response)
@@ -168,9 +210,16 @@ async fn forward(api: &Api, route: Route<'_>, destination: Destination, mut requ
     match route.operation {
         Operation::Inspect => standalone::with_cluster_network_ids(api, response).await,
         Operation::CreateExec if response.status().is_success() => {
-            let id = read_exec_id(response).await.ok_or_else(|| failed(&"it returned no valid exec id"))?;
+            let id = read_exec_id(response)
+                .await
+                .ok_or_else(|| failed(&"it returned no valid exec id"))?;
             // The id names its node, so any full node can route the next requests without state.
-            Ok(response::json(StatusCode::CREATED, &CreatedExec { id: format!("{id}-{}", destination.node) }))
+            Ok(response::json(
+                StatusCode::CREATED,
+                &CreatedExec {
+                    id: format!("{id}-{}", destination.node),
+                },
+            ))
         }
         _ => Ok(response),
     }
@@ -184,23 +233,42 @@ async fn connect(
 ) -> Result<(String, EngineConnection), ApiError> {
     let node = destination.node;
     // A name is useful in an error, but an id may be one that the user has never seen.
-    let reference = if route.reference.contains('.') { route.reference } else { "the container" };
-    let snapshot = api.backend.select(SnapshotScope::NODES, Selection::node(&node.to_string())).await?;
+    let reference = if route.reference.contains('.') {
+        route.reference
+    } else {
+        "the container"
+    };
+    let snapshot = api
+        .backend
+        .select(SnapshotScope::NODES, Selection::node(&node.to_string()))
+        .await?;
     let hostname = snapshot.hostname(node);
-    let message = |reason: &dyn std::fmt::Display| format!("{reference} is on node {hostname}, which {reason}");
-    let Some((description, liveness)) =
-        snapshot.node(node).and_then(|view| Some((view.description.as_ref()?, view.liveness)))
+    let message = |reason: &dyn std::fmt::Display| {
+        format!("{reference} is on node {hostname}, which {reason}")
+    };
+    let Some((description, liveness)) = snapshot
+        .node(node)
+        .and_then(|view| Some((view.description.as_ref()?, view.liveness)))
     else {
-        return Err(ApiError::not_found(message(&"is not a member of the cluster")));
+        return Err(ApiError::not_found(message(
+            &"is not a member of the cluster",
+        )));
     };
     if liveness == Liveness::Down {
         return Err(ApiError::unavailable(message(&"is down: see peer node ls")));
     }
-    let connection = api.deps.containers.connect(node, description.addr).await.map_err(|error| match error {
-        // `docker inspect` matches on "not supported" and then tries services and tasks.
-        ConnectError::NoEngine | ConnectError::Closed => ApiError::unsupported(message(&error)),
-        ConnectError::Busy | ConnectError::Unreachable(_) => ApiError::unavailable(message(&error)),
-    })?;
+    let connection = api
+        .deps
+        .containers
+        .connect(node, description.addr)
+        .await
+        .map_err(|error| match error {
+            // `docker inspect` matches on "not supported" and then tries services and tasks.
+            ConnectError::NoEngine | ConnectError::Closed => ApiError::unsupported(message(&error)),
+            ConnectError::Busy | ConnectError::Unreachable(_) => {
+                ApiError::unavailable(message(&error))
+            }
+        })?;
     if let Some(name) = &destination.task_name {
         audit::record(api, route.operation, name).await?;
     }
@@ -209,7 +277,13 @@ async fn connect(
 
 async fn read_exec_id(response: Response) -> Option<String> {
     let body: Body = response.into_body();
-    let bytes = timeout(RESPONSE_TIMEOUT, axum::body::to_bytes(body, MAX_CREATED_EXEC_BYTES)).await.ok()?.ok()?;
+    let bytes = timeout(
+        RESPONSE_TIMEOUT,
+        axum::body::to_bytes(body, MAX_CREATED_EXEC_BYTES),
+    )
+    .await
+    .ok()?
+    .ok()?;
     let CreatedExec { id } = serde_json::from_slice(&bytes).ok()?;
     route::is_hex(&id).then_some(id)
 }

@@ -36,7 +36,9 @@ pub struct Route<'a> {
 impl<'a> Route<'a> {
     /// Parses decoded path segments. Returns `None` for any route that is not listed.
     pub fn parse(method: &str, segments: &[&'a str]) -> Option<Self> {
-        let [kind, reference, action] = *segments else { return None };
+        let [kind, reference, action] = *segments else {
+            return None;
+        };
         let operation = match (method, kind, action) {
             ("GET", "containers", "json") => Operation::Inspect,
             ("GET", "containers", "top") => Operation::Top,
@@ -51,7 +53,12 @@ impl<'a> Route<'a> {
             ("GET", "exec", "json") => Operation::InspectExec,
             _ => return None,
         };
-        crate::access::is_plain(reference).then_some(Self { operation, kind, reference, action })
+        crate::access::is_plain(reference).then_some(Self {
+            operation,
+            kind,
+            reference,
+            action,
+        })
     }
 
     /// Returns whether the reference means an exec instance and not a container.
@@ -61,25 +68,51 @@ impl<'a> Route<'a> {
 
     /// Returns the engine's error for an unknown reference.
     pub fn not_found(self) -> ApiError {
-        let noun = if self.is_exec_instance() { "exec instance" } else { "container" };
+        let noun = if self.is_exec_instance() {
+            "exec instance"
+        } else {
+            "container"
+        };
         ApiError::not_found(format!("No such {noun}: {}", self.reference))
     }
 
     /// Gives a request the path of this route. Keeps its query, and only the headers that describe
     /// its body. Only the start of an exec instance may upgrade the connection.
-    pub fn rewrite(self, version: Option<ApiVersion>, request: &mut Request) -> Result<(), ApiError> {
-        let Self { operation, kind, reference, action } = self;
+    pub fn rewrite(
+        self,
+        version: Option<ApiVersion>,
+        request: &mut Request,
+    ) -> Result<(), ApiError> {
+        let Self {
+            operation,
+            kind,
+            reference,
+            action,
+        } = self;
         if !is_hex(reference) {
             return Err(self.not_found());
         }
-        let version = version.map(|version| format!("/v{version}")).unwrap_or_default();
-        let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+        let version = version
+            .map(|version| format!("/v{version}"))
+            .unwrap_or_default();
+        let query = request
+            .uri()
+            .query()
+            .map(|query| format!("?{query}"))
+            .unwrap_or_default();
         let uri = format!("{version}/{kind}/{reference}/{action}{query}").parse();
-        *request.uri_mut() = uri.map_err(|error| ApiError::invalid(format!("invalid request path: {error}")))?;
+        *request.uri_mut() =
+            uri.map_err(|error| ApiError::invalid(format!("invalid request path: {error}")))?;
         let mut headers = HeaderMap::new();
         headers.insert(header::HOST, HeaderValue::from_static("docker"));
         for name in [header::CONTENT_TYPE, header::CONTENT_LENGTH] {
-            headers.extend(request.headers().get(&name).cloned().map(|value| (name, value)));
+            headers.extend(
+                request
+                    .headers()
+                    .get(&name)
+                    .cloned()
+                    .map(|value| (name, value)),
+            );
         }
         if operation == Operation::StartExec && request.headers().contains_key(header::UPGRADE) {
             headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -92,5 +125,8 @@ impl<'a> Route<'a> {
 
 /// Returns whether `text` has the form of an id of the engine, or of a prefix of one.
 pub fn is_hex(text: &str) -> bool {
-    (1..=64).contains(&text.len()) && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    (1..=64).contains(&text.len())
+        && text
+            .bytes()
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }

@@ -61,10 +61,14 @@ pub enum ConnectError {
     #[error("is unreachable: {0}")]
     Unreachable(io::Error),
     /// The node closed the stream without a response, as an older agent does.
-    #[error("has an agent in which access from other nodes is not supported: upgrade peer on that node")]
+    #[error(
+        "has an agent in which access from other nodes is not supported: upgrade peer on that node"
+    )]
     Closed,
     /// The node serves too many streams.
-    #[error("already serves {MAX_STREAMS} requests from other nodes (MAX_STREAMS): try again later")]
+    #[error(
+        "already serves {MAX_STREAMS} requests from other nodes (MAX_STREAMS): try again later"
+    )]
     Busy,
     /// The node uses the built-in engine.
     #[error("has no Docker Engine: this command is not supported by the built-in engine")]
@@ -74,7 +78,11 @@ pub enum ConnectError {
 /// A provider of connections to the containers of any node's tasks.
 pub trait ContainerNodes: Send + Sync + 'static {
     /// Connects to `node` at `addr`, which may be the local node.
-    fn connect(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, Result<EngineConnection, ConnectError>>;
+    fn connect(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+    ) -> BoxFuture<'_, Result<EngineConnection, ConnectError>>;
 }
 
 /// Opens container streams, and serves those of other nodes. Cheap to clone.
@@ -96,15 +104,28 @@ impl ContainerService {
         net: Net,
         stop: CancellationToken,
     ) -> Self {
-        let engine = config.engine.clone().map(|socket| TaskEngine::new(socket, owner, stop));
-        Self { node: owner.node, engine, agent, net, streams: Arc::new(Semaphore::new(MAX_STREAMS)) }
+        let engine = config
+            .engine
+            .clone()
+            .map(|socket| TaskEngine::new(socket, owner, stop));
+        Self {
+            node: owner.node,
+            engine,
+            agent,
+            net,
+            streams: Arc::new(Semaphore::new(MAX_STREAMS)),
+        }
     }
 
     /// Serves a stream of the full node `from`. The caller has already read [`STREAM_KIND`].
     pub async fn serve(&self, from: NodeId, mut send: SendStream, recv: RecvStream) {
         // A write fails only if the client is gone.
-        let Some(engine) = self.engine.clone() else { return drop(send.write_u8(STATUS_NO_ENGINE).await) };
-        let Ok(_permit) = self.streams.try_acquire() else { return drop(send.write_u8(STATUS_BUSY).await) };
+        let Some(engine) = self.engine.clone() else {
+            return drop(send.write_u8(STATUS_NO_ENGINE).await);
+        };
+        let Ok(_permit) = self.streams.try_acquire() else {
+            return drop(send.write_u8(STATUS_BUSY).await);
+        };
         if send.write_u8(STATUS_READY).await.is_err() {
             return;
         }
@@ -121,20 +142,35 @@ impl ContainerService {
     async fn wait_for_demotion(&self, node: NodeId) {
         loop {
             tokio::time::sleep(ROLE_CHECK_INTERVAL).await;
-            if !matches!(self.agent.query(move |core| core.query().role(node)).await, Ok(Role::Full)) {
+            if !matches!(
+                self.agent.query(move |core| core.query().role(node)).await,
+                Ok(Role::Full)
+            ) {
                 return;
             }
         }
     }
 
-    async fn open(&self, node: NodeId, addr: SocketAddr) -> io::Result<Result<EngineConnection, ConnectError>> {
-        let (mut send, mut recv) = self.net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
+    async fn open(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+    ) -> io::Result<Result<EngineConnection, ConnectError>> {
+        let (mut send, mut recv) = self
+            .net
+            .open_tunnel(node, addr)
+            .await
+            .map_err(io::Error::other)?;
         send.write_u8(STREAM_KIND).await?;
         Ok(match recv.read_u8().await {
             Ok(STATUS_READY) => Ok(Box::new(tokio::io::join(recv, send))),
             Ok(STATUS_BUSY) => Err(ConnectError::Busy),
             Ok(STATUS_NO_ENGINE) => Err(ConnectError::NoEngine),
-            Ok(status) => return Err(io::Error::other(format!("it responded with the unknown status {status}"))),
+            Ok(status) => {
+                return Err(io::Error::other(format!(
+                    "it responded with the unknown status {status}"
+                )));
+            }
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(ConnectError::Closed),
             Err(error) => return Err(error),
         })
@@ -142,13 +178,23 @@ impl ContainerService {
 }
 
 impl ContainerNodes for ContainerService {
-    fn connect(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, Result<EngineConnection, ConnectError>> {
+    fn connect(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+    ) -> BoxFuture<'_, Result<EngineConnection, ConnectError>> {
         Box::pin(async move {
             if node == self.node {
-                return self.engine.clone().map(TaskEngine::connect).ok_or(ConnectError::NoEngine);
+                return self
+                    .engine
+                    .clone()
+                    .map(TaskEngine::connect)
+                    .ok_or(ConnectError::NoEngine);
             }
             let opened = timeout(CONNECT_TIMEOUT, self.open(node, addr)).await;
-            opened.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(ConnectError::Unreachable)?
+            opened
+                .unwrap_or_else(|elapsed| Err(elapsed.into()))
+                .map_err(ConnectError::Unreachable)?
         })
     }
 }
@@ -168,7 +214,10 @@ struct InspectedExec {
 
 impl TaskEngine {
     pub fn new(socket: PathBuf, owner: ContainerOwner, stop: CancellationToken) -> Arc<Self> {
-        Arc::new(Self { engine: EngineProxy::new(socket, stop), owner })
+        Arc::new(Self {
+            engine: EngineProxy::new(socket, stop),
+            owner,
+        })
     }
 
     /// Returns a connection within this process.
@@ -185,11 +234,24 @@ impl TaskEngine {
         let service = service_fn(move |request: hyper::Request<Incoming>| {
             let (server, mut request) = (self.clone(), request.map(Body::new));
             request.extensions_mut().insert(upgrades.clone());
-            async move { Ok::<_, Infallible>(server.respond(request).await.unwrap_or_else(ApiError::into_response)) }
+            async move {
+                Ok::<_, Infallible>(
+                    server
+                        .respond(request)
+                        .await
+                        .unwrap_or_else(ApiError::into_response),
+                )
+            }
         });
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(RESPONSE_TIMEOUT);
-        if let Err(error) = builder.serve_connection(TokioIo::new(connection), service).with_upgrades().await {
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(RESPONSE_TIMEOUT);
+        if let Err(error) = builder
+            .serve_connection(TokioIo::new(connection), service)
+            .with_upgrades()
+            .await
+        {
             tracing::debug!(%error, "container stream failed");
         }
         all_closed.recv().await;
@@ -199,23 +261,37 @@ impl TaskEngine {
         let segments = request::segments(request.uri());
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
         let Some(route) = Route::parse(request.method().as_str(), &segments) else {
-            return Err(ApiError::new(StatusCode::FORBIDDEN, "this route is not available to other nodes"));
+            return Err(ApiError::new(
+                StatusCode::FORBIDDEN,
+                "this route is not available to other nodes",
+            ));
         };
         match self.is_own_task(route).await {
             Ok(true) => {}
-            Ok(false) | Err(FetchError::Status(StatusCode::NOT_FOUND)) => return Err(route.not_found()),
-            Err(error) => return Err(ApiError::unavailable(format!("on the task's node, {error}"))),
+            Ok(false) | Err(FetchError::Status(StatusCode::NOT_FOUND)) => {
+                return Err(route.not_found());
+            }
+            Err(error) => {
+                return Err(ApiError::unavailable(format!(
+                    "on the task's node, {error}"
+                )));
+            }
         }
         // The client has negotiated its version with another engine, which may be newer.
         let newest = EngineProxy::advertised_version(Some(&self.engine));
-        route.rewrite(request::version_prefix(request.uri()).map(|version| version.min(newest)), &mut request)?;
+        route.rewrite(
+            request::version_prefix(request.uri()).map(|version| version.min(newest)),
+            &mut request,
+        )?;
         self.engine.forward(request).await
     }
 
     async fn is_own_task(&self, route: Route<'_>) -> Result<bool, FetchError> {
         let mut id = route.reference.to_owned();
         if route.is_exec_instance() {
-            id = inspect::<InspectedExec>(&self.engine, "exec", &id).await?.container;
+            id = inspect::<InspectedExec>(&self.engine, "exec", &id)
+                .await?
+                .container;
         }
         let container: InspectedContainer = inspect(&self.engine, "containers", &id).await?;
         Ok(container.label(LABEL_TASK).is_some()

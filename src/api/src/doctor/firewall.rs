@@ -19,12 +19,25 @@ const MAX_STEPS: usize = 100_000;
 
 /// Returns a finding if this machine drops new UDP packets to the port of `addr`.
 pub async fn check(addr: SocketAddr) -> Option<Finding> {
-    let (tool, family) = if addr.is_ipv4() { ("iptables", "ip") } else { ("ip6tables", "ip6") };
+    let (tool, family) = if addr.is_ipv4() {
+        ("iptables", "ip")
+    } else {
+        ("ip6tables", "ip6")
+    };
     // A tool that is missing or needs root lists nothing.
-    let (iptables, nft) = tokio::join!(run(tool, &["-w", "5", "-S"], ""), run("nft", &["-j", "list", "ruleset"], ""));
-    let (iptables, nft, port) = (iptables.unwrap_or_default(), nft.unwrap_or_default(), addr.port());
+    let (iptables, nft) = tokio::join!(
+        run(tool, &["-w", "5", "-S"], ""),
+        run("nft", &["-j", "list", "ruleset"], "")
+    );
+    let (iptables, nft, port) = (
+        iptables.unwrap_or_default(),
+        nft.unwrap_or_default(),
+        addr.port(),
+    );
     let fix = iptables_fix(tool, &iptables, port).or_else(|| nftables_fix(family, &nft, port))?;
-    let problem = format!("this machine's firewall drops incoming packets to UDP port {port}, which other nodes use");
+    let problem = format!(
+        "this machine's firewall drops incoming packets to UDP port {port}, which other nodes use"
+    );
     Some(Finding::warning(Check::Firewall, problem, fix))
 }
 
@@ -78,7 +91,10 @@ struct Outcomes {
 impl Table {
     fn push(&mut self, chain: &str, matches: Match, verdict: Verdict) {
         if matches != Match::No {
-            self.0.entry(chain.to_owned()).or_default().push((matches, verdict));
+            self.0
+                .entry(chain.to_owned())
+                .or_default()
+                .push((matches, verdict));
         }
     }
 
@@ -93,14 +109,25 @@ impl Table {
         let mut outcomes = Outcomes::default();
         for (matches, verdict) in self.0.get(chain).into_iter().flatten() {
             if depth > MAX_DEPTH || *steps == 0 {
-                return Outcomes { accepts: true, returns: true };
+                return Outcomes {
+                    accepts: true,
+                    returns: true,
+                };
             }
             *steps -= 1;
             let rule = match verdict {
-                Verdict::Accept => Outcomes { accepts: true, returns: false },
+                Verdict::Accept => Outcomes {
+                    accepts: true,
+                    returns: false,
+                },
                 Verdict::Drop => Outcomes::default(),
-                Verdict::Return => Outcomes { accepts: false, returns: true },
-                Verdict::Jump(target) | Verdict::Goto(target) => self.evaluate(target, depth + 1, steps),
+                Verdict::Return => Outcomes {
+                    accepts: false,
+                    returns: true,
+                },
+                Verdict::Jump(target) | Verdict::Goto(target) => {
+                    self.evaluate(target, depth + 1, steps)
+                }
             };
             // After a jump, the packet returns to this chain and not to its caller.
             let continues = rule.returns && matches!(verdict, Verdict::Jump(_));
@@ -110,7 +137,10 @@ impl Table {
                 return outcomes;
             }
         }
-        Outcomes { returns: true, ..outcomes }
+        Outcomes {
+            returns: true,
+            ..outcomes
+        }
     }
 }
 
@@ -137,12 +167,24 @@ fn iptables_fix(tool: &str, listing: &str, port: u16) -> Option<String> {
 /// Splits a rule into words. A quoted text, such as a comment, becomes one empty word.
 fn words(line: &str) -> Vec<&str> {
     let parts = line.split('"').enumerate();
-    parts.flat_map(|(n, part)| if n % 2 == 0 { part.split_whitespace().collect() } else { vec![""] }).collect()
+    parts
+        .flat_map(|(n, part)| {
+            if n % 2 == 0 {
+                part.split_whitespace().collect()
+            } else {
+                vec![""]
+            }
+        })
+        .collect()
 }
 
 fn iptables_rule(words: &[&str], port: u16) -> Option<(Match, Verdict)> {
     let mut matches = Match::Yes;
-    for (n, option) in words.iter().enumerate().filter(|(_, word)| word.starts_with('-')) {
+    for (n, option) in words
+        .iter()
+        .enumerate()
+        .filter(|(_, word)| word.starts_with('-'))
+    {
         let value = words.get(n + 1).copied().unwrap_or_default();
         let has = |wanted: &str| Match::of(value.split(',').any(|item| item == wanted));
         let has_port = |range: &str| {
@@ -156,9 +198,8 @@ fn iptables_rule(words: &[&str], port: u16) -> Option<(Match, Verdict)> {
             // A target such as LOG acts like an empty chain.
             ("-j", chain) => return Some((matches, Verdict::Jump(chain.to_owned()))),
             ("-g", chain) => return Some((matches, Verdict::Goto(chain.to_owned()))),
-            ("-m", "udp" | "multiport" | "comment" | "conntrack" | "state" | "addrtype") | ("--comment", _) => {
-                Match::Yes
-            }
+            ("-m", "udp" | "multiport" | "comment" | "conntrack" | "state" | "addrtype")
+            | ("--comment", _) => Match::Yes,
             ("-p", _) => has("udp"),
             ("--dport" | "--dports", _) => Match::of(value.split(',').any(has_port)),
             ("--ctstate" | "--state", _) => has("NEW"),
@@ -208,17 +249,29 @@ fn nftables_fix(family: &str, json: &str, port: u16) -> Option<String> {
     let mut tables: BTreeMap<(&str, &str), Table> = BTreeMap::new();
     for rule in objects.iter().filter_map(|object| object.rule.as_ref()) {
         if let Some((matches, verdict)) = nft_rule(&rule.expr, port) {
-            tables.entry((&rule.family, &rule.table)).or_default().push(&rule.chain, matches, verdict);
+            tables.entry((&rule.family, &rule.table)).or_default().push(
+                &rule.chain,
+                matches,
+                verdict,
+            );
         }
     }
     let blocks = |chain: &&NftChain| {
-        let is_input = chain.hook.as_deref() == Some("input") && (chain.family == family || chain.family == "inet");
+        let is_input = chain.hook.as_deref() == Some("input")
+            && (chain.family == family || chain.family == "inet");
         let policy_drops = chain.policy.as_deref() == Some("drop");
         let table = tables.get(&(chain.family.as_str(), chain.table.as_str()));
         is_input && table.map_or(policy_drops, |table| table.drops(&chain.name, policy_drops))
     };
-    let NftChain { family, table, name, .. } =
-        objects.iter().filter_map(|object| object.chain.as_ref()).find(blocks)?;
+    let NftChain {
+        family,
+        table,
+        name,
+        ..
+    } = objects
+        .iter()
+        .filter_map(|object| object.chain.as_ref())
+        .find(blocks)?;
     Some(if table == "firewalld" {
         format!("run `firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload`")
     } else {
@@ -240,8 +293,11 @@ fn nft_rule(statements: &[BTreeMap<String, Value>], port: u16) -> Option<(Match,
             "goto" => return Some((matches, Verdict::Goto(target()?))),
             "vmap" => {
                 // A verdict map may accept the packet, unless it lists only other connection states.
-                let entries = body["data"]["set"].as_array().filter(|_| body["key"]["ct"]["key"] == "state");
-                let is_other = |entry: &Value| entry[0].as_str().is_some_and(|state| state != "new");
+                let entries = body["data"]["set"]
+                    .as_array()
+                    .filter(|_| body["key"]["ct"]["key"] == "state");
+                let is_other =
+                    |entry: &Value| entry[0].as_str().is_some_and(|state| state != "new");
                 let is_ruled_out = entries.is_some_and(|entries| entries.iter().all(is_other));
                 return Some((matches.min(Match::unless(is_ruled_out)), Verdict::Accept));
             }
@@ -260,20 +316,32 @@ fn nft_condition(condition: &Value, port: u16) -> Match {
         Some("!=") => true,
         _ => return Match::Maybe,
     };
-    let items = right["set"].as_array().or(right.as_array()).map_or(std::slice::from_ref(right), Vec::as_slice);
+    let items = right["set"]
+        .as_array()
+        .or(right.as_array())
+        .map_or(std::slice::from_ref(right), Vec::as_slice);
     let any = |test: &dyn Fn(&Value) -> Match| items.iter().map(test).max().unwrap_or(Match::No);
     // A name that starts with `@` refers to a set, whose elements are not read.
     let has_name = |wanted: &str| {
         any(&|item| {
-            item.as_str().filter(|name| !name.starts_with('@')).map_or(Match::Maybe, |name| Match::of(name == wanted))
+            item.as_str()
+                .filter(|name| !name.starts_with('@'))
+                .map_or(Match::Maybe, |name| Match::of(name == wanted))
         })
     };
-    let has_port = |item: &Value| match (item.as_u64(), item["range"][0].as_u64(), item["range"][1].as_u64()) {
+    let has_port = |item: &Value| match (
+        item.as_u64(),
+        item["range"][0].as_u64(),
+        item["range"][1].as_u64(),
+    ) {
         (Some(only), ..) => Match::of(only == u64::from(port)),
         (_, Some(first), Some(last)) => Match::of((first..=last).contains(&u64::from(port))),
         _ => Match::Maybe,
     };
-    let field = match (left["payload"]["protocol"].as_str(), left["payload"]["field"].as_str()) {
+    let field = match (
+        left["payload"]["protocol"].as_str(),
+        left["payload"]["field"].as_str(),
+    ) {
         (Some(protocol), Some(field)) => (protocol, field),
         _ if left["ct"].is_object() => ("ct", left["ct"]["key"].as_str().unwrap_or_default()),
         _ => ("meta", left["meta"]["key"].as_str().unwrap_or_default()),
@@ -314,42 +382,85 @@ mod tests {
     fn iptables_port_is_blocked_only_if_no_case_accepts_it() {
         for (listing, is_blocked) in [
             ("", false),
-            ("-P INPUT ACCEPT\n-P FORWARD DROP\n-A FORWARD -j DOCKER-USER", false),
+            (
+                "-P INPUT ACCEPT\n-P FORWARD DROP\n-A FORWARD -j DOCKER-USER",
+                false,
+            ),
             ("-P INPUT DROP", true),
-            ("-A INPUT -p udp -m udp --dport 7373 -m comment --comment \"no -j ACCEPT\" -j DROP", true),
-            ("-A INPUT -j LOG --log-prefix \"x\"\n-A INPUT -j REJECT --reject-with icmp-host-prohibited", true),
+            (
+                "-A INPUT -p udp -m udp --dport 7373 -m comment --comment \"no -j ACCEPT\" -j DROP",
+                true,
+            ),
+            (
+                "-A INPUT -j LOG --log-prefix \"x\"\n-A INPUT -j REJECT --reject-with icmp-host-prohibited",
+                true,
+            ),
             ("-A INPUT -p udp -m udp ! --dport 7373 -j DROP", false),
             ("-A INPUT ! -s 10.0.0.0/24 -j DROP", false),
             ("-A INPUT -m limit --limit 3/min -j DROP", false),
-            ("-P INPUT DROP\n-A INPUT -p udp -m multiport --dports 53,7000:8000 -j ACCEPT", false),
+            (
+                "-P INPUT DROP\n-A INPUT -p udp -m multiport --dports 53,7000:8000 -j ACCEPT",
+                false,
+            ),
             ("-P INPUT DROP\n-A INPUT -i eth1 -j ACCEPT", false),
-            ("-A INPUT -j a\n-A a -m set --match-set nodes src -j RETURN\n-A a -j DROP", false),
+            (
+                "-A INPUT -j a\n-A a -m set --match-set nodes src -j RETURN\n-A a -j DROP",
+                false,
+            ),
             ("-P INPUT DROP\n-A INPUT -g a\n-A INPUT -j ACCEPT", true),
             ("-P INPUT DROP\n-A INPUT -j INPUT", false),
         ] {
-            assert_eq!(iptables_fix("iptables", listing, 7373).is_some(), is_blocked, "{listing}");
+            assert_eq!(
+                iptables_fix("iptables", listing, 7373).is_some(),
+                is_blocked,
+                "{listing}"
+            );
         }
     }
 
     #[test]
     fn ufw_without_rule_for_port_gets_ufw_command() {
-        assert_eq!(iptables_fix("iptables", UFW, 7373).unwrap(), "run `ufw allow 7373/udp`");
-        let opened = format!("{UFW}-A ufw-user-input -s 10.0.0.0/24 -p udp -m udp --dport 7373 -j ACCEPT");
+        assert_eq!(
+            iptables_fix("iptables", UFW, 7373).unwrap(),
+            "run `ufw allow 7373/udp`"
+        );
+        let opened =
+            format!("{UFW}-A ufw-user-input -s 10.0.0.0/24 -p udp -m udp --dport 7373 -j ACCEPT");
         assert_eq!(iptables_fix("iptables", &opened, 7373), None);
     }
 
     #[test]
     fn nftables_port_is_blocked_only_if_no_case_accepts_it() {
         let accept = |left: Value, right: Value| json!([{ "match": { "op": "==", "left": left, "right": right } }, { "accept": null }]);
-        let dport = |protocol: &str| json!({ "payload": { "protocol": protocol, "field": "dport" } });
-        let states = json!({ "set": [["established", { "accept": null }], ["invalid", { "drop": null }]] });
+        let dport =
+            |protocol: &str| json!({ "payload": { "protocol": protocol, "field": "dport" } });
+        let states =
+            json!({ "set": [["established", { "accept": null }], ["invalid", { "drop": null }]] });
         for (expr, is_blocked) in [
             (accept(dport("tcp"), json!(7373)), true),
             (accept(dport("udp"), json!(53)), true),
-            (accept(json!({ "ct": { "key": "state" } }), json!(["established", "related"])), true),
-            (accept(json!({ "meta": { "key": "iif" } }), json!("lo")), true),
-            (json!([{ "vmap": { "key": { "ct": { "key": "state" } }, "data": states } }]), true),
-            (accept(dport("udp"), json!({ "set": [53, { "range": [7000, 8000] }] })), false),
+            (
+                accept(
+                    json!({ "ct": { "key": "state" } }),
+                    json!(["established", "related"]),
+                ),
+                true,
+            ),
+            (
+                accept(json!({ "meta": { "key": "iif" } }), json!("lo")),
+                true,
+            ),
+            (
+                json!([{ "vmap": { "key": { "ct": { "key": "state" } }, "data": states } }]),
+                true,
+            ),
+            (
+                accept(
+                    dport("udp"),
+                    json!({ "set": [53, { "range": [7000, 8000] }] }),
+                ),
+                false,
+            ),
             (accept(dport("udp"), json!("@ports")), false),
             (json!([{ "xt": null }, { "accept": null }]), false),
         ] {
@@ -360,7 +471,11 @@ mod tests {
             ] });
             let fix = nftables_fix("ip", &ruleset.to_string(), 7373);
             assert_eq!(fix.is_some(), is_blocked, "{expr}");
-            assert!(fix.is_none_or(|fix| fix.contains("nft insert rule inet t in udp dport 7373 accept")));
+            assert!(
+                fix.is_none_or(
+                    |fix| fix.contains("nft insert rule inet t in udp dport 7373 accept")
+                )
+            );
         }
     }
 }

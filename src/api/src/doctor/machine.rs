@@ -46,10 +46,18 @@ impl Machine {
     /// the node has reported disk pressure, which ends later than it starts.
     pub async fn check(&self, has_disk_pressure: bool) -> Vec<Finding> {
         let engine = async {
-            let Some(socket) = &self.engine else { return Vec::new() };
-            check_engine(socket, has_disk_pressure).await.unwrap_or_else(|finding| vec![finding])
+            let Some(socket) = &self.engine else {
+                return Vec::new();
+            };
+            check_engine(socket, has_disk_pressure)
+                .await
+                .unwrap_or_else(|finding| vec![finding])
         };
-        let (engine, network, disk) = tokio::join!(engine, self.check_network(), check_data_disk(&self.data_dir));
+        let (engine, network, disk) = tokio::join!(
+            engine,
+            self.check_network(),
+            check_data_disk(&self.data_dir)
+        );
         super::group(engine.into_iter().chain(network).chain(disk).collect())
     }
 
@@ -63,8 +71,19 @@ impl Machine {
         if !self.uses_network() {
             return Vec::new();
         }
-        let (features, firewall) = tokio::join!(kernel::check_features(self), super::firewall::check(self.addr));
-        [features, kernel::check_tunnel(), kernel::check_conntrack(), firewall].into_iter().flatten().collect()
+        let (features, firewall) = tokio::join!(
+            kernel::check_features(self),
+            super::firewall::check(self.addr)
+        );
+        [
+            features,
+            kernel::check_tunnel(),
+            kernel::check_conntrack(),
+            firewall,
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -84,7 +103,11 @@ async fn check_engine(socket: &Path, has_disk_pressure: bool) -> Result<Vec<Find
                  `peer start --engine unix:///PATH`"
             }
         };
-        let reason = if error.kind() == ErrorKind::NotFound { "no such socket".to_owned() } else { error.to_string() };
+        let reason = if error.kind() == ErrorKind::NotFound {
+            "no such socket".to_owned()
+        } else {
+            error.to_string()
+        };
         return Err(Finding::error(
             Check::Engine,
             format!("cannot connect to the Docker Engine at {path}: {reason}"),
@@ -92,20 +115,28 @@ async fn check_engine(socket: &Path, has_disk_pressure: bool) -> Result<Vec<Find
         ));
     }
     let engine = EngineProxy::new(socket.to_owned(), CancellationToken::new());
-    let (version, info) =
-        tokio::try_join!(get::<SystemVersion>(&engine, "/version"), get::<EngineInfo>(&engine, "/info")).map_err(
-            |error| {
-                let fix = "read its log with `journalctl -u docker`, and then run `systemctl restart docker`";
-                Finding::error(Check::Engine, format!("the Docker Engine does not work: {error}"), fix)
-            },
-        )?;
+    let (version, info) = tokio::try_join!(
+        get::<SystemVersion>(&engine, "/version"),
+        get::<EngineInfo>(&engine, "/info")
+    )
+    .map_err(|error| {
+        let fix =
+            "read its log with `journalctl -u docker`, and then run `systemctl restart docker`";
+        Finding::error(
+            Check::Engine,
+            format!("the Docker Engine does not work: {error}"),
+            fix,
+        )
+    })?;
     let mut findings = Vec::new();
     if let Some(version) = version.api_version.as_deref().and_then(ApiVersion::parse)
         && version < FALLBACK_API_VERSION
     {
         findings.push(Finding::error(
             Check::Engine,
-            format!("the Docker Engine has API version {version}, but peer needs {FALLBACK_API_VERSION}"),
+            format!(
+                "the Docker Engine has API version {version}, but peer needs {FALLBACK_API_VERSION}"
+            ),
             "upgrade Docker to version 20.10 or later",
         ));
     }
@@ -117,7 +148,8 @@ async fn check_engine(socket: &Path, has_disk_pressure: bool) -> Result<Vec<Find
         ));
     }
     // An engine in a virtual machine has a disk that cannot be measured.
-    if let Ok(Ok(space)) = tokio::time::timeout(ENGINE_TIMEOUT, DockerEngine::new(socket).disk_space()).await
+    if let Ok(Ok(space)) =
+        tokio::time::timeout(ENGINE_TIMEOUT, DockerEngine::new(socket).disk_space()).await
         && space.is_under_pressure(has_disk_pressure)
     {
         findings.push(Finding::error(
@@ -130,20 +162,34 @@ async fn check_engine(socket: &Path, has_disk_pressure: bool) -> Result<Vec<Find
 }
 
 async fn get<T: DeserializeOwned>(engine: &EngineProxy, path: &str) -> Result<T, FetchError> {
-    Ok(serde_json::from_slice(&engine.fetch_body(empty_request(Method::GET, path), ENGINE_TIMEOUT).await?)?)
+    Ok(serde_json::from_slice(
+        &engine
+            .fetch_body(empty_request(Method::GET, path), ENGINE_TIMEOUT)
+            .await?,
+    )?)
 }
 
 /// Checks the file system of the data directory, or of its closest ancestor that exists.
 async fn check_data_disk(data_dir: &Path) -> Option<Finding> {
     let path = data_dir.to_owned();
-    let measuring = tokio::task::spawn_blocking(move || path.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok()));
+    let measuring = tokio::task::spawn_blocking(move || {
+        path.ancestors()
+            .find_map(|dir| rustix::fs::statvfs(dir).ok())
+    });
     let (stats, path) = (measuring.await.ok()??, data_dir.display());
     if stats.f_flag.contains(StatVfsMountFlags::RDONLY) {
         let fix = "look for disk errors with `dmesg` and remount it, or choose another `peer start --data-dir`";
-        return Some(Finding::error(Check::Disk, format!("the file system of {path} is read-only"), fix));
+        return Some(Finding::error(
+            Check::Disk,
+            format!("the file system of {path} is read-only"),
+            fix,
+        ));
     }
     let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-    let space = DiskSpace { available_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) };
+    let space = DiskSpace {
+        available_bytes: bytes(stats.f_bavail),
+        total_bytes: bytes(stats.f_blocks),
+    };
     space.is_under_pressure(false).then(|| {
         Finding::warning(
             Check::Disk,
@@ -177,32 +223,48 @@ mod kernel {
                     "nft is not installed".to_owned(),
                     "install it with `apt-get install nftables`, and then start the agent again",
                 ),
-                Unavailable::RulesRejected(error) => {
-                    (format!("nftables rejects the router's rules ({error})"), UPGRADE)
-                }
+                Unavailable::RulesRejected(error) => (
+                    format!("nftables rejects the router's rules ({error})"),
+                    UPGRADE,
+                ),
                 other => (other.to_string(), UPGRADE),
             };
-            return Some(Finding::warning(Check::Kernel, format!("networks cannot span nodes: {cause}"), fix));
+            return Some(Finding::warning(
+                Check::Kernel,
+                format!("networks cannot span nodes: {cause}"),
+                fix,
+            ));
         }
         if !machine.wants_kernel_mesh {
             return None;
         }
-        let config = RuleConfig { publish_on: None, round_robin_offset: 0 };
+        let config = RuleConfig {
+            publish_on: None,
+            round_robin_offset: 0,
+        };
         let reason = peer_mesh::kernel::check_support(&config).await.err()?;
         let fix = match reason {
-            AcquireError::Iptables(_) => "install it with `apt-get install iptables`, and then start the agent again",
+            AcquireError::Iptables(_) => {
+                "install it with `apt-get install iptables`, and then start the agent again"
+            }
             AcquireError::DockerUsesNftables => {
                 "set \"firewall-backend\": \"iptables\" in /etc/docker/daemon.json, or accept the proxy with \
                  `peer start --mesh userspace`"
             }
             _ => UPGRADE,
         };
-        Some(Finding::warning(Check::Kernel, format!("published ports need the slower userspace proxy: {reason}"), fix))
+        Some(Finding::warning(
+            Check::Kernel,
+            format!("published ports need the slower userspace proxy: {reason}"),
+            fix,
+        ))
     }
 
     /// Checks that the kernel has WireGuard, or the TUN device for the userspace tunnel.
     pub fn check_tunnel() -> Option<Finding> {
-        let is_supported = ["/sys/module/wireguard", "/dev/net/tun"].iter().any(|path| Path::new(path).exists());
+        let is_supported = ["/sys/module/wireguard", "/dev/net/tun"]
+            .iter()
+            .any(|path| Path::new(path).exists());
         (!is_supported).then(|| {
             Finding::warning(
                 Check::Kernel,
@@ -215,7 +277,11 @@ mod kernel {
     /// Checks that the connection tracking table has room for new connections.
     pub fn check_conntrack() -> Option<Finding> {
         let read = |name: &str| -> Option<u64> {
-            std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).ok()?.trim().parse().ok()
+            std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"))
+                .ok()?
+                .trim()
+                .parse()
+                .ok()
         };
         let (count, max) = (read("count")?, read("max")?);
         (max > 0 && count * 100 >= max * CONNTRACK_PERCENT).then(|| {

@@ -35,13 +35,31 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) async fn diagnose(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     let machine_only = api.backend.is_worker();
-    let is_target = |node: &&NodeView| if machine_only { node.is_self } else { cluster::supports_checks(node) };
+    let is_target = |node: &&NodeView| {
+        if machine_only {
+            node.is_self
+        } else {
+            cluster::supports_checks(node)
+        }
+    };
     let targets = snapshot.nodes.iter().filter(is_target);
-    let targets: Vec<_> = targets.filter_map(|node| Some((node.id, node.description.as_ref()?.addr))).collect();
+    let targets: Vec<_> = targets
+        .filter_map(|node| Some((node.id, node.description.as_ref()?.addr)))
+        .collect();
     let check = |(node, addr)| async move { (node, api.deps.doctor.check(node, addr).await) };
-    let reports = futures_util::stream::iter(targets).map(check).buffer_unordered(MAX_CONCURRENT_NODES);
-    let reports = reports.take_until(tokio::time::sleep(TIMEOUT)).collect::<BTreeMap<_, _>>();
-    let probing = async { if machine_only { None } else { Some(cluster_network::probe_all(api, &snapshot).await) } };
+    let reports = futures_util::stream::iter(targets)
+        .map(check)
+        .buffer_unordered(MAX_CONCURRENT_NODES);
+    let reports = reports
+        .take_until(tokio::time::sleep(TIMEOUT))
+        .collect::<BTreeMap<_, _>>();
+    let probing = async {
+        if machine_only {
+            None
+        } else {
+            Some(cluster_network::probe_all(api, &snapshot).await)
+        }
+    };
     let (reports, network) = tokio::join!(reports, probing);
     let mut findings = cluster::node_findings(&snapshot, &reports);
     findings.extend(cluster::quorum(&snapshot));
@@ -49,7 +67,11 @@ pub(crate) async fn diagnose(api: &Api) -> ApiResult {
         findings.extend(cluster::cluster_findings(&snapshot, &reports, network));
     }
     let checked_nodes = reports.values().flatten().count();
-    response::ok(&Diagnosis { machine_only, checked_nodes, findings: group(findings) })
+    response::ok(&Diagnosis {
+        machine_only,
+        checked_nodes,
+        findings: group(findings),
+    })
 }
 
 /// Merges the findings that differ only in their nodes, and sorts them with errors first.

@@ -65,7 +65,13 @@ pub struct DoctorService {
 impl DoctorService {
     /// Creates the service for the local node `node`, which runs on `machine`.
     pub fn new(node: NodeId, agent: AgentHandle, net: Net, machine: Machine) -> Self {
-        Self { node, agent, net, machine: Arc::new(machine), running: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)) }
+        Self {
+            node,
+            agent,
+            net,
+            machine: Arc::new(machine),
+            running: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)),
+        }
     }
 
     /// Serves a request from another node. The caller has already read [`STREAM_KIND`].
@@ -82,13 +88,24 @@ impl DoctorService {
 
     async fn check_locally(&self) -> Option<Vec<Finding>> {
         let _permit = self.running.acquire().await.ok()?;
-        let snapshot = self.agent.select(SnapshotScope::NODES, Selection::node(&self.node.to_string())).await.ok()?;
-        let has_disk_pressure = snapshot.node(self.node).is_some_and(|node| node.disk_pressure.is_some());
+        let snapshot = self
+            .agent
+            .select(
+                SnapshotScope::NODES,
+                Selection::node(&self.node.to_string()),
+            )
+            .await
+            .ok()?;
+        let has_disk_pressure = snapshot
+            .node(self.node)
+            .is_some_and(|node| node.disk_pressure.is_some());
         let mut findings = self.machine.check(has_disk_pressure).await;
         // The agent selects its features only at its start, so it can lack one that works now.
         if let NetworkSupport::Unavailable(reason) = &snapshot.network_status.support
             && self.machine.uses_network()
-            && findings.iter().all(|finding| finding.check != Check::Kernel)
+            && findings
+                .iter()
+                .all(|finding| finding.check != Check::Kernel)
         {
             findings.push(Finding::warning(
                 Check::Kernel,
@@ -111,8 +128,17 @@ impl DoctorService {
         };
         let (recv, clock_offset_ms) = timeout(CLOCK_TIMEOUT, reading_clock).await.ok()??;
         let mut response = Vec::new();
-        timeout(CHECK_TIMEOUT, recv.take(MAX_RESPONSE_BYTES).read_to_end(&mut response)).await.ok()?.ok()?;
-        Some(NodeReport { clock_offset_ms, findings: clean(serde_json::from_slice(&response).ok()?) })
+        timeout(
+            CHECK_TIMEOUT,
+            recv.take(MAX_RESPONSE_BYTES).read_to_end(&mut response),
+        )
+        .await
+        .ok()?
+        .ok()?;
+        Some(NodeReport {
+            clock_offset_ms,
+            findings: clean(serde_json::from_slice(&response).ok()?),
+        })
     }
 }
 
@@ -123,7 +149,10 @@ impl NodeChecks for DoctorService {
                 return self.request(node, addr).await;
             }
             let findings = timeout(CHECK_TIMEOUT, self.check_locally()).await.ok()??;
-            Some(NodeReport { clock_offset_ms: 0, findings })
+            Some(NodeReport {
+                clock_offset_ms: 0,
+                findings,
+            })
         })
     }
 }
@@ -131,15 +160,24 @@ impl NodeChecks for DoctorService {
 /// Returns the smallest offset that explains a clock reading of `remote` between the local times
 /// `sent` and `received`. A slow response therefore never looks like a wrong clock.
 fn clock_offset_ms(sent: u64, remote: u64, received: u64) -> i64 {
-    let excess = |later: u64, earlier: u64| i64::try_from(later.saturating_sub(earlier)).unwrap_or(i64::MAX);
+    let excess =
+        |later: u64, earlier: u64| i64::try_from(later.saturating_sub(earlier)).unwrap_or(i64::MAX);
     excess(remote, received) - excess(sent, remote)
 }
 
 /// Limits the number and the length of findings, and removes node names and control characters.
 fn clean(findings: Vec<Finding>) -> Vec<Finding> {
     let clean = |finding: Finding| Finding {
-        severity: if finding.severity == Severity::Error { Severity::Error } else { Severity::Warning },
-        check: if Check::ALL.contains(&finding.check) { finding.check } else { Check::Cluster },
+        severity: if finding.severity == Severity::Error {
+            Severity::Error
+        } else {
+            Severity::Warning
+        },
+        check: if Check::ALL.contains(&finding.check) {
+            finding.check
+        } else {
+            Check::Cluster
+        },
         problem: clean_text(&finding.problem),
         fix: clean_text(&finding.fix),
         nodes: Vec::new(),
@@ -149,7 +187,10 @@ fn clean(findings: Vec<Finding>) -> Vec<Finding> {
 
 /// Shortens a text from another node, and removes its control characters.
 pub(super) fn clean_text(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect()
+    text.chars()
+        .filter(|c| !c.is_control())
+        .take(MAX_TEXT_CHARS)
+        .collect()
 }
 
 #[cfg(test)]
@@ -158,24 +199,32 @@ mod tests {
 
     #[test]
     fn clock_offset_excludes_round_trip() {
-        let offsets = [400, 1_000, 5_000, 9_000, 9_700].map(|remote| clock_offset_ms(1_000, remote, 9_000));
+        let offsets =
+            [400, 1_000, 5_000, 9_000, 9_700].map(|remote| clock_offset_ms(1_000, remote, 9_000));
         assert_eq!(offsets, [-600, 0, 0, 0, 700]);
         assert_eq!(clock_offset_ms(1, u64::MAX, 2), i64::MAX);
     }
 
     #[test]
     fn received_findings_are_bounded_and_name_no_other_node() {
-        let hostile = Finding::error("\x1b[2J".into(), "\x1b[2J\nx", "y".repeat(10_000)).on("node1");
+        let hostile =
+            Finding::error("\x1b[2J".into(), "\x1b[2J\nx", "y".repeat(10_000)).on("node1");
         let cleaned = clean(vec![hostile; 1_000]);
         assert_eq!(cleaned.len(), MAX_FINDINGS);
-        assert_eq!(cleaned[0], Finding::error(Check::Cluster, "[2Jx", "y".repeat(MAX_TEXT_CHARS)));
+        assert_eq!(
+            cleaned[0],
+            Finding::error(Check::Cluster, "[2Jx", "y".repeat(MAX_TEXT_CHARS))
+        );
     }
 
     #[test]
     fn doctor_messages_match_golden_bytes() {
         peer_golden::check("doctor-stream.txt", |golden| {
             golden.bytes("STREAM_KIND", &[STREAM_KIND]);
-            golden.bytes("Findings", &serde_json::to_vec(&[Finding::error(Check::Engine, "a", "b")]).unwrap());
+            golden.bytes(
+                "Findings",
+                &serde_json::to_vec(&[Finding::error(Check::Engine, "a", "b")]).unwrap(),
+            );
         });
     }
 }

@@ -12,20 +12,39 @@ use peer_model::time::WallTime;
 /// Handles `GET /peer/audit`: returns the entries that match `since` and `filters`, oldest first.
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let since = WallTime(parse_timestamp(&call.query, "since")? / 1_000_000);
-    let filters = Filters::from_query(&call.query, &["action", "client", "node", "object", "type"])?;
+    let filters =
+        Filters::from_query(&call.query, &["action", "client", "node", "object", "type"])?;
     let matches = |entry: &AuditEntry| {
         filters.equals("action", &entry.action)
             && filters.equals("client", &entry.actor.client)
             && filters.equals("object", &entry.object)
-            && filters.any("node", |node| node == entry.hostname || node == entry.id.author.to_string())
+            && filters.any("node", |node| {
+                node == entry.hostname || node == entry.id.author.to_string()
+            })
             && filters.any("type", |kind| entry.action.split('.').next() == Some(kind))
     };
     let entries = api.backend.audit_log(since).await?;
-    response::ok(&entries.into_iter().filter(matches).map(render).collect::<Vec<_>>())
+    response::ok(
+        &entries
+            .into_iter()
+            .filter(matches)
+            .map(render)
+            .collect::<Vec<_>>(),
+    )
 }
 
 fn render(entry: AuditEntry) -> api::AuditEntry {
-    let AuditEntry { id, time, hostname, actor, action, object, revision, outcome, .. } = entry;
+    let AuditEntry {
+        id,
+        time,
+        hostname,
+        actor,
+        action,
+        object,
+        revision,
+        outcome,
+        ..
+    } = entry;
     api::AuditEntry {
         id: format!("{:016x}-{}", id.hlc.0, id.author),
         time: time.rfc3339(),

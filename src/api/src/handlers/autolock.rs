@@ -11,10 +11,18 @@ use peer_identity::random;
 
 /// Handles `GET /swarm/unlockkey`.
 pub async fn unlock_key(api: &Api) -> ApiResult {
-    let unlock_key = match api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.autolock {
+    let unlock_key = match api
+        .backend
+        .snapshot(SnapshotScope::CLUSTER)
+        .await?
+        .cluster
+        .autolock
+    {
         Autolock::On(Some(key)) => key.to_text(),
         Autolock::On(None) => {
-            return Err(ApiError::unavailable("this node has not received the cluster key yet: try again in a moment"));
+            return Err(ApiError::unavailable(
+                "this node has not received the cluster key yet: try again in a moment",
+            ));
         }
         Autolock::Unset | Autolock::Off => String::new(),
     };
@@ -33,7 +41,12 @@ pub fn not_locked() -> ApiError {
 
 /// Handles `POST /peer/unlock-key/rotate`.
 pub async fn rotate(api: &Api) -> ApiResult {
-    let current = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.autolock;
+    let current = api
+        .backend
+        .snapshot(SnapshotScope::CLUSTER)
+        .await?
+        .cluster
+        .autolock;
     let receipt = set(api, &current, current.is_on(), true).await?;
     response::updated(receipt.ok_or_else(|| {
         let reason = "cannot rotate because autolock is not turned on: run `peer cluster settings --autolock on`";
@@ -43,10 +56,18 @@ pub async fn rotate(api: &Api) -> ApiResult {
 
 /// Turns autolock on or off. An existing key is replaced only with `rotate`. Returns `None` if
 /// nothing changes.
-pub async fn set(api: &Api, current: &Autolock, on: bool, rotate: bool) -> Result<Option<WriteReceipt>, ApiError> {
+pub async fn set(
+    api: &Api,
+    current: &Autolock,
+    on: bool,
+    rotate: bool,
+) -> Result<Option<WriteReceipt>, ApiError> {
     if on == current.is_on() && !(on && rotate) {
         return Ok(None);
     }
-    let key = on.then(random::unlock_key).transpose().map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let key = on
+        .then(random::unlock_key)
+        .transpose()
+        .map_err(|error| ApiError::unavailable(error.to_string()))?;
     Ok(Some(api.backend.request(Request::SetUnlockKey(key)).await?))
 }

@@ -15,17 +15,30 @@ const NO_QUORUM: &str = "the cluster has no quorum, so the backup shows only thi
 pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     let body: BackupRequest = request::json(&call.json_object()?)?;
     let invalid = |error: BackupError| ApiError::invalid_field("Recipients", error);
-    let recipients: Vec<Recipient> =
-        body.recipients.iter().map(|text| text.parse().map_err(invalid)).collect::<Result<_, _>>()?;
+    let recipients: Vec<Recipient> = body
+        .recipients
+        .iter()
+        .map(|text| text.parse().map_err(invalid))
+        .collect::<Result<_, _>>()?;
     peer_backup::check_recipients(&recipients).map_err(invalid)?;
     // The entry comes first, so that no client gets a backup without one.
     let receipt = api.backend.request(Request::RecordBackup).await?;
-    let warnings = receipt.pending().map(|_| Warning::new(WarningCode::Pending, NO_QUORUM)).into_iter().collect();
+    let warnings = receipt
+        .pending()
+        .map(|_| Warning::new(WarningCode::Pending, NO_QUORUM))
+        .into_iter()
+        .collect();
     let backup = api.backend.backup().await?;
     let summary = backup.summary();
-    let encrypt = move || peer_backup::encrypt(&backup, &recipients).map(|file| STANDARD.encode(file));
-    let encrypted =
-        tokio::task::spawn_blocking(encrypt).await.map_err(|error| ApiError::unavailable(error.to_string()));
+    let encrypt =
+        move || peer_backup::encrypt(&backup, &recipients).map(|file| STANDARD.encode(file));
+    let encrypted = tokio::task::spawn_blocking(encrypt)
+        .await
+        .map_err(|error| ApiError::unavailable(error.to_string()));
     let data = encrypted?.map_err(|error| ApiError::unavailable(error.to_string()))?;
-    response::ok(&BackupResponse { data, summary, warnings: Warnings::never_null(warnings) })
+    response::ok(&BackupResponse {
+        data,
+        summary,
+        warnings: Warnings::never_null(warnings),
+    })
 }

@@ -19,39 +19,75 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub async fn inspect(api: &Api, service: &str) -> ApiResult {
     let (id, _) = find_active(api, service).await?;
     let status = api.backend.canary(id).await?;
-    response::ok(&status.ok_or_else(|| ApiError::not_found(format!("service {service} has no canary release")))?)
+    response::ok(
+        &status.ok_or_else(|| {
+            ApiError::not_found(format!("service {service} has no canary release"))
+        })?,
+    )
 }
 
 /// Handles `POST /peer/services/ID/promote`.
 pub async fn promote(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let parse_step = |text: &str| {
-        text.parse().map_err(|_| ApiError::invalid(format!("invalid step '{text}': expected the release's Step")))
+        text.parse().map_err(|_| {
+            ApiError::invalid(format!(
+                "invalid step '{text}': expected the release's Step"
+            ))
+        })
     };
     let step: Option<u8> = call.query.text("step").map(parse_step).transpose()?;
     let (id, active) = find_active(api, service).await?;
     // The step is fixed here, so that a second attempt cannot end the next step too.
     let step = step.or(active.as_ref().map(|canary| canary.step));
     let (change, full) = (named_change(call, active.as_ref()), call.query.flag("full"));
-    send(api, CoreRequest::PromoteCanary { id, change, step, full }).await
+    send(
+        api,
+        CoreRequest::PromoteCanary {
+            id,
+            change,
+            step,
+            full,
+        },
+    )
+    .await
 }
 
 /// Handles `POST /peer/services/ID/abort`.
 pub async fn abort(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let (id, active) = find_active(api, service).await?;
-    send(api, CoreRequest::AbortCanary { id, change: named_change(call, active.as_ref()) }).await
+    send(
+        api,
+        CoreRequest::AbortCanary {
+            id,
+            change: named_change(call, active.as_ref()),
+        },
+    )
+    .await
 }
 
 /// Returns a service's id, and its canary release if one is in progress.
 async fn find_active(api: &Api, service: &str) -> Result<(ServiceId, Option<Canary>), ApiError> {
-    let snapshot = api.backend.select(SnapshotScope::SERVICES, Selection::service(service)).await?;
+    let snapshot = api
+        .backend
+        .select(SnapshotScope::SERVICES, Selection::service(service))
+        .await?;
     let view = lookup::service(&snapshot, service)?;
-    let canary = view.rollout.as_ref().and_then(|rollout| rollout.canary.clone());
-    Ok((view.service.id, canary.filter(|canary| canary.phase.is_active())))
+    let canary = view
+        .rollout
+        .as_ref()
+        .and_then(|rollout| rollout.canary.clone());
+    Ok((
+        view.service.id,
+        canary.filter(|canary| canary.phase.is_active()),
+    ))
 }
 
 /// Returns the release that the client names, or else the one in progress.
 fn named_change(call: &ParsedRequest, active: Option<&Canary>) -> Option<String> {
-    call.query.text("change").map(str::to_owned).or_else(|| active.map(|canary| change_id(canary.id)))
+    call.query
+        .text("change")
+        .map(str::to_owned)
+        .or_else(|| active.map(|canary| change_id(canary.id)))
 }
 
 /// Sends a command, and repeats it if a concurrent command wins. Commands are idempotent.

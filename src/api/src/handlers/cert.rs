@@ -5,10 +5,14 @@ use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, wall_time};
 use axum::http::StatusCode;
-use peer_api_types::{ClientCert, IssueCertRequest, IssueCertResponse, UpdateResponse, Warning, Warnings};
+use peer_api_types::{
+    ClientCert, IssueCertRequest, IssueCertResponse, UpdateResponse, Warning, Warnings,
+};
 use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_identity::certs::{self, CertError, ClientIdentity};
-use peer_model::access::{ApiClient, ClientCertificate, ClientRole, UnsealedApiCa, is_valid_client_name};
+use peer_model::access::{
+    ApiClient, ClientCertificate, ClientRole, UnsealedApiCa, is_valid_client_name,
+};
 use std::collections::BTreeSet;
 
 /// Attempts per write. A write fails if another node changes the same client concurrently.
@@ -24,9 +28,18 @@ impl From<CertError> for ApiError {
 pub async fn list(api: &Api) -> ApiResult {
     let now = wall_time();
     let render = |client: ApiClient| {
-        let valid = client.certificates.iter().filter(|certificate| certificate.expires > now);
-        let roles: BTreeSet<_> = valid.map(|certificate| certificate.role.as_str().to_owned()).collect();
-        let expires = client.certificates.iter().map(|certificate| certificate.expires).max();
+        let valid = client
+            .certificates
+            .iter()
+            .filter(|certificate| certificate.expires > now);
+        let roles: BTreeSet<_> = valid
+            .map(|certificate| certificate.role.as_str().to_owned())
+            .collect();
+        let expires = client
+            .certificates
+            .iter()
+            .map(|certificate| certificate.expires)
+            .max();
         ClientCert {
             name: client.name,
             revoked: expires.is_none(),
@@ -36,7 +49,14 @@ pub async fn list(api: &Api) -> ApiResult {
             updated_at: client.updated.rfc3339(),
         }
     };
-    response::ok(&api.backend.api_clients(None).await?.into_iter().map(render).collect::<Vec<_>>())
+    response::ok(
+        &api.backend
+            .api_clients(None)
+            .await?
+            .into_iter()
+            .map(render)
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Issues a certificate and adds its key to the client's list.
@@ -45,14 +65,30 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
     validate_name(&name)?;
     let role = match role {
         None => ClientRole::Admin,
-        Some(role) => ClientRole::parse(&role)
-            .ok_or_else(|| ApiError::invalid_field("Role", format!("{role:?} is not a role: use read or admin")))?,
+        Some(role) => ClientRole::parse(&role).ok_or_else(|| {
+            ApiError::invalid_field("Role", format!("{role:?} is not a role: use read or admin"))
+        })?,
     };
     let ca = current_ca(api).await?;
     let issued = certs::issue_client(&ca, &name, wall_time())?;
-    let certificate = ClientCertificate { fingerprint: issued.fingerprint, role, expires: issued.expires };
-    let receipt = write_client(api, CoreRequest::AddClientCertificate { name: name.clone(), certificate }).await?;
-    tracing::info!(client = name, role = role.as_str(), "issued an API client certificate");
+    let certificate = ClientCertificate {
+        fingerprint: issued.fingerprint,
+        role,
+        expires: issued.expires,
+    };
+    let receipt = write_client(
+        api,
+        CoreRequest::AddClientCertificate {
+            name: name.clone(),
+            certificate,
+        },
+    )
+    .await?;
+    tracing::info!(
+        client = name,
+        role = role.as_str(),
+        "issued an API client certificate"
+    );
     response::ok(&IssueCertResponse {
         ca: ca.cert_pem,
         cert: issued.certified.chain_pem,
@@ -65,9 +101,17 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
 /// Revokes all existing certificates of a client. Certificates issued later are valid.
 pub async fn revoke(api: &Api, name: &str) -> ApiResult {
     validate_name(name)?;
-    let receipt = write_client(api, CoreRequest::RevokeClient { name: name.to_owned() }).await?;
+    let receipt = write_client(
+        api,
+        CoreRequest::RevokeClient {
+            name: name.to_owned(),
+        },
+    )
+    .await?;
     tracing::info!(client = name, "revoked the certificates of an API client");
-    response::ok(&UpdateResponse { warnings: Warnings::never_null(receipt.warnings) })
+    response::ok(&UpdateResponse {
+        warnings: Warnings::never_null(receipt.warnings),
+    })
 }
 
 /// Submits a change of a client, and repeats it if it loses to a concurrent one.
@@ -87,7 +131,9 @@ fn validate_name(name: &str) -> Result<(), ApiError> {
     }
     Err(ApiError::invalid_field(
         "Name",
-        format!("{name:?} is not a valid client name: use at most 40 lowercase letters, digits and hyphens"),
+        format!(
+            "{name:?} is not a valid client name: use at most 40 lowercase letters, digits and hyphens"
+        ),
     ))
 }
 
@@ -104,11 +150,12 @@ pub async fn current_ca(api: &Api) -> Result<UnsealedApiCa, ApiError> {
 pub async fn role_of(api: &Api, client: &ClientIdentity) -> Result<ClientRole, ApiError> {
     let listed = api.backend.api_clients(Some(client.name.clone())).await?;
     let mut certificates = listed.iter().flat_map(|listed| &listed.certificates);
-    let problem = match certificates.find(|certificate| certificate.fingerprint == client.fingerprint) {
-        Some(certificate) if certificate.expires > wall_time() => return Ok(certificate.role),
-        Some(_) => "has expired",
-        None => "was revoked, or was not issued by this cluster",
-    };
+    let problem =
+        match certificates.find(|certificate| certificate.fingerprint == client.fingerprint) {
+            Some(certificate) if certificate.expires > wall_time() => return Ok(certificate.role),
+            Some(_) => "has expired",
+            None => "was revoked, or was not issued by this cluster",
+        };
     let reason = format!(
         "the certificate of client {0} {problem}; issue a new one with `peer cert issue --client {0} --role read|admin`",
         client.name
@@ -119,26 +166,50 @@ pub async fn role_of(api: &Api, client: &ClientIdentity) -> Result<ClientRole, A
 /// Handles `POST /peer/rotate-keys`.
 pub async fn rotate(api: &Api) -> ApiResult {
     check_rotation_possible(api).await?;
-    response::ok(&UpdateResponse { warnings: Warnings::never_null(rotate_keys(api).await?) })
+    response::ok(&UpdateResponse {
+        warnings: Warnings::never_null(rotate_keys(api).await?),
+    })
 }
 
 /// Requires a quorum. Without one, the new CA could lose to another after clients have received it.
 pub async fn check_rotation_possible(api: &Api) -> Result<(), ApiError> {
-    if api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.has_quorum {
+    if api
+        .backend
+        .snapshot(SnapshotScope::CLUSTER)
+        .await?
+        .cluster
+        .has_quorum
+    {
         return Ok(());
     }
-    Err(ApiError::unavailable("keys cannot be rotated without a quorum, and nothing was changed: see `peer status`"))
+    Err(ApiError::unavailable(
+        "keys cannot be rotated without a quorum, and nothing was changed: see `peer status`",
+    ))
 }
 
 /// Replaces the cluster key, the API's CA and the keys of all nodes. Returns the writes' warnings.
 pub async fn rotate_keys(api: &Api) -> Result<Vec<Warning>, ApiError> {
     // The cluster key comes first, so that it seals the new CA's key.
-    let mut warnings = api.backend.request(CoreRequest::RotateClusterKey).await?.warnings;
+    let mut warnings = api
+        .backend
+        .request(CoreRequest::RotateClusterKey)
+        .await?
+        .warnings;
     let previous = api.backend.api_ca().await?;
     let ca = certs::new_ca(previous.as_ref(), wall_time())?;
     let replaces = previous.map(|previous| previous.cert_pem);
-    warnings.extend(api.backend.request(CoreRequest::SetApiCa { replaces, ca }).await?.warnings);
-    warnings.extend(api.backend.request(CoreRequest::RotateNodeKeys).await?.warnings);
+    warnings.extend(
+        api.backend
+            .request(CoreRequest::SetApiCa { replaces, ca })
+            .await?
+            .warnings,
+    );
+    warnings.extend(
+        api.backend
+            .request(CoreRequest::RotateNodeKeys)
+            .await?
+            .warnings,
+    );
     warnings.dedup();
     tracing::info!("rotated the cluster key and the API's CA, and requested new node keys");
     Ok(warnings)

@@ -24,9 +24,20 @@ const MAX_LISTED_PATHS: usize = 10_000;
 
 /// Handles `GET /peer/network/settings`.
 pub async fn settings(api: &Api) -> ApiResult {
-    let settings = api.backend.snapshot(SnapshotScope::CLUSTER).await?.network_status.settings;
+    let settings = api
+        .backend
+        .snapshot(SnapshotScope::CLUSTER)
+        .await?
+        .network_status
+        .settings;
     response::ok(&ClusterNetworkSettings {
-        default_addr_pool: Some(settings.address_pools.iter().map(ToString::to_string).collect()),
+        default_addr_pool: Some(
+            settings
+                .address_pools
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+        ),
         subnet_size: Some(settings.subnet_prefix_len.into()),
         encrypted: Some(settings.encrypted),
         direct_ports: Some(settings.direct_ports),
@@ -36,8 +47,17 @@ pub async fn settings(api: &Api) -> ApiResult {
 /// Handles `POST /peer/network/settings`. Existing networks keep their subnets.
 pub async fn update_settings(api: &Api, call: &ParsedRequest) -> ApiResult {
     let change = NetworkSettingsChange::parse(&request::json(&call.body)?)?;
-    let current = api.backend.snapshot(SnapshotScope::CLUSTER).await?.network_status.settings;
-    response::updated(api.backend.request(CoreRequest::SetNetworkSettings(change.apply_to(current)?)).await?)
+    let current = api
+        .backend
+        .snapshot(SnapshotScope::CLUSTER)
+        .await?
+        .network_status
+        .settings;
+    response::updated(
+        api.backend
+            .request(CoreRequest::SetNetworkSettings(change.apply_to(current)?))
+            .await?,
+    )
 }
 
 /// Handles `GET /peer/network/check`: makes every node probe all others.
@@ -48,31 +68,62 @@ pub async fn check(api: &Api) -> ApiResult {
 
 /// Makes each node of `snapshot` probe all others, and combines the results.
 pub async fn probe_all(api: &Api, snapshot: &Snapshot) -> NetworkCheck {
-    let targets: Vec<_> = snapshot.nodes.iter().filter_map(|node| Some((node.id, router_addr(node)?))).collect();
+    let targets: Vec<_> = snapshot
+        .nodes
+        .iter()
+        .filter_map(|node| Some((node.id, router_addr(node)?)))
+        .collect();
     let probe = |(node, addr)| async move { (node, api.deps.routers.probe(node, addr).await) };
-    let reports = stream::iter(targets).map(probe).buffer_unordered(MAX_CONCURRENT_NODES);
-    let reports = reports.take_until(tokio::time::sleep(CHECK_TIMEOUT)).collect().await;
+    let reports = stream::iter(targets)
+        .map(probe)
+        .buffer_unordered(MAX_CONCURRENT_NODES);
+    let reports = reports
+        .take_until(tokio::time::sleep(CHECK_TIMEOUT))
+        .collect()
+        .await;
     let encrypted = snapshot.network_status.settings.encrypted;
-    NetworkCheck { encrypted, ..summarize(&snapshot.nodes, &reports) }
+    NetworkCheck {
+        encrypted,
+        ..summarize(&snapshot.nodes, &reports)
+    }
 }
 
 /// Returns the node's address if it takes part in the cluster network.
 fn router_addr(node: &NodeView) -> Option<SocketAddr> {
-    node.description.as_ref().filter(|description| description.network.available().is_some()).map(|d| d.addr)
+    node.description
+        .as_ref()
+        .filter(|description| description.network.available().is_some())
+        .map(|d| d.addr)
 }
 
 /// Combines the nodes' reports. A pair of nodes gets the worse result of its two directions.
 fn summarize(nodes: &[NodeView], reports: &BTreeMap<NodeId, ProbeReport>) -> NetworkCheck {
-    let nodes_checked = nodes.iter().map(|node| checked_node(node, reports.get(&node.id))).collect();
-    let mut check = NetworkCheck { nodes: nodes_checked, ..NetworkCheck::default() };
+    let nodes_checked = nodes
+        .iter()
+        .map(|node| checked_node(node, reports.get(&node.id)))
+        .collect();
+    let mut check = NetworkCheck {
+        nodes: nodes_checked,
+        ..NetworkCheck::default()
+    };
     let probe = |from: &NodeId, to: &NodeId| reports.get(from)?.as_ref().ok()?.get(to);
-    let routers: Vec<NodeId> = nodes.iter().filter(|node| router_addr(node).is_some()).map(|node| node.id).collect();
+    let routers: Vec<NodeId> = nodes
+        .iter()
+        .filter(|node| router_addr(node).is_some())
+        .map(|node| node.id)
+        .collect();
     let mut problems = Vec::new();
-    for (a, b) in routers.iter().enumerate().flat_map(|(n, a)| routers[n + 1..].iter().map(move |b| (a, b))) {
+    for (a, b) in routers
+        .iter()
+        .enumerate()
+        .flat_map(|(n, a)| routers[n + 1..].iter().map(move |b| (a, b)))
+    {
         let probes = [probe(a, b), probe(b, a)];
         for probe in probes {
             if let Some(PathProbe::Works { round_trip, .. }) = probe {
-                check.max_round_trip = check.max_round_trip.max(round_trip.as_nanos().try_into().unwrap_or(u64::MAX));
+                check.max_round_trip = check
+                    .max_round_trip
+                    .max(round_trip.as_nanos().try_into().unwrap_or(u64::MAX));
             }
         }
         let worst = probes.into_iter().flatten().filter_map(problem).min();
@@ -85,10 +136,17 @@ fn summarize(nodes: &[NodeView], reports: &BTreeMap<NodeId, ProbeReport>) -> Net
     }
     problems.sort();
     for (state, a, b, mtu) in problems.into_iter().take(MAX_LISTED_PATHS) {
-        check.paths.push(CheckedPath { node_ids: [a.to_string(), b.to_string()], state, mtu });
+        check.paths.push(CheckedPath {
+            node_ids: [a.to_string(), b.to_string()],
+            state,
+            mtu,
+        });
     }
     check.healthy = check.blocked_pairs + check.untested_pairs == 0
-        && check.nodes.iter().all(|node| node.unavailable.is_none() && node.error.is_none());
+        && check
+            .nodes
+            .iter()
+            .all(|node| node.unavailable.is_none() && node.error.is_none());
     check
 }
 
@@ -97,9 +155,9 @@ fn problem(probe: &PathProbe) -> Option<(PathState, Option<u16>)> {
     match probe {
         PathProbe::Blocked => Some((PathState::Blocked, None)),
         PathProbe::TunnelBlocked => Some((PathState::TunnelBlocked, None)),
-        PathProbe::Works { mtu, .. } => {
-            mtu.is_some_and(|mtu| mtu < NETWORK_MTU).then_some((PathState::ReducedMtu, *mtu))
-        }
+        PathProbe::Works { mtu, .. } => mtu
+            .is_some_and(|mtu| mtu < NETWORK_MTU)
+            .then_some((PathState::ReducedMtu, *mtu)),
     }
 }
 
@@ -112,8 +170,12 @@ fn checked_node(node: &NodeView, report: Option<&ProbeReport>) -> CheckedNode {
     };
     CheckedNode {
         id: node.id.to_string(),
-        hostname: description.map(|description| description.hostname.clone()).unwrap_or_default(),
-        addr: description.map(|description| description.addr.to_string()).unwrap_or_default(),
+        hostname: description
+            .map(|description| description.hostname.clone())
+            .unwrap_or_default(),
+        addr: description
+            .map(|description| description.addr.to_string())
+            .unwrap_or_default(),
         unavailable,
         error,
     }
@@ -125,39 +187,80 @@ mod tests {
     use crate::tests::views::{self, node_id};
 
     fn works(millis: u64, mtu: u16) -> PathProbe {
-        PathProbe::Works { round_trip: Duration::from_millis(millis), mtu: Some(mtu) }
+        PathProbe::Works {
+            round_trip: Duration::from_millis(millis),
+            mtu: Some(mtu),
+        }
     }
 
     fn report(from: u8, probes: &[(u8, PathProbe)]) -> (NodeId, ProbeReport) {
-        (node_id(from), Ok(probes.iter().map(|(to, probe)| (node_id(*to), probe.clone())).collect()))
+        (
+            node_id(from),
+            Ok(probes
+                .iter()
+                .map(|(to, probe)| (node_id(*to), probe.clone()))
+                .collect()),
+        )
     }
 
     fn nodes(count: u8) -> Vec<NodeView> {
-        (1..=count).map(|n| views::with_router(views::node(n, &format!("node{n}")))).collect()
+        (1..=count)
+            .map(|n| views::with_router(views::node(n, &format!("node{n}"))))
+            .collect()
     }
 
     #[test]
     fn check_with_reduced_mtu_is_healthy_and_lists_the_smaller_mtu() {
-        let reports = [report(1, &[(2, works(1, 1_300))]), report(2, &[(1, works(3, 1_200))])].into();
+        let reports = [
+            report(1, &[(2, works(1, 1_300))]),
+            report(2, &[(1, works(3, 1_200))]),
+        ]
+        .into();
         let check = summarize(&nodes(2), &reports);
         assert!(check.healthy);
         assert_eq!((check.working_pairs, check.max_round_trip), (1, 3_000_000));
-        assert_eq!((&check.paths[0].state, check.paths[0].mtu), (&PathState::ReducedMtu, Some(1_200)));
+        assert_eq!(
+            (&check.paths[0].state, check.paths[0].mtu),
+            (&PathState::ReducedMtu, Some(1_200))
+        );
     }
 
     #[test]
     fn check_with_one_failing_direction_reports_the_pair_as_blocked() {
         let reports = [
             report(1, &[(2, works(1, NETWORK_MTU)), (3, PathProbe::Blocked)]),
-            report(2, &[(1, PathProbe::TunnelBlocked), (3, works(1, NETWORK_MTU))]),
+            report(
+                2,
+                &[(1, PathProbe::TunnelBlocked), (3, works(1, NETWORK_MTU))],
+            ),
             (node_id(3), Err(ProbeError::NoResponse)),
         ];
         let check = summarize(&nodes(3), &reports.into());
         assert!(!check.healthy);
-        assert_eq!((check.working_pairs, check.blocked_pairs, check.untested_pairs), (1, 2, 0));
-        let paths: Vec<_> = check.paths.iter().map(|path| (path.node_ids[1].clone(), path.state.as_str())).collect();
-        assert_eq!(paths, [(node_id(3).to_string(), "blocked"), (node_id(2).to_string(), "tunnel_blocked")]);
-        assert_eq!(check.nodes[2].error.as_deref(), Some("its agent does not respond"));
+        assert_eq!(
+            (
+                check.working_pairs,
+                check.blocked_pairs,
+                check.untested_pairs
+            ),
+            (1, 2, 0)
+        );
+        let paths: Vec<_> = check
+            .paths
+            .iter()
+            .map(|path| (path.node_ids[1].clone(), path.state.as_str()))
+            .collect();
+        assert_eq!(
+            paths,
+            [
+                (node_id(3).to_string(), "blocked"),
+                (node_id(2).to_string(), "tunnel_blocked")
+            ]
+        );
+        assert_eq!(
+            check.nodes[2].error.as_deref(),
+            Some("its agent does not respond")
+        );
     }
 
     #[test]
@@ -165,6 +268,10 @@ mod tests {
         let check = summarize(&nodes(2), &[report(1, &[]), report(2, &[])].into());
         assert_eq!((check.healthy, check.untested_pairs), (false, 1));
         let check = summarize(&[views::node(1, "node1")], &BTreeMap::new());
-        assert!(!check.healthy && check.nodes[0].unavailable.is_some() && check.nodes[0].error.is_none());
+        assert!(
+            !check.healthy
+                && check.nodes[0].unavailable.is_some()
+                && check.nodes[0].error.is_none()
+        );
     }
 }

@@ -56,7 +56,11 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
     }
     let path = request.uri().path().to_owned();
     let engine = api.engine.as_ref().filter(|_| params.includes_engine());
-    let StreamStart { past, listener, live } = if params.since.is_none() && params.until.is_none() {
+    let StreamStart {
+        past,
+        listener,
+        live,
+    } = if params.since.is_none() && params.until.is_none() {
         StreamStart {
             past: String::new(),
             listener: api.deps.events.listen(),
@@ -77,14 +81,23 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
         None => EngineStream::None,
     };
     let (lines, receiver) = mpsc::channel(LINE_QUEUE_CAPACITY);
-    let forwarder = EventForwarder { api: api.clone(), params, path, engine, lines };
+    let forwarder = EventForwarder {
+        api: api.clone(),
+        params,
+        path,
+        engine,
+        lines,
+    };
     tokio::spawn(forwarder.run(past, listener));
-    let body = futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async {
-        let line = receiver.recv().await?;
-        Some((Ok::<_, std::convert::Infallible>(line), receiver))
-    });
+    let body =
+        futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async {
+            let line = receiver.recv().await?;
+            Some((Ok::<_, std::convert::Infallible>(line), receiver))
+        });
     let mut response = Response::new(Body::from_stream(body));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
 }
 
@@ -108,13 +121,20 @@ async fn load_history<'a>(
     let now = peer_io_util::clock::wall().0.saturating_mul(1_000_000);
     let since = params.since.unwrap_or(0);
     let engine_history = match engine {
-        Some(engine) => fetch_engine_history(engine, engine_request(path, params, since, Some(now))?).await,
+        Some(engine) => {
+            fetch_engine_history(engine, engine_request(path, params, since, Some(now))?).await
+        }
         None => None,
     };
     // If the first request failed, request all events in the live stream. Unordered events are
     // better than lost ones.
-    let from = if engine_history.is_some() { now + 1 } else { since };
-    let engine = engine.filter(|_| engine_history.is_none() || params.until.is_none_or(|until| until > now));
+    let from = if engine_history.is_some() {
+        now + 1
+    } else {
+        since
+    };
+    let engine =
+        engine.filter(|_| engine_history.is_none() || params.until.is_none_or(|until| until > now));
     let mut past = engine_history.unwrap_or_default();
     let mut listener = api.deps.events.listen_since(since);
     loop {
@@ -132,16 +152,28 @@ async fn load_history<'a>(
     past.sort_by_key(|(at, _)| *at);
     let past = past.into_iter().map(|(_, line)| line + "\n").collect();
     let request = engine_request(path, params, from, params.until)?;
-    Ok(StreamStart { past, listener, live: engine.map(|engine| (engine, request)) })
+    Ok(StreamStart {
+        past,
+        listener,
+        live: engine.map(|engine| (engine, request)),
+    })
 }
 
 /// Builds the request for the engine's events from `since` to `until`, in nanoseconds since the
 /// Unix epoch.
-fn engine_request(path: &str, params: &EventParams, since: u64, until: Option<u64>) -> Result<Request, ApiError> {
+fn engine_request(
+    path: &str,
+    params: &EventParams,
+    since: u64,
+    until: Option<u64>,
+) -> Result<Request, ApiError> {
     let time = |nano: u64| format!("{}.{:09}", nano / 1_000_000_000, nano % 1_000_000_000);
     let until = until.map(|until| params.until.map_or(until, |last| last.min(until)));
     let mut uri = format!("{path}?since={}", time(since));
-    for (key, value) in [("until", until.map(time)), ("filters", Some(percent_encode(&params.filters_text)))] {
+    for (key, value) in [
+        ("until", until.map(time)),
+        ("filters", Some(percent_encode(&params.filters_text))),
+    ] {
         if let Some(value) = value.filter(|value| !value.is_empty()) {
             // Writing to a string can't fail.
             let _ = write!(uri, "&{key}={value}");
@@ -157,12 +189,23 @@ async fn fetch_engine_history(
     engine: &crate::passthrough::EngineProxy,
     request: Request,
 ) -> Option<Vec<(u64, String)>> {
-    let body = engine.fetch_body(request, ENGINE_EVENTS_TIMEOUT).await.ok()?;
-    Some(String::from_utf8_lossy(&body).lines().map(|line| with_timestamp(line.to_owned())).collect())
+    let body = engine
+        .fetch_body(request, ENGINE_EVENTS_TIMEOUT)
+        .await
+        .ok()?;
+    Some(
+        String::from_utf8_lossy(&body)
+            .lines()
+            .map(|line| with_timestamp(line.to_owned()))
+            .collect(),
+    )
 }
 
 fn with_timestamp(line: String) -> (u64, String) {
-    (serde_json::from_str(&line).map_or(0, |event: Event| event.time_nano), line)
+    (
+        serde_json::from_str(&line).map_or(0, |event: Event| event.time_nano),
+        line,
+    )
 }
 
 /// The parameters of an `/events` request.
@@ -176,7 +219,10 @@ struct EventParams {
 
 impl EventParams {
     fn parse(query: &Query) -> Result<Self, ApiError> {
-        let (since, until) = (parse_timestamp(query, "since")?, parse_timestamp(query, "until")?);
+        let (since, until) = (
+            parse_timestamp(query, "since")?,
+            parse_timestamp(query, "until")?,
+        );
         if until > 0 && since > until {
             return Err(ApiError::invalid(format!(
                 "`since` time ({}) cannot be after `until` time ({})",
@@ -187,52 +233,100 @@ impl EventParams {
         let filters = Filters::with_any_keys(query)?;
         let filters_text = query.text("filters").unwrap_or_default().to_owned();
         let since = query.text("since").map(|_| since);
-        Ok(Self { filters, filters_text, since, until: Some(until).filter(|until| *until > 0) })
+        Ok(Self {
+            filters,
+            filters_text,
+            since,
+            until: Some(until).filter(|until| *until > 0),
+        })
     }
 
     fn includes_cluster(&self) -> bool {
         let is_cluster_kind = |kind: &str| {
             kind == ClusterEventKind::Network.as_str()
-                || CLUSTER_ONLY_KINDS.iter().any(|cluster_kind| cluster_kind.as_str() == kind)
+                || CLUSTER_ONLY_KINDS
+                    .iter()
+                    .any(|cluster_kind| cluster_kind.as_str() == kind)
         };
-        ENGINE_ONLY_FILTERS.iter().all(|key| self.filters.values(key).is_none())
+        ENGINE_ONLY_FILTERS
+            .iter()
+            .all(|key| self.filters.values(key).is_none())
             && self.filters.equals("scope", "swarm")
-            && self.filters.values("type").is_none_or(|types| types.iter().any(|kind| is_cluster_kind(kind)))
+            && self
+                .filters
+                .values("type")
+                .is_none_or(|types| types.iter().any(|kind| is_cluster_kind(kind)))
     }
 
     fn includes_engine(&self) -> bool {
-        let is_engine_kind = |kind: &str| CLUSTER_ONLY_KINDS.iter().all(|cluster_kind| cluster_kind.as_str() != kind);
+        let is_engine_kind = |kind: &str| {
+            CLUSTER_ONLY_KINDS
+                .iter()
+                .all(|cluster_kind| cluster_kind.as_str() != kind)
+        };
         self.filters.equals("scope", "local")
-            && self.filters.values("type").is_none_or(|types| types.iter().any(|kind| is_engine_kind(kind)))
+            && self
+                .filters
+                .values("type")
+                .is_none_or(|types| types.iter().any(|kind| is_engine_kind(kind)))
     }
 
     fn matches(&self, event: &RecordedEvent) -> bool {
         let cluster_event = &event.cluster_event;
-        let attribute = |name: &str| cluster_event.attributes.get(name).map(String::as_str).unwrap_or_default();
+        let attribute = |name: &str| {
+            cluster_event
+                .attributes
+                .get(name)
+                .map(String::as_str)
+                .unwrap_or_default()
+        };
         let actor_keys = [cluster_event.id.as_str(), attribute("name")];
-        let actor_is_node = matches!(cluster_event.kind, ClusterEventKind::Node | ClusterEventKind::Lease);
+        let actor_is_node = matches!(
+            cluster_event.kind,
+            ClusterEventKind::Node | ClusterEventKind::Lease
+        );
         let service_keys = match cluster_event.kind {
             ClusterEventKind::Service | ClusterEventKind::Rollout => actor_keys,
-            _ => [attribute("com.docker.swarm.service.id"), attribute("com.docker.swarm.service.name")],
+            _ => [
+                attribute("com.docker.swarm.service.id"),
+                attribute("com.docker.swarm.service.name"),
+            ],
         };
-        let node_keys =
-            if actor_is_node { actor_keys } else { [attribute("com.docker.swarm.node.id"), attribute("node.name")] };
+        let node_keys = if actor_is_node {
+            actor_keys
+        } else {
+            [
+                attribute("com.docker.swarm.node.id"),
+                attribute("node.name"),
+            ]
+        };
         let matches_prefix = |key: &str, texts: [&str; 2]| {
             self.filters.values(key).is_none_or(|values| {
-                values.iter().any(|value| texts.iter().any(|text| text.starts_with(value.as_str())))
+                values
+                    .iter()
+                    .any(|value| texts.iter().any(|text| text.starts_with(value.as_str())))
             })
         };
         // As in Docker, these filters match the id or the name of an object of any type.
         let matches_kind = |kind: ClusterEventKind| matches_prefix(kind.as_str(), actor_keys);
-        let labels = cluster_event.attributes.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
+        let labels = cluster_event
+            .attributes
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone()))
+            .collect();
         self.until.is_none_or(|until| event.time_nano <= until)
             && self.filters.equals("type", cluster_event.kind.as_str())
             && self.filters.equals("event", cluster_event.action)
             && matches_prefix("service", service_keys)
             && matches_prefix("node", node_keys)
-            && [ClusterEventKind::Secret, ClusterEventKind::Config, ClusterEventKind::Network, ClusterEventKind::Client]
-                .into_iter()
-                .all(matches_kind)
+            && [
+                ClusterEventKind::Secret,
+                ClusterEventKind::Config,
+                ClusterEventKind::Network,
+                ClusterEventKind::Client,
+            ]
+            .into_iter()
+            .all(matches_kind)
             && self.filters.matches_labels("label", &labels)
     }
 }
@@ -250,7 +344,10 @@ enum EngineStream {
 
 impl EngineStream {
     fn disconnected() -> Self {
-        Self::Disconnected { since: peer_io_util::clock::wall().0, retry_at: Instant::now() + RECONNECT_DELAY }
+        Self::Disconnected {
+            since: peer_io_util::clock::wall().0,
+            retry_at: Instant::now() + RECONNECT_DELAY,
+        }
     }
 }
 
@@ -262,7 +359,10 @@ struct LineReader {
 
 impl LineReader {
     fn new(response: Response) -> Self {
-        Self { body: response.into_body().into_data_stream(), buffer: Vec::new() }
+        Self {
+            body: response.into_body().into_data_stream(),
+            buffer: Vec::new(),
+        }
     }
 
     /// Returns one or more complete lines, or `None` when the stream ends or fails.
@@ -275,7 +375,9 @@ impl LineReader {
                 return Some(Bytes::from(std::mem::replace(&mut self.buffer, rest)));
             }
             if self.buffer.len() > MAX_LINE_BYTES {
-                tracing::warn!("the engine sent an event of more than {MAX_LINE_BYTES} bytes (MAX_LINE_BYTES)");
+                tracing::warn!(
+                    "the engine sent an event of more than {MAX_LINE_BYTES} bytes (MAX_LINE_BYTES)"
+                );
                 return None;
             }
         }
@@ -305,7 +407,10 @@ impl EventForwarder {
         if !past.is_empty() && !self.send(Bytes::from(past)).await {
             return;
         }
-        let mut until = self.params.until.map(|until| Instant::now() + time_until(until));
+        let mut until = self
+            .params
+            .until
+            .map(|until| Instant::now() + time_until(until));
         let mut before_deadline = true;
         loop {
             match self.next(&mut listener, before_deadline, until).await {
@@ -319,12 +424,16 @@ impl EventForwarder {
                         return;
                     }
                 }
-                Input::Engine(None) if before_deadline => self.engine = EngineStream::disconnected(),
+                Input::Engine(None) if before_deadline => {
+                    self.engine = EngineStream::disconnected()
+                }
                 Input::Reconnect => self.reconnect().await,
                 Input::Deadline if before_deadline => {
                     // Send the events that arrived since the last batch.
                     let remaining = listener.take();
-                    if !self.send_batch(&remaining).await || !matches!(self.engine, EngineStream::Connected(_)) {
+                    if !self.send_batch(&remaining).await
+                        || !matches!(self.engine, EngineStream::Connected(_))
+                    {
                         return;
                     }
                     before_deadline = false;
@@ -335,8 +444,15 @@ impl EventForwarder {
         }
     }
 
-    async fn next(&mut self, listener: &mut EventListener, before_deadline: bool, until: Option<Instant>) -> Input {
-        let Self { api, engine, lines, .. } = self;
+    async fn next(
+        &mut self,
+        listener: &mut EventListener,
+        before_deadline: bool,
+        until: Option<Instant>,
+    ) -> Input {
+        let Self {
+            api, engine, lines, ..
+        } = self;
         let reconnect_at = match engine {
             EngineStream::Disconnected { retry_at, .. } if before_deadline => Some(*retry_at),
             _ => None,
@@ -345,7 +461,9 @@ impl EventForwarder {
         let engine = async {
             match engine {
                 EngineStream::Connected(reader) => reader.next().await,
-                EngineStream::None | EngineStream::Disconnected { .. } => std::future::pending().await,
+                EngineStream::None | EngineStream::Disconnected { .. } => {
+                    std::future::pending().await
+                }
             }
         };
         tokio::select! {
@@ -379,15 +497,26 @@ impl EventForwarder {
     /// Reconnects to the engine and requests the events since the disconnect. Events are lost only
     /// if the engine no longer has them.
     async fn reconnect(&mut self) {
-        let (Some(engine), EngineStream::Disconnected { since, .. }) = (&self.api.engine, &self.engine) else { return };
+        let (Some(engine), EngineStream::Disconnected { since, .. }) =
+            (&self.api.engine, &self.engine)
+        else {
+            return;
+        };
         let since = *since;
-        self.engine = match engine_request(&self.path, &self.params, since.saturating_mul(1_000_000), self.params.until)
-        {
+        self.engine = match engine_request(
+            &self.path,
+            &self.params,
+            since.saturating_mul(1_000_000),
+            self.params.until,
+        ) {
             Ok(request) => match timeout(CONNECT_TIMEOUT, engine.forward(request)).await {
                 Ok(Ok(response)) if response.status() == StatusCode::OK => {
                     EngineStream::Connected(LineReader::new(response))
                 }
-                _ => EngineStream::Disconnected { since, retry_at: Instant::now() + RECONNECT_DELAY },
+                _ => EngineStream::Disconnected {
+                    since,
+                    retry_at: Instant::now() + RECONNECT_DELAY,
+                },
             },
             // Not expected: the same path and filters already formed a valid request.
             Err(_) => EngineStream::None,
@@ -419,7 +548,9 @@ mod tests {
             ("com.docker.swarm.node.id", "n1"),
             ("node.name", "node1"),
         ];
-        let attributes = attributes.map(|(name, value)| (name, value.to_owned())).into();
+        let attributes = attributes
+            .map(|(name, value)| (name, value.to_owned()))
+            .into();
         let cluster_event = ClusterEvent {
             at: WallTime(1),
             kind: ClusterEventKind::Task,
@@ -427,7 +558,10 @@ mod tests {
             id: "t1".to_owned(),
             attributes,
         };
-        RecordedEvent { time_nano: 1_000_000, cluster_event }
+        RecordedEvent {
+            time_nano: 1_000_000,
+            cluster_event,
+        }
     }
 
     #[test]
@@ -456,7 +590,12 @@ mod tests {
 
     #[test]
     fn filters_select_cluster_or_engine_source() {
-        let sources = |filters: &str| (params_with(filters).includes_cluster(), params_with(filters).includes_engine());
+        let sources = |filters: &str| {
+            (
+                params_with(filters).includes_cluster(),
+                params_with(filters).includes_engine(),
+            )
+        };
         assert_eq!(sources("{}"), (true, true));
         assert_eq!(sources(r#"{"type":["container"]}"#), (false, true));
         assert_eq!(sources(r#"{"container":["x"]}"#), (false, true));
@@ -468,9 +607,14 @@ mod tests {
 
     #[test]
     fn invalid_time_range_and_filter_are_rejected() {
-        let parse = |text: &str| EventParams::parse(&Query::from_uri(&text.parse().unwrap()).unwrap()).map(|_| ());
+        let parse = |text: &str| {
+            EventParams::parse(&Query::from_uri(&text.parse().unwrap()).unwrap()).map(|_| ())
+        };
         let failure = parse("/events?since=5&until=4").unwrap_err();
-        assert_eq!(failure.body.message, "`since` time (5) cannot be after `until` time (4)");
+        assert_eq!(
+            failure.body.message,
+            "`since` time (5) cannot be after `until` time (4)"
+        );
         assert!(parse("/events?filters=%7B").is_err());
     }
 }

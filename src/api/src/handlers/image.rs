@@ -27,7 +27,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn service(api: &Api) -> Result<&Arc<ImageService>, ApiError> {
-    api.deps.images.as_ref().ok_or_else(|| ApiError::unsupported("this agent does not distribute images"))
+    api.deps
+        .images
+        .as_ref()
+        .ok_or_else(|| ApiError::unsupported("this agent does not distribute images"))
 }
 
 /// Handles `GET /peer/images`.
@@ -41,31 +44,54 @@ pub async fn list(api: &Api) -> ApiResult {
             platform: format!("{}/{}", image.current.os, image.current.arch),
             pushed_at: image.current.pushed.rfc3339(),
         };
-        core.query().pushed_images().into_iter().map(render).collect::<Vec<_>>()
+        core.query()
+            .pushed_images()
+            .into_iter()
+            .map(render)
+            .collect::<Vec<_>>()
     });
     response::ok(&images.await?)
 }
 
 /// Handles `DELETE /peer/images/NAME`.
 pub async fn remove(api: &Api, name: &str) -> ApiResult {
-    response::updated(api.backend.request(CoreRequest::RemoveImage(parse_name(name)?)).await?)
+    response::updated(
+        api.backend
+            .request(CoreRequest::RemoveImage(parse_name(name)?))
+            .await?,
+    )
 }
 
 /// Returns the response to `GET /distribution/NAME/json` if the path has a pushed image.
 pub async fn inspect_pushed(api: &Api, segments: &[&str]) -> Option<DistributionInspect> {
-    let ["distribution", name @ .., "json"] = segments else { return None };
-    let version = api.deps.images.as_ref()?.pushed_version(&name.join("/")).await?;
+    let ["distribution", name @ .., "json"] = segments else {
+        return None;
+    };
+    let version = api
+        .deps
+        .images
+        .as_ref()?
+        .pushed_version(&name.join("/"))
+        .await?;
     Some(DistributionInspect {
         descriptor: OciDescriptor { digest: version.id },
-        platforms: vec![OciPlatform { architecture: version.arch, os: version.os }],
+        platforms: vec![OciPlatform {
+            architecture: version.arch,
+            os: version.os,
+        }],
     })
 }
 
 fn parse_name(text: &str) -> Result<String, ApiError> {
     let image = ImageRef::parse(text);
-    image.validate().map_err(|error| ApiError::invalid_field("name", error))?;
+    image
+        .validate()
+        .map_err(|error| ApiError::invalid_field("name", error))?;
     if image.digest.is_some() {
-        return Err(ApiError::invalid_field("name", "expected a name and a tag, without a digest"));
+        return Err(ApiError::invalid_field(
+            "name",
+            "expected a name and a tag, without a digest",
+        ));
     }
     Ok(normalize_name(text))
 }
@@ -76,10 +102,19 @@ pub async fn push(api: &Api, call: &ParsedRequest) -> ApiResult {
     let id = call.query.text("id").unwrap_or_default();
     let pinned = format!("{name}@{id}");
     if ImageRef::parse(&pinned).validate().is_err() || !id.starts_with("sha256:") {
-        return Err(ApiError::invalid_field("id", "expected an image ID like sha256:<hex>"));
+        return Err(ApiError::invalid_field(
+            "id",
+            "expected an image ID like sha256:<hex>",
+        ));
     }
-    let found = service(api)?.engine_for_push().await?.find_image(&pinned).await.map_err(ImageError::from)?;
-    let (engine_id, details) = found.ok_or_else(|| ApiError::not_found(format!("No such image: {id}")))?;
+    let found = service(api)?
+        .engine_for_push()
+        .await?
+        .find_image(&pinned)
+        .await
+        .map_err(ImageError::from)?;
+    let (engine_id, details) =
+        found.ok_or_else(|| ApiError::not_found(format!("No such image: {id}")))?;
     start_push(api, name, PushSource::Engine(engine_id, details))
 }
 
@@ -88,7 +123,11 @@ pub async fn upload(api: &Api, request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
     let checking = async {
         service(api)?.engine_for_push().await?;
-        parse_name(Query::from_uri(&parts.uri)?.text("name").unwrap_or_default())
+        parse_name(
+            Query::from_uri(&parts.uri)?
+                .text("name")
+                .unwrap_or_default(),
+        )
     };
     match checking.await {
         Ok(name) => {
@@ -135,5 +174,9 @@ fn start_push(api: &Api, name: String, source: PushSource) -> ApiResult {
     tokio::spawn(api.stop.clone().run_until_cancelled_owned(running));
     let lines = stream::poll_fn(move |context| lines.poll_recv(context));
     let lines = lines.map(|progress| serde_json::to_string(&progress).map(|line| line + "\n"));
-    Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
+    Ok((
+        [(CONTENT_TYPE, "application/x-ndjson")],
+        Body::from_stream(lines),
+    )
+        .into_response())
 }

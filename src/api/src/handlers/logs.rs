@@ -18,19 +18,34 @@ use peer_model::ids::{NodeId, PublicId};
 use tokio::sync::mpsc;
 
 /// The first API version that has a separate content type for multiplexed streams.
-const MULTIPLEXED_TYPE_VERSION: ApiVersion = ApiVersion { major: 1, minor: 42 };
+const MULTIPLEXED_TYPE_VERSION: ApiVersion = ApiVersion {
+    major: 1,
+    minor: 42,
+};
 
 /// Handles `GET /services/ID/logs`.
 pub async fn service_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiResult {
-    let snapshot = api.backend.select(SnapshotScope::ALL, Selection::service(reference)).await?;
+    let snapshot = api
+        .backend
+        .select(SnapshotScope::ALL, Selection::service(reference))
+        .await?;
     let service = lookup::service(&snapshot, reference)?;
     let tty = service.spec.task.container.tty;
-    stream_logs(api, LogTarget::Service(service.service.public_id()), snapshot.clone(), tty, call)
+    stream_logs(
+        api,
+        LogTarget::Service(service.service.public_id()),
+        snapshot.clone(),
+        tty,
+        call,
+    )
 }
 
 /// Handles `GET /tasks/ID/logs`.
 pub async fn task_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiResult {
-    let snapshot = api.backend.select(SnapshotScope::ALL, Selection::Task(reference.to_owned())).await?;
+    let snapshot = api
+        .backend
+        .select(SnapshotScope::ALL, Selection::Task(reference.to_owned()))
+        .await?;
     let (task, tty) = {
         let all_rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
         let row = lookup::find(
@@ -40,28 +55,56 @@ pub async fn task_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiR
             |row| row.id.to_string(),
             |row| row.name() == reference,
         )?;
-        (row.view.task.id, row.view.spec.as_ref().is_some_and(|spec| spec.task.container.tty))
+        (
+            row.view.task.id,
+            row.view
+                .spec
+                .as_ref()
+                .is_some_and(|spec| spec.task.container.tty),
+        )
     };
     stream_logs(api, LogTarget::Task(task), snapshot, tty, call)
 }
 
-fn stream_logs(api: &Api, target: LogTarget, snapshot: Snapshot, tty: bool, call: &ParsedRequest) -> ApiResult {
+fn stream_logs(
+    api: &Api,
+    target: LogTarget,
+    snapshot: Snapshot,
+    tty: bool,
+    call: &ParsedRequest,
+) -> ApiResult {
     let params = LogParams::parse(&call.query, tty)?;
-    let reader = LogReader::new(target, params.request.clone(), api.backend.clone(), api.deps.logs.clone());
-    let receiver =
-        reader.spawn(snapshot, move |item, node, service| params.frame(item, node, service), api.stop.clone());
-    let body = futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Vec<u8>>| async {
-        let frame = receiver.recv().await?;
-        Some((Ok::<_, std::convert::Infallible>(Bytes::from(frame)), receiver))
-    });
+    let reader = LogReader::new(
+        target,
+        params.request.clone(),
+        api.backend.clone(),
+        api.deps.logs.clone(),
+    );
+    let receiver = reader.spawn(
+        snapshot,
+        move |item, node, service| params.frame(item, node, service),
+        api.stop.clone(),
+    );
+    let body =
+        futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Vec<u8>>| async {
+            let frame = receiver.recv().await?;
+            Some((
+                Ok::<_, std::convert::Infallible>(Bytes::from(frame)),
+                receiver,
+            ))
+        });
     let mut response = Response::new(Body::from_stream(body));
-    let has_multiplexed_type = call.version.is_none_or(|version| version >= MULTIPLEXED_TYPE_VERSION);
+    let has_multiplexed_type = call
+        .version
+        .is_none_or(|version| version >= MULTIPLEXED_TYPE_VERSION);
     let content_type = if has_multiplexed_type && !tty {
         "application/vnd.docker.multiplexed-stream"
     } else {
         "application/vnd.docker.raw-stream"
     };
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     Ok(response)
 }
 
@@ -84,7 +127,10 @@ impl LogParams {
             stdout: query.flag("stdout"),
             stderr: query.flag("stderr"),
             since_ns: parse_timestamp(query, "since").map_err(|error| {
-                invalid_parameter(format!("could not parse since timestamp: {}", error.body.message))
+                invalid_parameter(format!(
+                    "could not parse since timestamp: {}",
+                    error.body.message
+                ))
             })?,
             until_ns: parse_timestamp(query, "until")?,
             tail: match query.text("tail") {
@@ -92,28 +138,40 @@ impl LogParams {
                 Some(text) if text.starts_with('-') => {
                     return Err(invalid_parameter("negative tail values not supported"));
                 }
-                Some(text) => Some(
-                    text.parse().map_err(|_| invalid_parameter("tail value must be a positive integer or \"all\""))?,
-                ),
+                Some(text) => Some(text.parse().map_err(|_| {
+                    invalid_parameter("tail value must be a positive integer or \"all\"")
+                })?),
             },
         };
         if !request.stdout && !request.stderr {
-            return Err(invalid_parameter("Bad parameters: you must choose at least one stream"));
+            return Err(invalid_parameter(
+                "Bad parameters: you must choose at least one stream",
+            ));
         }
-        Ok(Self { request, timestamps: query.flag("timestamps"), details: query.flag("details"), tty })
+        Ok(Self {
+            request,
+            timestamps: query.flag("timestamps"),
+            details: query.flag("details"),
+            tty,
+        })
     }
 }
 
 /// Parses a timestamp parameter such as "1136073600.000000001" into nanoseconds. Returns 0 if it is
 /// absent.
 pub(super) fn parse_timestamp(query: &Query, key: &str) -> Result<u64, ApiError> {
-    let Some(text) = query.text(key) else { return Ok(0) };
+    let Some(text) = query.text(key) else {
+        return Ok(0);
+    };
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let nanos = format!("{fraction:0<9.9}");
     let parsed = seconds.parse::<u64>().ok().zip(nanos.parse::<u64>().ok());
-    let total = parsed.and_then(|(seconds, nanos)| seconds.checked_mul(1_000_000_000)?.checked_add(nanos));
+    let total =
+        parsed.and_then(|(seconds, nanos)| seconds.checked_mul(1_000_000_000)?.checked_add(nanos));
     total.ok_or_else(|| {
-        ApiError::invalid(format!("invalid {key} {text:?}: expected a Unix timestamp such as 1136073600.5"))
+        ApiError::invalid(format!(
+            "invalid {key} {text:?}: expected a Unix timestamp such as 1136073600.5"
+        ))
     })
 }
 
@@ -122,9 +180,12 @@ impl LogParams {
     fn frame(&self, item: LogItem, node: NodeId, service: PublicId) -> Vec<u8> {
         let (task, stderr, at_ns, text) = match item {
             LogItem::Line(line) => (line.task, line.stderr, line.at_ns, line.text),
-            LogItem::Error { task, reason } => {
-                (task, true, 0, format!("peer: logs from node {node} are incomplete: {reason}\n").into_bytes())
-            }
+            LogItem::Error { task, reason } => (
+                task,
+                true,
+                0,
+                format!("peer: logs from node {node} are incomplete: {reason}\n").into_bytes(),
+            ),
         };
         let mut message = Vec::with_capacity(text.len() + 160);
         if self.timestamps {
@@ -143,7 +204,9 @@ impl LogParams {
             return message;
         }
         // A line is far smaller than 4 GiB.
-        let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
+        let length = u32::try_from(message.len())
+            .unwrap_or(u32::MAX)
+            .to_be_bytes();
         let mut frame = vec![if stderr { 2 } else { 1 }, 0, 0, 0];
         frame.extend_from_slice(&length);
         frame.append(&mut message);
@@ -167,22 +230,60 @@ mod tests {
 
     #[test]
     fn timestamps_parse_and_format_with_nanoseconds() {
-        assert_eq!(parse_timestamp(&query("since=12.5"), "since").unwrap(), 12_500_000_000);
-        assert_eq!(parse_timestamp(&query("since=12.000000001"), "since").unwrap(), 12_000_000_001);
-        assert_eq!(parse_timestamp(&query("since=12"), "since").unwrap(), 12_000_000_000);
+        assert_eq!(
+            parse_timestamp(&query("since=12.5"), "since").unwrap(),
+            12_500_000_000
+        );
+        assert_eq!(
+            parse_timestamp(&query("since=12.000000001"), "since").unwrap(),
+            12_000_000_001
+        );
+        assert_eq!(
+            parse_timestamp(&query("since=12"), "since").unwrap(),
+            12_000_000_000
+        );
         assert_eq!(parse_timestamp(&query(""), "since").unwrap(), 0);
         assert!(
-            parse_timestamp(&query("since=yesterday"), "since").unwrap_err().body.message.contains("invalid since")
+            parse_timestamp(&query("since=yesterday"), "since")
+                .unwrap_err()
+                .body
+                .message
+                .contains("invalid since")
         );
-        assert_eq!(rfc3339_nanos(1_795_379_847_953_532_810), "2026-11-22T20:37:27.953532810Z");
-        assert_eq!(rfc3339_nanos(1_000_000_000), "1970-01-01T00:00:01.000000000Z");
+        assert_eq!(
+            rfc3339_nanos(1_795_379_847_953_532_810),
+            "2026-11-22T20:37:27.953532810Z"
+        );
+        assert_eq!(
+            rfc3339_nanos(1_000_000_000),
+            "1970-01-01T00:00:01.000000000Z"
+        );
     }
 
     #[test]
     fn log_params_are_parsed_like_docker() {
         let params = LogParams::parse(&query("stdout=1&follow=1&tail=5&details=1"), false).unwrap();
-        assert_eq!((params.request.follow, params.request.stderr, params.request.tail), (true, false, Some(5)));
-        assert_eq!(LogParams::parse(&query("stdout=1&tail=all"), false).unwrap().request.tail, None);
-        assert!(LogParams::parse(&query("tail=5"), false).unwrap_err().body.message.contains("at least one stream"));
+        assert_eq!(
+            (
+                params.request.follow,
+                params.request.stderr,
+                params.request.tail
+            ),
+            (true, false, Some(5))
+        );
+        assert_eq!(
+            LogParams::parse(&query("stdout=1&tail=all"), false)
+                .unwrap()
+                .request
+                .tail,
+            None
+        );
+        assert!(
+            LogParams::parse(&query("tail=5"), false)
+                .unwrap_err()
+                .body
+                .message
+                .contains("at least one stream")
+        );
     }
 }

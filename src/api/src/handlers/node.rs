@@ -35,38 +35,60 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let matching = snapshot.nodes.iter().filter(|node| {
         let description = node.description.as_ref();
         filters.has_prefix("id", &node.id.to_string())
-            && filters.has_prefix("name", description.map_or("", |description| &description.hostname))
-            && filters.matches_labels("label", description.map_or(&no_labels, |description| &description.engine_labels))
+            && filters.has_prefix(
+                "name",
+                description.map_or("", |description| &description.hostname),
+            )
+            && filters.matches_labels(
+                "label",
+                description.map_or(&no_labels, |description| &description.engine_labels),
+            )
             && filters.matches_labels("node.label", &node.spec.labels)
             && [render::node::role(node.role).as_str(), node.role.as_str()]
                 .iter()
                 .any(|role| filters.equals("role", role))
             && filters.equals("membership", "accepted")
     });
-    response::ok(&matching.map(|node| render::node::node(node, &snapshot.cluster.trust_root)).collect::<Vec<_>>())
+    response::ok(
+        &matching
+            .map(|node| render::node::node(node, &snapshot.cluster.trust_root))
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Handles `GET /nodes/ID`.
 pub async fn inspect(api: &Api, node: &str) -> ApiResult {
-    let snapshot = api.backend.select(SnapshotScope::NODES, Selection::node(node)).await?;
-    response::ok(&render::node::node(lookup::node(&snapshot, node)?, &snapshot.cluster.trust_root))
+    let snapshot = api
+        .backend
+        .select(SnapshotScope::NODES, Selection::node(node))
+        .await?;
+    response::ok(&render::node::node(
+        lookup::node(&snapshot, node)?,
+        &snapshot.cluster.trust_root,
+    ))
 }
 
 /// Handles `POST /nodes/ID/update`.
 pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let spec: UpdateBody = request::json(&call.body)?;
-    let snapshot = api.backend.select(SnapshotScope::NODES, Selection::node(node)).await?;
+    let snapshot = api
+        .backend
+        .select(SnapshotScope::NODES, Selection::node(node))
+        .await?;
     let node = lookup::node(&snapshot, node)?;
     let role = match NodeRole::from(spec.role.to_ascii_lowercase().as_str()) {
         NodeRole::Manager => Role::Full,
         NodeRole::Worker => Role::Worker,
-        NodeRole::Other(_) => return Err(ApiError::invalid(format!("invalid Role: {:?}", spec.role))),
+        NodeRole::Other(_) => {
+            return Err(ApiError::invalid(format!("invalid Role: {:?}", spec.role)));
+        }
     };
     let availability = spec.availability.as_str();
     let swarm_text = format!("invalid Availability: {availability:?}");
-    let availability =
-        availability.parse::<Availability>().map_err(|e| ApiError::from(e).after_swarm_text(&swarm_text))?;
+    let availability = availability
+        .parse::<Availability>()
+        .map_err(|e| ApiError::from(e).after_swarm_text(&swarm_text))?;
     let receipt = api
         .backend
         .request(CoreRequest::UpdateNode {
@@ -95,9 +117,15 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
         )),
         other => other.into(),
     })?;
-    let bound = snapshot.volumes.iter().filter(|view| view.binding.node == id);
+    let bound = snapshot
+        .volumes
+        .iter()
+        .filter(|view| view.binding.node == id);
     receipt.warnings.extend(bound.map(|view| {
-        let error = VolumeError::SourceRemoved { volume: view.binding.name.clone(), host: view.hostname.clone() };
+        let error = VolumeError::SourceRemoved {
+            volume: view.binding.name.clone(),
+            host: view.hostname.clone(),
+        };
         Warning::new(WarningCode::General, error.to_string())
     }));
     receipt.warnings.extend(trust_warnings);

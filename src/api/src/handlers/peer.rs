@@ -14,21 +14,33 @@ use peer_model::record::RevisionId;
 /// Handles `GET /peer/status`.
 pub async fn status(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
-    let mut status = render::cluster::status(&snapshot, &api.agent_version, &api.deps.mesh_description);
-    status.network.tunnel = api.deps.routers.local_stats().await.map(|stats| stats.tunnel).unwrap_or_default();
+    let mut status =
+        render::cluster::status(&snapshot, &api.agent_version, &api.deps.mesh_description);
+    status.network.tunnel = api
+        .deps
+        .routers
+        .local_stats()
+        .await
+        .map(|stats| stats.tunnel)
+        .unwrap_or_default();
     response::ok(&status)
 }
 
 /// Handles `GET /peer/metrics/token`: returns the token for `/metrics`.
 pub async fn metrics_token(api: &Api) -> ApiResult {
-    response::ok(&TokenResponse { token: api.backend.metrics_token().await? })
+    response::ok(&TokenResponse {
+        token: api.backend.metrics_token().await?,
+    })
 }
 
 /// Handles `POST /peer/metrics/token/rotate`: returns the new token for `/metrics`.
 pub async fn rotate_metrics_token(api: &Api) -> ApiResult {
     let receipt = api.backend.request(CoreRequest::RotateMetricsToken).await?;
     let token = api.backend.metrics_token().await?;
-    response::ok(&RotateTokenResponse { token, warnings: Warnings::never_null(receipt.warnings) })
+    response::ok(&RotateTokenResponse {
+        token,
+        warnings: Warnings::never_null(receipt.warnings),
+    })
 }
 
 /// Handles `GET /peer/mesh`: returns the published ports as this node's data plane reports them.
@@ -39,7 +51,10 @@ pub async fn mesh(api: &Api) -> ApiResult {
 
 /// Returns the retained revisions of a service, oldest first.
 pub async fn history(api: &Api, service: &str) -> ApiResult {
-    let snapshot = api.backend.select(SnapshotScope::SERVICES, Selection::service(service)).await?;
+    let snapshot = api
+        .backend
+        .select(SnapshotScope::SERVICES, Selection::service(service))
+        .await?;
     let id = lookup::service(&snapshot, service)?.service.id;
     let render_revision = |view: &RevisionView| Revision {
         number: view.revision.id.number(),
@@ -49,31 +64,63 @@ pub async fn history(api: &Api, service: &str) -> ApiResult {
         replaced: view.replaced,
         change: change_id(view.revision.id),
         author: view.revision.id.author.to_string(),
-        client: view.revision.author.as_ref().map(|actor| actor.client.clone()).unwrap_or_default(),
-        source: view.revision.author.as_ref().map(|actor| actor.source.clone()).unwrap_or_default(),
+        client: view
+            .revision
+            .author
+            .as_ref()
+            .map(|actor| actor.client.clone())
+            .unwrap_or_default(),
+        source: view
+            .revision
+            .author
+            .as_ref()
+            .map(|actor| actor.source.clone())
+            .unwrap_or_default(),
         created_at: view.revision.created.rfc3339(),
         spec: spec(&view.revision.spec_json, false),
         canary: view.canary.clone(),
     };
-    response::ok(&api.backend.revisions(id).await?.iter().map(render_revision).collect::<Vec<_>>())
+    response::ok(
+        &api.backend
+            .revisions(id)
+            .await?
+            .iter()
+            .map(render_revision)
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Rolls a service back. `?to=` is a revision number or a change id; the default is the previous
 /// revision.
 pub async fn rollback(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
-    let snapshot = api.backend.select(SnapshotScope::SERVICES, Selection::service(service)).await?;
+    let snapshot = api
+        .backend
+        .select(SnapshotScope::SERVICES, Selection::service(service))
+        .await?;
     let view = lookup::service(&snapshot, service)?;
     let id = view.service.id;
     let to = match query.text("to") {
-        Some(reference) => Some(find_revision(&api.backend.revisions(id).await?, &view.service.name, reference)?),
+        Some(reference) => Some(find_revision(
+            &api.backend.revisions(id).await?,
+            &view.service.name,
+            reference,
+        )?),
         None => None,
     };
     let version = query.optional_version("service", view.index)?;
-    response::updated(api.backend.request(CoreRequest::RollbackService { id, version, to }).await?)
+    response::updated(
+        api.backend
+            .request(CoreRequest::RollbackService { id, version, to })
+            .await?,
+    )
 }
 
-fn find_revision(revisions: &[RevisionView], service: &str, reference: &str) -> Result<RevisionId, ApiError> {
+fn find_revision(
+    revisions: &[RevisionView],
+    service: &str,
+    reference: &str,
+) -> Result<RevisionId, ApiError> {
     let change = |view: &RevisionView| change_id(view.revision.id);
     let number = |view: &RevisionView| view.revision.id.number().to_string();
     let is_match = |view: &&RevisionView| number(view) == reference || change(view) == reference;
@@ -126,13 +173,25 @@ mod tests {
     #[test]
     fn duplicate_revision_number_requires_change_id() {
         let mut revisions = views::revisions(&views::service("web", 2));
-        assert_eq!(find_revision(&revisions, "web", "1").unwrap(), revisions[0].revision.id);
-        revisions[1].revision.id = RevisionId { author: views::node_id(2), ..revisions[0].revision.id };
-        let message = find_revision(&revisions, "web", "1").unwrap_err().body.message;
+        assert_eq!(
+            find_revision(&revisions, "web", "1").unwrap(),
+            revisions[0].revision.id
+        );
+        revisions[1].revision.id = RevisionId {
+            author: views::node_id(2),
+            ..revisions[0].revision.id
+        };
+        let message = find_revision(&revisions, "web", "1")
+            .unwrap_err()
+            .body
+            .message;
         for view in &revisions {
             let change = change_id(view.revision.id);
             assert!(message.contains(&change), "{message}");
-            assert_eq!(find_revision(&revisions, "web", &change).unwrap(), view.revision.id);
+            assert_eq!(
+                find_revision(&revisions, "web", &change).unwrap(),
+                view.revision.id
+            );
         }
     }
 }

@@ -19,24 +19,43 @@ const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let filters = Filters::from_query(query, FILTERS)?;
-    let snapshot = api.backend.select(SnapshotScope::SERVICES, Selection::FilteredServices(filters.clone())).await?;
-    let matching = snapshot.services.iter().filter(|view| matches(&filters, &view.service, &view.spec));
+    let snapshot = api
+        .backend
+        .select(
+            SnapshotScope::SERVICES,
+            Selection::FilteredServices(filters.clone()),
+        )
+        .await?;
+    let matching = snapshot
+        .services
+        .iter()
+        .filter(|view| matches(&filters, &view.service, &view.spec));
     let (status, defaults) = (query.flag("status"), query.flag("insertDefaults"));
     let networks = NetworkIndex::new(&snapshot.networks);
-    response::ok(&matching.map(|view| render::service::service(view, &networks, status, defaults)).collect::<Vec<_>>())
+    response::ok(
+        &matching
+            .map(|view| render::service::service(view, &networks, status, defaults))
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Returns true if a service passes the filters of `GET /services`.
 pub fn matches(filters: &Filters, service: &Service, spec: &ServiceSpec) -> bool {
-    filters.any("id", |prefix| service.public_id().to_string().starts_with(prefix))
-        && filters.has_prefix("name", &service.name)
+    filters.any("id", |prefix| {
+        service.public_id().to_string().starts_with(prefix)
+    }) && filters.has_prefix("name", &service.name)
         && filters.matches_labels("label", &spec.labels)
-        && filters.values("mode").is_none_or(|modes| modes.contains(spec.mode.as_str()))
+        && filters
+            .values("mode")
+            .is_none_or(|modes| modes.contains(spec.mode.as_str()))
         && filters.equals("runtime", "container")
 }
 
 async fn snapshot(api: &Api, service: &str) -> Result<Snapshot, ApiError> {
-    Ok(api.backend.select(SnapshotScope::SERVICES, Selection::service(service)).await?)
+    Ok(api
+        .backend
+        .select(SnapshotScope::SERVICES, Selection::service(service))
+        .await?)
 }
 
 /// Handles `GET /services/ID`.
@@ -45,30 +64,51 @@ pub async fn inspect(api: &Api, service: &str, call: &ParsedRequest) -> ApiResul
     let snapshot = snapshot(api, service).await?;
     let view = lookup::service(&snapshot, service)?;
     let networks = NetworkIndex::new(&snapshot.networks);
-    response::ok(&render::service::service(view, &networks, query.flag("status"), query.flag("insertDefaults")))
+    response::ok(&render::service::service(
+        view,
+        &networks,
+        query.flag("status"),
+        query.flag("insertDefaults"),
+    ))
 }
 
 /// Generates a name for a service that has none. The docker CLI leaves this to the server.
 fn random_name() -> String {
-    const ADJECTIVES: [&str; 8] = ["brave", "calm", "eager", "gentle", "keen", "quiet", "swift", "witty"];
-    const SURNAMES: [&str; 8] = ["curie", "darwin", "euler", "gauss", "hopper", "lovelace", "noether", "turing"];
+    const ADJECTIVES: [&str; 8] = [
+        "brave", "calm", "eager", "gentle", "keen", "quiet", "swift", "witty",
+    ];
+    const SURNAMES: [&str; 8] = [
+        "curie", "darwin", "euler", "gauss", "hopper", "lovelace", "noether", "turing",
+    ];
     // If the random source fails, every name is the same and the second one is rejected as a
     // duplicate.
     let number = random::number().unwrap_or_default();
     let pick = |list: [&'static str; 8], bits: u64| list[(bits % 8) as usize];
-    format!("{}_{}_{:04x}", pick(ADJECTIVES, number), pick(SURNAMES, number >> 8), (number >> 16) as u16)
+    format!(
+        "{}_{}_{:04x}",
+        pick(ADJECTIVES, number),
+        pick(SURNAMES, number >> 8),
+        (number >> 16) as u16
+    )
 }
 
 /// Returns the request's spec in canonical form, and the warnings about what that form drops.
-async fn read_spec(api: &Api, call: &ParsedRequest) -> Result<(CanonicalSpec, Vec<Warning>), ApiError> {
-    let (mut spec, warnings) =
-        CanonicalSpec::from_request(&call.json_object()?).map_err(|error| to_api_error(error.into()))?;
+async fn read_spec(
+    api: &Api,
+    call: &ParsedRequest,
+) -> Result<(CanonicalSpec, Vec<Warning>), ApiError> {
+    let (mut spec, warnings) = CanonicalSpec::from_request(&call.json_object()?)
+        .map_err(|error| to_api_error(error.into()))?;
     network::resolve_network_ids(api, spec.network_targets()).await?;
     Ok((spec, warnings))
 }
 
 /// Sends a request to the core, and adds `warnings` to its receipt.
-async fn write(api: &Api, request: CoreRequest, warnings: Vec<Warning>) -> Result<WriteReceipt, ApiError> {
+async fn write(
+    api: &Api,
+    request: CoreRequest,
+    warnings: Vec<Warning>,
+) -> Result<WriteReceipt, ApiError> {
     let mut receipt = api.backend.request(request).await.map_err(to_api_error)?;
     receipt.warnings.splice(..0, warnings);
     Ok(receipt)
@@ -78,19 +118,34 @@ async fn write(api: &Api, request: CoreRequest, warnings: Vec<Warning>) -> Resul
 /// has its status, and its text comes first.
 pub fn to_api_error(error: RequestError) -> ApiError {
     let (class, text) = match &error {
-        RequestError::InvalidSpec(SpecError { swarm: Some(swarm), .. }) => swarm.clone(),
-        RequestError::ReferenceNotFound { kind, name, .. } => {
-            (SwarmError::InvalidArgument, format!("{} not found: {name}", kind.as_str()))
-        }
+        RequestError::InvalidSpec(SpecError {
+            swarm: Some(swarm), ..
+        }) => swarm.clone(),
+        RequestError::ReferenceNotFound { kind, name, .. } => (
+            SwarmError::InvalidArgument,
+            format!("{} not found: {name}", kind.as_str()),
+        ),
         _ => return error.into(),
     };
     let (status, prefix) = match class {
         SwarmError::Conversion => (StatusCode::BAD_REQUEST, ""),
-        SwarmError::InvalidArgument => (StatusCode::BAD_REQUEST, "rpc error: code = InvalidArgument desc = "),
-        SwarmError::Unimplemented => (StatusCode::NOT_IMPLEMENTED, "rpc error: code = Unimplemented desc = "),
-        SwarmError::Unknown => (StatusCode::INTERNAL_SERVER_ERROR, "rpc error: code = Unknown desc = "),
+        SwarmError::InvalidArgument => (
+            StatusCode::BAD_REQUEST,
+            "rpc error: code = InvalidArgument desc = ",
+        ),
+        SwarmError::Unimplemented => (
+            StatusCode::NOT_IMPLEMENTED,
+            "rpc error: code = Unimplemented desc = ",
+        ),
+        SwarmError::Unknown => (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "rpc error: code = Unknown desc = ",
+        ),
     };
-    ApiError { status, ..ApiError::from(error).after_swarm_text(&format!("{prefix}{text}")) }
+    ApiError {
+        status,
+        ..ApiError::from(error).after_swarm_text(&format!("{prefix}{text}"))
+    }
 }
 
 /// Handles `POST /services/create`.
@@ -98,7 +153,17 @@ pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     let auth = call.registry_auth()?;
     let (mut spec, warnings) = read_spec(api, call).await?;
     spec.ensure_name(random_name);
-    response::created(write(api, CoreRequest::CreateService { spec_json: spec.to_string(), auth }, warnings).await?)
+    response::created(
+        write(
+            api,
+            CoreRequest::CreateService {
+                spec_json: spec.to_string(),
+                auth,
+            },
+            warnings,
+        )
+        .await?,
+    )
 }
 
 /// Handles `POST /services/ID/update`. A request without credentials always keeps the current
@@ -109,22 +174,50 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
     let rollback = match query.text("rollback") {
         None | Some("none") => false,
         Some("previous") => true,
-        Some(other) => return Err(invalid_parameter(format!("unrecognized rollback option {other}"))),
+        Some(other) => {
+            return Err(invalid_parameter(format!(
+                "unrecognized rollback option {other}"
+            )));
+        }
     };
-    if auth.is_none() && !matches!(query.text("registryAuthFrom"), None | Some("spec" | "previous-spec")) {
-        return Err(invalid_parameter("unsupported registryAuthFrom value: expected spec or previous-spec"));
+    if auth.is_none()
+        && !matches!(
+            query.text("registryAuthFrom"),
+            None | Some("spec" | "previous-spec")
+        )
+    {
+        return Err(invalid_parameter(
+            "unsupported registryAuthFrom value: expected spec or previous-spec",
+        ));
     }
     let snapshot = snapshot(api, service).await?;
     let view = lookup::service(&snapshot, service)?;
     let (id, version) = (view.service.id, Some(query.version("service", view.index)?));
     let (request, warnings) = if rollback {
         // The body only repeats the current spec, so it is ignored.
-        let no_previous_spec = || RequestError::NoPreviousSpec { service: view.service.name.clone() };
+        let no_previous_spec = || RequestError::NoPreviousSpec {
+            service: view.service.name.clone(),
+        };
         let (to, _) = view.previous.as_ref().ok_or_else(no_previous_spec)?;
-        (CoreRequest::RollbackService { id, version, to: Some(*to) }, Vec::new())
+        (
+            CoreRequest::RollbackService {
+                id,
+                version,
+                to: Some(*to),
+            },
+            Vec::new(),
+        )
     } else {
         let (spec, warnings) = read_spec(api, call).await?;
-        (CoreRequest::UpdateService { id, version, spec_json: spec.to_string(), auth }, warnings)
+        (
+            CoreRequest::UpdateService {
+                id,
+                version,
+                spec_json: spec.to_string(),
+                auth,
+            },
+            warnings,
+        )
     };
     response::updated(write(api, request, warnings).await?)
 }
@@ -138,5 +231,9 @@ pub fn invalid_parameter(message: impl Into<String>) -> ApiError {
 pub async fn remove(api: &Api, service: &str) -> ApiResult {
     let snapshot = snapshot(api, service).await?;
     let id = lookup::service(&snapshot, service)?.service.id;
-    response::updated(api.backend.request(CoreRequest::RemoveService { id }).await?)
+    response::updated(
+        api.backend
+            .request(CoreRequest::RemoveService { id })
+            .await?,
+    )
 }

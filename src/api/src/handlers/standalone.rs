@@ -97,7 +97,10 @@ struct PreparedNetworks {
 impl PreparedNetworks {
     /// Returns the name of a network's bridge, which has a suffix if the engine is in a Swarm.
     fn bridge_name(&self, name: &str) -> String {
-        self.guard.as_ref().map_or(name, |guard| guard.engine_name(name)).to_owned()
+        self.guard
+            .as_ref()
+            .map_or(name, |guard| guard.engine_name(name))
+            .to_owned()
     }
 }
 
@@ -108,13 +111,31 @@ pub async fn connect(api: &Api, segments: &[&str], reference: &str, request: Req
     let name = engine_name(&networks(api).await?, reference);
     // Let the engine report an invalid body.
     let ConnectBody { endpoint_config } = request::json(&call.body).unwrap_or_default();
-    let prepared = prepare_networks(api, BTreeMap::from([(name.clone(), static_address(endpoint_config))])).await?;
+    let prepared = prepare_networks(
+        api,
+        BTreeMap::from([(name.clone(), static_address(endpoint_config))]),
+    )
+    .await?;
     let name = prepared.bridge_name(&name);
-    forward(api, segments, replace_in_path(Request::from_parts(parts, Body::from(call.body)), reference, &name)).await
+    forward(
+        api,
+        segments,
+        replace_in_path(
+            Request::from_parts(parts, Body::from(call.body)),
+            reference,
+            &name,
+        ),
+    )
+    .await
 }
 
 /// Handles `POST /networks/{reference}/disconnect`.
-pub async fn disconnect(api: &Api, segments: &[&str], reference: &str, request: Request) -> ApiResult {
+pub async fn disconnect(
+    api: &Api,
+    segments: &[&str],
+    reference: &str,
+    request: Request,
+) -> ApiResult {
     let cluster_networks = networks(api).await?;
     let mut name = engine_name(&cluster_networks, reference);
     if let Some(bridges) = &api.deps.bridges
@@ -134,14 +155,23 @@ async fn networks(api: &Api) -> Result<Vec<ObjectView>, ApiError> {
 fn engine_name(cluster_networks: &[ObjectView], reference: &str) -> String {
     const SHORT_ID_LEN: usize = 12;
     let matches = |view: &&ObjectView| view.object.public_id().to_string().starts_with(reference);
-    let network = cluster_networks.iter().find(matches).filter(|_| reference.len() >= SHORT_ID_LEN);
-    network.map_or(reference, |view| &view.object.name).to_owned()
+    let network = cluster_networks
+        .iter()
+        .find(matches)
+        .filter(|_| reference.len() >= SHORT_ID_LEN);
+    network
+        .map_or(reference, |view| &view.object.name)
+        .to_owned()
 }
 
 /// Replaces `reference` with `name` in the request path.
 fn replace_in_path(mut request: Request, reference: &str, name: &str) -> Request {
     if reference != name
-        && let Ok(uri) = request.uri().to_string().replacen(reference, name, 1).parse()
+        && let Ok(uri) = request
+            .uri()
+            .to_string()
+            .replacen(reference, name, 1)
+            .parse()
     {
         *request.uri_mut() = uri;
     }
@@ -151,12 +181,17 @@ fn replace_in_path(mut request: Request, reference: &str, name: &str) -> Request
 /// Replaces the references to networks in the body of `POST /containers/create`.
 fn rename_networks(container: &mut RawObject, rename: impl Fn(&str) -> String) {
     container.edit_object("HostConfig", |host| {
-        if let Some(mode) = host.get("NetworkMode").and_then(|text| serde_json::from_str::<String>(text).ok()) {
+        if let Some(mode) = host
+            .get("NetworkMode")
+            .and_then(|text| serde_json::from_str::<String>(text).ok())
+        {
             host.set("NetworkMode", &rename(&mode));
         }
     });
     container.edit_object("NetworkingConfig", |config| {
-        config.edit_object("EndpointsConfig", |endpoints| endpoints.rename(|key| rename(key)));
+        config.edit_object("EndpointsConfig", |endpoints| {
+            endpoints.rename(|key| rename(key))
+        });
     });
 }
 
@@ -167,16 +202,33 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;
     // Let the engine report an invalid body.
     let Some(mut container) = RawObject::parse(&call.body) else {
-        return engine.forward(Request::from_parts(parts, Body::from(call.body))).await;
+        return engine
+            .forward(Request::from_parts(parts, Body::from(call.body)))
+            .await;
     };
     let cluster_networks = networks(api).await?;
-    rename_networks(&mut container, |reference| engine_name(&cluster_networks, reference));
-    let parsed = serde_json::to_string(&container).ok().and_then(|body| request::json(&body).ok());
-    let CreateBody { host_config, networking_config } = parsed.unwrap_or_default();
+    rename_networks(&mut container, |reference| {
+        engine_name(&cluster_networks, reference)
+    });
+    let parsed = serde_json::to_string(&container)
+        .ok()
+        .and_then(|body| request::json(&body).ok());
+    let CreateBody {
+        host_config,
+        networking_config,
+    } = parsed.unwrap_or_default();
     let host = host_config.unwrap_or_default();
-    let configured = networking_config.and_then(|config| config.endpoints_config).unwrap_or_default();
-    let configured = configured.into_iter().map(|(name, endpoint)| (name, static_address(endpoint)));
-    let endpoints = host.network_mode.iter().map(|name| (name.clone(), None)).chain(configured);
+    let configured = networking_config
+        .and_then(|config| config.endpoints_config)
+        .unwrap_or_default();
+    let configured = configured
+        .into_iter()
+        .map(|(name, endpoint)| (name, static_address(endpoint)));
+    let endpoints = host
+        .network_mode
+        .iter()
+        .map(|name| (name.clone(), None))
+        .chain(configured);
     let prepared = prepare_networks(api, endpoints.collect()).await?;
     rename_networks(&mut container, |name| prepared.bridge_name(name));
     if let Some(bridges) = &api.deps.bridges {
@@ -189,7 +241,11 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
 }
 
 /// Forwards a container list or inspect request.
-pub async fn forward_container_query(api: &Api, engine: &EngineProxy, request: Request) -> ApiResult {
+pub async fn forward_container_query(
+    api: &Api,
+    engine: &EngineProxy,
+    request: Request,
+) -> ApiResult {
     with_cluster_network_ids(api, engine.forward(request).await?).await
 }
 
@@ -202,14 +258,17 @@ pub async fn with_cluster_network_ids(api: &Api, response: Response) -> ApiResul
     }
     let (mut parts, body) = response.into_parts();
     let bytes = axum::body::to_bytes(body, MAX_CONTAINERS_BYTES).await;
-    let bytes =
-        bytes.map_err(|error| ApiError::unavailable(format!("cannot read the Docker Engine's response: {error}")))?;
+    let bytes = bytes.map_err(|error| {
+        ApiError::unavailable(format!("cannot read the Docker Engine's response: {error}"))
+    })?;
     let rewrite_ids = |container: &mut RawObject| {
         container.edit_object("NetworkSettings", |settings| {
             settings.edit_object("Networks", |networks| {
                 for ObjectView { object, .. } in &cluster_networks {
                     for name in [&object.name, &name_beside_swarm(&object.name)] {
-                        networks.edit_object(name, |network| network.set("NetworkID", &object.public_id().to_string()));
+                        networks.edit_object(name, |network| {
+                            network.set("NetworkID", &object.public_id().to_string())
+                        });
                     }
                 }
             });
@@ -228,7 +287,10 @@ pub async fn with_cluster_network_ids(api: &Api, response: Response) -> ApiResul
     // The body has changed, so these headers are no longer valid.
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.remove(header::TRANSFER_ENCODING);
-    Ok(Response::from_parts(parts, rewritten.map_or(Body::from(bytes), Body::from)))
+    Ok(Response::from_parts(
+        parts,
+        rewritten.map_or(Body::from(bytes), Body::from),
+    ))
 }
 
 /// Makes the cluster networks among `endpoints` available on this node. `endpoints` maps a
@@ -240,14 +302,25 @@ async fn prepare_networks(
     if endpoints.contains_key(INGRESS_NETWORK) {
         return Err(ingress_error());
     }
-    let is_custom = endpoints.keys().any(|name| !PREDEFINED.contains(&name.as_str()));
-    let Some(bridges) = api.deps.bridges.as_ref().filter(|_| is_custom) else { return Ok(PreparedNetworks::default()) };
+    let is_custom = endpoints
+        .keys()
+        .any(|name| !PREDEFINED.contains(&name.as_str()));
+    let Some(bridges) = api.deps.bridges.as_ref().filter(|_| is_custom) else {
+        return Ok(PreparedNetworks::default());
+    };
     let mut resolved = Vec::new();
-    for ObjectView { object, .. } in networks(api).await?.into_iter().filter(|v| endpoints.contains_key(&v.object.name))
+    for ObjectView { object, .. } in networks(api)
+        .await?
+        .into_iter()
+        .filter(|v| endpoints.contains_key(&v.object.name))
     {
-        let spec: NetworkCreateRequest = serde_json::from_str(&object.spec_json).unwrap_or_default();
+        let spec: NetworkCreateRequest =
+            serde_json::from_str(&object.spec_json).unwrap_or_default();
         if spec.attachable != Some(true) {
-            let reason = format!("network {} not manually attachable: create it with --attachable", object.name);
+            let reason = format!(
+                "network {} not manually attachable: create it with --attachable",
+                object.name
+            );
             return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
         }
         let (id, name, spec_json) = (object.id, object.name, Some(object.spec_json));
@@ -263,20 +336,34 @@ async fn prepare_networks(
     let mut requests = Vec::new();
     if bridges.has_router() {
         requests.extend(resolved.iter().map(|network| bridges.request(network.id)));
-        for network in resolved.iter_mut().filter(|network| !network.spec_json.as_deref().is_some_and(is_node_local)) {
-            network.overlay =
-                Some(await_attachment(api, network, endpoints.get(&network.name).copied().flatten()).await?);
+        for network in resolved
+            .iter_mut()
+            .filter(|network| !network.spec_json.as_deref().is_some_and(is_node_local))
+        {
+            network.overlay = Some(
+                await_attachment(
+                    api,
+                    network,
+                    endpoints.get(&network.name).copied().flatten(),
+                )
+                .await?,
+            );
         }
     }
-    let guard = bridges
-        .ensure(&resolved)
-        .await
-        .map_err(|error| ApiError::unavailable(format!("cannot create the cluster network on this node: {error}")))?;
+    let guard = bridges.ensure(&resolved).await.map_err(|error| {
+        ApiError::unavailable(format!(
+            "cannot create the cluster network on this node: {error}"
+        ))
+    })?;
     // The network table has a network's addresses only now that the router is connected to it.
     for network in &resolved {
         check_static_address(api, network).await?;
     }
-    Ok(PreparedNetworks { networks: resolved, _requests: requests, guard: Some(guard) })
+    Ok(PreparedNetworks {
+        networks: resolved,
+        _requests: requests,
+        guard: Some(guard),
+    })
 }
 
 /// Waits until the leader has allocated this node's block on `network`.
@@ -288,13 +375,22 @@ async fn await_attachment(
     let (name, deadline) = (&network.name, Instant::now() + ALLOCATION_TIMEOUT);
     while Instant::now() < deadline {
         match api.backend.standalone_attachment(network.id).await? {
-            Some(OverlayAttachment { subnet, block: None, .. }) if address.is_none() => {
+            Some(OverlayAttachment {
+                subnet,
+                block: None,
+                ..
+            }) if address.is_none() => {
                 return Err(ApiError::unavailable(format!(
                     "network {name} has no free addresses for this node in {}: use a larger subnet, or set --ip",
                     subnet.range
                 )));
             }
-            Some(attachment) => return Ok(OverlayAttachment { address, ..attachment }),
+            Some(attachment) => {
+                return Ok(OverlayAttachment {
+                    address,
+                    ..attachment
+                });
+            }
             None => sleep(ALLOCATION_POLL_INTERVAL).await,
         }
     }
@@ -306,14 +402,20 @@ async fn await_attachment(
     } else {
         "the cluster has no leader to allocate them; see peer status".to_owned()
     };
-    Err(ApiError::unavailable(format!("this node has no addresses on network {name}: {reason}")))
+    Err(ApiError::unavailable(format!(
+        "this node has no addresses on network {name}: {reason}"
+    )))
 }
 
 /// Rejects a static address that is in use elsewhere. The engine detects only local conflicts.
 async fn check_static_address(api: &Api, network: &ResolvedNetwork) -> Result<(), ApiError> {
-    let Some(address) = network.overlay.as_ref().and_then(|overlay| overlay.address) else { return Ok(()) };
+    let Some(address) = network.overlay.as_ref().and_then(|overlay| overlay.address) else {
+        return Ok(());
+    };
     match api.backend.network_address(address).await? {
-        Some(entry) if entry.network == network.id && !matches!(entry.target, Target::Container(_)) => {
+        Some(entry)
+            if entry.network == network.id && !matches!(entry.target, Target::Container(_)) =>
+        {
             let user = entry.name.unwrap_or_else(|| "another node".to_owned());
             let reason = format!("address {address} is in use by {user}: choose another address");
             Err(ApiError::new(StatusCode::CONFLICT, reason))
@@ -338,11 +440,20 @@ fn use_cluster_dns(
         options: host.dns_options.unwrap_or_default(),
     };
     let mut mounts = host.mounts.unwrap_or_default();
-    let has_own_file = host.binds.iter().flatten().any(|bind| bind.split(':').nth(1) == Some(dns::RESOLV_CONF))
-        || mounts.iter().any(|mount| mount.get("Target").map(|text| text.trim_matches('"')) == Some(dns::RESOLV_CONF));
-    let mount = bridges.resolv_conf_mount(networks, &own).map_err(|error| ApiError::unavailable(error.to_string()))?;
-    let mount =
-        mount.filter(|_| !has_own_file).and_then(|mount| RawObject::parse(&serde_json::to_string(&mount).ok()?));
+    let has_own_file = host
+        .binds
+        .iter()
+        .flatten()
+        .any(|bind| bind.split(':').nth(1) == Some(dns::RESOLV_CONF))
+        || mounts.iter().any(|mount| {
+            mount.get("Target").map(|text| text.trim_matches('"')) == Some(dns::RESOLV_CONF)
+        });
+    let mount = bridges
+        .resolv_conf_mount(networks, &own)
+        .map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let mount = mount
+        .filter(|_| !has_own_file)
+        .and_then(|mount| RawObject::parse(&serde_json::to_string(&mount).ok()?));
     container.set_default("HostConfig", &RawObject::default());
     container.edit_object("HostConfig", |host| {
         host.set("Dns", &dns::servers(networks, &own.servers));

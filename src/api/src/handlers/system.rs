@@ -10,7 +10,9 @@ use crate::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, render, swarm_setting
 use axum::body::Body;
 use axum::http::HeaderValue;
 use axum::response::Response;
-use peer_api_types::{ComponentVersion, PluginsInfo, ProductInfo, SwarmInfo, SystemInfo, SystemVersion, Warning};
+use peer_api_types::{
+    ComponentVersion, PluginsInfo, ProductInfo, SwarmInfo, SystemInfo, SystemVersion, Warning,
+};
 use serde_json::{Map, Value, json};
 
 /// Handles `/_ping`, which the docker CLI uses to negotiate the API version. `swarm` is the value
@@ -57,12 +59,29 @@ pub async fn version(
     response::ok(&json!(version))
 }
 
-fn merged_version(mut engine: SystemVersion, agent_version: &str, api: ApiVersion) -> SystemVersion {
-    let oldest = engine.min_api_version.as_deref().and_then(ApiVersion::parse);
-    let oldest = oldest.map_or(MIN_API_VERSION, |engine_min| engine_min.max(MIN_API_VERSION));
-    let agent = component("peer", agent_version, &[("ApiVersion", &API_VERSION.to_string())]);
+fn merged_version(
+    mut engine: SystemVersion,
+    agent_version: &str,
+    api: ApiVersion,
+) -> SystemVersion {
+    let oldest = engine
+        .min_api_version
+        .as_deref()
+        .and_then(ApiVersion::parse);
+    let oldest = oldest.map_or(MIN_API_VERSION, |engine_min| {
+        engine_min.max(MIN_API_VERSION)
+    });
+    let agent = component(
+        "peer",
+        agent_version,
+        &[("ApiVersion", &API_VERSION.to_string())],
+    );
     engine.components.get_or_insert_default().push(agent);
-    SystemVersion { api_version: Some(api.to_string()), min_api_version: Some(oldest.to_string()), ..engine }
+    SystemVersion {
+        api_version: Some(api.to_string()),
+        min_api_version: Some(oldest.to_string()),
+        ..engine
+    }
 }
 
 fn agent_only_version(agent_version: &str) -> SystemVersion {
@@ -80,7 +99,10 @@ fn agent_only_version(agent_version: &str) -> SystemVersion {
         ("Os", "linux"),
     ];
     SystemVersion {
-        platform: Some(ProductInfo { name: text("peer"), ..ProductInfo::default() }),
+        platform: Some(ProductInfo {
+            name: text("peer"),
+            ..ProductInfo::default()
+        }),
         components: Some(vec![component("Engine", agent_version, &details)]),
         version: text(agent_version),
         api_version: Some(api),
@@ -99,7 +121,12 @@ fn component(name: &str, version: &str, details: &[(&str, &str)]) -> ComponentVe
     ComponentVersion {
         name: text(name),
         version: text(version),
-        details: Some(details.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()),
+        details: Some(
+            details
+                .iter()
+                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+                .collect(),
+        ),
         ..ComponentVersion::default()
     }
 }
@@ -109,7 +136,10 @@ fn text(value: &str) -> Option<String> {
 }
 
 fn kernel_release() -> String {
-    rustix::system::uname().release().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .release()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// Returns this machine's architecture under its Go name, which Docker uses in `/version`.
@@ -126,8 +156,14 @@ pub async fn info(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
     let swarm = render::cluster::swarm(&snapshot, &snapshot.cluster.trust_root);
     let cluster = &snapshot.cluster;
-    let ignored = swarm_settings::warnings(&swarm_settings::current(cluster), swarm_settings::data_path_port(cluster));
-    info_response(api.engine.as_ref(), swarm, &ignored, || member_info(&snapshot, &api.agent_version)).await
+    let ignored = swarm_settings::warnings(
+        &swarm_settings::current(cluster),
+        swarm_settings::data_path_port(cluster),
+    );
+    info_response(api.engine.as_ref(), swarm, &ignored, || {
+        member_info(&snapshot, &api.agent_version)
+    })
+    .await
 }
 
 /// Responds with the engine's `/info`, this node's `swarm` section and `warnings`. `fallback`
@@ -141,20 +177,33 @@ pub async fn info_response(
     let mut info = match engine {
         Some(engine) => engine.get_json("/info").await.unwrap_or_else(|reason| {
             let warning = format!("WARNING: this node's Docker Engine is unreachable: {reason}");
-            SystemInfo { warnings: Some(vec![warning]), ..fallback() }
+            SystemInfo {
+                warnings: Some(vec![warning]),
+                ..fallback()
+            }
         }),
         None => fallback(),
     };
     for warning in warnings {
-        info.warnings.get_or_insert_default().push(format!("WARNING: {}", warning.message));
+        info.warnings
+            .get_or_insert_default()
+            .push(format!("WARNING: {}", warning.message));
     }
     // `json!` sorts all keys, including those that the response type does not declare.
-    response::ok(&json!(SystemInfo { swarm: Some(swarm), ..info }))
+    response::ok(&json!(SystemInfo {
+        swarm: Some(swarm),
+        ..info
+    }))
 }
 
 fn member_info(snapshot: &Snapshot, agent_version: &str) -> SystemInfo {
-    let description = snapshot.local_node().and_then(|node| node.description.as_ref());
-    let mut info = agent_only_info(description.map_or("", |description| &description.hostname), agent_version);
+    let description = snapshot
+        .local_node()
+        .and_then(|node| node.description.as_ref());
+    let mut info = agent_only_info(
+        description.map_or("", |description| &description.hostname),
+        agent_version,
+    );
     info.id = Some(snapshot.cluster.node.to_string());
     if let Some(description) = description {
         info.architecture = text(&description.arch);
@@ -218,7 +267,9 @@ fn operating_system() -> String {
 
 /// Extracts `PRETTY_NAME` from the contents of os-release(5).
 fn pretty_name(text: &str) -> Option<&str> {
-    let value = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="))?;
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix("PRETTY_NAME="))?;
     Some(value.trim().trim_matches('"')).filter(|name| !name.is_empty())
 }
 
@@ -231,15 +282,28 @@ mod tests {
         let engine = json!({ "Version": "20.10.24", "ApiVersion": "1.41", "MinAPIVersion": "1.12",
             "Components": [{ "Name": "Engine" }] });
         let engine = serde_json::from_value(engine).unwrap();
-        let version = json!(merged_version(engine, "0.1.0", ApiVersion { major: 1, minor: 41 }));
+        let version = json!(merged_version(
+            engine,
+            "0.1.0",
+            ApiVersion {
+                major: 1,
+                minor: 41
+            }
+        ));
         assert_eq!(version["Version"], "20.10.24");
-        assert_eq!((&version["ApiVersion"], &version["MinAPIVersion"]), (&json!("1.41"), &json!("1.24")));
+        assert_eq!(
+            (&version["ApiVersion"], &version["MinAPIVersion"]),
+            (&json!("1.41"), &json!("1.24"))
+        );
         assert_eq!(version["Components"][1]["Name"], "peer");
     }
 
     #[test]
     fn pretty_name_strips_quotes() {
-        assert_eq!(pretty_name("ID=debian\nPRETTY_NAME=\"Debian GNU/Linux 12\"\n"), Some("Debian GNU/Linux 12"));
+        assert_eq!(
+            pretty_name("ID=debian\nPRETTY_NAME=\"Debian GNU/Linux 12\"\n"),
+            Some("Debian GNU/Linux 12")
+        );
         assert_eq!(pretty_name("ID=x\n"), None);
     }
 }

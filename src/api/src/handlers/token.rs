@@ -5,13 +5,16 @@ use crate::backend::SnapshotScope;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use peer_api_types::{
-    IssueTokenRequest, IssueTokenResponse, JoinTokenInfo, JoinTokens, Warning, WarningCode, Warnings,
+    IssueTokenRequest, IssueTokenResponse, JoinTokenInfo, JoinTokens, Warning, WarningCode,
+    Warnings,
 };
 use peer_core::io::{AdmissionError, Request as CoreRequest, RequestError};
 use peer_core::view::NodeView;
 use peer_identity::Token;
 use peer_model::ids::ClusterId;
-use peer_model::trust::{DEFAULT_TOKEN_LIFETIME, JoinToken, MAX_TOKEN_LIFETIME, MAX_TOKEN_USES, Role, TokenState};
+use peer_model::trust::{
+    DEFAULT_TOKEN_LIFETIME, JoinToken, MAX_TOKEN_LIFETIME, MAX_TOKEN_USES, Role, TokenState,
+};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -30,21 +33,39 @@ struct TokenOptions {
 impl TokenOptions {
     /// Checks the ranges before the core does, so that an invalid request rotates no token.
     fn parse(call: &ParsedRequest) -> Result<Self, ApiError> {
-        let body: IssueTokenRequest =
-            if call.body.trim().is_empty() { IssueTokenRequest::default() } else { request::json(&call.body)? };
+        let body: IssueTokenRequest = if call.body.trim().is_empty() {
+            IssueTokenRequest::default()
+        } else {
+            request::json(&call.body)?
+        };
         let role = match body.role.as_deref() {
             None | Some("full" | "manager") => Role::Full,
             Some("worker") => Role::Worker,
             Some(_) => return Err(ApiError::invalid_field("Role", "expected full or worker")),
         };
-        let lifetime = body.expires_in.map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_nanos);
+        let lifetime = body
+            .expires_in
+            .map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_nanos);
         if !(Duration::from_secs(1)..=MAX_TOKEN_LIFETIME).contains(&lifetime) {
-            return Err(ApiError::invalid_field("ExpiresIn", AdmissionError::InvalidLifetime));
+            return Err(ApiError::invalid_field(
+                "ExpiresIn",
+                AdmissionError::InvalidLifetime,
+            ));
         }
-        if body.max_uses.is_some_and(|uses| !(1..=MAX_TOKEN_USES).contains(&uses)) {
-            return Err(ApiError::invalid_field("MaxUses", AdmissionError::InvalidUseLimit));
+        if body
+            .max_uses
+            .is_some_and(|uses| !(1..=MAX_TOKEN_USES).contains(&uses))
+        {
+            return Err(ApiError::invalid_field(
+                "MaxUses",
+                AdmissionError::InvalidUseLimit,
+            ));
         }
-        Ok(Self { role, lifetime, max_uses: body.max_uses })
+        Ok(Self {
+            role,
+            lifetime,
+            max_uses: body.max_uses,
+        })
     }
 }
 
@@ -59,7 +80,14 @@ pub async fn list(api: &Api) -> ApiResult {
         uses: token.max_uses.map(|_| token.used_by.len()),
         max_uses: token.max_uses,
     };
-    response::ok(&api.backend.join_tokens().await?.iter().map(render).collect::<Vec<_>>())
+    response::ok(
+        &api.backend
+            .join_tokens()
+            .await?
+            .iter()
+            .map(render)
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Handles `POST /peer/tokens`: issues a token.
@@ -75,31 +103,69 @@ pub async fn rotate(api: &Api, call: &ParsedRequest) -> ApiResult {
 }
 
 async fn create(api: &Api, options: TokenOptions, mut warnings: Vec<Warning>) -> ApiResult {
-    let TokenOptions { role, lifetime, max_uses } = options;
-    let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.id;
-    let (token, secret) = Token::generate(cluster).map_err(|error| ApiError::unavailable(error.to_string()))?;
-    let request = CoreRequest::CreateToken { secret, role, lifetime, max_uses };
+    let TokenOptions {
+        role,
+        lifetime,
+        max_uses,
+    } = options;
+    let cluster = api
+        .backend
+        .snapshot(SnapshotScope::CLUSTER)
+        .await?
+        .cluster
+        .id;
+    let (token, secret) =
+        Token::generate(cluster).map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let request = CoreRequest::CreateToken {
+        secret,
+        role,
+        lifetime,
+        max_uses,
+    };
     warnings.extend(api.backend.request(request).await?.warnings);
     warnings.dedup();
     let id = token.id();
-    let stored = api.backend.join_tokens().await?.into_iter().find(|(stored, _)| stored.id() == id);
+    let stored = api
+        .backend
+        .join_tokens()
+        .await?
+        .into_iter()
+        .find(|(stored, _)| stored.id() == id);
     response::ok(&IssueTokenResponse {
         token: token.to_string(),
         id: id.to_string(),
         role: role.as_str().to_owned(),
-        expires_at: stored.map(|(stored, _)| stored.expires.rfc3339()).unwrap_or_default(),
+        expires_at: stored
+            .map(|(stored, _)| stored.expires.rfc3339())
+            .unwrap_or_default(),
         warnings: Warnings::never_null(warnings),
     })
 }
 
 /// Handles `POST /peer/tokens/ID/revoke`. A unique prefix of the id is enough.
 pub async fn revoke(api: &Api, prefix: &str) -> ApiResult {
-    let ids = api.backend.join_tokens().await?.into_iter().map(|(token, _)| token.id());
+    let ids = api
+        .backend
+        .join_tokens()
+        .await?
+        .into_iter()
+        .map(|(token, _)| token.id());
     // The errors do not repeat the text, because it may be a token.
-    let id = match ids.filter(|id| !prefix.is_empty() && id.to_string().starts_with(prefix)).collect::<Vec<_>>()[..] {
+    let id = match ids
+        .filter(|id| !prefix.is_empty() && id.to_string().starts_with(prefix))
+        .collect::<Vec<_>>()[..]
+    {
         [id] => id,
-        [] => return Err(ApiError::not_found("no token has this ID: see `peer token ls`")),
-        _ => return Err(ApiError::invalid("several tokens have this ID prefix: see `peer token ls`")),
+        [] => {
+            return Err(ApiError::not_found(
+                "no token has this ID: see `peer token ls`",
+            ));
+        }
+        _ => {
+            return Err(ApiError::invalid(
+                "several tokens have this ID prefix: see `peer token ls`",
+            ));
+        }
     };
     response::updated(api.backend.request(CoreRequest::RevokeToken { id }).await?)
 }
@@ -111,7 +177,8 @@ pub async fn standing(api: &Api, cluster: ClusterId) -> Result<JoinTokens, Reque
     loop {
         let full = api.backend.standing_token(Role::Full).await?;
         if let Some((full, worker)) = full.zip(api.backend.standing_token(Role::Worker).await?) {
-            let [manager, worker] = [full, worker].map(|secret| Token::new(cluster, secret).to_string());
+            let [manager, worker] =
+                [full, worker].map(|secret| Token::new(cluster, secret).to_string());
             return Ok(JoinTokens { worker, manager });
         }
         if Instant::now() >= deadline {
@@ -122,16 +189,32 @@ pub async fn standing(api: &Api, cluster: ClusterId) -> Result<JoinTokens, Reque
 }
 
 /// Returns warnings about what `node` still knows once it is removed.
-pub async fn removal_warnings(api: &Api, cluster: ClusterId, node: &NodeView) -> Result<Vec<Warning>, RequestError> {
-    let Some(admission) = &node.admission else { return Ok(Vec::new()) };
-    let host = node.description.as_ref().map_or(&admission.hostname, |description| &description.hostname);
+pub async fn removal_warnings(
+    api: &Api,
+    cluster: ClusterId,
+    node: &NodeView,
+) -> Result<Vec<Warning>, RequestError> {
+    let Some(admission) = &node.admission else {
+        return Ok(Vec::new());
+    };
+    let host = node
+        .description
+        .as_ref()
+        .map_or(&admission.hostname, |description| &description.hostname);
     let mut messages = Vec::new();
     if let Some(id) = admission.token {
         let issued = api.backend.join_tokens().await?;
         let standing = api.backend.standing_token(Role::Worker).await?;
-        if issued.iter().any(|(token, state)| token.id() == id && *state == TokenState::Valid) {
-            messages.push(format!("the token that admitted {host} is still valid: run `peer token revoke {id}`"));
-        } else if admission.role == Role::Worker && standing.is_some_and(|secret| secret.id(cluster) == id) {
+        if issued
+            .iter()
+            .any(|(token, state)| token.id() == id && *state == TokenState::Valid)
+        {
+            messages.push(format!(
+                "the token that admitted {host} is still valid: run `peer token revoke {id}`"
+            ));
+        } else if admission.role == Role::Worker
+            && standing.is_some_and(|secret| secret.id(cluster) == id)
+        {
             messages.push(format!(
                 "the token that admitted {host} is still valid: run `docker swarm join-token --rotate worker`"
             ));
@@ -143,5 +226,8 @@ pub async fn removal_warnings(api: &Api, cluster: ClusterId, node: &NodeView) ->
              the tokens of `docker swarm join-token` change"
         ));
     }
-    Ok(messages.into_iter().map(|message| Warning::new(WarningCode::General, message)).collect())
+    Ok(messages
+        .into_iter()
+        .map(|message| Warning::new(WarningCode::General, message))
+        .collect())
 }

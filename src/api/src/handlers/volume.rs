@@ -36,14 +36,24 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let Some(node) = node_parameter(&snapshot, &call.query, "node")? else {
         return response::ok(&collect(api, &snapshot).await);
     };
-    let bound = snapshot.volumes.iter().filter(|view| view.binding.node == node);
-    response::ok(&VolumeList { volumes: bound.map(render).collect(), unreachable: Vec::new() })
+    let bound = snapshot
+        .volumes
+        .iter()
+        .filter(|view| view.binding.node == node);
+    response::ok(&VolumeList {
+        volumes: bound.map(render).collect(),
+        unreachable: Vec::new(),
+    })
 }
 
 /// Handles `GET /peer/volumes/NAME`.
 pub async fn inspect(api: &Api, name: &str) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
-    let volume = collect(api, &snapshot).await.volumes.into_iter().find(|volume| volume.name == name);
+    let volume = collect(api, &snapshot)
+        .await
+        .volumes
+        .into_iter()
+        .find(|volume| volume.name == name);
     response::ok(&volume.ok_or_else(|| RequestError::not_found(ResourceKind::Volume, name))?)
 }
 
@@ -58,7 +68,10 @@ fn render(view: &VolumeView) -> Volume {
         },
         node_id: binding.node.to_string(),
         hostname: view.hostname.clone(),
-        activity: binding.hold.map(|hold| hold.purpose.participle().to_owned()).unwrap_or_default(),
+        activity: binding
+            .hold
+            .map(|hold| hold.purpose.participle().to_owned())
+            .unwrap_or_default(),
         services: view.services.iter().cloned().collect(),
         copies: Vec::new(),
     }
@@ -66,12 +79,26 @@ fn render(view: &VolumeView) -> Volume {
 
 /// Combines the bindings with the volumes on all engines. Omits volumes that no service uses.
 async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
-    let mut volumes: BTreeMap<String, Volume> =
-        snapshot.volumes.iter().map(|view| (view.binding.name.clone(), render(view))).collect();
+    let mut volumes: BTreeMap<String, Volume> = snapshot
+        .volumes
+        .iter()
+        .map(|view| (view.binding.name.clone(), render(view)))
+        .collect();
     let deadline = Instant::now() + LIST_TIMEOUT;
     let query = |node: &NodeView| {
         let (id, endpoint) = (node.id, Endpoint::of(node));
-        async move { (id, async { timeout_at(deadline, transfer::list(api, &endpoint?)).await.ok()?.ok() }.await) }
+        async move {
+            (
+                id,
+                async {
+                    timeout_at(deadline, transfer::list(api, &endpoint?))
+                        .await
+                        .ok()?
+                        .ok()
+                }
+                .await,
+            )
+        }
     };
     let queries: Vec<_> = snapshot.nodes.iter().map(query).collect();
     let mut responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
@@ -95,14 +122,20 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
                 in_use: local.users.iter().any(|user| user.is_running),
                 incomplete: local.copy == Some(CopyState::Incomplete),
             });
-            volume
-                .services
-                .extend(local.users.into_iter().filter(|user| user.is_running).filter_map(|user| user.service));
+            volume.services.extend(
+                local
+                    .users
+                    .into_iter()
+                    .filter(|user| user.is_running)
+                    .filter_map(|user| user.service),
+            );
         }
     }
     for service in &snapshot.services {
         for name in mounted_names(service) {
-            volumes.entry(name.to_owned()).and_modify(|volume| volume.services.push(service.service.name.clone()));
+            volumes
+                .entry(name.to_owned())
+                .and_modify(|volume| volume.services.push(service.service.name.clone()));
         }
     }
     let mut volumes: Vec<Volume> = volumes.into_values().collect();
@@ -112,39 +145,83 @@ async fn collect(api: &Api, snapshot: &Snapshot) -> VolumeList {
             || volume.copies.iter().any(|copy| copy.incomplete)
     });
     for volume in &mut volumes {
-        volume.services = BTreeSet::from_iter(volume.services.drain(..)).into_iter().collect();
+        volume.services = BTreeSet::from_iter(volume.services.drain(..))
+            .into_iter()
+            .collect();
         volume.copies.sort_by(|a, b| a.hostname.cmp(&b.hostname));
     }
     unreachable.sort();
-    VolumeList { volumes, unreachable }
+    VolumeList {
+        volumes,
+        unreachable,
+    }
 }
 
-fn node_parameter(snapshot: &Snapshot, query: &Query, key: &str) -> Result<Option<NodeId>, ApiError> {
-    query.text(key).map(|reference| Ok(lookup::node(snapshot, reference)?.id)).transpose()
+fn node_parameter(
+    snapshot: &Snapshot,
+    query: &Query,
+    key: &str,
+) -> Result<Option<NodeId>, ApiError> {
+    query
+        .text(key)
+        .map(|reference| Ok(lookup::node(snapshot, reference)?.id))
+        .transpose()
 }
 
 /// Returns the binding of a volume. The error distinguishes an unbound volume from an unknown one.
-async fn binding<'a>(api: &Api, snapshot: &'a Snapshot, name: &str) -> Result<&'a VolumeView, ApiError> {
+async fn binding<'a>(
+    api: &Api,
+    snapshot: &'a Snapshot,
+    name: &str,
+) -> Result<&'a VolumeView, ApiError> {
     if let Some(view) = snapshot.volume(name) {
         return Ok(view);
     }
-    if collect(api, snapshot).await.volumes.iter().any(|volume| volume.name == name) {
+    if collect(api, snapshot)
+        .await
+        .volumes
+        .iter()
+        .any(|volume| volume.name == name)
+    {
         return Err(VolumeError::NotBound(name.to_owned()).into());
     }
     Err(RequestError::not_found(ResourceKind::Volume, name).into())
 }
 
 /// Checks that a release neither disturbs a working task nor lets it start on an old copy.
-async fn check_release(api: &Api, snapshot: &Snapshot, view: &VolumeView) -> Result<(), VolumeError> {
+async fn check_release(
+    api: &Api,
+    snapshot: &Snapshot,
+    view: &VolumeView,
+) -> Result<(), VolumeError> {
     let (volume, node) = (view.binding.name.clone(), view.binding.node);
-    if view.is_available && snapshot.node(node).is_some_and(|node| node.spec.availability != Availability::Drain) {
-        return Err(VolumeError::ReleaseOfAvailable { volume, host: view.hostname.clone() });
+    if view.is_available
+        && snapshot
+            .node(node)
+            .is_some_and(|node| node.spec.availability != Availability::Drain)
+    {
+        return Err(VolumeError::ReleaseOfAvailable {
+            volume,
+            host: view.hostname.clone(),
+        });
     }
-    let listed = collect(api, snapshot).await.volumes.into_iter().filter(|listed| listed.name == volume);
-    let others =
-        listed.flat_map(|listed| listed.copies).filter(|copy| !copy.incomplete && copy.node_id != node.to_string());
+    let listed = collect(api, snapshot)
+        .await
+        .volumes
+        .into_iter()
+        .filter(|listed| listed.name == volume);
+    let others = listed
+        .flat_map(|listed| listed.copies)
+        .filter(|copy| !copy.incomplete && copy.node_id != node.to_string());
     let hosts: Vec<String> = others.map(|copy| copy.hostname).collect();
-    if hosts.is_empty() { Ok(()) } else { Err(VolumeError::ReleaseWithCopies { volume, hosts: hosts.join(", ") }) }
+    if hosts.is_empty() {
+        Ok(())
+    } else {
+        Err(VolumeError::ReleaseWithCopies {
+            volume,
+            hosts: hosts.join(", "),
+        })
+    }
 }
 
 /// Handles `POST /peer/volumes/NAME/release`.
@@ -169,7 +246,12 @@ pub async fn move_to_node(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> A
         && from != node
     {
         let (volume, hostname) = (name.to_owned(), snapshot.hostname(node));
-        return response::ok(&VolumeProgress { stage: TransferStage::Done, volume, hostname, ..Default::default() });
+        return response::ok(&VolumeProgress {
+            stage: TransferStage::Done,
+            volume,
+            hostname,
+            ..Default::default()
+        });
     }
     let (replace, no_copy) = (call.query.flag("replace"), call.query.flag("no-copy"));
     // `no-copy` accepts an unbound volume, so that a release can be undone.
@@ -179,7 +261,9 @@ pub async fn move_to_node(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> A
     let invalid = |message: &str| Err(ApiError::new(StatusCode::BAD_REQUEST, message.to_owned()));
     let transfer = match node_parameter(&snapshot, &call.query, "node")? {
         _ if replace && no_copy => return invalid("replace and no-copy cannot be combined"),
-        None if replace || no_copy => return invalid("replace and no-copy require the parameter node"),
+        None if replace || no_copy => {
+            return invalid("replace and no-copy require the parameter node");
+        }
         Some(node) if no_copy => Transfer::plan_rebind(api, &snapshot, name, node).await?,
         node => Transfer::plan_move(api, &snapshot, name, node, replace).await?,
     };
@@ -197,7 +281,8 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
         let query = Query::from_uri(&parts.uri)?;
         let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
         let node = node_parameter(&snapshot, &query, "node")?;
-        let transfer = Transfer::plan_import(api, &snapshot, name, node, query.flag("replace")).await?;
+        let transfer =
+            Transfer::plan_import(api, &snapshot, name, node, query.flag("replace")).await?;
         transfer.check_upload(&mut upload).await?;
         Ok(transfer)
     };
@@ -214,7 +299,11 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
 fn stream_progress(mut reports: mpsc::Receiver<VolumeProgress>) -> ApiResult {
     let lines = stream::poll_fn(move |context| reports.poll_recv(context));
     let lines = lines.map(|progress| serde_json::to_string(&progress).map(|line| line + "\n"));
-    Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
+    Ok((
+        [(CONTENT_TYPE, "application/x-ndjson")],
+        Body::from_stream(lines),
+    )
+        .into_response())
 }
 
 /// Handles `POST /peer/volumes/NAME/export`. After a failure, the response ends with an error of
@@ -222,11 +311,21 @@ fn stream_progress(mut reports: mpsc::Receiver<VolumeProgress>) -> ApiResult {
 pub async fn export(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     binding(api, &snapshot, name).await?;
-    let mut items = transfer::start_export(api.clone(), &snapshot, name, call.query.flag("live")).await?;
-    let or_stopped = |item: Option<_>| item.unwrap_or(Err(VolumeError::Request(RequestError::Stopping)));
+    let mut items =
+        transfer::start_export(api.clone(), &snapshot, name, call.query.flag("live")).await?;
+    let or_stopped =
+        |item: Option<_>| item.unwrap_or(Err(VolumeError::Request(RequestError::Stopping)));
     // An error before the first part can still become an error response.
     let first = or_stopped(items.recv().await)?;
-    let rest = stream::poll_fn(move |context| items.poll_recv(context).map(|item| or_stopped(item).transpose()));
+    let rest = stream::poll_fn(move |context| {
+        items
+            .poll_recv(context)
+            .map(|item| or_stopped(item).transpose())
+    });
     let parts = stream::iter(first.map(Ok)).chain(rest);
-    Ok(([(CONTENT_TYPE, "application/x-tar")], Body::from_stream(parts)).into_response())
+    Ok((
+        [(CONTENT_TYPE, "application/x-tar")],
+        Body::from_stream(parts),
+    )
+        .into_response())
 }

@@ -32,14 +32,31 @@ impl PeerImages for ImageService {
     fn pin_pushed<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Option<String>> {
         Box::pin(async move {
             let id = self.pushed_version(image).await?.id;
-            Some(ImageRef { digest: Some(&id), ..ImageRef::parse(image) }.to_string())
+            Some(
+                ImageRef {
+                    digest: Some(&id),
+                    ..ImageRef::parse(image)
+                }
+                .to_string(),
+            )
         })
     }
 
-    fn fetch<'a>(&'a self, pinned: &'a str, progress: ReportProgress<'a>) -> BoxFuture<'a, Result<(), ImageError>> {
+    fn fetch<'a>(
+        &'a self,
+        pinned: &'a str,
+        progress: ReportProgress<'a>,
+    ) -> BoxFuture<'a, Result<(), ImageError>> {
         Box::pin(async move {
             let engine = self.engine.as_ref().ok_or(ImageError::NoSource)?;
-            Fetch { service: self, engine, image: pinned, progress }.run().await
+            Fetch {
+                service: self,
+                engine,
+                image: pinned,
+                progress,
+            }
+            .run()
+            .await
         })
     }
 }
@@ -48,7 +65,10 @@ impl ImageService {
     /// Returns the pushed version that an image reference refers to.
     pub(crate) async fn pushed_version(&self, image: &str) -> Option<ImageVersion> {
         let image = image.to_owned();
-        self.agent.query(move |core| core.query().pushed_version(&image)).await.ok()?
+        self.agent
+            .query(move |core| core.query().pushed_version(&image))
+            .await
+            .ok()?
     }
 }
 
@@ -72,18 +92,29 @@ fn select_sources(
     let is_trusted = |(peer, details): &&(Peer, ImageDetails)| {
         peer.is_full && (&details.os, &details.arch) == (&platform.0, &platform.1)
     };
-    let trusted = reports.iter().filter(is_trusted).map(|(_, details)| details);
-    let verifiable = pushed.as_ref().or(trusted.into_iter().find(|details| details.id.is_some()));
+    let trusted = reports
+        .iter()
+        .filter(is_trusted)
+        .map(|(_, details)| details);
+    let verifiable = pushed
+        .as_ref()
+        .or(trusted.into_iter().find(|details| details.id.is_some()));
     let select = |report: &(Peer, ImageDetails)| {
         let (peer, details) = report;
         let expected = match verifiable {
             _ if pushed.is_none() && is_trusted(&report) => details,
-            Some(expected) if details.arch == expected.arch && (details.id.is_none() || details.id == expected.id) => {
+            Some(expected)
+                if details.arch == expected.arch
+                    && (details.id.is_none() || details.id == expected.id) =>
+            {
                 expected
             }
             _ => return None,
         };
-        Some(Source { peer: peer.clone(), expected: expected.clone() })
+        Some(Source {
+            peer: peer.clone(),
+            expected: expected.clone(),
+        })
     };
     let mut sources: Vec<Source> = reports.iter().filter_map(select).collect();
     sources.sort_by_key(|source| !source.peer.is_full);
@@ -108,20 +139,35 @@ impl Fetch<'_> {
             let pushed = self.service.pushed_version(self.image).await;
             let candidates = self.candidates(pushed.as_ref(), failed.clone()).await;
             let request = Request::Find(self.image.to_owned());
-            let responses = join_all(candidates.iter().map(|peer| peer.request(&self.service.net, &request))).await;
+            let responses = join_all(
+                candidates
+                    .iter()
+                    .map(|peer| peer.request(&self.service.net, &request)),
+            )
+            .await;
             let (mut reports, mut should_retry) = (Vec::new(), false);
             for (peer, response) in candidates.into_iter().zip(responses) {
                 match response {
                     Ok((Response::Found(details), _)) => reports.push((peer, details)),
                     // A worker could otherwise delay the failure of every pull.
                     Ok((Response::Busy, _)) if peer.is_full => should_retry = true,
-                    Ok((Response::Busy | Response::Denied, _)) => should_retry |= started.elapsed() < DENIAL_GRACE,
+                    Ok((Response::Busy | Response::Denied, _)) => {
+                        should_retry |= started.elapsed() < DENIAL_GRACE
+                    }
                     // This includes an older agent, which closes the stream.
                     Ok(_) | Err(_) => {}
                 }
             }
-            let pushed =
-                pushed.map(|ImageVersion { id, size, os, arch, .. }| ImageDetails { id: Some(id), size, os, arch });
+            let pushed = pushed.map(
+                |ImageVersion {
+                     id, size, os, arch, ..
+                 }| ImageDetails {
+                    id: Some(id),
+                    size,
+                    os,
+                    arch,
+                },
+            );
             for source in select_sources(reports, pushed, &platform) {
                 let host = &source.peer.host;
                 match self.read_from(&source).await {
@@ -147,20 +193,36 @@ impl Fetch<'_> {
     }
 
     /// Returns the nodes to query: those that have had the image, and then others, in random order.
-    async fn candidates(&self, pushed: Option<&ImageVersion>, excluded: BTreeSet<NodeId>) -> Vec<Peer> {
-        let (image, copies) = (self.image.to_owned(), pushed.map(|version| version.nodes.clone()));
+    async fn candidates(
+        &self,
+        pushed: Option<&ImageVersion>,
+        excluded: BTreeSet<NodeId>,
+    ) -> Vec<Peer> {
+        let (image, copies) = (
+            self.image.to_owned(),
+            pushed.map(|version| version.nodes.clone()),
+        );
         let candidates = self.service.agent.query(move |core| {
-            let (mut likely, random) = (core.query().nodes_that_ran_image(&image), RandomState::new());
-            let mut spare_full_nodes = if copies.is_some() { 0 } else { MIN_FULL_CANDIDATES };
+            let (mut likely, random) = (
+                core.query().nodes_that_ran_image(&image),
+                RandomState::new(),
+            );
+            let mut spare_full_nodes = if copies.is_some() {
+                0
+            } else {
+                MIN_FULL_CANDIDATES
+            };
             likely.extend(copies.into_iter().flatten());
-            let mut peers =
-                available_peers(core.query(), |node| (!likely.contains(&node.id), random.hash_one(node.id)));
-            peers.retain(|peer| !excluded.contains(&peer.node));
-            let (mut selected, others): (Vec<Peer>, Vec<Peer>) = peers.into_iter().partition(|peer| {
-                let is_needed = peer.is_full && spare_full_nodes > 0;
-                spare_full_nodes -= usize::from(is_needed);
-                is_needed
+            let mut peers = available_peers(core.query(), |node| {
+                (!likely.contains(&node.id), random.hash_one(node.id))
             });
+            peers.retain(|peer| !excluded.contains(&peer.node));
+            let (mut selected, others): (Vec<Peer>, Vec<Peer>) =
+                peers.into_iter().partition(|peer| {
+                    let is_needed = peer.is_full && spare_full_nodes > 0;
+                    spare_full_nodes -= usize::from(is_needed);
+                    is_needed
+                });
             selected.extend(others);
             selected.truncate(MAX_CANDIDATES);
             selected
@@ -170,7 +232,10 @@ impl Fetch<'_> {
 
     /// Loads the image from a source. Returns false if the source is busy.
     async fn read_from(&self, Source { peer, expected }: &Source) -> Result<bool, ImageError> {
-        let stream = match peer.request(&self.service.net, &Request::Read(self.image.to_owned())).await? {
+        let stream = match peer
+            .request(&self.service.net, &Request::Read(self.image.to_owned()))
+            .await?
+        {
             (Response::Ready, stream) => stream,
             (Response::Busy, _) => return Ok(false),
             (other, _) => return Err(other.into_error()),
@@ -179,14 +244,25 @@ impl Fetch<'_> {
         // Steps of 10% limit the number of status records.
         let report = |received: u64| {
             let percent = (received * 10 / size.max(1)).min(10) * 10;
-            (self.progress)(format!("fetching the image from {}: {percent}% of {}", peer.host, format_size(size)));
+            (self.progress)(format!(
+                "fetching the image from {}: {percent}% of {}",
+                peer.host,
+                format_size(size)
+            ));
         };
         report(0);
         let archive = receive_archive(stream, size).inspect_ok(|part| {
             received += part.len() as u64;
             report(received);
         });
-        self.engine.load_image(self.image, expected.id.as_deref(), archive.boxed(), max_archive_bytes(size)).await?;
+        self.engine
+            .load_image(
+                self.image,
+                expected.id.as_deref(),
+                archive.boxed(),
+                max_archive_bytes(size),
+            )
+            .await?;
         tracing::info!(
             image = self.image,
             from = peer.host,
@@ -202,38 +278,78 @@ mod tests {
     use super::*;
 
     fn details(id: &str, arch: &str) -> ImageDetails {
-        ImageDetails { id: (!id.is_empty()).then(|| id.to_owned()), size: 1, os: "linux".into(), arch: arch.into() }
+        ImageDetails {
+            id: (!id.is_empty()).then(|| id.to_owned()),
+            size: 1,
+            os: "linux".into(),
+            arch: arch.into(),
+        }
     }
 
     /// Returns `HOST=EXPECTED_ID` for each source. A report is a host, an id and an architecture.
     fn select(reports: &[(&str, &str, &str)], pushed_id: Option<&str>) -> Vec<String> {
         let report = |(host, id, arch): &(&str, &str, &str)| {
             let (node, addr) = (NodeId::from_u128(1), "192.0.2.1:7001".parse().unwrap());
-            (Peer { node, addr, host: (*host).to_owned(), is_full: host.starts_with("full") }, details(id, arch))
+            (
+                Peer {
+                    node,
+                    addr,
+                    host: (*host).to_owned(),
+                    is_full: host.starts_with("full"),
+                },
+                details(id, arch),
+            )
         };
         let pushed = pushed_id.map(|id| details(id, "amd64"));
-        let sources = select_sources(reports.iter().map(report).collect(), pushed, &("linux".into(), "amd64".into()));
-        sources.into_iter().map(|s| format!("{}={}", s.peer.host, s.expected.id.unwrap_or_default())).collect()
+        let sources = select_sources(
+            reports.iter().map(report).collect(),
+            pushed,
+            &("linux".into(), "amd64".into()),
+        );
+        sources
+            .into_iter()
+            .map(|s| format!("{}={}", s.peer.host, s.expected.id.unwrap_or_default()))
+            .collect()
     }
 
     #[test]
     fn worker_cannot_define_the_id_of_a_digest() {
-        assert!(select(&[("worker", "evil", "amd64"), ("worker2", "", "amd64")], None).is_empty());
-        let reports =
-            [("worker", "evil", "amd64"), ("worker2", "a", "amd64"), ("worker3", "", "amd64"), ("full", "a", "amd64")];
+        assert!(
+            select(
+                &[("worker", "evil", "amd64"), ("worker2", "", "amd64")],
+                None
+            )
+            .is_empty()
+        );
+        let reports = [
+            ("worker", "evil", "amd64"),
+            ("worker2", "a", "amd64"),
+            ("worker3", "", "amd64"),
+            ("full", "a", "amd64"),
+        ];
         assert_eq!(select(&reports, None), ["full=a", "worker2=a", "worker3=a"]);
-        assert_eq!(select(&[("worker", "evil", "amd64"), ("full", "", "amd64")], None), ["full="]);
+        assert_eq!(
+            select(&[("worker", "evil", "amd64"), ("full", "", "amd64")], None),
+            ["full="]
+        );
     }
 
     #[test]
     fn image_of_another_platform_is_not_a_source() {
         assert!(select(&[("full", "b", "arm64"), ("worker", "b", "amd64")], None).is_empty());
-        assert_eq!(select(&[("full", "", "arm64"), ("full2", "a", "amd64")], None), ["full2=a"]);
+        assert_eq!(
+            select(&[("full", "", "arm64"), ("full2", "a", "amd64")], None),
+            ["full2=a"]
+        );
     }
 
     #[test]
     fn pushed_image_is_verified_against_its_record() {
-        let reports = [("full", "other", "amd64"), ("full2", "", "amd64"), ("worker", "a", "amd64")];
+        let reports = [
+            ("full", "other", "amd64"),
+            ("full2", "", "amd64"),
+            ("worker", "a", "amd64"),
+        ];
         assert_eq!(select(&reports, Some("a")), ["full2=a", "worker=a"]);
     }
 }

@@ -52,7 +52,14 @@ impl ImageService {
         net: Net,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        let service = Arc::new(Self { node, engine, agent, net, limits: server::Limits::default(), stop });
+        let service = Arc::new(Self {
+            node,
+            engine,
+            agent,
+            net,
+            limits: server::Limits::default(),
+            stop,
+        });
         if let Some(engine) = &service.engine {
             engine.use_peer_images(Arc::<Self>::downgrade(&service));
         }
@@ -66,8 +73,16 @@ fn available_peers<K: Ord>(query: Query<'_>, key: impl FnMut(&NodeView) -> K) ->
     nodes.retain(|node| !node.is_self && !node.spec.removed && node.liveness <= Liveness::Suspect);
     nodes.sort_by_cached_key(key);
     let to_peer = |node: NodeView| {
-        let host = node.description.filter(|description| description.engine == EngineState::Ready)?.hostname;
-        Some(Peer { node: node.id, addr: query.member_address(node.id)?, host, is_full: node.role == Role::Full })
+        let host = node
+            .description
+            .filter(|description| description.engine == EngineState::Ready)?
+            .hostname;
+        Some(Peer {
+            node: node.id,
+            addr: query.member_address(node.id)?,
+            host,
+            is_full: node.role == Role::Full,
+        })
     };
     nodes.into_iter().filter_map(to_peer).collect()
 }

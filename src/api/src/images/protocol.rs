@@ -65,7 +65,11 @@ impl Response {
     /// Converts a response that the client did not expect to an error.
     pub fn into_error(self) -> ImageError {
         ImageError::Transfer(match self {
-            Self::Failed(reason) => reason.chars().filter(|c| !c.is_control()).take(MAX_ERROR_CHARS).collect(),
+            Self::Failed(reason) => reason
+                .chars()
+                .filter(|c| !c.is_control())
+                .take(MAX_ERROR_CHARS)
+                .collect(),
             Self::Missing => "the node does not have the image".to_owned(),
             Self::Denied => "the node refused the request".to_owned(),
             Self::Busy => "the node has too many requests".to_owned(),
@@ -85,9 +89,16 @@ pub(super) struct Peer {
 
 impl Peer {
     /// Sends a request and returns the first response.
-    pub async fn request(&self, net: &Net, request: &Request) -> Result<(Response, RelayStream), ImageError> {
+    pub async fn request(
+        &self,
+        net: &Net,
+        request: &Request,
+    ) -> Result<(Response, RelayStream), ImageError> {
         let sending = async {
-            let (send, recv) = net.open_tunnel(self.node, self.addr).await.map_err(io::Error::other)?;
+            let (send, recv) = net
+                .open_tunnel(self.node, self.addr)
+                .await
+                .map_err(io::Error::other)?;
             send.set_priority(STREAM_PRIORITY)?;
             let mut stream = tokio::io::join(recv, send);
             stream.write_u8(STREAM_KIND).await?;
@@ -99,8 +110,13 @@ impl Peer {
 }
 
 /// Runs network I/O with a timeout.
-pub(super) async fn within<T>(limit: Duration, io: impl Future<Output = io::Result<T>>) -> Result<T, ImageError> {
-    let result = timeout(limit, io).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+pub(super) async fn within<T>(
+    limit: Duration,
+    io: impl Future<Output = io::Result<T>>,
+) -> Result<T, ImageError> {
+    let result = timeout(limit, io)
+        .await
+        .unwrap_or_else(|elapsed| Err(elapsed.into()));
     result.map_err(connection_error)
 }
 
@@ -130,15 +146,25 @@ pub(super) async fn send_part(stream: &mut RelayStream, part: &[u8]) -> Result<(
 }
 
 /// Receives the archive of an image of `size` bytes.
-pub(super) fn receive_archive<'a>(reader: impl AsyncRead + Send + Unpin + 'a, size: u64) -> ImageArchive<'a> {
+pub(super) fn receive_archive<'a>(
+    reader: impl AsyncRead + Send + Unpin + 'a,
+    size: u64,
+) -> ImageArchive<'a> {
     let deadline = Instant::now() + transfer_timeout(size);
-    let parts = stream::try_unfold((reader, engine_timeout(size)), move |(mut reader, max_wait)| async move {
-        let mut part = Vec::with_capacity(PART_BYTES);
-        let reading = timeout_at(deadline.min(Instant::now() + max_wait), reader.read_buf(&mut part));
-        let too_slow = |_| ImageError::Transfer("the transfer has stalled or is too slow".to_owned());
-        let length = reading.await.map_err(too_slow)?.map_err(connection_error)?;
-        Ok((length > 0).then(|| (Bytes::from(part), (reader, RECEIVE_TIMEOUT))))
-    });
+    let parts = stream::try_unfold(
+        (reader, engine_timeout(size)),
+        move |(mut reader, max_wait)| async move {
+            let mut part = Vec::with_capacity(PART_BYTES);
+            let reading = timeout_at(
+                deadline.min(Instant::now() + max_wait),
+                reader.read_buf(&mut part),
+            );
+            let too_slow =
+                |_| ImageError::Transfer("the transfer has stalled or is too slow".to_owned());
+            let length = reading.await.map_err(too_slow)?.map_err(connection_error)?;
+            Ok((length > 0).then(|| (Bytes::from(part), (reader, RECEIVE_TIMEOUT))))
+        },
+    );
     parts.boxed()
 }
 
@@ -149,12 +175,22 @@ mod tests {
     #[test]
     fn image_messages_match_golden_bytes() {
         let image = || "app@sha256:01".to_owned();
-        let details =
-            ImageDetails { id: Some("sha256:02".into()), size: 1_001, os: "linux".into(), arch: "amd64".into() };
+        let details = ImageDetails {
+            id: Some("sha256:02".into()),
+            size: 1_001,
+            os: "linux".into(),
+            arch: "amd64".into(),
+        };
         let requests = [
             ("Find", Request::Find(image())),
             ("Read", Request::Read(image())),
-            ("Write", Request::Write { image: image(), size: 1_002 }),
+            (
+                "Write",
+                Request::Write {
+                    image: image(),
+                    size: 1_002,
+                },
+            ),
         ];
         let responses = [
             ("Found", Response::Found(details)),
@@ -183,6 +219,9 @@ mod tests {
         let (started, size) = (Instant::now(), 100_000_000);
         let mut archive = receive_archive(reader, size);
         while archive.next().await.unwrap().is_ok() {}
-        assert_eq!(started.elapsed().as_secs(), transfer_timeout(size).as_secs());
+        assert_eq!(
+            started.elapsed().as_secs(),
+            transfer_timeout(size).as_secs()
+        );
     }
 }

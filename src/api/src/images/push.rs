@@ -3,7 +3,9 @@
 //! The record is written last, so a failed or interrupted push changes no name. The copies that it has
 //! already made are unused images, which the cleanup removes.
 
-use super::protocol::{Peer, RECEIVE_TIMEOUT, RESPONSE_TIMEOUT, Request, Response, engine_timeout, send_part, within};
+use super::protocol::{
+    Peer, RECEIVE_TIMEOUT, RESPONSE_TIMEOUT, Request, Response, engine_timeout, send_part, within,
+};
 use super::{ImageService, available_peers};
 use crate::relay::{RelayStream, read_message};
 use crate::response::ApiError;
@@ -42,7 +44,9 @@ impl From<ImageError> for ApiError {
     fn from(error: ImageError) -> Self {
         let status = match error {
             ImageError::InvalidArchive(_) => StatusCode::BAD_REQUEST,
-            ImageError::Engine(OpError::Refused(_)) | ImageError::LoadEnded => StatusCode::INTERNAL_SERVER_ERROR,
+            ImageError::Engine(OpError::Refused(_)) | ImageError::LoadEnded => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, error.to_string())
@@ -51,11 +55,17 @@ impl From<ImageError> for ApiError {
 
 /// Returns the client's archive. The client's engine may take long to produce the first part.
 fn upload_archive(upload: Upload) -> ImageArchive<'static> {
-    let parts = stream::try_unfold((upload, peer_model::limits::PULL_TIMEOUT), |(mut upload, max_wait)| async move {
-        let part = timeout(max_wait, upload.try_next()).await.unwrap_or_else(|elapsed| Err(axum::Error::new(elapsed)));
-        let part = part.map_err(|error| ImageError::Transfer(format!("the upload failed: {error}")))?;
-        Ok(part.map(|part| (part, (upload, RECEIVE_TIMEOUT))))
-    });
+    let parts = stream::try_unfold(
+        (upload, peer_model::limits::PULL_TIMEOUT),
+        |(mut upload, max_wait)| async move {
+            let part = timeout(max_wait, upload.try_next())
+                .await
+                .unwrap_or_else(|elapsed| Err(axum::Error::new(elapsed)));
+            let part =
+                part.map_err(|error| ImageError::Transfer(format!("the upload failed: {error}")))?;
+            Ok(part.map(|part| (part, (upload, RECEIVE_TIMEOUT))))
+        },
+    );
     parts.boxed()
 }
 
@@ -73,11 +83,20 @@ struct OpenCopy {
 
 impl Destination {
     fn is_receiving(&self) -> bool {
-        matches!(self.state, Ok(OpenCopy { is_stored: false, .. }))
+        matches!(
+            self.state,
+            Ok(OpenCopy {
+                is_stored: false,
+                ..
+            })
+        )
     }
 
     async fn send(&mut self, part: &[u8]) {
-        if let Ok(OpenCopy { stream, is_stored: false }) = &mut self.state
+        if let Ok(OpenCopy {
+            stream,
+            is_stored: false,
+        }) = &mut self.state
             && send_part(stream, part).await.is_err()
         {
             // A node that has stopped reading has usually sent the reason.
@@ -86,7 +105,13 @@ impl Destination {
     }
 
     async fn wait_until_stored(&mut self, limit: Duration) {
-        let Ok(OpenCopy { stream, is_stored: is_stored @ false }) = &mut self.state else { return };
+        let Ok(OpenCopy {
+            stream,
+            is_stored: is_stored @ false,
+        }) = &mut self.state
+        else {
+            return;
+        };
         // Finishing the stream lets the node detect an incomplete archive at once.
         let _ = stream.writer_mut().finish();
         match within(limit, read_message(stream)).await {
@@ -100,9 +125,12 @@ impl Destination {
 impl ImageService {
     /// Returns this node's engine, after checking that the cluster can accept a push.
     pub(crate) async fn engine_for_push(&self) -> Result<&DockerEngine, ApiError> {
-        let no_engine = || ApiError::unsupported("cannot push an image: this node has no Docker Engine");
+        let no_engine =
+            || ApiError::unsupported("cannot push an image: this node has no Docker Engine");
         let engine = self.engine.as_ref().ok_or_else(no_engine)?;
-        self.agent.query(|core| core.query().check_image_push()).await??;
+        self.agent
+            .query(|core| core.query().check_image_push())
+            .await??;
         Ok(engine)
     }
 
@@ -115,12 +143,20 @@ impl ImageService {
     ) -> Result<PushResult, ApiError> {
         let engine = self.engine_for_push().await?;
         let node = self.node;
-        let host = self.agent.query(move |core| Some(core.query().node(node)?.description?.hostname)).await?;
+        let host = self
+            .agent
+            .query(move |core| Some(core.query().node(node)?.description?.hostname))
+            .await?;
         let host = host.unwrap_or_else(|| node.to_string());
         progress.send_modify(|progress| progress.nodes = vec![host.clone()]);
         let id = store_locally(engine, name, source, progress).await?;
         let reference = format!("{name}@{id}");
-        engine.keep_image_during(&reference, self.copy_and_record(engine, name, id, host, progress)).await
+        engine
+            .keep_image_during(
+                &reference,
+                self.copy_and_record(engine, name, id, host, progress),
+            )
+            .await
     }
 
     /// Completes a push whose image is stored on this node, which has the hostname `host`.
@@ -133,11 +169,17 @@ impl ImageService {
         progress: &watch::Sender<PushProgress>,
     ) -> Result<PushResult, ApiError> {
         let reference = format!("{name}@{id}");
-        let removed = || ImageError::Transfer(format!("the image was removed from {host} during the push"));
-        let (engine_id, details) =
-            engine.find_image(&reference).await.map_err(ImageError::from)?.ok_or_else(removed)?;
+        let removed =
+            || ImageError::Transfer(format!("the image was removed from {host} during the push"));
+        let (engine_id, details) = engine
+            .find_image(&reference)
+            .await
+            .map_err(ImageError::from)?
+            .ok_or_else(removed)?;
 
-        let destinations = self.copy(engine, &reference, (&engine_id, details.size), progress).await?;
+        let destinations = self
+            .copy(engine, &reference, (&engine_id, details.size), progress)
+            .await?;
         let (mut nodes, mut hosts, mut failed_copies) = (vec![self.node], vec![host], Vec::new());
         // The streams stay open until the record is written.
         for Destination { peer, state } in &destinations {
@@ -150,15 +192,35 @@ impl ImageService {
             }
         }
         if nodes.len() == 1 && !failed_copies.is_empty() {
-            return Err(ApiError::unavailable(format!("no other node got a copy ({})", failed_copies.join("; "))));
+            return Err(ApiError::unavailable(format!(
+                "no other node got a copy ({})",
+                failed_copies.join("; ")
+            )));
         }
         hosts.sort_unstable();
 
         let ImageDetails { size, os, arch, .. } = details;
-        let version =
-            ImageVersion { id, size, os, arch, pushed: crate::wall_time(), nodes: nodes.into_iter().collect() };
-        let receipt = self.agent.request(CoreRequest::PushImage { name: name.to_owned(), version }).await?;
-        Ok(PushResult { reference, nodes: hosts, failed_copies, warnings: Warnings::never_null(receipt.warnings) })
+        let version = ImageVersion {
+            id,
+            size,
+            os,
+            arch,
+            pushed: crate::wall_time(),
+            nodes: nodes.into_iter().collect(),
+        };
+        let receipt = self
+            .agent
+            .request(CoreRequest::PushImage {
+                name: name.to_owned(),
+                version,
+            })
+            .await?;
+        Ok(PushResult {
+            reference,
+            nodes: hosts,
+            failed_copies,
+            warnings: Warnings::never_null(receipt.warnings),
+        })
     }
 
     /// Saves the image once, and sends it to several nodes at the same time.
@@ -172,35 +234,78 @@ impl ImageService {
         let peers = self.agent.query(|core| {
             available_peers(core.query(), |node| {
                 let is_active = node.spec.availability == Availability::Active;
-                (node.liveness, node.disk_pressure.is_some(), !is_active, node.role != Role::Full, node.id)
+                (
+                    node.liveness,
+                    node.disk_pressure.is_some(),
+                    !is_active,
+                    node.role != Role::Full,
+                    node.id,
+                )
             })
         });
-        let request = &Request::Write { image: reference.to_owned(), size };
+        let request = &Request::Write {
+            image: reference.to_owned(),
+            size,
+        };
         let offer = |peer: Peer| async move {
-            let state = peer.request(&self.net, request).await.and_then(|(response, stream)| match response {
-                Response::Ready => Ok(OpenCopy { stream, is_stored: false }),
-                Response::Stored => Ok(OpenCopy { stream, is_stored: true }),
-                other => Err(other.into_error()),
-            });
+            let state = peer
+                .request(&self.net, request)
+                .await
+                .and_then(|(response, stream)| match response {
+                    Response::Ready => Ok(OpenCopy {
+                        stream,
+                        is_stored: false,
+                    }),
+                    Response::Stored => Ok(OpenCopy {
+                        stream,
+                        is_stored: true,
+                    }),
+                    other => Err(other.into_error()),
+                });
             Destination { peer, state }
         };
         let mut destinations = join_all(peers.await?.into_iter().take(MAX_COPIES).map(offer)).await;
 
         let report = |destinations: &[Destination], bytes| {
-            let receiving = destinations.iter().filter(|destination| destination.is_receiving());
-            let nodes = receiving.map(|destination| destination.peer.host.clone()).collect();
-            progress.send_replace(PushProgress { nodes, bytes, ..PushProgress::default() });
+            let receiving = destinations
+                .iter()
+                .filter(|destination| destination.is_receiving());
+            let nodes = receiving
+                .map(|destination| destination.peer.host.clone())
+                .collect();
+            progress.send_replace(PushProgress {
+                nodes,
+                bytes,
+                ..PushProgress::default()
+            });
         };
         let (mut archive, mut bytes) = (engine.save_image(engine_id).map_err(ImageError::from)?, 0);
         report(&destinations, bytes);
         while destinations.iter().any(Destination::is_receiving) {
-            let stalled = |_| ImageError::Transfer("this node's engine has stopped sending the image".to_owned());
-            let Some(part) = timeout(engine_timeout(size), archive.try_next()).await.map_err(stalled)?? else { break };
-            join_all(destinations.iter_mut().map(|destination| destination.send(&part))).await;
+            let stalled = |_| {
+                ImageError::Transfer("this node's engine has stopped sending the image".to_owned())
+            };
+            let Some(part) = timeout(engine_timeout(size), archive.try_next())
+                .await
+                .map_err(stalled)??
+            else {
+                break;
+            };
+            join_all(
+                destinations
+                    .iter_mut()
+                    .map(|destination| destination.send(&part)),
+            )
+            .await;
             bytes += part.len() as u64;
             report(&destinations, bytes);
         }
-        join_all(destinations.iter_mut().map(|destination| destination.wait_until_stored(engine_timeout(size)))).await;
+        join_all(
+            destinations
+                .iter_mut()
+                .map(|destination| destination.wait_until_stored(engine_timeout(size))),
+        )
+        .await;
         Ok(destinations)
     }
 }
@@ -221,6 +326,9 @@ async fn store_locally(
         PushSource::Engine(engine_id, _) => engine.save_image(&engine_id)?,
         PushSource::Upload(upload) => upload_archive(upload),
     };
-    let archive = archive.inspect_ok(|part| progress.send_modify(|progress| progress.bytes += part.len() as u64));
-    engine.load_image(name, None, archive.boxed(), u64::MAX).await
+    let archive = archive
+        .inspect_ok(|part| progress.send_modify(|progress| progress.bytes += part.len() as u64));
+    engine
+        .load_image(name, None, archive.boxed(), u64::MAX)
+        .await
 }

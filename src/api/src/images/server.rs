@@ -4,8 +4,8 @@
 
 use super::ImageService;
 use super::protocol::{
-    RESPONSE_TIMEOUT, Request, Response, STREAM_PRIORITY, max_archive_bytes, receive_archive, send_part,
-    transfer_timeout, within,
+    RESPONSE_TIMEOUT, Request, Response, STREAM_PRIORITY, max_archive_bytes, receive_archive,
+    send_part, transfer_timeout, within,
 };
 use crate::relay::{RelayStream, read_message, write_message};
 use futures_util::TryStreamExt;
@@ -34,8 +34,13 @@ pub(super) struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        let (from_full_nodes, from_workers) = (Semaphore::new(MAX_REQUESTS), Semaphore::new(MAX_REQUESTS));
-        Self { from_full_nodes, from_workers, readers: Mutex::default() }
+        let (from_full_nodes, from_workers) =
+            (Semaphore::new(MAX_REQUESTS), Semaphore::new(MAX_REQUESTS));
+        Self {
+            from_full_nodes,
+            from_workers,
+            readers: Mutex::default(),
+        }
     }
 }
 
@@ -51,7 +56,11 @@ impl Limits {
 
 impl Drop for ReadPermit<'_> {
     fn drop(&mut self) {
-        self.0.readers.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        self.0
+            .readers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&self.1);
     }
 }
 
@@ -65,27 +74,47 @@ impl ImageService {
         // This fails only if the stream is closed, which the first write detects too.
         let _ = send.set_priority(STREAM_PRIORITY);
         let mut stream = tokio::io::join(recv, send);
-        if let Some(Err(error)) = self.stop.run_until_cancelled(self.execute(from, is_full, &mut stream)).await {
+        if let Some(Err(error)) = self
+            .stop
+            .run_until_cancelled(self.execute(from, is_full, &mut stream))
+            .await
+        {
             tracing::debug!(%from, %error, "an image request failed");
         }
     }
 
-    async fn execute(&self, from: NodeId, is_full: bool, stream: &mut RelayStream) -> Result<(), ImageError> {
+    async fn execute(
+        &self,
+        from: NodeId,
+        is_full: bool,
+        stream: &mut RelayStream,
+    ) -> Result<(), ImageError> {
         let request: Request = within(RESPONSE_TIMEOUT, read_message(stream)).await?;
-        let requests = if is_full { &self.limits.from_full_nodes } else { &self.limits.from_workers };
-        let Ok(_permit) = requests.try_acquire() else { return respond(stream, Response::Busy).await };
+        let requests = if is_full {
+            &self.limits.from_full_nodes
+        } else {
+            &self.limits.from_workers
+        };
+        let Ok(_permit) = requests.try_acquire() else {
+            return respond(stream, Response::Busy).await;
+        };
         if !self.is_permitted(from, is_full, &request).await {
             return respond(stream, Response::Denied).await;
         }
-        let Some(engine) = &self.engine else { return respond(stream, Response::Missing).await };
+        let Some(engine) = &self.engine else {
+            return respond(stream, Response::Missing).await;
+        };
         let result = match request {
             Request::Find(image) => engine
                 .find_image(&image)
                 .await
-                .map(|found| found.map_or(Response::Missing, |(_, details)| Response::Found(details)))
+                .map(|found| {
+                    found.map_or(Response::Missing, |(_, details)| Response::Found(details))
+                })
                 .map_err(ImageError::from),
             Request::Read(image) => return self.send_image(engine, from, &image, stream).await,
-            Request::Write { image, size } => match store_image(engine, &image, size, stream).await {
+            Request::Write { image, size } => match store_image(engine, &image, size, stream).await
+            {
                 Ok(()) => {
                     respond(stream, Response::Stored).await?;
                     // No record protects the copy until the push ends and closes the stream.
@@ -96,7 +125,11 @@ impl ImageService {
                 Err(error) => Err(error),
             },
         };
-        respond(stream, result.unwrap_or_else(|error| Response::Failed(error.to_string()))).await
+        respond(
+            stream,
+            result.unwrap_or_else(|error| Response::Failed(error.to_string())),
+        )
+        .await
     }
 
     async fn is_permitted(&self, from: NodeId, is_full: bool, request: &Request) -> bool {
@@ -110,7 +143,10 @@ impl ImageService {
             return is_full;
         }
         let image = image.clone();
-        self.agent.query(move |core| core.query().node_needs_image(from, &image)).await.unwrap_or(false)
+        self.agent
+            .query(move |core| core.query().node_needs_image(from, &image))
+            .await
+            .unwrap_or(false)
     }
 
     /// Handles [`Request::Read`]. After a failure in the archive, the client detects its early end.
@@ -121,7 +157,9 @@ impl ImageService {
         image: &str,
         stream: &mut RelayStream,
     ) -> Result<(), ImageError> {
-        let Some(_permit) = self.limits.try_read(to) else { return respond(stream, Response::Busy).await };
+        let Some(_permit) = self.limits.try_read(to) else {
+            return respond(stream, Response::Busy).await;
+        };
         let (engine_id, details) = match engine.find_image(image).await {
             Ok(Some(found)) => found,
             Ok(None) => return respond(stream, Response::Missing).await,
@@ -136,7 +174,9 @@ impl ImageService {
             Ok(())
         };
         let too_slow = |_| Err(ImageError::Transfer("the transfer is too slow".to_owned()));
-        timeout(transfer_timeout(details.size), sending).await.unwrap_or_else(too_slow)
+        timeout(transfer_timeout(details.size), sending)
+            .await
+            .unwrap_or_else(too_slow)
     }
 }
 
@@ -150,7 +190,14 @@ async fn store_image(
     if !engine.tag_if_present(image).await? {
         respond(stream, Response::Ready).await?;
         let archive = receive_archive(stream, size);
-        engine.load_image(image, ImageRef::parse(image).digest, archive, max_archive_bytes(size)).await?;
+        engine
+            .load_image(
+                image,
+                ImageRef::parse(image).digest,
+                archive,
+                max_archive_bytes(size),
+            )
+            .await?;
     }
     Ok(())
 }

@@ -19,7 +19,14 @@ pub(super) fn open(engine: AnyEngine, owner: ContainerOwner, request: LogRequest
     for task in request.tasks.clone() {
         let (out, stream) = mpsc::channel(LINE_QUEUE_CAPACITY);
         streams.push(stream);
-        tokio::spawn(read_task_logs(engine.clone(), owner, task, request.clone(), list_receiver.clone(), out));
+        tokio::spawn(read_task_logs(
+            engine.clone(),
+            owner,
+            task,
+            request.clone(),
+            list_receiver.clone(),
+            out,
+        ));
     }
     tokio::spawn(poll_containers(engine, owner, request.follow, list_sender));
     if streams.len() == 1 {
@@ -101,16 +108,29 @@ async fn read_task_logs(
         let is_new = |c: &&ObservedContainer| {
             c.task == task && c.state != ContainerState::Created && !finished.contains(&c.name)
         };
-        let mut unread: Vec<ObservedContainer> = containers.iter().filter(is_new).cloned().collect();
+        let mut unread: Vec<ObservedContainer> =
+            containers.iter().filter(is_new).cloned().collect();
         unread.sort_by_key(|container| container.attempt);
         for container in unread {
             let since = interrupted.remove(&container.name);
-            let resumed =
-                since.map(|at| LogRequest { since_ns: at.max(request.since_ns), tail: None, ..request.clone() });
-            if let Err(error) =
-                engine.container_logs(owner, &container, resumed.as_ref().unwrap_or(&request), &out).await
+            let resumed = since.map(|at| LogRequest {
+                since_ns: at.max(request.since_ns),
+                tail: None,
+                ..request.clone()
+            });
+            if let Err(error) = engine
+                .container_logs(
+                    owner,
+                    &container,
+                    resumed.as_ref().unwrap_or(&request),
+                    &out,
+                )
+                .await
             {
-                let reason = format!("cannot read the log of container {}: {error}", container.name);
+                let reason = format!(
+                    "cannot read the log of container {}: {error}",
+                    container.name
+                );
                 let _ = out.send(LogItem::Error { task, reason }).await;
                 if !matches!(error, OpError::Refused(_)) {
                     interrupted.insert(container.name, wall().0.saturating_mul(1_000_000));

@@ -27,7 +27,13 @@ struct Source {
 
 impl Source {
     fn new(stream: LogStream) -> Self {
-        Self { stream, head: None, has_produced: false, idle: false, ended: false }
+        Self {
+            stream,
+            head: None,
+            has_produced: false,
+            idle: false,
+            ended: false,
+        }
     }
 
     fn store(&mut self, item: Option<LogItem>) {
@@ -99,8 +105,14 @@ pub async fn merge(
             }
             continue;
         }
-        let awaits_first_item = sources.iter().any(|source| source.is_awaited() && !source.has_produced);
-        let wait = if awaits_first_item { FIRST_ITEM_TIMEOUT } else { IDLE_TIMEOUT };
+        let awaits_first_item = sources
+            .iter()
+            .any(|source| source.is_awaited() && !source.has_produced);
+        let wait = if awaits_first_item {
+            FIRST_ITEM_TIMEOUT
+        } else {
+            IDLE_TIMEOUT
+        };
         tokio::select! {
             () = out.closed() => return,
             stream = new_streams.recv(), if accepts_new_streams => match stream {
@@ -118,8 +130,15 @@ pub async fn merge(
 async fn wait_for_any(sources: &mut [Source]) {
     poll_fn(|context| {
         // Poll every source, so that each one registers the waker.
-        let ready_count = sources.iter_mut().filter_map(|source| source.poll(context).then_some(())).count();
-        if ready_count > 0 { Poll::Ready(()) } else { Poll::Pending }
+        let ready_count = sources
+            .iter_mut()
+            .filter_map(|source| source.poll(context).then_some(()))
+            .count();
+        if ready_count > 0 {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
     .await;
 }
@@ -131,7 +150,12 @@ mod tests {
     use peer_model::ids::TaskId;
 
     fn line(at_ns: u64) -> LogItem {
-        LogItem::Line(LogLine { task: TaskId::from_u128(1), stderr: false, at_ns, text: Vec::new() })
+        LogItem::Line(LogLine {
+            task: TaskId::from_u128(1),
+            stderr: false,
+            at_ns,
+            text: Vec::new(),
+        })
     }
 
     fn spawn_merge(sources: Vec<LogStream>) -> (mpsc::UnboundedSender<LogStream>, LogStream) {
@@ -173,7 +197,11 @@ mod tests {
             busy.send(line(time)).await.unwrap();
             assert_eq!(next(&mut merged).await, Some(time));
         }
-        assert!(began.elapsed() <= FIRST_ITEM_TIMEOUT + IDLE_TIMEOUT, "{:?}", began.elapsed());
+        assert!(
+            began.elapsed() <= FIRST_ITEM_TIMEOUT + IDLE_TIMEOUT,
+            "{:?}",
+            began.elapsed()
+        );
         // The idle stream is merged again as soon as it produces a line.
         silent.send(line(1)).await.unwrap();
         assert_eq!(next(&mut merged).await, Some(1));
@@ -198,6 +226,8 @@ mod tests {
         let (first, stream) = mpsc::channel(8);
         let (_new_streams, merged) = spawn_merge(vec![stream]);
         drop(merged);
-        tokio::time::timeout(Duration::from_secs(5), first.closed()).await.expect("the source is closed");
+        tokio::time::timeout(Duration::from_secs(5), first.closed())
+            .await
+            .expect("the source is closed");
     }
 }

@@ -59,14 +59,27 @@ pub struct LogService {
 impl LogService {
     /// Creates the log service for the node in `owner`. Remote streams end when `stop` is
     /// cancelled.
-    pub fn new(engine: AnyEngine, owner: ContainerOwner, net: Net, stop: CancellationToken) -> Self {
-        Self { engine, owner, net, remote_readers: Arc::new(Semaphore::new(MAX_REMOTE_READERS)), stop }
+    pub fn new(
+        engine: AnyEngine,
+        owner: ContainerOwner,
+        net: Net,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            engine,
+            owner,
+            net,
+            remote_readers: Arc::new(Semaphore::new(MAX_REMOTE_READERS)),
+            stop,
+        }
     }
 
     /// Serves a log request from another node. The caller has already read the first byte,
     /// [`STREAM_KIND`].
     pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
-        let Ok(_permit) = self.remote_readers.try_acquire() else { return };
+        let Ok(_permit) = self.remote_readers.try_acquire() else {
+            return;
+        };
         tokio::select! {
             () = remote::serve(self, send, recv) => {}
             () = self.stop.cancelled() => {}

@@ -33,9 +33,17 @@ pub async fn read_service(
     service: ServiceId,
     request: LogRequest,
 ) -> Result<LogStream, ApiError> {
-    let snapshot = agent.select(SnapshotScope::ALL, Selection::service(service)).await?;
-    let view = snapshot.services.iter().find(|view| view.service.id == service);
-    let id = view.ok_or_else(|| ApiError::not_found(format!("service {service} not found")))?.service.public_id();
+    let snapshot = agent
+        .select(SnapshotScope::ALL, Selection::service(service))
+        .await?;
+    let view = snapshot
+        .services
+        .iter()
+        .find(|view| view.service.id == service);
+    let id = view
+        .ok_or_else(|| ApiError::not_found(format!("service {service} not found")))?
+        .service
+        .public_id();
     let reader = LogReader::new(LogTarget::Service(id), request, Arc::new(agent), source);
     Ok(reader.spawn(snapshot, |item, _, _| item, CancellationToken::new()))
 }
@@ -85,8 +93,20 @@ struct NodeStreamState {
 
 impl LogReader {
     /// Creates a reader that sends `request` to each node of `target`.
-    pub fn new(target: LogTarget, request: LogRequest, backend: Arc<dyn Backend>, source: Arc<dyn LogSource>) -> Self {
-        Self { target, request, backend, source, nodes: BTreeMap::new(), tasks: BTreeMap::new() }
+    pub fn new(
+        target: LogTarget,
+        request: LogRequest,
+        backend: Arc<dyn Backend>,
+        source: Arc<dyn LogSource>,
+    ) -> Self {
+        Self {
+            target,
+            request,
+            backend,
+            source,
+            nodes: BTreeMap::new(),
+            tasks: BTreeMap::new(),
+        }
     }
 
     /// Starts to read the tasks in `snapshot`. `encode` receives each item with the node and the
@@ -158,9 +178,16 @@ impl LogReader {
             LogTarget::Service(id) => Selection::service(id),
             LogTarget::Task(id) => Selection::Tasks([id].into()),
         };
-        let snapshot = self.backend.select(SnapshotScope::ALL, selection).await.ok()?;
+        let snapshot = self
+            .backend
+            .select(SnapshotScope::ALL, selection)
+            .await
+            .ok()?;
         let exists = match self.target {
-            LogTarget::Service(id) => snapshot.services.iter().any(|view| view.service.public_id() == id),
+            LogTarget::Service(id) => snapshot
+                .services
+                .iter()
+                .any(|view| view.service.public_id() == id),
             LogTarget::Task(id) => snapshot.tasks.iter().any(|view| view.task.id == id),
         };
         exists.then(|| self.open_streams(&snapshot, false))
@@ -178,12 +205,19 @@ impl LogReader {
             let state = self.nodes.entry(node).or_default();
             let retry = state.retry_at.is_some_and(|at| at <= Instant::now())
                 && state.open.strong_count() == 0
-                && snapshot.node(node).is_some_and(|node| node.liveness == Liveness::Alive);
-            let known = self.tasks.insert(view.task.id, (node, view.service_id)).is_some();
+                && snapshot
+                    .node(node)
+                    .is_some_and(|node| node.liveness == Liveness::Alive);
+            let known = self
+                .tasks
+                .insert(view.task.id, (node, view.service_id))
+                .is_some();
             if known && !retry {
                 continue;
             }
-            let (request, _) = requests.entry(node).or_insert_with(|| (self.request.clone(), retry));
+            let (request, _) = requests
+                .entry(node)
+                .or_insert_with(|| (self.request.clone(), retry));
             request.tasks.push(view.task.id);
         }
         let mut streams = Vec::new();
@@ -208,20 +242,35 @@ impl LogReader {
                     open
                 }
             };
-            streams.push(hold_while_open(self.open_node_stream(snapshot.node(node), node, request), open));
+            streams.push(hold_while_open(
+                self.open_node_stream(snapshot.node(node), node, request),
+                open,
+            ));
         }
         streams
     }
 
-    fn open_node_stream(&self, view: Option<&NodeView>, node: NodeId, request: LogRequest) -> LogStream {
-        let addr = view.and_then(|view| view.description.as_ref()).map(|description| description.addr);
-        match addr.filter(|_| view.is_some_and(|view| view.is_self || view.liveness != Liveness::Down)) {
+    fn open_node_stream(
+        &self,
+        view: Option<&NodeView>,
+        node: NodeId,
+        request: LogRequest,
+    ) -> LogStream {
+        let addr = view
+            .and_then(|view| view.description.as_ref())
+            .map(|description| description.addr);
+        match addr
+            .filter(|_| view.is_some_and(|view| view.is_self || view.liveness != Liveness::Down))
+        {
             Some(addr) => self.source.open(node, addr, request),
             None => {
                 let (out, stream) = mpsc::channel(1);
                 if let Some(task) = request.tasks.first() {
                     // This cannot fail: the new channel has capacity for one item.
-                    let _ = out.try_send(LogItem::Error { task: *task, reason: "the node is down".to_owned() });
+                    let _ = out.try_send(LogItem::Error {
+                        task: *task,
+                        reason: "the node is down".to_owned(),
+                    });
                 }
                 stream
             }

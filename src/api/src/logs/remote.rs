@@ -23,8 +23,16 @@ const MAX_ITEM_BYTES: usize = MAX_LINE_BYTES + 1024;
 /// Timeout for receiving the request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn fetch(net: &Net, node: NodeId, addr: SocketAddr, request: LogRequest, out: mpsc::Sender<LogItem>) {
-    let Some(task) = request.tasks.first().copied() else { return };
+pub(super) async fn fetch(
+    net: &Net,
+    node: NodeId,
+    addr: SocketAddr,
+    request: LogRequest,
+    out: mpsc::Sender<LogItem>,
+) {
+    let Some(task) = request.tasks.first().copied() else {
+        return;
+    };
     let reason = tokio::select! {
         () = out.closed() => return,
         result = receive_items(net, node, addr, &request, &out) => match result {
@@ -43,13 +51,20 @@ async fn receive_items(
     request: &LogRequest,
     out: &mpsc::Sender<LogItem>,
 ) -> io::Result<()> {
-    let (mut send, mut recv) = net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
+    let (mut send, mut recv) = net
+        .open_tunnel(node, addr)
+        .await
+        .map_err(io::Error::other)?;
     send.write_u8(STREAM_KIND).await?;
     write_frame(&mut send, &codec::encode(request)).await?;
     loop {
         let bytes = match read_frame(&mut recv, MAX_ITEM_BYTES).await {
             Ok(bytes) => bytes,
-            Err(error) => return Err(io::Error::other(format!("the connection to the node failed: {error}"))),
+            Err(error) => {
+                return Err(io::Error::other(format!(
+                    "the connection to the node failed: {error}"
+                )));
+            }
         };
         if bytes.is_empty() {
             return Ok(());
@@ -66,8 +81,13 @@ pub(super) async fn serve(
     mut send: peer_transport::SendStream,
     mut recv: peer_transport::RecvStream,
 ) {
-    let Ok(Ok(bytes)) = timeout(REQUEST_TIMEOUT, read_frame(&mut recv, MAX_REQUEST_BYTES)).await else { return };
-    let Ok(request) = codec::decode::<LogRequest>(&bytes, MAX_REQUEST_BYTES) else { return };
+    let Ok(Ok(bytes)) = timeout(REQUEST_TIMEOUT, read_frame(&mut recv, MAX_REQUEST_BYTES)).await
+    else {
+        return;
+    };
+    let Ok(request) = codec::decode::<LogRequest>(&bytes, MAX_REQUEST_BYTES) else {
+        return;
+    };
     if request.tasks.is_empty() || request.tasks.len() > MAX_TASKS {
         return;
     }
@@ -106,7 +126,9 @@ async fn write_frame(send: &mut peer_transport::SendStream, bytes: &[u8]) -> io:
 async fn read_frame(recv: &mut peer_transport::RecvStream, max: usize) -> io::Result<Vec<u8>> {
     let length = recv.read_u32().await? as usize;
     if length > max {
-        return Err(io::Error::other(format!("{length} bytes, more than the {max} allowed")));
+        return Err(io::Error::other(format!(
+            "{length} bytes, more than the {max} allowed"
+        )));
     }
     let mut bytes = vec![0; length];
     AsyncReadExt::read_exact(recv, &mut bytes).await?;
@@ -132,14 +154,35 @@ mod tests {
             tail: Some(1_003),
         };
         let items = [
-            ("Line", LogItem::Line(LogLine { task, stderr: true, at_ns: 1_004, text: vec![b'a', 255] })),
-            ("Error", LogItem::Error { task, reason: "no container".into() }),
+            (
+                "Line",
+                LogItem::Line(LogLine {
+                    task,
+                    stderr: true,
+                    at_ns: 1_004,
+                    text: vec![b'a', 255],
+                }),
+            ),
+            (
+                "Error",
+                LogItem::Error {
+                    task,
+                    reason: "no container".into(),
+                },
+            ),
         ];
         peer_golden::check("log-stream.txt", |golden| {
             golden.bytes("STREAM_KIND", &[STREAM_KIND]);
             golden.value("LogRequest-follow", &request);
             // One sample cannot distinguish the order of three flags.
-            golden.value("LogRequest-stdout", &LogRequest { follow: false, stdout: true, ..request });
+            golden.value(
+                "LogRequest-stdout",
+                &LogRequest {
+                    follow: false,
+                    stdout: true,
+                    ..request
+                },
+            );
             golden.variants("LogItem", &items);
         });
     }

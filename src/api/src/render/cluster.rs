@@ -5,8 +5,8 @@ use super::{tls_info, version};
 use crate::backend::Snapshot;
 use crate::swarm_settings;
 use peer_api_types::{
-    self as api, ClusterStatus, JoinTokens, LeaderSummary, LocalNodeState, NetworkStatus, NodeCounts, NodeState,
-    NodeSummary, PendingWrite, RemoteManager, Swarm, SwarmInfo,
+    self as api, ClusterStatus, JoinTokens, LeaderSummary, LocalNodeState, NetworkStatus,
+    NodeCounts, NodeState, NodeSummary, PendingWrite, RemoteManager, Swarm, SwarmInfo,
 };
 use peer_core::view::{NodeView, PendingNote, ServiceView, TaskView};
 use peer_model::ids::NodeId;
@@ -21,7 +21,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Pass `join_tokens` only for `/swarm`.
 pub fn cluster(snapshot: &Snapshot, join_tokens: Option<JoinTokens>, trust_root: &str) -> Swarm {
     let (cluster, network) = (&snapshot.cluster, &snapshot.network_status.settings);
-    let local = snapshot.local_node().and_then(|node| node.description.as_ref());
+    let local = snapshot
+        .local_node()
+        .and_then(|node| node.description.as_ref());
     let agent_port = local.map_or(0, |description| description.addr.port().into());
     Swarm {
         id: cluster.id.to_string(),
@@ -30,9 +32,16 @@ pub fn cluster(snapshot: &Snapshot, join_tokens: Option<JoinTokens>, trust_root:
         updated_at: cluster.index.wall().max(cluster.created).rfc3339(),
         spec: swarm_settings::current(cluster),
         tls_info: tls_info(trust_root),
-        default_addr_pool: Some(network.address_pools.iter().map(ToString::to_string).collect()),
+        default_addr_pool: Some(
+            network
+                .address_pools
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+        ),
         subnet_size: network.subnet_prefix_len.into(),
-        data_path_port: api::omit_empty(swarm_settings::data_path_port(cluster)).unwrap_or(agent_port),
+        data_path_port: api::omit_empty(swarm_settings::data_path_port(cluster))
+            .unwrap_or(agent_port),
         join_tokens,
         ..Swarm::default()
     }
@@ -40,21 +49,36 @@ pub fn cluster(snapshot: &Snapshot, join_tokens: Option<JoinTokens>, trust_root:
 
 /// Renders the `Swarm` section of `/info`. `trust_root` is the CA certificate as PEM.
 pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> SwarmInfo {
-    let local = snapshot.local_node().and_then(|node| node.description.as_ref());
+    let local = snapshot
+        .local_node()
+        .and_then(|node| node.description.as_ref());
     let remote = |node: &NodeView| {
-        let description =
-            node.description.as_ref().filter(|_| node.liveness != Liveness::Down && node.role == Role::Full)?;
-        Some(RemoteManager { node_id: node.id.to_string(), addr: description.addr.to_string() })
+        let description = node
+            .description
+            .as_ref()
+            .filter(|_| node.liveness != Liveness::Down && node.role == Role::Full)?;
+        Some(RemoteManager {
+            node_id: node.id.to_string(),
+            addr: description.addr.to_string(),
+        })
     };
     SwarmInfo {
         node_id: snapshot.cluster.node.to_string(),
-        node_addr: local.map(|description| description.addr.ip().to_string()).unwrap_or_default(),
+        node_addr: local
+            .map(|description| description.addr.ip().to_string())
+            .unwrap_or_default(),
         local_node_state: LocalNodeState::Active,
         control_available: snapshot.cluster.role == Role::Full,
         error: warnings(snapshot).join("; "),
         remote_managers: Some(snapshot.nodes.iter().filter_map(remote).collect()),
         nodes: Some(snapshot.nodes.len()),
-        managers: Some(snapshot.nodes.iter().filter(|node| node.role == Role::Full).count()),
+        managers: Some(
+            snapshot
+                .nodes
+                .iter()
+                .filter(|node| node.role == Role::Full)
+                .count(),
+        ),
         cluster: Some(cluster(snapshot, None, trust_root)),
     }
 }
@@ -64,20 +88,29 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
     // These come first, because they can be the cause of the others.
     let mut warnings = snapshot.agent_warnings.clone();
     if !snapshot.cluster.has_quorum {
-        let missing = snapshot.nodes.iter().filter(|node| node.is_voter && node.liveness >= Liveness::Away);
-        let missing: Vec<&str> =
-            missing.filter_map(|node| Some(node.description.as_ref()?.hostname.as_str())).collect();
+        let missing = snapshot
+            .nodes
+            .iter()
+            .filter(|node| node.is_voter && node.liveness >= Liveness::Away);
+        let missing: Vec<&str> = missing
+            .filter_map(|node| Some(node.description.as_ref()?.hostname.as_str()))
+            .collect();
         warnings.push(format!(
             "no majority of the voters is alive (missing: {}): running containers continue, but only provisional \
                  replicas are scheduled; if the voters are permanently lost, run `peer cluster recover`",
             missing.join(", ")
         ));
     }
-    let provisional = snapshot.tasks.iter().filter(|view| view.task.is_provisional && view.task.desired.is_live());
+    let provisional = snapshot
+        .tasks
+        .iter()
+        .filter(|view| view.task.is_provisional && view.task.desired.is_live());
     let names: BTreeSet<&str> = provisional.map(|view| view.service_name.as_str()).collect();
     if !names.is_empty() {
         let names = Vec::from_iter(names).join(", ");
-        warnings.push(format!("provisional replicas stand in for unreachable ones until there is a leader: {names}"));
+        warnings.push(format!(
+            "provisional replicas stand in for unreachable ones until there is a leader: {names}"
+        ));
     }
     if let Some(reason) = &snapshot.cluster.disk_error {
         warnings.push(format!("this node cannot write to its disk: {reason}"));
@@ -103,12 +136,22 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
     }
     warnings.extend(snapshot.network_status.direct_port_warnings.iter().cloned());
     for node in &snapshot.nodes {
-        let Some(description) = node.description.as_ref().filter(|_| node.liveness != Liveness::Down) else { continue };
+        let Some(description) = node
+            .description
+            .as_ref()
+            .filter(|_| node.liveness != Liveness::Down)
+        else {
+            continue;
+        };
         warnings.extend(
-            node.disk_pressure.map(|space| format!("{} is {}", description.hostname, space.describe_pressure())),
+            node.disk_pressure
+                .map(|space| format!("{} is {}", description.hostname, space.describe_pressure())),
         );
         for (port, reason) in &description.blocked_ports {
-            warnings.push(format!("published port {port} cannot be opened on {}: {reason}", description.hostname));
+            warnings.push(format!(
+                "published port {port} cannot be opened on {}: {reason}",
+                description.hostname
+            ));
         }
     }
     warnings
@@ -116,24 +159,39 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
 
 /// Returns a warning for each unavailable or drained node that has the volume of a task.
 pub fn volume_warnings(snapshot: &Snapshot) -> Vec<String> {
-    let live = snapshot.tasks.iter().filter(|view| view.task.desired.is_live());
+    let live = snapshot
+        .tasks
+        .iter()
+        .filter(|view| view.task.desired.is_live());
     let services: BTreeSet<&String> = live.map(|view| &view.service_name).collect();
     let mut by_node = BTreeMap::<_, Vec<&str>>::new();
-    for view in snapshot.volumes.iter().filter(|view| view.services.iter().any(|name| services.contains(name))) {
+    for view in snapshot
+        .volumes
+        .iter()
+        .filter(|view| view.services.iter().any(|name| services.contains(name)))
+    {
         let (state, advice) = match snapshot.node(view.binding.node) {
             None => ("was removed", "see the other copies with `peer volume ls`"),
-            Some(_) if !view.is_available => {
-                ("is unavailable", "restore the node, or see the other copies with `peer volume ls`")
-            }
-            Some(node) if node.spec.availability == Availability::Drain => {
-                ("is drained", "move them with `peer volume move VOLUME NODE`")
-            }
+            Some(_) if !view.is_available => (
+                "is unavailable",
+                "restore the node, or see the other copies with `peer volume ls`",
+            ),
+            Some(node) if node.spec.availability == Availability::Drain => (
+                "is drained",
+                "move them with `peer volume move VOLUME NODE`",
+            ),
             Some(_) => continue,
         };
-        by_node.entry((&view.hostname, state, advice)).or_default().push(&view.binding.name);
+        by_node
+            .entry((&view.hostname, state, advice))
+            .or_default()
+            .push(&view.binding.name);
     }
     let describe = |((host, state, advice), names): ((&String, &str, &str), Vec<&str>)| {
-        format!("tasks are waiting for volumes on {host}, which {state}: {}; {advice}", names.join(", "))
+        format!(
+            "tasks are waiting for volumes on {host}, which {state}: {}; {advice}",
+            names.join(", ")
+        )
     };
     by_node.into_iter().map(describe).collect()
 }
@@ -141,7 +199,13 @@ pub fn volume_warnings(snapshot: &Snapshot) -> Vec<String> {
 /// Renders `/peer/status`. `mesh` is a description of the data plane.
 pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterStatus {
     let cluster = &snapshot.cluster;
-    let count_in_state = |node_state: NodeState| snapshot.nodes.iter().filter(|node| state(node) == node_state).count();
+    let count_in_state = |node_state: NodeState| {
+        snapshot
+            .nodes
+            .iter()
+            .filter(|node| state(node) == node_state)
+            .count()
+    };
     let is_local = |view: &TaskView| view.task.node == Some(cluster.node);
     let pending_write = |service, change, note: PendingNote| PendingWrite {
         service,
@@ -149,8 +213,17 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         reason: note.to_string(),
         detail: note.detail(),
     };
-    let pending = |view: &ServiceView| Some(pending_write(Some(view.service.name.clone()), None, view.pending?));
-    let others = snapshot.pending.iter().map(|(change, note)| pending_write(None, Some(change.clone()), *note));
+    let pending = |view: &ServiceView| {
+        Some(pending_write(
+            Some(view.service.name.clone()),
+            None,
+            view.pending?,
+        ))
+    };
+    let others = snapshot
+        .pending
+        .iter()
+        .map(|(change, note)| pending_write(None, Some(change.clone()), *note));
     ClusterStatus {
         cluster_id: cluster.id.to_string(),
         created_at: cluster.created.rfc3339(),
@@ -160,11 +233,16 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         node: node_summary(snapshot, cluster.node),
         role: super::node::role(cluster.role),
         quorum: cluster.has_quorum,
-        leader: cluster
-            .leader
-            .map(|(node, term)| LeaderSummary { term: term.round, node: node_summary(snapshot, node) }),
+        leader: cluster.leader.map(|(node, term)| LeaderSummary {
+            term: term.round,
+            node: node_summary(snapshot, node),
+        }),
         voter_set_epoch: cluster.voter_set_epoch,
-        voters: cluster.voters.iter().map(|node| node_summary(snapshot, *node)).collect(),
+        voters: cluster
+            .voters
+            .iter()
+            .map(|node| node_summary(snapshot, *node))
+            .collect(),
         nodes: NodeCounts {
             total: snapshot.nodes.len(),
             ready: count_in_state(NodeState::Ready),
@@ -174,19 +252,35 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         services: snapshot.services.len(),
         tasks: snapshot.tasks.len(),
         tasks_here: snapshot.tasks.iter().filter(|view| is_local(view)).count(),
-        tasks_running: snapshot.tasks.iter().filter(|view| view.is_running()).count(),
-        tasks_running_here: snapshot.tasks.iter().filter(|view| is_local(view) && view.is_running()).count(),
+        tasks_running: snapshot
+            .tasks
+            .iter()
+            .filter(|view| view.is_running())
+            .count(),
+        tasks_running_here: snapshot
+            .tasks
+            .iter()
+            .filter(|view| is_local(view) && view.is_running())
+            .count(),
         tasks_ended: snapshot.tasks.iter().filter(|view| has_ended(view)).count(),
         tasks_on_down_nodes: snapshot
             .tasks
             .iter()
             .filter(|view| view.stale_reason.is_some() && !has_ended(view))
             .count(),
-        pending: snapshot.services.iter().filter_map(pending).chain(others).collect(),
+        pending: snapshot
+            .services
+            .iter()
+            .filter_map(pending)
+            .chain(others)
+            .collect(),
         records: cluster.records,
         refused_records: cluster.rejected_records,
         // Docker's clients take the `Error` of `/info` for a failure, so it omits this advice.
-        warnings: warnings(snapshot).into_iter().chain(cluster.role_warning.clone()).collect(),
+        warnings: warnings(snapshot)
+            .into_iter()
+            .chain(cluster.role_warning.clone())
+            .collect(),
         ..ClusterStatus::default()
     }
 }
@@ -202,13 +296,21 @@ fn network_status(snapshot: &Snapshot) -> NetworkStatus {
             NetworkSupport::Unavailable(reason) => Some(reason.clone()),
         },
         failure: status.failure.clone(),
-        unreachable: status.unreachable.iter().map(|node| node_summary(snapshot, *node)).collect(),
+        unreachable: status
+            .unreachable
+            .iter()
+            .map(|node| node_summary(snapshot, *node))
+            .collect(),
     }
 }
 
 /// Returns whether a task has ended. A task without a status has ended if it should no longer run.
 fn has_ended(view: &TaskView) -> bool {
-    view.status.as_ref().map_or(!view.task.desired.is_live(), |status| status.phase > TaskPhase::Running)
+    view.status
+        .as_ref()
+        .map_or(!view.task.desired.is_live(), |status| {
+            status.phase > TaskPhase::Running
+        })
 }
 
 fn node_summary(snapshot: &Snapshot, id: NodeId) -> NodeSummary {
@@ -216,8 +318,12 @@ fn node_summary(snapshot: &Snapshot, id: NodeId) -> NodeSummary {
     let description = node.and_then(|node| node.description.as_ref());
     NodeSummary {
         id: id.to_string(),
-        hostname: description.map(|description| description.hostname.clone()).unwrap_or_default(),
-        addr: description.map(|description| description.addr.to_string()).unwrap_or_default(),
+        hostname: description
+            .map(|description| description.hostname.clone())
+            .unwrap_or_default(),
+        addr: description
+            .map(|description| description.addr.to_string())
+            .unwrap_or_default(),
         state: node.map_or(NodeState::Unknown, state),
         liveness: node.map_or(api::Liveness::Unknown, |node| liveness(node.liveness)),
     }
@@ -233,12 +339,25 @@ mod tests {
     fn full_nodes_are_managers_and_info_has_no_tokens() {
         let snapshot = views::snapshot();
         let swarm = serde_json::to_value(swarm(&snapshot, "PEM")).unwrap();
-        assert_eq!((&swarm["Nodes"], &swarm["Managers"]), (&json!(3), &json!(3)));
-        assert_eq!((&swarm["LocalNodeState"], &swarm["ControlAvailable"]), (&json!("active"), &json!(true)));
+        assert_eq!(
+            (&swarm["Nodes"], &swarm["Managers"]),
+            (&json!(3), &json!(3))
+        );
+        assert_eq!(
+            (&swarm["LocalNodeState"], &swarm["ControlAvailable"]),
+            (&json!("active"), &json!(true))
+        );
         assert_eq!(swarm["NodeAddr"], "10.0.0.1");
         assert_eq!(swarm["RemoteManagers"][0]["Addr"], "10.0.0.1:7717");
-        assert_eq!(swarm["Cluster"].get("JoinTokens"), None, "`docker info` must not reveal the join tokens");
-        assert_eq!(swarm["Cluster"]["Spec"]["Orchestration"]["TaskHistoryRetentionLimit"], 5);
+        assert_eq!(
+            swarm["Cluster"].get("JoinTokens"),
+            None,
+            "`docker info` must not reveal the join tokens"
+        );
+        assert_eq!(
+            swarm["Cluster"]["Spec"]["Orchestration"]["TaskHistoryRetentionLimit"],
+            5
+        );
     }
 
     #[test]
@@ -246,7 +365,8 @@ mod tests {
         let mut snapshot = views::snapshot();
         let counts = |snapshot: &Snapshot| {
             let status = serde_json::to_value(status(snapshot, "0.1.0", "")).unwrap();
-            ["Tasks", "TasksRunning", "TasksOnDownNodes", "TasksEnded"].map(|key| status[key].as_u64().unwrap())
+            ["Tasks", "TasksRunning", "TasksOnDownNodes", "TasksEnded"]
+                .map(|key| status[key].as_u64().unwrap())
         };
         assert_eq!(counts(&snapshot), [3, 3, 0, 0]);
         snapshot.tasks[1].stale_reason = Some("node node2 is down".to_owned());
@@ -260,7 +380,11 @@ mod tests {
         snapshot.network_status.failure = Some("nft is missing".to_owned());
         let status = status(&snapshot, "0.1.0", "");
         assert_eq!(status.network.unreachable[1].hostname, "node3");
-        assert!(status.warnings[0].contains("nft is missing"), "{:?}", status.warnings);
+        assert!(
+            status.warnings[0].contains("nft is missing"),
+            "{:?}",
+            status.warnings
+        );
         assert!(status.warnings[1].contains(
             "node2 (UDP port 7717), node3 (UDP port 7717); to see what is blocked, run `peer network check`"
         ));
@@ -269,21 +393,43 @@ mod tests {
     #[test]
     fn swarm_reports_address_pools_and_tunnel_port() {
         let cluster = json!(cluster(&views::snapshot(), None, "PEM"));
-        assert_eq!(cluster["DefaultAddrPool"], json!(["10.192.0.0/10", "172.24.0.0/13"]));
-        assert_eq!((&cluster["SubnetSize"], &cluster["DataPathPort"]), (&json!(20), &json!(7717)));
+        assert_eq!(
+            cluster["DefaultAddrPool"],
+            json!(["10.192.0.0/10", "172.24.0.0/13"])
+        );
+        assert_eq!(
+            (&cluster["SubnetSize"], &cluster["DataPathPort"]),
+            (&json!(20), &json!(7717))
+        );
     }
 
     #[test]
     fn lost_quorum_is_first_warning() {
         let mut snapshot = views::snapshot();
-        assert_eq!(serde_json::to_value(swarm(&snapshot, "PEM")).unwrap()["Error"], "");
-        snapshot.nodes[1].description.as_mut().unwrap().blocked_ports.insert(7373, "address in use".to_owned());
+        assert_eq!(
+            serde_json::to_value(swarm(&snapshot, "PEM")).unwrap()["Error"],
+            ""
+        );
+        snapshot.nodes[1]
+            .description
+            .as_mut()
+            .unwrap()
+            .blocked_ports
+            .insert(7373, "address in use".to_owned());
         snapshot.cluster.has_quorum = false;
         snapshot.services[0].pending = Some(views::PENDING);
         snapshot.pending = vec![("node web3".to_owned(), views::PENDING)];
         let status = serde_json::to_value(status(&snapshot, "0.1.0", "in userspace")).unwrap();
-        assert!(status["Warnings"][0].as_str().unwrap().contains("peer cluster recover"));
-        assert_eq!(status["Warnings"][1], "published port 7373 cannot be opened on node2: address in use");
+        assert!(
+            status["Warnings"][0]
+                .as_str()
+                .unwrap()
+                .contains("peer cluster recover")
+        );
+        assert_eq!(
+            status["Warnings"][1],
+            "published port 7373 cannot be opened on node2: address in use"
+        );
         assert_eq!(
             status["Pending"],
             json!([{ "Service": "web", "Reason": "pending: stored on 1 of 3 nodes", "Detail": "stored on 1 of 3 nodes" },

@@ -10,8 +10,17 @@ use peer_model::task::Slot;
 /// Renders the data plane's state, using `snapshot` to resolve names.
 pub fn mesh(view: &MeshView, snapshot: &Snapshot) -> Mesh {
     let owners = snapshot.port_owners();
-    let render = |view: &PortView| port(view, owners.get(&(view.protocol, view.port)).copied(), snapshot);
-    Mesh { data_plane: view.plane.to_owned(), ports: view.ports.iter().map(render).collect() }
+    let render = |view: &PortView| {
+        port(
+            view,
+            owners.get(&(view.protocol, view.port)).copied(),
+            snapshot,
+        )
+    };
+    Mesh {
+        data_plane: view.plane.to_owned(),
+        ports: view.ports.iter().map(render).collect(),
+    }
 }
 
 fn port(port_view: &PortView, owner: Option<&str>, snapshot: &Snapshot) -> MeshPort {
@@ -29,12 +38,19 @@ fn port(port_view: &PortView, owner: Option<&str>, snapshot: &Snapshot) -> MeshP
         failures: port_view.totals.failures,
         sent_bytes: port_view.totals.sent_bytes,
         received_bytes: port_view.totals.received_bytes,
-        replicas: port_view.replicas.iter().map(|r| replica(r, snapshot)).collect(),
+        replicas: port_view
+            .replicas
+            .iter()
+            .map(|r| replica(r, snapshot))
+            .collect(),
     }
 }
 
 fn replica(replica_view: &ReplicaView, snapshot: &Snapshot) -> MeshReplica {
-    let task = snapshot.tasks.iter().find(|view| view.task.id == replica_view.task);
+    let task = snapshot
+        .tasks
+        .iter()
+        .find(|view| view.task.id == replica_view.task);
     let node = snapshot.node(replica_view.node);
     let name = |view: &TaskView| match view.task.slot {
         Slot::Replica(number) => format!("{}.{number}", view.service_name),

@@ -36,7 +36,8 @@ fn port_config(port: &PublishedPort) -> PortConfig {
 
 /// Renders the CA certificate. The docker CLI compares each node's `TLSInfo` with the cluster's.
 fn tls_info(trust_root: &str) -> TlsInfo {
-    let (subject, public_key) = peer_identity::certs::subject_and_public_key(trust_root).unwrap_or_default();
+    let (subject, public_key) =
+        peer_identity::certs::subject_and_public_key(trust_root).unwrap_or_default();
     TlsInfo {
         trust_root: trust_root.to_owned(),
         cert_issuer_subject: STANDARD.encode(subject),

@@ -2,8 +2,8 @@
 
 use super::version;
 use peer_api_types::{
-    Ipam, IpamConfig, IpamOptions, Network, NetworkAttachment, NetworkCreateRequest, NetworkDriver, Scope,
-    SwarmIpamConfig, SwarmNetwork, SwarmNetworkSpec, VirtualIp, omit_empty,
+    Ipam, IpamConfig, IpamOptions, Network, NetworkAttachment, NetworkCreateRequest, NetworkDriver,
+    Scope, SwarmIpamConfig, SwarmNetwork, SwarmNetworkSpec, VirtualIp, omit_empty,
 };
 use peer_core::view::NetworkView;
 use peer_model::ids::ObjectId;
@@ -16,7 +16,13 @@ pub fn network(view: &NetworkView) -> Network {
     let spec = spec(view);
     // Swarm omits the settings that a node-local network does not use.
     let (ipam, options) = if is_node_local(&view.object.spec_json) {
-        (Ipam { driver: Some(String::new()), ..Ipam::docker_default() }, None)
+        (
+            Ipam {
+                driver: Some(String::new()),
+                ..Ipam::docker_default()
+            },
+            None,
+        )
     } else {
         let ipam = Ipam {
             driver: Some(ipam_driver(&spec).to_owned()),
@@ -72,22 +78,53 @@ pub fn driver(view: &NetworkView) -> String {
 
 /// Returns the name of the IPAM driver that a request selects.
 pub fn ipam_driver(spec: &NetworkCreateRequest) -> &str {
-    spec.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref()).filter(|name| !name.is_empty()).unwrap_or("default")
+    spec.ipam
+        .as_ref()
+        .and_then(|ipam| ipam.driver.as_deref())
+        .filter(|name| !name.is_empty())
+        .unwrap_or("default")
 }
 
 /// Returns the subnets that a request names. Some clients send an entry without a subnet.
 pub fn requested_subnets(spec: &NetworkCreateRequest) -> Vec<IpamConfig> {
-    let configs = spec.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
-    configs.filter(|config| config.subnet.as_ref().is_some_and(|subnet| !subnet.is_empty())).cloned().collect()
+    let configs = spec
+        .ipam
+        .iter()
+        .flat_map(|ipam| ipam.config.iter().flatten());
+    configs
+        .filter(|config| {
+            config
+                .subnet
+                .as_ref()
+                .is_some_and(|subnet| !subnet.is_empty())
+        })
+        .cloned()
+        .collect()
 }
 
 /// Returns the requested subnets, with the IPv4 subnet and gateway that the leader has allocated.
 fn allocated_subnets(view: &NetworkView, spec: &NetworkCreateRequest) -> Vec<IpamConfig> {
-    let (ipv6, mut ipv4): (Vec<_>, Vec<_>) = requested_subnets(spec).into_iter().partition(IpamConfig::is_ipv6);
+    let (ipv6, mut ipv4): (Vec<_>, Vec<_>) = requested_subnets(spec)
+        .into_iter()
+        .partition(IpamConfig::is_ipv6);
     if let Some(allocated) = &view.subnet {
-        let (subnet, gateway) = (Some(allocated.prefix.to_string()), Some(allocated.gateway.to_string()));
-        let requested = if ipv4.is_empty() { IpamConfig::default() } else { ipv4.remove(0) };
-        ipv4.insert(0, IpamConfig { subnet, gateway, ..requested });
+        let (subnet, gateway) = (
+            Some(allocated.prefix.to_string()),
+            Some(allocated.gateway.to_string()),
+        );
+        let requested = if ipv4.is_empty() {
+            IpamConfig::default()
+        } else {
+            ipv4.remove(0)
+        };
+        ipv4.insert(
+            0,
+            IpamConfig {
+                subnet,
+                gateway,
+                ..requested
+            },
+        );
     }
     [ipv4, ipv6].concat()
 }
@@ -96,15 +133,31 @@ fn allocated_subnets(view: &NetworkView, spec: &NetworkCreateRequest) -> Vec<Ipa
 fn swarm_network(view: &NetworkView) -> SwarmNetwork {
     let spec = spec(view);
     let ipam_options = |configs: Vec<IpamConfig>| IpamOptions {
-        driver: NetworkDriver { name: ipam_driver(&spec).to_owned(), ..NetworkDriver::default() },
+        driver: NetworkDriver {
+            name: ipam_driver(&spec).to_owned(),
+            ..NetworkDriver::default()
+        },
         configs: configs
             .into_iter()
-            .map(|config| SwarmIpamConfig { subnet: config.subnet, range: config.ip_range, gateway: config.gateway })
+            .map(|config| SwarmIpamConfig {
+                subnet: config.subnet,
+                range: config.ip_range,
+                gateway: config.gateway,
+            })
             .collect(),
     };
-    let driver = NetworkDriver { name: driver(view), options: spec.options.clone().unwrap_or_default() };
+    let driver = NetworkDriver {
+        name: driver(view),
+        options: spec.options.clone().unwrap_or_default(),
+    };
     let (driver_state, allocated) = if is_node_local(&view.object.spec_json) {
-        (NetworkDriver { name: driver.name.clone(), ..NetworkDriver::default() }, IpamOptions::default())
+        (
+            NetworkDriver {
+                name: driver.name.clone(),
+                ..NetworkDriver::default()
+            },
+            IpamOptions::default(),
+        )
     } else {
         (driver.clone(), ipam_options(allocated_subnets(view, &spec)))
     };
@@ -120,8 +173,12 @@ fn swarm_network(view: &NetworkView) -> SwarmNetwork {
             internal: spec.internal.unwrap_or(false),
             attachable: spec.attachable.unwrap_or(false),
             ingress: view.is_ingress,
-            config_from: spec.config_from.clone().filter(|from| !from.network.is_empty()),
-            ipam_options: (spec.ipam.is_some() || view.is_ingress).then(|| ipam_options(requested_subnets(&spec))),
+            config_from: spec
+                .config_from
+                .clone()
+                .filter(|from| !from.network.is_empty()),
+            ipam_options: (spec.ipam.is_some() || view.is_ingress)
+                .then(|| ipam_options(requested_subnets(&spec))),
             scope: Scope::Swarm,
         },
         driver_state,
@@ -142,9 +199,15 @@ pub struct NetworkIndex<'a> {
 impl<'a> NetworkIndex<'a> {
     /// Indexes `networks`.
     pub fn new(networks: &'a [NetworkView]) -> Self {
-        let node_local = networks.iter().filter(|view| is_node_local(&view.object.spec_json));
-        let keys =
-            |view: &'a NetworkView| [(view.object.name.clone(), view), (view.object.public_id().to_string(), view)];
+        let node_local = networks
+            .iter()
+            .filter(|view| is_node_local(&view.object.spec_json));
+        let keys = |view: &'a NetworkView| {
+            [
+                (view.object.name.clone(), view),
+                (view.object.public_id().to_string(), view),
+            ]
+        };
         Self {
             views: networks.iter().map(|view| (view.object.id, view)).collect(),
             node_local: node_local.flat_map(keys).collect(),
@@ -154,17 +217,33 @@ impl<'a> NetworkIndex<'a> {
 
     /// Renders a service's `Endpoint.VirtualIPs`.
     pub fn virtual_ips(&self, addresses: &Addresses, references: &[NetworkRef]) -> Vec<VirtualIp> {
-        let render =
-            |(view, addr): (&NetworkView, String)| VirtualIp { network_id: view.object.public_id().to_string(), addr };
-        self.resolve(addresses, references).into_iter().map(render).collect()
+        let render = |(view, addr): (&NetworkView, String)| VirtualIp {
+            network_id: view.object.public_id().to_string(),
+            addr,
+        };
+        self.resolve(addresses, references)
+            .into_iter()
+            .map(render)
+            .collect()
     }
 
     /// Renders a task's `NetworksAttachments`.
-    pub fn attachments(&mut self, addresses: &Addresses, references: &[NetworkRef]) -> Vec<NetworkAttachment> {
+    pub fn attachments(
+        &mut self,
+        addresses: &Addresses,
+        references: &[NetworkRef],
+    ) -> Vec<NetworkAttachment> {
         let mut attachments = Vec::new();
         for (view, address) in self.resolve(addresses, references) {
-            let network = self.rendered.entry(view.object.id).or_insert_with(|| swarm_network(view)).clone();
-            attachments.push(NetworkAttachment { network, addresses: Vec::from_iter(omit_empty(address)) });
+            let network = self
+                .rendered
+                .entry(view.object.id)
+                .or_insert_with(|| swarm_network(view))
+                .clone();
+            attachments.push(NetworkAttachment {
+                network,
+                addresses: Vec::from_iter(omit_empty(address)),
+            });
         }
         attachments
     }
@@ -172,14 +251,26 @@ impl<'a> NetworkIndex<'a> {
     /// Returns each address in CIDR notation with its network. As in Swarm, the ingress network
     /// comes first. Addresses on removed networks are omitted. The node-local networks among
     /// `references` have an empty address.
-    fn resolve(&self, addresses: &Addresses, references: &[NetworkRef]) -> Vec<(&'a NetworkView, String)> {
+    fn resolve(
+        &self,
+        addresses: &Addresses,
+        references: &[NetworkRef],
+    ) -> Vec<(&'a NetworkView, String)> {
         let resolved = addresses.iter().filter_map(|(id, address)| {
             let view = *self.views.get(id)?;
-            let prefix = view.subnet.as_ref().map(|subnet| subnet.prefix).filter(|prefix| prefix.contains(address))?;
+            let prefix = view
+                .subnet
+                .as_ref()
+                .map(|subnet| subnet.prefix)
+                .filter(|prefix| prefix.contains(address))?;
             Some((view, format!("{address}/{}", prefix.prefix_len())))
         });
-        let node_local = references.iter().filter_map(|reference| self.node_local.get(&reference.target));
-        let mut resolved: Vec<_> = resolved.chain(node_local.map(|view| (*view, String::new()))).collect();
+        let node_local = references
+            .iter()
+            .filter_map(|reference| self.node_local.get(&reference.target));
+        let mut resolved: Vec<_> = resolved
+            .chain(node_local.map(|view| (*view, String::new())))
+            .collect();
         resolved.sort_by_key(|(view, _)| (!view.is_ingress, &view.object.name));
         resolved
     }
@@ -191,19 +282,37 @@ mod tests {
     use crate::tests::views;
     use serde_json::json;
 
-    const SPEC: &str = r#"{"Name":"front","Driver":"overlay","IPAM":null,"Options":null,"Attachable":true}"#;
+    const SPEC: &str =
+        r#"{"Name":"front","Driver":"overlay","IPAM":null,"Options":null,"Attachable":true}"#;
 
     #[test]
     fn network_has_all_docker_fields() {
         let network = json!(network(&views::network(SPEC, 1)));
-        assert_eq!((&network["Scope"], &network["Driver"]), (&json!("swarm"), &json!("overlay")));
+        assert_eq!(
+            (&network["Scope"], &network["Driver"]),
+            (&json!("swarm"), &json!("overlay"))
+        );
         let config = json!([{ "Subnet": "10.200.1.0/24", "Gateway": "10.200.1.1" }]);
-        assert_eq!(network["IPAM"], json!({ "Driver": "default", "Options": null, "Config": config }));
-        assert_eq!((&network["Attachable"], &network["Options"]), (&json!(true), &json!({})));
+        assert_eq!(
+            network["IPAM"],
+            json!({ "Driver": "default", "Options": null, "Config": config })
+        );
+        assert_eq!(
+            (&network["Attachable"], &network["Options"]),
+            (&json!(true), &json!({}))
+        );
         // These fields appear in a response recorded from Swarm.
-        for key in
-            ["Name", "Id", "Created", "EnableIPv6", "Internal", "Ingress", "ConfigFrom", "ConfigOnly", "Containers"]
-        {
+        for key in [
+            "Name",
+            "Id",
+            "Created",
+            "EnableIPv6",
+            "Internal",
+            "Ingress",
+            "ConfigFrom",
+            "ConfigOnly",
+            "Containers",
+        ] {
             assert!(network.get(key).is_some(), "{key}");
         }
     }
@@ -212,15 +321,24 @@ mod tests {
     fn requested_range_and_ipv6_subnet_are_kept() {
         let spec = r#"{"Name":"n","IPAM":{"Config":[{"Subnet":"fd00::/64"},{"Subnet":"10.200.1.0/24","IPRange":"10.200.1.0/25"}]}}"#;
         let ipv4 = json!({ "Subnet": "10.200.1.0/24", "IPRange": "10.200.1.0/25", "Gateway": "10.200.1.1" });
-        assert_eq!(json!(network(&views::network(spec, 1)).ipam.config), json!([ipv4, { "Subnet": "fd00::/64" }]));
+        assert_eq!(
+            json!(network(&views::network(spec, 1)).ipam.config),
+            json!([ipv4, { "Subnet": "fd00::/64" }])
+        );
     }
 
     #[test]
     fn addresses_match_recorded_swarm_response() {
         let networks = [views::network(SPEC, 1), views::ingress()];
         let [front, ingress] = [0, 1].map(|n| networks[n].object.id);
-        let addresses = [(front, [10, 200, 1, 7]), (ingress, [10, 200, 0, 9]), (ObjectId::from_u128(1), [10, 9, 9, 9])];
-        let addresses = addresses.map(|(network, address)| (network, address.into())).into();
+        let addresses = [
+            (front, [10, 200, 1, 7]),
+            (ingress, [10, 200, 0, 9]),
+            (ObjectId::from_u128(1), [10, 9, 9, 9]),
+        ];
+        let addresses = addresses
+            .map(|(network, address)| (network, address.into()))
+            .into();
         let mut index = NetworkIndex::new(&networks);
         assert_eq!(
             json!(index.virtual_ips(&addresses, &[])),
@@ -237,6 +355,9 @@ mod tests {
             "DriverState": { "Name": "overlay" },
             "IPAMOptions": { "Driver": default, "Configs": [{ "Subnet": "10.200.1.0/24", "Gateway": "10.200.1.1" }] },
         });
-        assert_eq!(attachments[1], json!({ "Network": network, "Addresses": ["10.200.1.7/24"] }));
+        assert_eq!(
+            attachments[1],
+            json!({ "Network": network, "Addresses": ["10.200.1.7/24"] })
+        );
     }
 }

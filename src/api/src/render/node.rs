@@ -2,8 +2,8 @@
 
 use super::{tls_info, version};
 use peer_api_types::{
-    self as api, EngineDescription, GenericResource, ManagerStatus, Node, NodeRole, NodeSpec, NodeState, NodeStatus,
-    PeerNodeStatus, Platform, Reachability, Resources,
+    self as api, EngineDescription, GenericResource, ManagerStatus, Node, NodeRole, NodeSpec,
+    NodeState, NodeStatus, PeerNodeStatus, Platform, Reachability, Resources,
 };
 use peer_core::view::NodeView;
 use peer_model::generic_resources;
@@ -14,7 +14,9 @@ use std::collections::BTreeMap;
 /// Renders a node. `trust_root` is the CA certificate as PEM.
 pub fn node(view: &NodeView, trust_root: &str) -> Node {
     let description = view.description.as_ref();
-    let joined = description.map(|description| description.joined).unwrap_or_default();
+    let joined = description
+        .map(|description| description.joined)
+        .unwrap_or_default();
     Node {
         id: view.id.to_string(),
         version: version(view.index),
@@ -36,14 +38,20 @@ pub fn node(view: &NodeView, trust_root: &str) -> Node {
             } else {
                 Reachability::Unreachable
             },
-            addr: description.map(|description| description.addr.to_string()).unwrap_or_default(),
+            addr: description
+                .map(|description| description.addr.to_string())
+                .unwrap_or_default(),
         }),
         peer_status: Some(PeerNodeStatus {
             liveness: liveness(view.liveness),
             voter: view.is_voter,
             is_self: view.is_self,
-            agent_version: description.map(|description| description.agent_version.clone()).unwrap_or_default(),
-            blocked_ports: description.map(|description| description.blocked_ports.clone()).unwrap_or_default(),
+            agent_version: description
+                .map(|description| description.agent_version.clone())
+                .unwrap_or_default(),
+            blocked_ports: description
+                .map(|description| description.blocked_ports.clone())
+                .unwrap_or_default(),
             admission: admission(view),
             disk_pressure: view.disk_pressure.map(|space| api::DiskPressure {
                 available_bytes: space.available_bytes,
@@ -57,20 +65,35 @@ pub fn node(view: &NodeView, trust_root: &str) -> Node {
 
 fn admission(view: &NodeView) -> Option<api::NodeAdmission> {
     let admission = view.admission.as_ref()?;
-    let key = view.description.as_ref().map_or(admission.keys.signing, |description| description.signing_key);
+    let key = view
+        .description
+        .as_ref()
+        .map_or(admission.keys.signing, |description| {
+            description.signing_key
+        });
     Some(api::NodeAdmission {
         admitted_at: admission.admitted.rfc3339(),
         admitted_by: admission.admitted_by.to_string(),
         token: admission.token.map(|id| id.to_string()).unwrap_or_default(),
-        source: admission.source.map(|ip| ip.to_canonical().to_string()).unwrap_or_default(),
+        source: admission
+            .source
+            .map(|ip| ip.to_canonical().to_string())
+            .unwrap_or_default(),
         public_key: key.to_string(),
     })
 }
 
 /// Renders a node's description. If none has arrived yet, every field is present and empty.
-fn render_description(description: Option<&NodeDescription>, trust_root: &str) -> api::NodeDescription {
-    let text = |field: fn(&NodeDescription) -> &String| description.map(field).cloned().unwrap_or_default();
-    let engine_labels = description.map(|node| node.engine_labels.clone()).unwrap_or_default();
+fn render_description(
+    description: Option<&NodeDescription>,
+    trust_root: &str,
+) -> api::NodeDescription {
+    let text = |field: fn(&NodeDescription) -> &String| {
+        description.map(field).cloned().unwrap_or_default()
+    };
+    let engine_labels = description
+        .map(|node| node.engine_labels.clone())
+        .unwrap_or_default();
     api::NodeDescription {
         hostname: text(|node| &node.hostname),
         platform: Platform {
@@ -81,7 +104,8 @@ fn render_description(description: Option<&NodeDescription>, trust_root: &str) -
         resources: Resources {
             nano_cpus: Some(description.map_or(0, |node| node.nano_cpus)),
             memory_bytes: Some(description.map_or(0, |node| node.memory_bytes)),
-            generic_resources: Some(generic_resources(&engine_labels)).filter(|list| !list.is_empty()),
+            generic_resources: Some(generic_resources(&engine_labels))
+                .filter(|list| !list.is_empty()),
             ..Resources::default()
         },
         engine: EngineDescription {
@@ -100,10 +124,17 @@ fn generic_resources(labels: &BTreeMap<String, String>) -> Vec<GenericResource> 
         .get(generic_resources::RESOURCE_NAMES_LABEL)
         .map(|text| generic_resources::parse_names(text))
         .unwrap_or_default();
-    let counted =
-        generic_resources::from_engine_labels(labels).into_iter().filter(|(kind, _)| !names.contains_key(kind));
-    let named = names.iter().flat_map(|(kind, names)| names.iter().map(move |name| GenericResource::named(kind, name)));
-    named.chain(counted.map(|(kind, count)| GenericResource::discrete(kind, count))).collect()
+    let counted = generic_resources::from_engine_labels(labels)
+        .into_iter()
+        .filter(|(kind, _)| !names.contains_key(kind));
+    let named = names.iter().flat_map(|(kind, names)| {
+        names
+            .iter()
+            .map(move |name| GenericResource::named(kind, name))
+    });
+    named
+        .chain(counted.map(|(kind, count)| GenericResource::discrete(kind, count)))
+        .collect()
 }
 
 /// Converts a role to the API's type.
@@ -126,7 +157,12 @@ pub fn liveness(liveness: Liveness) -> api::Liveness {
 
 /// Returns Docker's node state. The docker CLI counts tasks on all nodes that are not `down`.
 pub fn state(view: &NodeView) -> NodeState {
-    match (view.liveness, view.description.as_ref().map(|description| &description.engine)) {
+    match (
+        view.liveness,
+        view.description
+            .as_ref()
+            .map(|description| &description.engine),
+    ) {
         (Liveness::Down, _) => NodeState::Down,
         (Liveness::Away, _) => NodeState::Disconnected,
         (_, Some(EngineState::Ready)) => NodeState::Ready,
@@ -139,24 +175,40 @@ fn status(view: &NodeView) -> NodeStatus {
     match view.liveness {
         Liveness::Alive => {}
         Liveness::Suspect => notes.push("suspect: missed a probe".to_owned()),
-        Liveness::Away => {
-            notes.push("stopped gracefully and expected to return: its tasks stay assigned for now".to_owned())
-        }
+        Liveness::Away => notes.push(
+            "stopped gracefully and expected to return: its tasks stay assigned for now".to_owned(),
+        ),
         Liveness::Down => notes.push("down: not responding".to_owned()),
     }
-    match view.description.as_ref().map(|description| &description.engine) {
+    match view
+        .description
+        .as_ref()
+        .map(|description| &description.engine)
+    {
         Some(EngineState::Ready) => {}
         Some(EngineState::Unknown) => notes.push("its engine has not responded yet".to_owned()),
-        Some(EngineState::Unreachable(reason)) => notes.push(format!("engine unreachable: {reason}")),
+        Some(EngineState::Unreachable(reason)) => {
+            notes.push(format!("engine unreachable: {reason}"))
+        }
         None => notes.push("no description received from this node yet".to_owned()),
     }
     notes.extend(view.disk_pressure.map(|space| space.describe_pressure()));
-    let blocked = view.description.iter().flat_map(|description| &description.blocked_ports);
-    notes.extend(blocked.map(|(port, reason)| format!("port {port} cannot be opened on this node: {reason}")));
+    let blocked = view
+        .description
+        .iter()
+        .flat_map(|description| &description.blocked_ports);
+    notes.extend(
+        blocked
+            .map(|(port, reason)| format!("port {port} cannot be opened on this node: {reason}")),
+    );
     NodeStatus {
         state: state(view),
         message: notes.join("; "),
-        addr: view.description.as_ref().map(|description| description.addr.ip().to_string()).unwrap_or_default(),
+        addr: view
+            .description
+            .as_ref()
+            .map(|description| description.addr.ip().to_string())
+            .unwrap_or_default(),
     }
 }
 
@@ -178,12 +230,24 @@ mod tests {
         assert_eq!(node["ID"], view.id.to_string());
         assert_eq!(node["Version"]["Index"], view.index.0);
         assert!(node["CreatedAt"].as_str().unwrap().ends_with('Z'));
-        assert_eq!(node["Spec"], json!({ "Labels": {}, "Role": "manager", "Availability": "active" }));
+        assert_eq!(
+            node["Spec"],
+            json!({ "Labels": {}, "Role": "manager", "Availability": "active" })
+        );
         assert_eq!(node["Description"]["Hostname"], "node1");
-        assert_eq!(node["Description"]["Platform"], json!({ "Architecture": "x86_64", "OS": "linux" }));
-        assert_eq!(node["Description"]["Resources"]["NanoCPUs"], 2_000_000_000u64);
+        assert_eq!(
+            node["Description"]["Platform"],
+            json!({ "Architecture": "x86_64", "OS": "linux" })
+        );
+        assert_eq!(
+            node["Description"]["Resources"]["NanoCPUs"],
+            2_000_000_000u64
+        );
         assert_eq!(node["Description"]["Engine"]["EngineVersion"], "28.2.2");
-        assert_eq!(node["Status"], json!({ "State": "ready", "Addr": "10.0.0.1" }));
+        assert_eq!(
+            node["Status"],
+            json!({ "State": "ready", "Addr": "10.0.0.1" })
+        );
         assert_eq!(
             node["ManagerStatus"],
             json!({ "Leader": true, "Reachability": "reachable", "Addr": "10.0.0.1:7717" })
@@ -193,16 +257,26 @@ mod tests {
     #[test]
     fn unready_node_reports_reason() {
         let mut view = views::node(1, "node1");
-        view.description.as_mut().unwrap().engine = EngineState::Unreachable("connection refused".to_owned());
+        view.description.as_mut().unwrap().engine =
+            EngineState::Unreachable("connection refused".to_owned());
         assert_eq!(rendered(&view)["Status"]["State"], "unknown");
-        assert_eq!(rendered(&view)["Status"]["Message"], "engine unreachable: connection refused");
+        assert_eq!(
+            rendered(&view)["Status"]["Message"],
+            "engine unreachable: connection refused"
+        );
         view.liveness = Liveness::Down;
         assert_eq!(rendered(&view)["Status"]["State"], "down");
-        assert_eq!(rendered(&view)["ManagerStatus"]["Reachability"], "unreachable");
+        assert_eq!(
+            rendered(&view)["ManagerStatus"]["Reachability"],
+            "unreachable"
+        );
         // The agent was stopped: the node is not ready or reachable, but not down yet.
         view.liveness = Liveness::Away;
         assert_eq!(rendered(&view)["Status"]["State"], "disconnected");
-        assert_eq!(rendered(&view)["ManagerStatus"]["Reachability"], "unreachable");
+        assert_eq!(
+            rendered(&view)["ManagerStatus"]["Reachability"],
+            "unreachable"
+        );
         view.liveness = Liveness::Alive;
         view.description = None;
         assert_eq!(rendered(&view)["Status"]["State"], "unknown");

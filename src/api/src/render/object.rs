@@ -43,7 +43,10 @@ mod tests {
     fn config_includes_data_and_secret_does_not() {
         let spec = r#"{"Name":"x","Labels":null,"Unheard":1}"#;
         let config = to_json(object(&views::object(ObjectKind::Config, spec, b"hello")));
-        assert_eq!(config["Spec"], json!({ "Name": "x", "Labels": {}, "Unheard": 1, "Data": "aGVsbG8=" }));
+        assert_eq!(
+            config["Spec"],
+            json!({ "Name": "x", "Labels": {}, "Unheard": 1, "Data": "aGVsbG8=" })
+        );
         assert_eq!(config["ID"].as_str().unwrap().len(), 25);
         assert!(config["Version"]["Index"].is_u64());
         let secret = to_json(object(&views::object(ObjectKind::Secret, spec, b"hello")));

@@ -21,12 +21,19 @@ impl RawObject {
     /// Returns the JSON text of a field, or `None` if it is absent or null. Docker treats both the
     /// same.
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(self.position(key)?).map(|(_, raw)| raw.get()).filter(|text| *text != "null")
+        self.0
+            .get(self.position(key)?)
+            .map(|(_, raw)| raw.get())
+            .filter(|text| *text != "null")
     }
 
     fn position(&self, key: &str) -> Option<usize> {
         let exact = self.0.iter().position(|(name, _)| name == key);
-        exact.or_else(|| self.0.iter().position(|(name, _)| name.eq_ignore_ascii_case(key)))
+        exact.or_else(|| {
+            self.0
+                .iter()
+                .position(|(name, _)| name.eq_ignore_ascii_case(key))
+        })
     }
 
     /// Returns a field as an object, or `None` if it is not one.
@@ -123,7 +130,9 @@ mod tests {
         fields.set_default("n", &7);
         fields.set_default("z", &7);
         fields.edit_object("a", |a| a.set("new", &true));
-        fields.edit_object("missing", |_| panic!("must not be called for a missing key"));
+        fields.edit_object("missing", |_| {
+            panic!("must not be called for a missing key")
+        });
         assert_eq!(
             serde_json::to_string(&fields).unwrap(),
             r#"{"z":1.10,"a":{"Big":18446744073709551615,"u":"\u00e9","new":true},"n":7}"#

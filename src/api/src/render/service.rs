@@ -23,8 +23,14 @@ pub fn service(
         updated_at: view.service.updated.rfc3339(),
         endpoint: endpoint(view, &rendered_spec, networks),
         spec: rendered_spec,
-        previous_spec: view.previous.as_ref().map(|(_, text)| spec::spec(text, false)),
-        peer_rollback_spec: view.rollback_json.as_deref().map(|text| spec::spec(text, false)),
+        previous_spec: view
+            .previous
+            .as_ref()
+            .map(|(_, text)| spec::spec(text, false)),
+        peer_rollback_spec: view
+            .rollback_json
+            .as_deref()
+            .map(|text| spec::spec(text, false)),
         update_status: update_status(view),
         service_status: with_status.then_some(ServiceStatus {
             running_tasks: view.running.into(),
@@ -44,10 +50,16 @@ pub fn service(
     }
 }
 
-fn endpoint(view: &ServiceView, spec: &RawObject, networks: &NetworkIndex<'_>) -> Endpoint<RawObject> {
+fn endpoint(
+    view: &ServiceView,
+    spec: &RawObject,
+    networks: &NetworkIndex<'_>,
+) -> Endpoint<RawObject> {
     // Swarm copies the spec only if it has to allocate a port or a virtual IP.
-    let has_network =
-        [spec.object("TaskTemplate").as_ref(), Some(spec)].into_iter().flatten().any(|o| o.get("Networks").is_some());
+    let has_network = [spec.object("TaskTemplate").as_ref(), Some(spec)]
+        .into_iter()
+        .flatten()
+        .any(|o| o.get("Networks").is_some());
     let mut requested = spec.object("EndpointSpec").unwrap_or_default();
     let is_vip = view.spec.endpoint_mode == EndpointMode::Vip;
     if requested.get("Ports").is_none() && !(has_network && is_vip) {
@@ -56,8 +68,14 @@ fn endpoint(view: &ServiceView, spec: &RawObject, networks: &NetworkIndex<'_>) -
     Endpoint {
         spec: requested,
         ports: view.service.ports.iter().map(port_config).collect(),
-        virtual_ips: networks
-            .virtual_ips(&view.virtual_ips, if is_vip { &view.spec.task.container.networks } else { &[] }),
+        virtual_ips: networks.virtual_ips(
+            &view.virtual_ips,
+            if is_vip {
+                &view.spec.task.container.networks
+            } else {
+                &[]
+            },
+        ),
         ..Endpoint::default()
     }
 }
@@ -72,11 +90,16 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
             state: state.to_api().clone(),
             started_at: Some(view.service.updated.rfc3339()),
             completed_at: None,
-            message: format!("{reason}; it will be applied when a majority of the voters is reachable"),
+            message: format!(
+                "{reason}; it will be applied when a majority of the voters is reachable"
+            ),
             peer_failed_task_id: None,
         });
     }
-    let rollout = view.rollout.as_ref().filter(|rollout| rollout.to == view.service.current)?;
+    let rollout = view
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.to == view.service.current)?;
     if rollout.from.is_none() && !rollout.state.is_paused() && !view.service.rolled_back {
         // The initial deployment of a service is not an update.
         return None;
@@ -86,7 +109,11 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
         state: state.to_api().clone(),
         started_at: Some(rollout.started.rfc3339()),
         completed_at: rollout.completed.map(|at| at.rfc3339()),
-        message: if rollout.message.is_empty() { default_message(state).to_owned() } else { rollout.message.clone() },
+        message: if rollout.message.is_empty() {
+            default_message(state).to_owned()
+        } else {
+            rollout.message.clone()
+        },
         peer_failed_task_id: rollout.failed_task().map(|task| task.to_string()),
     })
 }
@@ -138,8 +165,16 @@ mod tests {
                 "Ports": [{ "Protocol": "tcp", "TargetPort": 5000, "PublishedPort": 30000, "PublishMode": "ingress" }],
             })
         );
-        assert_eq!(service["ServiceStatus"], json!({ "RunningTasks": 5, "DesiredTasks": 5, "CompletedTasks": 0 }));
-        for absent in ["PreviousSpec", "UpdateStatus", "PeerPending", "PeerPortConflicts"] {
+        assert_eq!(
+            service["ServiceStatus"],
+            json!({ "RunningTasks": 5, "DesiredTasks": 5, "CompletedTasks": 0 })
+        );
+        for absent in [
+            "PreviousSpec",
+            "UpdateStatus",
+            "PeerPending",
+            "PeerPortConflicts",
+        ] {
             assert_eq!(service.get(absent), None);
         }
     }
@@ -149,11 +184,21 @@ mod tests {
     fn change_without_quorum_is_reported_paused() {
         let mut view = views::service("web", 2);
         view.pending = Some(views::PENDING);
-        assert_eq!(rendered(&view).get("UpdateStatus"), None, "the voters may still respond");
+        assert_eq!(
+            rendered(&view).get("UpdateStatus"),
+            None,
+            "the voters may still respond"
+        );
         view.awaits_quorum = true;
         let status = &rendered(&view)["UpdateStatus"];
         assert_eq!(status["State"], "paused");
-        assert!(status["Message"].as_str().unwrap().starts_with("pending: stored on 1 of 3 nodes; "), "{status}");
+        assert!(
+            status["Message"]
+                .as_str()
+                .unwrap()
+                .starts_with("pending: stored on 1 of 3 nodes; "),
+            "{status}"
+        );
         view.service.rolled_back = true;
         assert_eq!(rendered(&view)["UpdateStatus"]["State"], "rollback_paused");
     }
@@ -163,10 +208,17 @@ mod tests {
         let mut view = views::service("web", 2);
         view.rollout = Some(views::rollout(&view, RolloutState::Completed));
         assert_eq!(rendered(&view)["UpdateStatus"]["State"], "completed");
-        assert_eq!(rendered(&view)["UpdateStatus"]["Message"], "update completed");
+        assert_eq!(
+            rendered(&view)["UpdateStatus"]["Message"],
+            "update completed"
+        );
         assert!(rendered(&view)["UpdateStatus"]["CompletedAt"].is_string());
         view.service.current.hlc.0 += 1;
-        assert_eq!(rendered(&view).get("UpdateStatus"), None, "the next update must not look finished at once");
+        assert_eq!(
+            rendered(&view).get("UpdateStatus"),
+            None,
+            "the next update must not look finished at once"
+        );
     }
 
     #[test]

@@ -7,7 +7,9 @@ use serde_json::json;
 /// Renders a stored spec in canonical form. `insert_defaults` adds Swarm's default values. Specs are
 /// validated on write, so invalid text is simply treated as an empty object.
 pub fn spec(text: &str, insert_defaults: bool) -> RawObject {
-    let Ok(mut spec) = CanonicalSpec::parse(text) else { return RawObject::default() };
+    let Ok(mut spec) = CanonicalSpec::parse(text) else {
+        return RawObject::default();
+    };
     if insert_defaults {
         spec.insert_defaults();
     }
@@ -17,7 +19,9 @@ pub fn spec(text: &str, insert_defaults: bool) -> RawObject {
 /// Returns the spec of a task, which in Swarm has no `Runtime`. It always has a `ContainerSpec`,
 /// because the docker CLI's tables fail without one.
 pub fn task_template(text: Option<&str>, image: &str) -> RawObject {
-    let mut template = text.and_then(|text| spec(text, false).object("TaskTemplate")).unwrap_or_default();
+    let mut template = text
+        .and_then(|text| spec(text, false).object("TaskTemplate"))
+        .unwrap_or_default();
     template.take("Runtime");
     template.set_default("ContainerSpec", &json!({ "Image": image }));
     template
@@ -37,15 +41,33 @@ mod tests {
 
     #[test]
     fn replica_count_is_always_present() {
-        assert_eq!(value(RECORDED_SPEC, false)["Mode"], json!({ "Replicated": { "Replicas": 1 } }));
-        assert_eq!(value(r#"{"Name":"x"}"#, false)["Mode"], json!({ "Replicated": { "Replicas": 1 } }));
-        assert_eq!(value(r#"{"Mode":{"Global":{}}}"#, false)["Mode"], json!({ "Global": {} }));
+        assert_eq!(
+            value(RECORDED_SPEC, false)["Mode"],
+            json!({ "Replicated": { "Replicas": 1 } })
+        );
+        assert_eq!(
+            value(r#"{"Name":"x"}"#, false)["Mode"],
+            json!({ "Replicated": { "Replicas": 1 } })
+        );
+        assert_eq!(
+            value(r#"{"Mode":{"Global":{}}}"#, false)["Mode"],
+            json!({ "Global": {} })
+        );
         let job = |text: &str| {
             value(&format!(r#"{{"Mode":{{"ReplicatedJob":{text}}}}}"#), false)["Mode"]["ReplicatedJob"].clone()
         };
-        assert_eq!(job("{}"), json!({ "MaxConcurrent": 1, "TotalCompletions": 1 }));
-        assert_eq!(job(r#"{"MaxConcurrent":2}"#), json!({ "MaxConcurrent": 2, "TotalCompletions": 2 }));
-        assert_eq!(value(r#"{"Mode":{"Replicated":{"Replicas":0}}}"#, false)["Mode"]["Replicated"]["Replicas"], 0);
+        assert_eq!(
+            job("{}"),
+            json!({ "MaxConcurrent": 1, "TotalCompletions": 1 })
+        );
+        assert_eq!(
+            job(r#"{"MaxConcurrent":2}"#),
+            json!({ "MaxConcurrent": 2, "TotalCompletions": 2 })
+        );
+        assert_eq!(
+            value(r#"{"Mode":{"Replicated":{"Replicas":0}}}"#, false)["Mode"]["Replicated"]["Replicas"],
+            0
+        );
     }
 
     #[test]
@@ -59,7 +81,10 @@ mod tests {
             spec["TaskTemplate"]["RestartPolicy"],
             json!({ "Condition": "any", "Delay": 5_000_000_000u64, "MaxAttempts": 0 })
         );
-        assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"], 10_000_000_000u64);
+        assert_eq!(
+            spec["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"],
+            10_000_000_000u64
+        );
         assert_eq!(value(RECORDED_SPEC, false).get("UpdateConfig"), None);
     }
 
@@ -71,7 +96,10 @@ mod tests {
         let spec = value(text, false);
         let ports = json!([{ "TargetPort": 80, "PublishedPort": 80, "Protocol": "tcp", "PublishMode": "ingress" },
             { "TargetPort": 53, "Protocol": "udp", "PublishMode": "host" }]);
-        assert_eq!(spec["EndpointSpec"], json!({ "Mode": "vip", "Ports": ports }));
+        assert_eq!(
+            spec["EndpointSpec"],
+            json!({ "Mode": "vip", "Ports": ports })
+        );
         assert_eq!(
             spec["UpdateConfig"],
             json!({ "Parallelism": 2, "Order": "stop-first", "FailureAction": "pause", "MaxFailureRatio": 0 })

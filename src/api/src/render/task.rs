@@ -37,30 +37,58 @@ enum Attempt<'a> {
 /// An attempt's creation time is the end time of the previous attempt. The times strictly increase
 /// even if a clock went backwards, because clients sort a slot's rows by them.
 pub fn rows(view: &TaskView) -> Vec<TaskRow<'_>> {
-    let past = view.status.as_ref().map_or(&[] as &[PastAttempt], |status| &status.past_attempts);
+    let past = view
+        .status
+        .as_ref()
+        .map_or(&[] as &[PastAttempt], |status| &status.past_attempts);
     let mut created = view.task.created;
     let mut rows = Vec::with_capacity(past.len() + 1);
     for attempt in past {
         let id = past_id(view.task.id, attempt.attempt);
-        rows.push(TaskRow { id, view, created, attempt: Attempt::Past(attempt) });
+        rows.push(TaskRow {
+            id,
+            view,
+            created,
+            attempt: Attempt::Past(attempt),
+        });
         created = attempt.since.max(WallTime(created.0.saturating_add(1)));
     }
-    rows.push(TaskRow { id: view.task.id, view, created, attempt: Attempt::Current });
+    rows.push(TaskRow {
+        id: view.task.id,
+        view,
+        created,
+        attempt: Attempt::Current,
+    });
     rows.reverse();
     rows
 }
 
 /// Returns true if the id of one of the task's rows starts with `prefix`.
-pub fn has_row_with_prefix(task: TaskId, status: Option<&peer_model::task::TaskStatus>, prefix: &str) -> bool {
-    let past = status.iter().flat_map(|status| &status.past_attempts).map(|past| past_id(task, past.attempt));
-    past.chain([task]).any(|id| id.to_string().starts_with(prefix))
+pub fn has_row_with_prefix(
+    task: TaskId,
+    status: Option<&peer_model::task::TaskStatus>,
+    prefix: &str,
+) -> bool {
+    let past = status
+        .iter()
+        .flat_map(|status| &status.past_attempts)
+        .map(|past| past_id(task, past.attempt));
+    past.chain([task])
+        .any(|id| id.to_string().starts_with(prefix))
 }
 
 /// Returns true if the container id of one of the task's rows starts with `prefix`.
-pub fn has_container_with_prefix(status: Option<&peer_model::task::TaskStatus>, prefix: &str) -> bool {
+pub fn has_container_with_prefix(
+    status: Option<&peer_model::task::TaskStatus>,
+    prefix: &str,
+) -> bool {
     status.is_some_and(|status| {
-        let past = status.past_attempts.iter().flat_map(|past| &past.container_id);
-        past.chain(&status.container_id).any(|id| id.starts_with(prefix))
+        let past = status
+            .past_attempts
+            .iter()
+            .flat_map(|past| &past.container_id);
+        past.chain(&status.container_id)
+            .any(|id| id.starts_with(prefix))
     })
 }
 
@@ -69,7 +97,9 @@ fn past_id(task: TaskId, attempt: u32) -> TaskId {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
     let (id, attempt) = (task.as_u128().to_be_bytes(), attempt.to_be_bytes());
-    let hash = id.iter().chain(&attempt).fold(OFFSET, |hash, byte| (hash ^ u128::from(*byte)).wrapping_mul(PRIME));
+    let hash = id.iter().chain(&attempt).fold(OFFSET, |hash, byte| {
+        (hash ^ u128::from(*byte)).wrapping_mul(PRIME)
+    });
     TaskId::from_u128(hash)
 }
 
@@ -94,7 +124,10 @@ impl TaskRow<'_> {
     /// it is the completed task of a job. Here such a task stays live, so that it keeps its slot.
     pub fn desired(&self) -> &'static TaskState {
         let TaskView { task, status, .. } = self.view;
-        let final_phase = status.as_ref().filter(|status| task.is_finished(Some(status))).map(|status| status.phase);
+        let final_phase = status
+            .as_ref()
+            .filter(|status| task.is_finished(Some(status)))
+            .map(|status| status.phase);
         match (self.attempt, final_phase) {
             (Attempt::Past(_), _) => &TaskState::Shutdown,
             (_, Some(TaskPhase::Complete)) if is_job_task(self.view) => &TaskState::Complete,
@@ -125,14 +158,25 @@ pub struct TemplateCache(BTreeMap<(ServiceId, RevisionId), RawObject>);
 
 impl TemplateCache {
     fn get(&mut self, view: &TaskView) -> RawObject {
-        let image = || view.spec.as_ref().map_or("", |spec| &spec.task.container.image);
+        let image = || {
+            view.spec
+                .as_ref()
+                .map_or("", |spec| &spec.task.container.image)
+        };
         let key = (view.task.service, view.task.revision);
-        self.0.entry(key).or_insert_with(|| spec::task_template(view.spec_json.as_deref(), image())).clone()
+        self.0
+            .entry(key)
+            .or_insert_with(|| spec::task_template(view.spec_json.as_deref(), image()))
+            .clone()
     }
 }
 
 /// Renders one row as a Docker task.
-pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache, networks: &mut NetworkIndex<'_>) -> Task<RawObject> {
+pub fn task(
+    row: &TaskRow<'_>,
+    templates: &mut TemplateCache,
+    networks: &mut NetworkIndex<'_>,
+) -> Task<RawObject> {
     let task = &row.view.task;
     let (since, status) = status(row);
     Task {
@@ -151,8 +195,13 @@ pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache, networks: &mut Net
         desired_state: row.desired().clone(),
         // The addresses belong to the current attempt. Clients must not find one address twice.
         networks_attachments: match row.attempt {
-            Attempt::Current => networks
-                .attachments(&task.addresses, row.view.spec.as_ref().map_or(&[], |spec| &spec.task.container.networks)),
+            Attempt::Current => networks.attachments(
+                &task.addresses,
+                row.view
+                    .spec
+                    .as_ref()
+                    .map_or(&[], |spec| &spec.task.container.networks),
+            ),
             Attempt::Past(_) => Vec::new(),
         },
         job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
@@ -168,7 +217,10 @@ fn status(row: &TaskRow<'_>) -> (WallTime, TaskStatus) {
     match (row.attempt, &row.view.status) {
         (Attempt::Past(past), _) => {
             let container = container_status(past.container_id.as_deref(), None, past.exit_code);
-            (past.since, plain_status(past.since, past.phase, &past.error, container))
+            (
+                past.since,
+                plain_status(past.since, past.phase, &past.error, container),
+            )
         }
         (Attempt::Current, Some(reported)) => (reported.since, reported_status(row.view, reported)),
         (Attempt::Current, None) => (row.view.task.created, unreported_status(row.view)),
@@ -182,7 +234,9 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
         ("", reason) if status.phase == TaskPhase::Shutdown && !reason.is_empty() => reason,
         ("", _) => default_message(status.phase),
         // Swarm keeps the message of the last step that succeeded. The reason is in `Err`.
-        _ if matches!(status.phase, TaskPhase::Failed | TaskPhase::Rejected) => default_message(status.phase),
+        _ if matches!(status.phase, TaskPhase::Failed | TaskPhase::Rejected) => {
+            default_message(status.phase)
+        }
         (message, _) => message,
     };
     let error = match &view.stale_reason {
@@ -202,8 +256,15 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
     let container = container_status(status.container_id.as_deref(), pid, status.exit_code);
     TaskStatus {
         message: message.to_owned(),
-        port_status: PortStatus { ports: host_ports(view, status) },
-        closed_ports: status.closed_ports.iter().copied().filter(|_| status.phase == TaskPhase::Running).collect(),
+        port_status: PortStatus {
+            ports: host_ports(view, status),
+        },
+        closed_ports: status
+            .closed_ports
+            .iter()
+            .copied()
+            .filter(|_| status.phase == TaskPhase::Running)
+            .collect(),
         ..plain_status(status.since, status.phase, error, container)
     }
 }
@@ -212,7 +273,10 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
 /// assigned.
 fn unreported_status(view: &TaskView) -> TaskStatus {
     let (phase, error) = match view.task.node {
-        Some(_) => (TaskPhase::Assigned, view.stale_reason.as_deref().unwrap_or_default()),
+        Some(_) => (
+            TaskPhase::Assigned,
+            view.stale_reason.as_deref().unwrap_or_default(),
+        ),
         // The docker CLI shows "no suitable node (...)" in its error column.
         None => (TaskPhase::Pending, view.task.message.as_str()),
     };
@@ -220,7 +284,12 @@ fn unreported_status(view: &TaskView) -> TaskStatus {
 }
 
 /// Returns a status with Swarm's default message and no ports.
-fn plain_status(since: WallTime, phase: TaskPhase, error: &str, container: ContainerStatus) -> TaskStatus {
+fn plain_status(
+    since: WallTime,
+    phase: TaskPhase,
+    error: &str,
+    container: ContainerStatus,
+) -> TaskStatus {
     TaskStatus {
         timestamp: since.rfc3339(),
         state: phase.to_api().clone(),
@@ -240,10 +309,18 @@ fn container_status(id: Option<&str>, pid: Option<i64>, exit_code: Option<i64>) 
 }
 
 fn host_ports(view: &TaskView, status: &peer_model::task::TaskStatus) -> Vec<PortConfig> {
-    let Some(spec) = view.spec.as_ref().filter(|_| status.phase == TaskPhase::Running) else { return Vec::new() };
+    let Some(spec) = view
+        .spec
+        .as_ref()
+        .filter(|_| status.phase == TaskPhase::Running)
+    else {
+        return Vec::new();
+    };
     let mut chosen = status.chosen_ports.iter().copied();
-    let complete =
-        |port: PortConfig| PortConfig { published_port: port.published_port.or_else(|| chosen.next()), ..port };
+    let complete = |port: PortConfig| PortConfig {
+        published_port: port.published_port.or_else(|| chosen.next()),
+        ..port
+    };
     spec.host_ports().map(port_config).map(complete).collect()
 }
 
@@ -273,7 +350,10 @@ mod tests {
 
     fn rendered(view: &TaskView) -> Vec<Value> {
         let (mut templates, networks) = (TemplateCache::default(), [views::ingress()]);
-        rows(view).iter().map(|row| json!(task(row, &mut templates, &mut NetworkIndex::new(&networks)))).collect()
+        rows(view)
+            .iter()
+            .map(|row| json!(task(row, &mut templates, &mut NetworkIndex::new(&networks))))
+            .collect()
     }
 
     #[test]
@@ -310,23 +390,44 @@ mod tests {
             container_id: None,
         };
         // The clock went backwards, so the second attempt appears to end before the first.
-        status.past_attempts = vec![failed(0, view.task.created.0 + 500), failed(1, view.task.created.0 - 500)];
+        status.past_attempts = vec![
+            failed(0, view.task.created.0 + 500),
+            failed(1, view.task.created.0 - 500),
+        ];
         status.attempt = 2;
-        view.task.addresses.insert(views::ingress().object.id, [10, 200, 0, 9].into());
+        view.task
+            .addresses
+            .insert(views::ingress().object.id, [10, 200, 0, 9].into());
         let rows = rendered(&view);
         assert_eq!(rows.len(), 3);
         assert_eq!(rows[0]["ID"], view.task.id.to_string());
         assert_eq!(rows[0]["Status"]["State"], "running");
-        assert_eq!(rows[0]["NetworksAttachments"][0]["Addresses"], json!(["10.200.0.9/24"]));
+        assert_eq!(
+            rows[0]["NetworksAttachments"][0]["Addresses"],
+            json!(["10.200.0.9/24"])
+        );
         for row in &rows[1..] {
             assert_eq!(row.get("NetworksAttachments"), None);
-            assert_eq!((&row["DesiredState"], &row["Status"]["State"]), (&json!("shutdown"), &json!("failed")));
+            assert_eq!(
+                (&row["DesiredState"], &row["Status"]["State"]),
+                (&json!("shutdown"), &json!("failed"))
+            );
             assert_eq!(row["Status"]["Err"], "task: non-zero exit (3)");
-            assert_eq!((&row["Slot"], &row["Status"]["ContainerStatus"]["ExitCode"]), (&json!(1), &json!(3)));
+            assert_eq!(
+                (&row["Slot"], &row["Status"]["ContainerStatus"]["ExitCode"]),
+                (&json!(1), &json!(3))
+            );
         }
-        let created: Vec<&str> = rows.iter().map(|row| row["CreatedAt"].as_str().unwrap()).collect();
-        assert!(created.is_sorted_by(|newer, older| newer > older), "{created:?}");
-        let ids: std::collections::BTreeSet<_> = rows.iter().map(|row| row["ID"].as_str().unwrap()).collect();
+        let created: Vec<&str> = rows
+            .iter()
+            .map(|row| row["CreatedAt"].as_str().unwrap())
+            .collect();
+        assert!(
+            created.is_sorted_by(|newer, older| newer > older),
+            "{created:?}"
+        );
+        let ids: std::collections::BTreeSet<_> =
+            rows.iter().map(|row| row["ID"].as_str().unwrap()).collect();
         assert_eq!(ids.len(), 3);
     }
 
@@ -334,7 +435,11 @@ mod tests {
     fn finished_task_has_desired_state_shutdown() {
         let mut view = views::task(&views::service("once", 1), 1, 9, views::node_id(1));
         view.status.as_mut().unwrap().phase = TaskPhase::Complete;
-        assert_eq!(rendered(&view)[0]["DesiredState"], "running", "the task waits for its restart");
+        assert_eq!(
+            rendered(&view)[0]["DesiredState"],
+            "running",
+            "the task waits for its restart"
+        );
         view.status.as_mut().unwrap().will_not_restart = true;
         assert_eq!(rendered(&view)[0]["DesiredState"], "shutdown");
     }
@@ -348,7 +453,10 @@ mod tests {
         view.task.message = "no suitable node (insufficient memory on 2 nodes)".to_owned();
         let [task] = rendered(&view).try_into().unwrap();
         assert_eq!(task["Status"]["State"], "pending");
-        assert_eq!(task["Status"]["Err"], "no suitable node (insufficient memory on 2 nodes)");
+        assert_eq!(
+            task["Status"]["Err"],
+            "no suitable node (insufficient memory on 2 nodes)"
+        );
         assert_eq!(task.get("NodeID"), None);
         assert_eq!(task["Status"]["ContainerStatus"]["ContainerID"], "");
     }

@@ -31,14 +31,21 @@ const FOREIGN: &str = "bbbbbbbbbbbb";
 pub struct FakeNodes(pub PathBuf);
 
 impl ContainerNodes for FakeNodes {
-    fn connect(&self, node: NodeId, _: SocketAddr) -> BoxFuture<'_, Result<EngineConnection, ConnectError>> {
+    fn connect(
+        &self,
+        node: NodeId,
+        _: SocketAddr,
+    ) -> BoxFuture<'_, Result<EngineConnection, ConnectError>> {
         let connection = (node == views::node_id(2)).then(|| connect_to_node2(&self.0));
         Box::pin(ready(connection.ok_or(ConnectError::Closed)))
     }
 }
 
 fn connect_to_node2(dir: &Path) -> EngineConnection {
-    let owner = ContainerOwner { cluster: views::CLUSTER, node: views::node_id(2) };
+    let owner = ContainerOwner {
+        cluster: views::CLUSTER,
+        node: views::node_id(2),
+    };
     TaskEngine::new(dir.join("node2.sock"), owner, CancellationToken::new()).connect()
 }
 
@@ -56,8 +63,12 @@ async fn node2_engine(request: Request) -> Response {
         ["containers", _, "json"] => return StatusCode::NOT_FOUND.into_response(),
         ["containers", _, "exec"] => json!({ "Id": "e1" }),
         ["containers", _, "top"] => return Redirect::temporary("/swarm/unlockkey").into_response(),
-        ["exec", id, "json"] => json!({ "ContainerID": if id == "e1" { CURRENT } else { STANDALONE } }),
-        _ => json!({ "Uri": request.uri().to_string(), "Headers": format!("{:?}", request.headers()) }),
+        ["exec", id, "json"] => {
+            json!({ "ContainerID": if id == "e1" { CURRENT } else { STANDALONE } })
+        }
+        _ => {
+            json!({ "Uri": request.uri().to_string(), "Headers": format!("{:?}", request.headers()) })
+        }
     };
     ([("api-version", "1.41")], axum::Json(body)).into_response()
 }
@@ -71,7 +82,14 @@ async fn start(local_engine: Option<PathBuf>) -> Server {
         let status = state.tasks[1].status.as_mut().unwrap();
         let (error, container_id) = (String::new(), Some(PAST.to_owned()));
         let (phase, since) = (TaskPhase::Failed, views::NOW);
-        status.past_attempts.push(PastAttempt { attempt: 0, phase, since, error, exit_code: None, container_id });
+        status.past_attempts.push(PastAttempt {
+            attempt: 0,
+            phase,
+            since,
+            error,
+            exit_code: None,
+            container_id,
+        });
         (status.attempt, status.container_id) = (1, Some(CURRENT.to_owned()));
     }
     server
@@ -80,7 +98,13 @@ async fn start(local_engine: Option<PathBuf>) -> Server {
 /// Returns the container whose logs node 2 returns for `reference`.
 async fn resolve(server: &Server, reference: &str) -> Option<String> {
     let response = server.get(&format!("/containers/{reference}/logs")).await;
-    Some(response.json()["Uri"].as_str()?.split('/').nth(2)?.to_owned())
+    Some(
+        response.json()["Uri"]
+            .as_str()?
+            .split('/')
+            .nth(2)?
+            .to_owned(),
+    )
 }
 
 #[tokio::test]
@@ -88,27 +112,69 @@ async fn references_select_the_container_of_a_task() {
     let server = start(None).await;
     let task = views::snapshot().tasks[1].task.id.to_string();
     let (name, short_name) = (format!("web.2.{task}"), format!("web.2.{}", &task[..12]));
-    for reference in ["web.2", CURRENT, &CURRENT[..13], &task, &task[..12], &name, &short_name, &format!("{name}.1")] {
-        assert_eq!(resolve(&server, reference).await.as_deref(), Some(CURRENT), "{reference}");
+    for reference in [
+        "web.2",
+        CURRENT,
+        &CURRENT[..13],
+        &task,
+        &task[..12],
+        &name,
+        &short_name,
+        &format!("{name}.1"),
+    ] {
+        assert_eq!(
+            resolve(&server, reference).await.as_deref(),
+            Some(CURRENT),
+            "{reference}"
+        );
     }
     assert_eq!(resolve(&server, PAST).await.as_deref(), Some(PAST));
-    for reference in ["web", "web.9", "we.2", "web.2.", "web.node2", &task[..11], STANDALONE] {
+    for reference in [
+        "web",
+        "web.9",
+        "we.2",
+        "web.2.",
+        "web.node2",
+        &task[..11],
+        STANDALONE,
+    ] {
         assert_eq!(resolve(&server, reference).await, None, "{reference}");
     }
-    let ambiguous = server.get(&format!("/containers/{}/logs", &CURRENT[..12])).await;
+    let ambiguous = server
+        .get(&format!("/containers/{}/logs", &CURRENT[..12]))
+        .await;
     assert!(ambiguous.message().contains("ambiguous"));
-    assert_eq!(server.get("/containers/web.2/json").await.status, StatusCode::OK);
+    assert_eq!(
+        server.get("/containers/web.2/json").await.status,
+        StatusCode::OK
+    );
     let by_task = server.get(&format!("/containers/{task}/json")).await;
-    assert_eq!(by_task.status, StatusCode::NOT_IMPLEMENTED, "docker inspect must go on to the task");
+    assert_eq!(
+        by_task.status,
+        StatusCode::NOT_IMPLEMENTED,
+        "docker inspect must go on to the task"
+    );
 
     server.agent.state.lock().unwrap().tasks[1].service_name = "web.1".to_owned();
     assert_eq!(resolve(&server, "web.1.2").await.as_deref(), Some(CURRENT));
-    assert_eq!(server.get("/containers/web.1/json").await.message().split(' ').next(), Some("GET"), "a service's name");
+    assert_eq!(
+        server
+            .get("/containers/web.1/json")
+            .await
+            .message()
+            .split(' ')
+            .next(),
+        Some("GET"),
+        "a service's name"
+    );
     server.agent.state.lock().unwrap().tasks[1].service_name = "web".to_owned();
 
     server.agent.state.lock().unwrap().tasks[1].task.slot = Slot::Node(views::node_id(2));
     for node in ["node2".to_owned(), views::node_id(2).to_string()] {
-        assert_eq!(resolve(&server, &format!("web.{node}")).await.as_deref(), Some(CURRENT));
+        assert_eq!(
+            resolve(&server, &format!("web.{node}")).await.as_deref(),
+            Some(CURRENT)
+        );
     }
     server.stop().await;
 }
@@ -119,11 +185,18 @@ async fn local_container_takes_precedence_over_a_task() {
     let engine = dir.path().join("local.sock");
     let respond = async || axum::Json(json!({ "Config": {}, "Uri": "/containers/local" }));
     tokio::spawn(
-        axum::serve(UnixListener::bind(&engine).unwrap(), axum::Router::new().fallback(respond)).into_future(),
+        axum::serve(
+            UnixListener::bind(&engine).unwrap(),
+            axum::Router::new().fallback(respond),
+        )
+        .into_future(),
     );
     let server = start(Some(engine)).await;
     assert_eq!(resolve(&server, "web.2").await.as_deref(), Some("local"));
-    assert!(server.agent.requests.lock().unwrap().is_empty(), "only the containers of tasks are audited");
+    assert!(
+        server.agent.requests.lock().unwrap().is_empty(),
+        "only the containers of tasks are audited"
+    );
     server.stop().await;
 }
 
@@ -132,18 +205,46 @@ async fn every_exec_is_audited_and_repeated_reads_once() {
     let server = start(None).await;
     for _ in 0..2 {
         for action in ["json", "logs", "stats"] {
-            assert_eq!(server.get(&format!("/containers/web.2/{action}")).await.status, StatusCode::OK);
+            assert_eq!(
+                server
+                    .get(&format!("/containers/web.2/{action}"))
+                    .await
+                    .status,
+                StatusCode::OK
+            );
         }
-        let created = server.call("POST", "/containers/web.2/exec", "{}").await.json();
+        let created = server
+            .call("POST", "/containers/web.2/exec", "{}")
+            .await
+            .json();
         let resize = format!("/exec/{}/resize?h=1", created["Id"].as_str().unwrap());
-        assert_eq!(server.call("POST", &resize, "").await.json()["Uri"], "/exec/e1/resize?h=1");
+        assert_eq!(
+            server.call("POST", &resize, "").await.json()["Uri"],
+            "/exec/e1/resize?h=1"
+        );
     }
-    let expected = [ContainerAccess::Inspect, ContainerAccess::Logs, ContainerAccess::Exec, ContainerAccess::Exec];
-    let expected = expected.map(|access| CoreRequest::RecordContainerAccess { access, slot: "web.2".to_owned() });
+    let expected = [
+        ContainerAccess::Inspect,
+        ContainerAccess::Logs,
+        ContainerAccess::Exec,
+        ContainerAccess::Exec,
+    ];
+    let expected = expected.map(|access| CoreRequest::RecordContainerAccess {
+        access,
+        slot: "web.2".to_owned(),
+    });
     assert_eq!(*server.agent.requests.lock().unwrap(), expected);
 
-    *server.agent.next_reply.lock().unwrap() = Some(Err(RequestError::DiskFailing { reason: "full".to_owned() }));
-    assert!(server.call("POST", "/containers/web.2/exec", "{}").await.message().contains("audit log"));
+    *server.agent.next_reply.lock().unwrap() = Some(Err(RequestError::DiskFailing {
+        reason: "full".to_owned(),
+    }));
+    assert!(
+        server
+            .call("POST", "/containers/web.2/exec", "{}")
+            .await
+            .message()
+            .contains("audit log")
+    );
     server.stop().await;
 }
 
@@ -151,24 +252,56 @@ async fn every_exec_is_audited_and_repeated_reads_once() {
 async fn unavailable_node_is_named_in_the_error() {
     let server = start(None).await;
     let message = server.get("/containers/db.1/logs").await.message();
-    assert!(message.contains("db.1 is on node node3") && message.contains("upgrade peer"), "{message}");
+    assert!(
+        message.contains("db.1 is on node node3") && message.contains("upgrade peer"),
+        "{message}"
+    );
     server.agent.state.lock().unwrap().nodes[1].liveness = Liveness::Down;
-    assert!(server.get("/containers/web.2/logs").await.message().contains("node2, which is down"));
+    assert!(
+        server
+            .get("/containers/web.2/logs")
+            .await
+            .message()
+            .contains("node2, which is down")
+    );
     server.stop().await;
 }
 
 #[tokio::test]
 async fn hostile_node_gets_no_credentials_and_cannot_redirect() {
     let server = start(None).await;
-    let request = Request::get("/v1.50/containers/web.2/logs?tail=1").header("authorization", "hunter2");
-    let seen = send(&server.socket(), request.header("upgrade", "h2c").body(Body::empty()).unwrap()).await.json();
-    assert_eq!(seen["Uri"], format!("/v1.41/containers/{CURRENT}/logs?tail=1"), "the version is the engine's");
+    let request =
+        Request::get("/v1.50/containers/web.2/logs?tail=1").header("authorization", "hunter2");
+    let seen = send(
+        &server.socket(),
+        request
+            .header("upgrade", "h2c")
+            .body(Body::empty())
+            .unwrap(),
+    )
+    .await
+    .json();
+    assert_eq!(
+        seen["Uri"],
+        format!("/v1.41/containers/{CURRENT}/logs?tail=1"),
+        "the version is the engine's"
+    );
     assert_eq!(seen["Headers"], r#"{"host": "docker"}"#);
-    assert_eq!(server.get("/containers/web.2/top").await.status, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(
+        server.get("/containers/web.2/top").await.status,
+        StatusCode::SERVICE_UNAVAILABLE
+    );
 
     let forged = Some(format!("{CURRENT}/logs?"));
-    server.agent.state.lock().unwrap().tasks[1].status.as_mut().unwrap().container_id = forged;
-    assert_eq!(server.get("/containers/web.2/stats").await.status, StatusCode::NOT_FOUND);
+    server.agent.state.lock().unwrap().tasks[1]
+        .status
+        .as_mut()
+        .unwrap()
+        .container_id = forged;
+    assert_eq!(
+        server.get("/containers/web.2/stats").await.status,
+        StatusCode::NOT_FOUND
+    );
     server.stop().await;
 }
 
@@ -177,18 +310,39 @@ async fn stream_reaches_only_listed_routes_of_own_tasks() {
     let server = start(None).await;
     for (method, path, status) in [
         (Method::GET, format!("/containers/{CURRENT}/archive"), 200),
-        (Method::GET, format!("/containers/{STANDALONE}/archive"), 404),
+        (
+            Method::GET,
+            format!("/containers/{STANDALONE}/archive"),
+            404,
+        ),
         (Method::POST, format!("/containers/{FOREIGN}/exec"), 404),
         (Method::POST, "/exec/e2/start".to_owned(), 404),
         (Method::POST, "/containers/create".to_owned(), 403),
         (Method::GET, "/containers/json".to_owned(), 403),
         (Method::POST, format!("/containers/{CURRENT}/kill"), 403),
-        (Method::DELETE, format!("/containers/{CURRENT}/archive"), 403),
-        (Method::GET, format!("/containers/{CURRENT}%2Fjson%3F/logs"), 403),
-        (Method::GET, format!("/containers/{CURRENT}/logs/../../{STANDALONE}/logs"), 403),
+        (
+            Method::DELETE,
+            format!("/containers/{CURRENT}/archive"),
+            403,
+        ),
+        (
+            Method::GET,
+            format!("/containers/{CURRENT}%2Fjson%3F/logs"),
+            403,
+        ),
+        (
+            Method::GET,
+            format!("/containers/{CURRENT}/logs/../../{STANDALONE}/logs"),
+            403,
+        ),
         (Method::GET, "/containers/../json".to_owned(), 403),
     ] {
-        let response = send_on(connect_to_node2(server.dir.path()), empty_request(method, &path)).await.unwrap();
+        let response = send_on(
+            connect_to_node2(server.dir.path()),
+            empty_request(method, &path),
+        )
+        .await
+        .unwrap();
         assert_eq!(response.status(), status, "{path}");
     }
     server.stop().await;
@@ -198,11 +352,29 @@ async fn stream_reaches_only_listed_routes_of_own_tasks() {
 async fn read_only_client_reaches_no_other_node() {
     use crate::access::{Caller, check_and_route};
     let server = start(None).await;
-    for (action, status) in [("json", 501), ("stats", 501), ("logs", 403), ("archive", 403)] {
-        let (actor, role) = (peer_model::audit::Actor::agent(), peer_model::access::ClientRole::Read);
+    for (action, status) in [
+        ("json", 501),
+        ("stats", 501),
+        ("logs", 403),
+        ("archive", 403),
+    ] {
+        let (actor, role) = (
+            peer_model::audit::Actor::agent(),
+            peer_model::access::ClientRole::Read,
+        );
         let mut request = empty_request(Method::GET, &format!("/containers/web.2/{action}"));
-        request.extensions_mut().insert(axum::extract::ConnectInfo(Caller { actor, role, relay: None }));
-        assert_eq!(check_and_route(server.api.clone(), request).await.status(), status, "{action}");
+        request
+            .extensions_mut()
+            .insert(axum::extract::ConnectInfo(Caller {
+                actor,
+                role,
+                relay: None,
+            }));
+        assert_eq!(
+            check_and_route(server.api.clone(), request).await.status(),
+            status,
+            "{action}"
+        );
     }
     server.stop().await;
 }

@@ -14,7 +14,10 @@ use tokio::sync::mpsc;
 
 /// Starts a fake engine. The n-th connection gets one event for container `c<n>`, split into two
 /// chunks, and closes on a `hang_up` signal.
-async fn fake_engine(dir: &Path, mut hang_up: mpsc::Receiver<()>) -> (PathBuf, mpsc::Receiver<String>) {
+async fn fake_engine(
+    dir: &Path,
+    mut hang_up: mpsc::Receiver<()>,
+) -> (PathBuf, mpsc::Receiver<String>) {
     let path = dir.join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
     let (request_sender, requests) = mpsc::channel(8);
@@ -25,16 +28,29 @@ async fn fake_engine(dir: &Path, mut hang_up: mpsc::Receiver<()>) -> (PathBuf, m
             while !head.ends_with(b"\r\n\r\n") {
                 head.push(stream.read_u8().await.unwrap());
             }
-            let line = String::from_utf8(head).unwrap().lines().next().unwrap().to_owned();
+            let line = String::from_utf8(head)
+                .unwrap()
+                .lines()
+                .next()
+                .unwrap()
+                .to_owned();
             if !line.contains("/events") {
                 continue;
             }
             request_sender.send(line).await.unwrap();
             count += 1;
-            stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
-            let event = format!("{{\"Type\":\"container\",\"Action\":\"start\",\"Actor\":{{\"ID\":\"c{count}\"}}}}\n");
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+                .await
+                .unwrap();
+            let event = format!(
+                "{{\"Type\":\"container\",\"Action\":\"start\",\"Actor\":{{\"ID\":\"c{count}\"}}}}\n"
+            );
             for part in [&event[..20], &event[20..]] {
-                stream.write_all(format!("{:x}\r\n{part}\r\n", part.len()).as_bytes()).await.unwrap();
+                stream
+                    .write_all(format!("{:x}\r\n{part}\r\n", part.len()).as_bytes())
+                    .await
+                    .unwrap();
                 stream.flush().await.unwrap();
             }
             hang_up.recv().await;
@@ -60,14 +76,20 @@ struct Client(Lines<BufReader<UnixStream>>);
 impl Client {
     async fn open(server: &Server, path: &str) -> Self {
         let mut stream = UnixStream::connect(server.socket()).await.unwrap();
-        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: docker\r\n\r\n").as_bytes()).await.unwrap();
+        stream
+            .write_all(format!("GET {path} HTTP/1.1\r\nHost: docker\r\n\r\n").as_bytes())
+            .await
+            .unwrap();
         let mut client = Self(BufReader::new(stream).lines());
         assert!(client.line().await.unwrap().starts_with("HTTP/1.1 200"));
         client
     }
 
     async fn line(&mut self) -> Option<String> {
-        tokio::time::timeout(Duration::from_secs(20), self.0.next_line()).await.expect("a line in 20 s").unwrap()
+        tokio::time::timeout(Duration::from_secs(20), self.0.next_line())
+            .await
+            .expect("a line in 20 s")
+            .unwrap()
     }
 
     /// Returns the actor id of the next event, or `None` at the end of the stream.
@@ -92,20 +114,40 @@ async fn merged_stream_survives_engine_disconnect() {
     let (hang_up, hang_up_receiver) = mpsc::channel(1);
     let (path, mut requests) = fake_engine(dir.path(), hang_up_receiver).await;
     let server = Server::start(Some(path)).await;
-    let mut client = Client::open(&server, "/v1.41/events?filters=%7B%22label%22%3A%5B%5D%7D").await;
-    assert_eq!(client.next().await.unwrap(), "c1", "the two chunks are reassembled");
+    let mut client =
+        Client::open(&server, "/v1.41/events?filters=%7B%22label%22%3A%5B%5D%7D").await;
+    assert_eq!(
+        client.next().await.unwrap(),
+        "c1",
+        "the two chunks are reassembled"
+    );
     assert!(
-        requests.recv().await.unwrap().starts_with("GET /v1.41/events?filters="),
+        requests
+            .recv()
+            .await
+            .unwrap()
+            .starts_with("GET /v1.41/events?filters="),
         "the request is forwarded unmodified"
     );
     emit_event(&server.events, "s1");
     assert_eq!(client.next().await.unwrap(), "s1");
     hang_up.send(()).await.unwrap();
     emit_event(&server.events, "s2");
-    assert_eq!(client.next().await.unwrap(), "s2", "cluster events continue without the engine");
-    assert_eq!(client.next().await.unwrap(), "c2", "the engine stream reconnects");
+    assert_eq!(
+        client.next().await.unwrap(),
+        "s2",
+        "cluster events continue without the engine"
+    );
+    assert_eq!(
+        client.next().await.unwrap(),
+        "c2",
+        "the engine stream reconnects"
+    );
     let retry = requests.recv().await.unwrap();
-    assert!(retry.contains("since=") && retry.contains("filters=%7B%22label"), "{retry}");
+    assert!(
+        retry.contains("since=") && retry.contains("filters=%7B%22label"),
+        "{retry}"
+    );
     server.stop().await;
 }
 
@@ -120,7 +162,11 @@ async fn since_and_until_select_stored_events() {
     assert_eq!(client.next().await.unwrap(), "s2");
     assert_eq!(client.next().await.unwrap(), "s3");
     assert_eq!(client.next().await, None);
-    let mut none = Client::open(&server, "/events?since=1&until=6&filters=%7B%22service%22%3A%5B%22db%22%5D%7D").await;
+    let mut none = Client::open(
+        &server,
+        "/events?since=1&until=6&filters=%7B%22service%22%3A%5B%22db%22%5D%7D",
+    )
+    .await;
     assert_eq!(none.next().await, None);
     server.stop().await;
 }
@@ -132,8 +178,13 @@ async fn since_before_oldest_stored_event_reports_loss() {
         emit_event(&server.events, &format!("s{n}"));
     }
     // The events `s0` and `s1` were evicted. The report of a loss has no actor id.
-    for (since, expected) in [("1", &["", "s2"][..]), ("5.000000001", &["", "s2"]), ("5.000000002", &["s2"])] {
-        let mut client = Client::open(&server, &format!("/events?since={since}&until=5.000000002")).await;
+    for (since, expected) in [
+        ("1", &["", "s2"][..]),
+        ("5.000000001", &["", "s2"]),
+        ("5.000000002", &["s2"]),
+    ] {
+        let mut client =
+            Client::open(&server, &format!("/events?since={since}&until=5.000000002")).await;
         let mut ids = Vec::new();
         while let Some(id) = client.next().await {
             ids.push(id);
@@ -173,10 +224,21 @@ async fn past_events_are_merged_in_time_order() {
     // A range that ends in the past returns its events and closes the stream.
     let requests = engine.await.unwrap();
     let mut client = Client::open(&server, "/events?since=4&until=6").await;
-    assert_eq!((client.next().await.unwrap(), client.next().await.unwrap()), ("s1".to_owned(), "s2".to_owned()));
+    assert_eq!(
+        (client.next().await.unwrap(), client.next().await.unwrap()),
+        ("s1".to_owned(), "s2".to_owned())
+    );
     assert_eq!(client.next().await, None);
-    let history_end = requests[0].split("until=").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
-    let live_start = requests[1].split("since=").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
+    let history_end = requests[0]
+        .split("until=")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next())
+        .unwrap();
+    let live_start = requests[1]
+        .split("since=")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next())
+        .unwrap();
     assert!(
         requests[0].contains("since=4.000000000")
             && live_start == format!("{}1", &history_end[..history_end.len() - 1]),

@@ -43,17 +43,35 @@ impl FakeAgent {
     }
 
     pub fn last_request(&self) -> Request {
-        self.requests.lock().unwrap().last().cloned().expect("the agent received a request")
+        self.requests
+            .lock()
+            .unwrap()
+            .last()
+            .cloned()
+            .expect("the agent received a request")
     }
 
     fn apply(&self, request: Request) -> Reply {
         let state = &mut *self.state.lock().unwrap();
-        let accept = |id: String, index: Hlc| Ok(WriteReceipt { id, index, warnings: Vec::new() });
+        let accept = |id: String, index: Hlc| {
+            Ok(WriteReceipt {
+                id,
+                index,
+                warnings: Vec::new(),
+            })
+        };
         match request {
             Request::CreateService { spec_json, .. } => {
                 let mut view = views::service(spec_name(&spec_json).as_str(), 1);
-                if state.services.iter().any(|known| known.service.id == view.service.id) {
-                    return Err(RequestError::already_exists(ResourceKind::Service, &view.service.name));
+                if state
+                    .services
+                    .iter()
+                    .any(|known| known.service.id == view.service.id)
+                {
+                    return Err(RequestError::already_exists(
+                        ResourceKind::Service,
+                        &view.service.name,
+                    ));
                 }
                 set_spec(&mut view, spec_json);
                 converge_tasks(state, &view);
@@ -61,33 +79,58 @@ impl FakeAgent {
                 state.services.push(view);
                 accept(id, Hlc::new(views::NOW, 1))
             }
-            Request::UpdateService { id, version, spec_json, .. } => update_service(state, id, version, |view| {
+            Request::UpdateService {
+                id,
+                version,
+                spec_json,
+                ..
+            } => update_service(state, id, version, |view| {
                 view.previous = Some((view.effective, std::mem::take(&mut view.spec_json)));
                 set_spec(view, spec_json);
             }),
-            Request::RollbackService { id, version, .. } => update_service(state, id, version, |view| {
-                let previous = view.previous.take().map_or_else(|| view.spec_json.clone(), |(_, spec)| spec);
-                view.previous = Some((view.effective, std::mem::take(&mut view.spec_json)));
-                view.service.rolled_back = true;
-                set_spec(view, previous);
-            }),
+            Request::RollbackService { id, version, .. } => {
+                update_service(state, id, version, |view| {
+                    let previous = view
+                        .previous
+                        .take()
+                        .map_or_else(|| view.spec_json.clone(), |(_, spec)| spec);
+                    view.previous = Some((view.effective, std::mem::take(&mut view.spec_json)));
+                    view.service.rolled_back = true;
+                    set_spec(view, previous);
+                })
+            }
             Request::RemoveService { id } => {
                 state.services.retain(|view| view.service.id != id);
                 state.tasks.retain(|view| view.task.service != id);
                 accept(id.to_string(), Hlc(0))
             }
-            Request::CreateObject { kind, spec_json, data } => {
+            Request::CreateObject {
+                kind,
+                spec_json,
+                data,
+            } => {
                 let view = views::object(kind, &spec_json, &data);
                 let mut objects = self.objects.lock().unwrap();
-                if objects.iter().any(|known| known.object.id == view.object.id) {
+                if objects
+                    .iter()
+                    .any(|known| known.object.id == view.object.id)
+                {
                     return Err(RequestError::already_exists(kind, &view.object.name));
                 }
                 objects.push(view.clone());
                 accept(view.object.public_id().to_string(), view.index)
             }
-            Request::UpdateObject { kind, id, version, spec_json } => {
+            Request::UpdateObject {
+                kind,
+                id,
+                version,
+                spec_json,
+            } => {
                 let mut objects = self.objects.lock().unwrap();
-                let view = objects.iter_mut().find(|view| view.object.id == id && view.object.kind == kind).unwrap();
+                let view = objects
+                    .iter_mut()
+                    .find(|view| view.object.id == id && view.object.kind == kind)
+                    .unwrap();
                 if version != Some(view.index) {
                     return Err(RequestError::OutOfSequence);
                 }
@@ -97,17 +140,31 @@ impl FakeAgent {
             }
             Request::RemoveObject { kind, id } => {
                 let id_text = id.public(views::NOW).to_string();
-                if let Some(user) = state.services.iter().find(|s| s.spec_json.contains(&id_text)) {
+                if let Some(user) = state
+                    .services
+                    .iter()
+                    .find(|s| s.spec_json.contains(&id_text))
+                {
                     return Err(RequestError::ObjectInUse {
                         kind,
                         name: id_text,
                         services: vec![user.service.name.clone()],
                     });
                 }
-                self.objects.lock().unwrap().retain(|view| view.object.id != id);
+                self.objects
+                    .lock()
+                    .unwrap()
+                    .retain(|view| view.object.id != id);
                 accept(id.to_string(), Hlc(0))
             }
-            Request::UpdateNode { id, version, availability, labels, role, .. } => {
+            Request::UpdateNode {
+                id,
+                version,
+                availability,
+                labels,
+                role,
+                ..
+            } => {
                 let Some(node) = state.nodes.iter_mut().find(|node| node.id == id) else {
                     return Err(RequestError::not_found(ResourceKind::Node, id));
                 };
@@ -120,7 +177,9 @@ impl FakeAgent {
                 node.index.0 += 1;
                 accept(id.to_string(), node.index)
             }
-            Request::RemoveNode { id, force: false } => Err(RequestError::NodeNotDown { hostname: id.to_string() }),
+            Request::RemoveNode { id, force: false } => Err(RequestError::NodeNotDown {
+                hostname: id.to_string(),
+            }),
             Request::RemoveNode { id, .. } => {
                 state.nodes.retain(|node| node.id != id);
                 accept(id.to_string(), Hlc(0))
@@ -146,7 +205,10 @@ impl FakeAgent {
                 accept(String::new(), Hlc(0))
             }
             Request::RevokeClient { name } => {
-                self.clients.lock().unwrap().retain(|client| client.name != name);
+                self.clients
+                    .lock()
+                    .unwrap()
+                    .retain(|client| client.name != name);
                 accept(name, Hlc(0))
             }
             Request::SetApiCa { ca, .. } => {
@@ -185,23 +247,36 @@ fn parse_json(spec_json: &str) -> serde_json::Value {
 }
 
 fn spec_name(spec_json: &str) -> String {
-    parse_json(spec_json)["Name"].as_str().unwrap_or_default().to_owned()
+    parse_json(spec_json)["Name"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// Sets the service's spec, and marks all of its replicas as running.
 fn set_spec(view: &mut ServiceView, spec_json: String) {
     let value = parse_json(&spec_json);
-    let replicas = value["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(1);
-    let image = value["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap_or_default();
+    let replicas = value["Mode"]["Replicated"]["Replicas"]
+        .as_u64()
+        .unwrap_or(1);
+    let image = value["TaskTemplate"]["ContainerSpec"]["Image"]
+        .as_str()
+        .unwrap_or_default();
     let mut spec = views::spec(&view.service.name, u32::try_from(replicas).unwrap(), image);
     if value["Mode"].get("Global").is_some() {
         spec.mode = Mode::Global;
     }
     if let Some(labels) = value["Labels"].as_object() {
         let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-        spec.labels = labels.iter().map(|(key, value)| (key.clone(), text(value))).collect();
+        spec.labels = labels
+            .iter()
+            .map(|(key, value)| (key.clone(), text(value)))
+            .collect();
     }
-    (view.running, view.desired) = (u32::try_from(replicas).unwrap(), u32::try_from(replicas).unwrap());
+    (view.running, view.desired) = (
+        u32::try_from(replicas).unwrap(),
+        u32::try_from(replicas).unwrap(),
+    );
     view.spec = Arc::new(spec);
     view.spec_json = spec_json;
 }
@@ -227,16 +302,27 @@ fn update_service(
     converge_tasks(state, &view);
     let index = view.index;
     state.services[position] = view;
-    Ok(WriteReceipt { id: id.to_string(), index, warnings: Vec::new() })
+    Ok(WriteReceipt {
+        id: id.to_string(),
+        index,
+        warnings: Vec::new(),
+    })
 }
 
 /// Replaces the service's tasks with running ones.
 fn converge_tasks(state: &mut Snapshot, view: &ServiceView) {
-    state.tasks.retain(|task| task.task.service != view.service.id);
+    state
+        .tasks
+        .retain(|task| task.task.service != view.service.id);
     let seed = u8::try_from(state.tasks.len()).unwrap() * 7 + 1;
     for slot in 1..=view.desired {
         let node = state.nodes[slot as usize % state.nodes.len()].id;
-        state.tasks.push(views::task(view, slot, seed.wrapping_add(u8::try_from(slot).unwrap() * 16), node));
+        state.tasks.push(views::task(
+            view,
+            slot,
+            seed.wrapping_add(u8::try_from(slot).unwrap() * 16),
+            node,
+        ));
     }
 }
 
@@ -249,7 +335,11 @@ impl Backend for FakeAgent {
         Box::pin(async { Err(RequestError::SettingsMissing) })
     }
 
-    fn select(&self, scope: SnapshotScope, _: Selection) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
+    fn select(
+        &self,
+        scope: SnapshotScope,
+        _: Selection,
+    ) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
         let mut snapshot = self.state.lock().unwrap().clone();
         // Clear the lists that were not requested, so that a handler cannot rely on them.
         if !scope.services {
@@ -262,17 +352,29 @@ impl Backend for FakeAgent {
             snapshot.nodes.clear();
         }
         let objects = self.objects.lock().unwrap();
-        let networks = objects.iter().filter(|view| view.object.kind == ObjectKind::Network);
-        snapshot.networks.extend(networks.zip(1..).map(|(view, n)| views::network(&view.object.spec_json, n)));
+        let networks = objects
+            .iter()
+            .filter(|view| view.object.kind == ObjectKind::Network);
+        snapshot.networks.extend(
+            networks
+                .zip(1..)
+                .map(|(view, n)| views::network(&view.object.spec_json, n)),
+        );
         if !scope.networks {
             snapshot.networks.clear();
         }
         Box::pin(ready(Ok(snapshot)))
     }
 
-    fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
+    fn revisions(
+        &self,
+        service: ServiceId,
+    ) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
         let state = self.state.lock().unwrap();
-        let view = state.services.iter().find(|view| view.service.id == service);
+        let view = state
+            .services
+            .iter()
+            .find(|view| view.service.id == service);
         Box::pin(ready(Ok(view.map(views::revisions).unwrap_or_default())))
     }
 
@@ -284,11 +386,17 @@ impl Backend for FakeAgent {
         Box::pin(async { Ok("PEERMET-1-test".to_owned()) })
     }
 
-    fn rebalance_plan(&self, _: Vec<ServiceId>) -> BoxFuture<'_, Result<crate::backend::RebalancePlan, RequestError>> {
+    fn rebalance_plan(
+        &self,
+        _: Vec<ServiceId>,
+    ) -> BoxFuture<'_, Result<crate::backend::RebalancePlan, RequestError>> {
         Box::pin(ready(Ok(Vec::new())))
     }
 
-    fn standalone_attachment(&self, _: ObjectId) -> BoxFuture<'_, Result<Option<OverlayAttachment>, RequestError>> {
+    fn standalone_attachment(
+        &self,
+        _: ObjectId,
+    ) -> BoxFuture<'_, Result<Option<OverlayAttachment>, RequestError>> {
         Box::pin(ready(Ok(None)))
     }
 
@@ -298,18 +406,27 @@ impl Backend for FakeAgent {
 
     fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>> {
         let objects = self.objects.lock().unwrap();
-        let views = objects.iter().filter(|view| view.object.kind == kind).cloned().collect();
+        let views = objects
+            .iter()
+            .filter(|view| view.object.kind == kind)
+            .cloned()
+            .collect();
         Box::pin(ready(Ok(views)))
     }
 
-    fn api_clients(&self, name: Option<String>) -> BoxFuture<'_, Result<Vec<ApiClient>, RequestError>> {
+    fn api_clients(
+        &self,
+        name: Option<String>,
+    ) -> BoxFuture<'_, Result<Vec<ApiClient>, RequestError>> {
         let mut clients = self.clients.lock().unwrap().clone();
         clients.retain(|client| name.as_ref().is_none_or(|name| client.name == *name));
         Box::pin(ready(Ok(clients)))
     }
 
     fn api_ca(&self) -> BoxFuture<'_, Result<Option<UnsealedApiCa>, RequestError>> {
-        Box::pin(ready(Ok(peer_identity::certs::new_ca(None, views::NOW).ok())))
+        Box::pin(ready(Ok(
+            peer_identity::certs::new_ca(None, views::NOW).ok()
+        )))
     }
 
     fn is_worker(&self) -> bool {
@@ -320,10 +437,21 @@ impl Backend for FakeAgent {
         Box::pin(ready(Ok(Vec::new())))
     }
 
-    fn standing_token(&self, role: Role) -> BoxFuture<'_, Result<Option<peer_crypto::TokenSecret>, RequestError>> {
+    fn standing_token(
+        &self,
+        role: Role,
+    ) -> BoxFuture<'_, Result<Option<peer_crypto::TokenSecret>, RequestError>> {
         let is_rotation = |request: &&Request| matches!(request, Request::UpdateSwarm { rotate_tokens, .. } if rotate_tokens.contains(&role));
         let mut secret = [role as u8; 16];
-        secret[15] = u8::try_from(self.requests.lock().unwrap().iter().filter(is_rotation).count()).unwrap();
+        secret[15] = u8::try_from(
+            self.requests
+                .lock()
+                .unwrap()
+                .iter()
+                .filter(is_rotation)
+                .count(),
+        )
+        .unwrap();
         Box::pin(ready(Ok(Some(peer_crypto::TokenSecret(secret)))))
     }
 

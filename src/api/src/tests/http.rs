@@ -4,7 +4,9 @@ use super::{Server, views};
 use axum::body::Body;
 use axum::http::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use peer_core::io::{Request as CoreRequest, RequestError, ResourceKind, Warning, WarningCode, WriteReceipt};
+use peer_core::io::{
+    Request as CoreRequest, RequestError, ResourceKind, Warning, WarningCode, WriteReceipt,
+};
 use peer_core::view::NodeView;
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_API_BODY_BYTES;
@@ -28,23 +30,40 @@ impl TestResponse {
     }
 
     pub fn message(&self) -> String {
-        assert_eq!(self.headers["content-type"], "application/json", "otherwise the docker CLI prints the raw JSON");
-        self.json()["message"].as_str().expect("a message").to_owned()
+        assert_eq!(
+            self.headers["content-type"], "application/json",
+            "otherwise the docker CLI prints the raw JSON"
+        );
+        self.json()["message"]
+            .as_str()
+            .expect("a message")
+            .to_owned()
     }
 }
 
 pub async fn send(socket: &Path, request: Request<Body>) -> TestResponse {
     let stream = UnixStream::connect(socket).await.unwrap();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .unwrap();
     tokio::spawn(connection);
     let (parts, body) = sender.send_request(request).await.unwrap().into_parts();
-    let body = axum::body::to_bytes(Body::new(body), usize::MAX).await.unwrap();
-    TestResponse { status: parts.status, headers: parts.headers, body: body.into() }
+    let body = axum::body::to_bytes(Body::new(body), usize::MAX)
+        .await
+        .unwrap();
+    TestResponse {
+        status: parts.status,
+        headers: parts.headers,
+        body: body.into(),
+    }
 }
 
 impl Server {
     pub async fn call(&self, method: &str, path: &str, body: impl Into<Body>) -> TestResponse {
-        let request = Request::builder().method(method).uri(path).header("host", "docker");
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "docker");
         send(&self.socket(), request.body(body.into()).unwrap()).await
     }
 
@@ -54,7 +73,11 @@ impl Server {
 }
 
 fn filters(value: &Value) -> String {
-    value.to_string().bytes().map(|byte| format!("%{byte:02X}")).collect()
+    value
+        .to_string()
+        .bytes()
+        .map(|byte| format!("%{byte:02X}"))
+        .collect()
 }
 
 #[tokio::test]
@@ -62,8 +85,14 @@ async fn mesh_response_includes_names() {
     let server = Server::start(None).await;
     let mesh = server.get("/peer/mesh").await.json();
     let port = &mesh["Ports"][0];
-    assert_eq!((mesh["DataPlane"].as_str(), port["Service"].as_str()), (Some("userspace"), Some("web")));
-    assert_eq!((port["Port"].as_u64(), port["Options"].as_str()), (Some(30000), Some("prefer=local")));
+    assert_eq!(
+        (mesh["DataPlane"].as_str(), port["Service"].as_str()),
+        (Some("userspace"), Some("web"))
+    );
+    assert_eq!(
+        (port["Port"].as_u64(), port["Options"].as_str()),
+        (Some(30000), Some("prefer=local"))
+    );
     let replica_fields = |n: usize| {
         let replica = &port["Replicas"][n];
         ["Name", "Hostname", "State"].map(|key| replica[key].as_str().unwrap().to_owned())
@@ -91,23 +120,40 @@ async fn ping_reports_api_version() {
 async fn objects_resolve_by_id_name_or_prefix() {
     let server = Server::start(None).await;
     let id = views::service("web", 2).service.public_id().to_string();
-    for path in ["/services/web".to_owned(), format!("/v1.24/services/{id}"), format!("/v1.50/services/{}", &id[..12])]
-    {
+    for path in [
+        "/services/web".to_owned(),
+        format!("/v1.24/services/{id}"),
+        format!("/v1.50/services/{}", &id[..12]),
+    ] {
         assert_eq!(server.get(&path).await.json()["ID"], id, "{path}");
     }
     for path in ["/nodes/node2", "/nodes/self"] {
         assert_eq!(server.get(path).await.status, StatusCode::OK, "{path}");
     }
-    let missing = server.get("/v1.41/services/missing?insertDefaults=true").await;
-    assert_eq!((missing.status, missing.message()), (StatusCode::NOT_FOUND, "service missing not found".to_owned()));
+    let missing = server
+        .get("/v1.41/services/missing?insertDefaults=true")
+        .await;
+    assert_eq!(
+        (missing.status, missing.message()),
+        (
+            StatusCode::NOT_FOUND,
+            "service missing not found".to_owned()
+        )
+    );
     server.stop().await;
 }
 
 #[tokio::test]
 async fn service_status_is_included_only_on_request() {
     let server = Server::start(None).await;
-    assert_eq!(server.get("/services").await.json()[0].get("ServiceStatus"), None);
-    assert_eq!(server.get("/services?status=true").await.json()[0]["ServiceStatus"]["RunningTasks"], 2);
+    assert_eq!(
+        server.get("/services").await.json()[0].get("ServiceStatus"),
+        None
+    );
+    assert_eq!(
+        server.get("/services?status=true").await.json()[0]["ServiceStatus"]["RunningTasks"],
+        2
+    );
     let with_defaults = server.get("/services/web?insertDefaults=true").await.json();
     assert_eq!(with_defaults["Spec"]["UpdateConfig"]["Parallelism"], 1);
     server.stop().await;
@@ -122,22 +168,48 @@ async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
         let mut state = server.agent.state.lock().unwrap();
         let old = state.tasks[0].clone();
         let mut replacement = old.clone();
-        replacement.task =
-            Task { id: TaskId::from_u128(99), node: None, replaces: Some(old.task.id), ..old.task.clone() };
+        replacement.task = Task {
+            id: TaskId::from_u128(99),
+            node: None,
+            replaces: Some(old.task.id),
+            ..old.task.clone()
+        };
         replacement.status = None;
         state.tasks.push(replacement);
         old.task
     };
     let ids = async || {
-        let response = server.get(&format!("/tasks?filters={}", filters(&json!({ "_up-to-date": ["true"] })))).await;
+        let response = server
+            .get(&format!(
+                "/tasks?filters={}",
+                filters(&json!({ "_up-to-date": ["true"] }))
+            ))
+            .await;
         let tasks = response.json().as_array().unwrap().clone();
-        tasks.iter().map(|task| task["ID"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+        tasks
+            .iter()
+            .map(|task| task["ID"].as_str().unwrap().to_owned())
+            .collect::<Vec<_>>()
     };
-    assert_eq!(ids().await.len(), 4, "the replacement is listed while the node is not drained");
+    assert_eq!(
+        ids().await.len(),
+        4,
+        "the replacement is listed while the node is not drained"
+    );
     let drain = |node: &mut NodeView| node.spec.availability = Availability::Drain;
-    server.agent.state.lock().unwrap().nodes.iter_mut().for_each(drain);
+    server
+        .agent
+        .state
+        .lock()
+        .unwrap()
+        .nodes
+        .iter_mut()
+        .for_each(drain);
     let remaining = ids().await;
-    assert!(remaining.len() == 3 && remaining.contains(&old.id.to_string()), "{remaining:?}");
+    assert!(
+        remaining.len() == 3 && remaining.contains(&old.id.to_string()),
+        "{remaining:?}"
+    );
     server.stop().await;
 }
 
@@ -147,22 +219,47 @@ async fn task_list_applies_docker_filters() {
     server.agent.state.lock().unwrap().tasks[1].up_to_date = false;
     let web = views::service("web", 2).service.public_id().to_string();
     let count = async |filter: Value| {
-        let response = server.get(&format!("/v1.41/tasks?filters={}", filters(&filter))).await;
-        response.json().as_array().unwrap_or_else(|| panic!("{filter}: {}", response.json())).len()
+        let response = server
+            .get(&format!("/v1.41/tasks?filters={}", filters(&filter)))
+            .await;
+        response
+            .json()
+            .as_array()
+            .unwrap_or_else(|| panic!("{filter}: {}", response.json()))
+            .len()
     };
     assert_eq!(count(json!({ "service": { web.clone(): true } })).await, 2);
-    assert_eq!(count(json!({ "service": { web.clone(): true }, "_up-to-date": { "true": true } })).await, 1);
-    assert_eq!(count(json!({ "service": ["db"], "desired-state": ["running"] })).await, 1);
+    assert_eq!(
+        count(json!({ "service": { web.clone(): true }, "_up-to-date": { "true": true } })).await,
+        1
+    );
+    assert_eq!(
+        count(json!({ "service": ["db"], "desired-state": ["running"] })).await,
+        1
+    );
     assert_eq!(count(json!({ "node": ["node1"] })).await, 1);
-    assert_eq!(count(json!({ "node": [&views::node_id(2).to_string()[..4]] })).await, 1);
+    assert_eq!(
+        count(json!({ "node": [&views::node_id(2).to_string()[..4]] })).await,
+        1
+    );
     assert_eq!(count(json!({ "name": ["web.2"] })).await, 1);
     assert_eq!(count(json!({ "label": ["tier=front"] })).await, 3);
     assert_eq!(count(json!({ "desired-state": ["shutdown"] })).await, 0);
-    for (bad, status) in [(json!({ "colour": ["red"] }), 400), (json!({ "desired-state": ["happy"] }), 500)] {
-        let response = server.get(&format!("/tasks?filters={}", filters(&bad))).await;
+    for (bad, status) in [
+        (json!({ "colour": ["red"] }), 400),
+        (json!({ "desired-state": ["happy"] }), 500),
+    ] {
+        let response = server
+            .get(&format!("/tasks?filters={}", filters(&bad)))
+            .await;
         assert_eq!(response.status, status, "{}", response.message());
     }
-    let response = server.get(&format!("/tasks?filters={}", filters(&json!({ "service": ["nope"] })))).await;
+    let response = server
+        .get(&format!(
+            "/tasks?filters={}",
+            filters(&json!({ "service": ["nope"] }))
+        ))
+        .await;
     assert_eq!(response.status, StatusCode::NOT_FOUND);
     server.stop().await;
 }
@@ -171,14 +268,22 @@ async fn task_list_applies_docker_filters() {
 async fn service_create_passes_canonical_spec_and_warns_of_unknown_field() {
     let server = Server::start(None).await;
     let text = "{ \"name\":\"new\",\n\"Unheard\": 1.10 }";
-    let request = Request::post("/v1.47/services/create").header("host", "docker").header("x-registry-auth", "e30=");
+    let request = Request::post("/v1.47/services/create")
+        .header("host", "docker")
+        .header("x-registry-auth", "e30=");
     let response = send(&server.socket(), request.body(Body::from(text)).unwrap()).await;
     assert_eq!(response.status, StatusCode::CREATED);
     let id = views::service("new", 1).service.public_id().to_string();
     assert_eq!(response.json()["ID"], id);
-    assert_eq!(response.json()["Warnings"], json!(["Unheard: ignored: unknown field"]));
+    assert_eq!(
+        response.json()["Warnings"],
+        json!(["Unheard: ignored: unknown field"])
+    );
     let canonical = r#"{"Name":"new","Labels":{},"TaskTemplate":{"ForceUpdate":0,"Runtime":"container"},"Mode":{"Replicated":{"Replicas":1}}}"#;
-    let expected = CoreRequest::CreateService { spec_json: canonical.to_owned(), auth: Some("e30=".to_owned()) };
+    let expected = CoreRequest::CreateService {
+        spec_json: canonical.to_owned(),
+        auth: Some("e30=".to_owned()),
+    };
     assert_eq!(server.agent.last_request(), expected);
     server.stop().await;
 }
@@ -186,17 +291,33 @@ async fn service_create_passes_canonical_spec_and_warns_of_unknown_field() {
 #[tokio::test]
 async fn malformed_requests_do_not_reach_agent() {
     let server = Server::start(None).await;
-    let bad = server.call("POST", "/services/create", "{\n\"Name\": }").await;
+    let bad = server
+        .call("POST", "/services/create", "{\n\"Name\": }")
+        .await;
     assert_eq!(bad.status, StatusCode::BAD_REQUEST);
-    assert!(bad.message().contains("line 2 column 9"), "{}", bad.message());
+    assert!(
+        bad.message().contains("line 2 column 9"),
+        "{}",
+        bad.message()
+    );
     let list = server.call("POST", "/services/create", "[]").await;
     assert_eq!(list.status, StatusCode::BAD_REQUEST);
-    let binary = server.call("POST", "/services/create", vec![b'{', 0xff, b'}']).await;
+    let binary = server
+        .call("POST", "/services/create", vec![b'{', 0xff, b'}'])
+        .await;
     assert!(binary.message().contains("UTF-8"));
-    let huge = server.call("POST", "/services/create", vec![b' '; MAX_API_BODY_BYTES + 1]).await;
+    let huge = server
+        .call(
+            "POST",
+            "/services/create",
+            vec![b' '; MAX_API_BODY_BYTES + 1],
+        )
+        .await;
     assert_eq!(huge.status, StatusCode::PAYLOAD_TOO_LARGE);
     assert!(huge.message().contains("MAX_API_BODY_BYTES"));
-    let version = server.call("POST", "/services/web/update?version=x", "{}").await;
+    let version = server
+        .call("POST", "/services/web/update?version=x", "{}")
+        .await;
     assert_eq!(version.status, StatusCode::BAD_REQUEST);
     assert!(server.agent.requests.lock().unwrap().is_empty());
     server.stop().await;
@@ -208,11 +329,19 @@ async fn malformed_requests_do_not_reach_agent() {
 async fn unused_body_is_read_before_responding() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let server = Server::start(None).await;
-    for path in ["/swarm/join", "/containers/create", "/nonsense", "/services/web/update?rollback=previous&version=1"] {
+    for path in [
+        "/swarm/join",
+        "/containers/create",
+        "/nonsense",
+        "/services/web/update?rollback=previous&version=1",
+    ] {
         let mut client = UnixStream::connect(server.socket()).await.unwrap();
-        let head = format!("POST {path} HTTP/1.1\r\nHost: docker\r\nConnection: close\r\nContent-Length: 4\r\n\r\n");
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: docker\r\nConnection: close\r\nContent-Length: 4\r\n\r\n"
+        );
         client.write_all(head.as_bytes()).await.unwrap();
-        let early = tokio::time::timeout(std::time::Duration::from_millis(50), client.read_u8()).await;
+        let early =
+            tokio::time::timeout(std::time::Duration::from_millis(50), client.read_u8()).await;
         assert!(early.is_err(), "{path} responded before the body was sent");
         client.write_all(b"{  }").await.unwrap();
         let mut response = String::new();
@@ -226,25 +355,57 @@ async fn unused_body_is_read_before_responding() {
 async fn service_update_requires_current_version() {
     let server = Server::start(None).await;
     let view = views::service("web", 2);
-    let path = format!("/services/web/update?registryAuthFrom=spec&version={}", view.index.0);
-    let spec = peer_model::spec::CanonicalSpec::parse(&views::spec_json("web", 4, "greeter:2")).unwrap().to_string();
+    let path = format!(
+        "/services/web/update?registryAuthFrom=spec&version={}",
+        view.index.0
+    );
+    let spec = peer_model::spec::CanonicalSpec::parse(&views::spec_json("web", 4, "greeter:2"))
+        .unwrap()
+        .to_string();
     let response = server.call("POST", &path, spec.clone()).await;
-    assert_eq!((response.status, response.json()), (StatusCode::OK, json!({ "Warnings": null })));
+    assert_eq!(
+        (response.status, response.json()),
+        (StatusCode::OK, json!({ "Warnings": null }))
+    );
     let id = view.service.id;
-    let expected = CoreRequest::UpdateService { id, version: Some(view.index), spec_json: spec.clone(), auth: None };
+    let expected = CoreRequest::UpdateService {
+        id,
+        version: Some(view.index),
+        spec_json: spec.clone(),
+        auth: None,
+    };
     assert_eq!(server.agent.last_request(), expected);
 
     let stale = server.call("POST", &path, spec).await;
     assert_eq!(stale.status, StatusCode::INTERNAL_SERVER_ERROR);
-    assert_eq!(stale.message(), "rpc error: code = Unknown desc = update out of sequence");
+    assert_eq!(
+        stale.message(),
+        "rpc error: code = Unknown desc = update out of sequence"
+    );
 
     let index = view.index.0 + 1;
-    server.call("POST", &format!("/services/web/update?rollback=previous&version={index}"), "{}").await;
+    server
+        .call(
+            "POST",
+            &format!("/services/web/update?rollback=previous&version={index}"),
+            "{}",
+        )
+        .await;
     assert_eq!(
         server.agent.last_request(),
-        CoreRequest::RollbackService { id, version: Some(Hlc(index)), to: Some(views::revision_id(1)) }
+        CoreRequest::RollbackService {
+            id,
+            version: Some(Hlc(index)),
+            to: Some(views::revision_id(1))
+        }
     );
-    let invalid = server.call("POST", &format!("/services/web/update?rollback=next&version={index}"), "{}").await;
+    let invalid = server
+        .call(
+            "POST",
+            &format!("/services/web/update?rollback=next&version={index}"),
+            "{}",
+        )
+        .await;
     assert_eq!(invalid.message(), "unrecognized rollback option next");
     server.stop().await;
 }
@@ -283,7 +444,11 @@ async fn agent_errors_and_warnings_reach_client() {
     }
     let text = "pending: stored on 1 of 3 nodes";
     let warnings = vec![Warning::new(WarningCode::Pending, text)];
-    *server.agent.next_reply.lock().unwrap() = Some(Ok(WriteReceipt { id: "x".to_owned(), index: Hlc(1), warnings }));
+    *server.agent.next_reply.lock().unwrap() = Some(Ok(WriteReceipt {
+        id: "x".to_owned(),
+        index: Hlc(1),
+        warnings,
+    }));
     let response = server.call("POST", "/services/create", "{}").await;
     assert_eq!(
         response.json(),
@@ -302,29 +467,72 @@ async fn node_can_be_updated_demoted_and_removed() {
     let index = views::node(2, "node2").index;
     let path = format!("/v1.41/nodes/node2/update?version={}", index.0);
     let drain = r#"{"Labels":{"zone":"a"},"Role":"manager","Availability":"drain"}"#;
-    assert_eq!(server.call("POST", &path, drain).await.status, StatusCode::OK);
-    let CoreRequest::UpdateNode { id, version, availability, labels, .. } = server.agent.last_request() else {
+    assert_eq!(
+        server.call("POST", &path, drain).await.status,
+        StatusCode::OK
+    );
+    let CoreRequest::UpdateNode {
+        id,
+        version,
+        availability,
+        labels,
+        ..
+    } = server.agent.last_request()
+    else {
         panic!("an update")
     };
-    assert_eq!((id, version, availability), (views::node_id(2), Some(index), Some(Availability::Drain)));
+    assert_eq!(
+        (id, version, availability),
+        (views::node_id(2), Some(index), Some(Availability::Drain))
+    );
     assert_eq!(labels.unwrap()["zone"], "a");
 
     let index = server.get("/nodes/node2").await.json()["Version"]["Index"].clone();
     let path = format!("/v1.41/nodes/node2/update?version={index}");
-    let demote = server.call("POST", &path, r#"{"Role":"worker","Availability":"active"}"#).await;
+    let demote = server
+        .call(
+            "POST",
+            &path,
+            r#"{"Role":"worker","Availability":"active"}"#,
+        )
+        .await;
     assert_eq!(demote.status, StatusCode::OK);
-    let workers = server.get("/nodes?filters=%7B%22role%22:%5B%22worker%22%5D%7D").await.json();
+    let workers = server
+        .get("/nodes?filters=%7B%22role%22:%5B%22worker%22%5D%7D")
+        .await
+        .json();
     assert_eq!(workers.as_array().unwrap().len(), 1);
     assert!(workers[0]["Spec"]["Role"] == "worker" && workers[0].get("ManagerStatus").is_none());
     let info = server.get("/info").await.json();
-    assert_eq!((info["Swarm"]["Nodes"].as_u64(), info["Swarm"]["Managers"].as_u64()), (Some(3), Some(2)));
-    let typo = server.call("POST", &path, r#"{"Role":"manager","Availability":"drian"}"#).await;
+    assert_eq!(
+        (
+            info["Swarm"]["Nodes"].as_u64(),
+            info["Swarm"]["Managers"].as_u64()
+        ),
+        (Some(3), Some(2))
+    );
+    let typo = server
+        .call(
+            "POST",
+            &path,
+            r#"{"Role":"manager","Availability":"drian"}"#,
+        )
+        .await;
     assert!(typo.message().contains("drian"));
 
     let refused = server.call("DELETE", "/nodes/node3", Body::empty()).await;
     assert!(refused.message().contains("is not down"));
-    assert_eq!(server.call("DELETE", "/nodes/node3?force=1", Body::empty()).await.status, StatusCode::OK);
-    assert_eq!(server.get("/nodes").await.json().as_array().unwrap().len(), 2);
+    assert_eq!(
+        server
+            .call("DELETE", "/nodes/node3?force=1", Body::empty())
+            .await
+            .status,
+        StatusCode::OK
+    );
+    assert_eq!(
+        server.get("/nodes").await.json().as_array().unwrap().len(),
+        2
+    );
     server.stop().await;
 }
 
@@ -334,10 +542,17 @@ async fn api_versions_1_24_to_1_50_are_accepted() {
     for path in ["/v1.24/nodes", "/v1.41/nodes", "/v1.50/nodes", "/nodes"] {
         assert_eq!(server.get(path).await.status, StatusCode::OK, "{path}");
     }
-    for (path, expected) in [("/v1.51/nodes", "is too new. Maximum"), ("/v1.23/nodes", "is too old. Minimum")] {
+    for (path, expected) in [
+        ("/v1.51/nodes", "is too new. Maximum"),
+        ("/v1.23/nodes", "is too old. Minimum"),
+    ] {
         let refused = server.get(path).await;
         assert_eq!(refused.status, StatusCode::BAD_REQUEST);
-        assert!(refused.message().contains(expected), "{}", refused.message());
+        assert!(
+            refused.message().contains(expected),
+            "{}",
+            refused.message()
+        );
     }
     server.stop().await;
 }
@@ -346,29 +561,64 @@ async fn api_versions_1_24_to_1_50_are_accepted() {
 async fn swarm_endpoints_work_or_suggest_alternative() {
     let server = Server::start(None).await;
     let swarm = server.get("/swarm").await.json();
-    assert!(swarm["JoinTokens"]["Worker"].as_str().unwrap().starts_with("PEERTKN-2-"));
-    assert_ne!(swarm["JoinTokens"]["Worker"], swarm["JoinTokens"]["Manager"]);
+    assert!(
+        swarm["JoinTokens"]["Worker"]
+            .as_str()
+            .unwrap()
+            .starts_with("PEERTKN-2-")
+    );
+    assert_ne!(
+        swarm["JoinTokens"]["Worker"],
+        swarm["JoinTokens"]["Manager"]
+    );
     let join = server.call("POST", "/swarm/join", "{}").await;
     assert_eq!(join.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(join.message().contains("peer start --join"));
     let leave = server.call("POST", "/swarm/leave", Body::empty()).await;
     assert_eq!(leave.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(leave.message().contains("peer leave"));
-    assert_eq!(server.call("POST", "/swarm/leave?force=1", Body::empty()).await.status, StatusCode::OK);
+    assert_eq!(
+        server
+            .call("POST", "/swarm/leave?force=1", Body::empty())
+            .await
+            .status,
+        StatusCode::OK
+    );
     assert_eq!(server.agent.last_request(), CoreRequest::Leave);
     let rotate = "/swarm/update?rotateWorkerToken=true&rotateManagerToken=false&version=1";
-    assert_eq!(server.call("POST", rotate, "{}").await.status, StatusCode::OK);
+    assert_eq!(
+        server.call("POST", rotate, "{}").await.status,
+        StatusCode::OK
+    );
     let tokens = server.get("/swarm").await.json()["JoinTokens"].take();
     assert_ne!(tokens["Worker"], swarm["JoinTokens"]["Worker"]);
     assert_eq!(tokens["Manager"], swarm["JoinTokens"]["Manager"]);
     let mut spec = server.get("/swarm").await.json()["Spec"].clone();
     spec["Orchestration"]["TaskHistoryRetentionLimit"] = 3.into();
-    assert_eq!(server.call("POST", "/swarm/update?version=1", spec.to_string()).await.status, StatusCode::OK);
-    assert!(matches!(server.agent.last_request(), CoreRequest::UpdateSwarm { task_history: 2, .. }));
+    assert_eq!(
+        server
+            .call("POST", "/swarm/update?version=1", spec.to_string())
+            .await
+            .status,
+        StatusCode::OK
+    );
+    assert!(matches!(
+        server.agent.last_request(),
+        CoreRequest::UpdateSwarm {
+            task_history: 2,
+            ..
+        }
+    ));
     assert_eq!(server.get("/swarm").await.json()["Spec"], spec);
     spec["Dispatcher"]["HeartbeatPeriod"] = 7.into();
-    let tuned = server.call("POST", "/swarm/update?version=1", spec.to_string()).await.json();
-    assert_eq!(tuned["PeerWarnings"][0]["Field"], "Dispatcher.HeartbeatPeriod");
+    let tuned = server
+        .call("POST", "/swarm/update?version=1", spec.to_string())
+        .await
+        .json();
+    assert_eq!(
+        tuned["PeerWarnings"][0]["Field"],
+        "Dispatcher.HeartbeatPeriod"
+    );
     assert_eq!(
         server.get("/info").await.json()["Warnings"][0],
         format!("WARNING: {}", tuned["Warnings"][0].as_str().unwrap())
@@ -383,35 +633,84 @@ async fn peer_endpoints_work() {
         server.get("/peer/status").await.json()["Nodes"],
         json!({ "Total": 3, "Ready": 3, "Away": 0, "Down": 0 })
     );
-    let issued = server.call("POST", "/peer/tokens", Body::empty()).await.json();
-    assert!(issued["Token"].as_str().unwrap().starts_with("PEERTKN-2-") && issued["Role"] == "full", "{issued}");
-    for body in [r#"{"Role":"boss"}"#, r#"{"ExpiresIn":5}"#, r#"{"MaxUses":0}"#] {
-        assert_eq!(server.call("POST", "/peer/tokens/rotate", body).await.status, StatusCode::BAD_REQUEST);
+    let issued = server
+        .call("POST", "/peer/tokens", Body::empty())
+        .await
+        .json();
+    assert!(
+        issued["Token"].as_str().unwrap().starts_with("PEERTKN-2-") && issued["Role"] == "full",
+        "{issued}"
+    );
+    for body in [
+        r#"{"Role":"boss"}"#,
+        r#"{"ExpiresIn":5}"#,
+        r#"{"MaxUses":0}"#,
+    ] {
+        assert_eq!(
+            server
+                .call("POST", "/peer/tokens/rotate", body)
+                .await
+                .status,
+            StatusCode::BAD_REQUEST
+        );
     }
-    assert!(matches!(server.agent.last_request(), CoreRequest::CreateToken { max_uses: None, .. }));
+    assert!(matches!(
+        server.agent.last_request(),
+        CoreRequest::CreateToken { max_uses: None, .. }
+    ));
 
     let history = server.get("/peer/services/web/history").await;
-    assert_eq!(history.json()[1]["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"], "greeter:2");
-    assert_eq!((&history.json()[1]["Number"], &history.json()[1]["Current"]), (&json!(2), &json!(true)));
-    assert!(!String::from_utf8_lossy(&history.body).contains("c2VjcmV0"), "credentials are never shown");
+    assert_eq!(
+        history.json()[1]["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"],
+        "greeter:2"
+    );
+    assert_eq!(
+        (&history.json()[1]["Number"], &history.json()[1]["Current"]),
+        (&json!(2), &json!(true))
+    );
+    assert!(
+        !String::from_utf8_lossy(&history.body).contains("c2VjcmV0"),
+        "credentials are never shown"
+    );
 
-    assert_eq!(server.call("POST", "/peer/services/web/rollback?to=1", Body::empty()).await.status, StatusCode::OK);
+    assert_eq!(
+        server
+            .call("POST", "/peer/services/web/rollback?to=1", Body::empty())
+            .await
+            .status,
+        StatusCode::OK
+    );
     let id = views::service("web", 2).service.id;
     assert_eq!(
         server.agent.last_request(),
-        CoreRequest::RollbackService { id, version: None, to: Some(views::revision_id(1)) }
+        CoreRequest::RollbackService {
+            id,
+            version: None,
+            to: Some(views::revision_id(1))
+        }
     );
-    let missing = server.call("POST", "/peer/services/web/rollback?to=9", Body::empty()).await;
-    assert_eq!(missing.message(), "service web has no revision 9 (available revisions: 1, 2)");
+    let missing = server
+        .call("POST", "/peer/services/web/rollback?to=9", Body::empty())
+        .await;
+    assert_eq!(
+        missing.message(),
+        "service web has no revision 9 (available revisions: 1, 2)"
+    );
     let change = history.json()[0]["Change"].as_str().unwrap().to_owned();
     let by_change = format!("/peer/services/web/rollback?to={change}");
-    assert_eq!(server.call("POST", &by_change, Body::empty()).await.status, StatusCode::OK);
+    assert_eq!(
+        server.call("POST", &by_change, Body::empty()).await.status,
+        StatusCode::OK
+    );
 
     server.call("POST", "/peer/recover", Body::empty()).await;
     assert_eq!(server.agent.last_request(), CoreRequest::Recover);
     server.call("POST", "/peer/stop", Body::empty()).await;
     assert_eq!(server.agent.last_request(), CoreRequest::Stop);
-    assert_eq!(server.get("/peer/nonsense").await.status, StatusCode::NOT_FOUND);
+    assert_eq!(
+        server.get("/peer/nonsense").await.status,
+        StatusCode::NOT_FOUND
+    );
     server.stop().await;
 }
 
@@ -421,10 +720,19 @@ async fn engine_paths_fail_without_engine() {
     let containers = server.get("/v1.47/containers/json").await;
     assert_eq!(containers.status, StatusCode::NOT_IMPLEMENTED);
     assert!(containers.message().contains("Docker Engine"));
-    assert_eq!(server.get("/v1.47/distribution/reg:5000/a/b:1/json").await.status, StatusCode::NOT_FOUND);
+    assert_eq!(
+        server
+            .get("/v1.47/distribution/reg:5000/a/b:1/json")
+            .await
+            .status,
+        StatusCode::NOT_FOUND
+    );
     assert_eq!(server.get("/version").await.json()["ApiVersion"], "1.50");
     let info = server.get("/info").await.json();
-    assert_eq!((&info["Name"], &info["Swarm"]["Nodes"]), (&json!("node1"), &json!(3)));
+    assert_eq!(
+        (&info["Name"], &info["Swarm"]["Nodes"]),
+        (&json!("node1"), &json!(3))
+    );
     server.stop().await;
 }
 
@@ -433,14 +741,21 @@ async fn event_stream_ends_when_agent_stops() {
     let server = Server::start(None).await;
     let socket = server.socket();
     let stop = server.stop.clone();
-    let request = Request::get("/events").header("host", "docker").body(Body::empty()).unwrap();
+    let request = Request::get("/events")
+        .header("host", "docker")
+        .body(Body::empty())
+        .unwrap();
     let stream = UnixStream::connect(&socket).await.unwrap();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .unwrap();
     tokio::spawn(connection);
     let response = sender.send_request(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::OK);
     stop.cancel();
-    let body = axum::body::to_bytes(Body::new(response.into_body()), 1024).await.unwrap();
+    let body = axum::body::to_bytes(Body::new(response.into_body()), 1024)
+        .await
+        .unwrap();
     assert!(body.is_empty());
     server.stop().await;
 }
@@ -451,6 +766,11 @@ async fn invalid_template_is_accepted_with_a_warning() {
     let body = r#"{"Name":"broken","Data":"e3suTm9wZX19","Templating":{"Name":"golang"}}"#;
     let created = server.call("POST", "/configs/create", body).await;
     assert_eq!(created.status, StatusCode::CREATED);
-    assert!(created.json()["Warnings"][0].as_str().unwrap().contains("unknown template"));
+    assert!(
+        created.json()["Warnings"][0]
+            .as_str()
+            .unwrap()
+            .contains("unknown template")
+    );
     server.stop().await;
 }

@@ -38,14 +38,23 @@ impl LogSource for FakeLogs {
     fn open(&self, node: NodeId, _: SocketAddr, request: LogRequest) -> LogStream {
         let (out, stream) = mpsc::channel(64);
         if node == views::node_id(2) {
-            let error = LogItem::Error { task: request.tasks[0], reason: "cable cut".to_owned() };
+            let error = LogItem::Error {
+                task: request.tasks[0],
+                reason: "cable cut".to_owned(),
+            };
             out.try_send(error).unwrap();
             return stream;
         }
         for (number, task) in request.tasks.iter().enumerate() {
             let at_ns = 1_700_000_000_000_000_000 + number as u64;
             let text = format!("line {number}\n").into_bytes();
-            out.try_send(LogItem::Line(LogLine { task: *task, stderr: number % 2 == 1, at_ns, text })).unwrap();
+            out.try_send(LogItem::Line(LogLine {
+                task: *task,
+                stderr: number % 2 == 1,
+                at_ns,
+                text,
+            }))
+            .unwrap();
         }
         stream
     }
@@ -66,7 +75,14 @@ struct FakeDataPlane;
 impl DataPlane for FakeDataPlane {
     fn apply(&self, _: u64, _: Arc<RouteTable>) {}
     fn await_drained(&self, _: TaskId, _: bool) {}
-    fn accept_tunnel(&self, _: TunnelKind, _: NodeId, _: peer_transport::SendStream, _: peer_transport::RecvStream) {}
+    fn accept_tunnel(
+        &self,
+        _: TunnelKind,
+        _: NodeId,
+        _: peer_transport::SendStream,
+        _: peer_transport::RecvStream,
+    ) {
+    }
     fn view(&self) -> MeshView {
         let snapshot = views::snapshot();
         let replica = |n: usize, state| ReplicaView {
@@ -83,13 +99,26 @@ impl DataPlane for FakeDataPlane {
             protocol: Protocol::Tcp,
             port: 30000,
             last_port: None,
-            options: PortOptions { prefer_local: true, ..PortOptions::default() },
+            options: PortOptions {
+                prefer_local: true,
+                ..PortOptions::default()
+            },
             path: "userspace",
             blocked: None,
-            totals: PortTotals { connections: 14, open: 4, ..PortTotals::default() },
-            replicas: vec![replica(0, ReplicaState::Routable), replica(1, ReplicaState::Draining)],
+            totals: PortTotals {
+                connections: 14,
+                open: 4,
+                ..PortTotals::default()
+            },
+            replicas: vec![
+                replica(0, ReplicaState::Routable),
+                replica(1, ReplicaState::Draining),
+            ],
         };
-        MeshView { plane: "userspace", ports: vec![port] }
+        MeshView {
+            plane: "userspace",
+            ports: vec![port],
+        }
     }
 }
 
@@ -129,9 +158,18 @@ impl Server {
         let dir = tempfile::tempdir().unwrap();
         let agent = Arc::new(FakeAgent::new(views::snapshot()));
         let (stop, events) = (CancellationToken::new(), EventLog::default());
-        let owner = ContainerOwner { cluster: views::CLUSTER, node: NodeId::from_u128(1) };
-        let bridges = engine.as_ref().map(|socket| Bridges::new(DockerEngine::new(socket), owner));
-        let config = ApiConfig { socket: dir.path().join("peer.sock"), engine, agent_version: "0.1.0".to_owned() };
+        let owner = ContainerOwner {
+            cluster: views::CLUSTER,
+            node: NodeId::from_u128(1),
+        };
+        let bridges = engine
+            .as_ref()
+            .map(|socket| Bridges::new(DockerEngine::new(socket), owner));
+        let config = ApiConfig {
+            socket: dir.path().join("peer.sock"),
+            engine,
+            agent_version: "0.1.0".to_owned(),
+        };
         let deps = ApiDependencies {
             logs: Arc::new(FakeLogs),
             events: events.clone(),
@@ -148,7 +186,14 @@ impl Server {
         let bound = socket::bind(&config.socket).await.unwrap();
         let api = Arc::new(Api::new(&config, agent.clone(), deps, stop.clone()));
         let serving = tokio::spawn(serve(bound, api.clone()));
-        let server = Self { api, dir, agent, events, stop, serving };
+        let server = Self {
+            api,
+            dir,
+            agent,
+            events,
+            stop,
+            serving,
+        };
         server.wait_until_reachable().await;
         server
     }
@@ -160,7 +205,10 @@ impl Server {
     /// Waits until the socket accepts connections.
     async fn wait_until_reachable(&self) {
         let connecting = async {
-            while tokio::net::UnixStream::connect(self.socket()).await.is_err() {
+            while tokio::net::UnixStream::connect(self.socket())
+                .await
+                .is_err()
+            {
                 tokio::task::yield_now().await;
             }
         };
@@ -172,7 +220,13 @@ impl Server {
     async fn stop(self) {
         self.stop.cancel();
         let stopped = tokio::time::timeout(Duration::from_secs(10), self.serving).await;
-        stopped.expect("the API stops within 10 s").unwrap().unwrap();
-        assert!(!self.dir.path().join("peer.sock").exists(), "the socket is gone");
+        stopped
+            .expect("the API stops within 10 s")
+            .unwrap()
+            .unwrap();
+        assert!(
+            !self.dir.path().join("peer.sock").exists(),
+            "the socket is gone"
+        );
     }
 }

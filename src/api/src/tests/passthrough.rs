@@ -41,7 +41,8 @@ async fn serve_connection(mut stream: UnixStream) {
         )
     };
     let reply = if line.contains("/_ping") {
-        "HTTP/1.1 200 OK\r\nApi-Version: 1.41\r\nBuilder-Version: 2\r\nContent-Length: 0\r\n\r\n".to_owned()
+        "HTTP/1.1 200 OK\r\nApi-Version: 1.41\r\nBuilder-Version: 2\r\nContent-Length: 0\r\n\r\n"
+            .to_owned()
     } else if line.contains("/version") {
         json(r#"{"Version":"20.10.24","ApiVersion":"1.41","MinAPIVersion":"1.12","Components":[]}"#)
     } else if line.contains("/info") {
@@ -57,7 +58,9 @@ async fn serve_connection(mut stream: UnixStream) {
         assert!(head.to_ascii_lowercase().contains("upgrade: tcp"), "{head}");
         "HTTP/1.1 101 UPGRADED\r\nContent-Type: application/vnd.docker.raw-stream\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n".to_owned()
     } else {
-        format!("HTTP/1.1 404 Not Found\r\nX-Seen: {line}\r\nTransfer-Encoding: chunked\r\n\r\n4\r\ngone\r\n0\r\n\r\n")
+        format!(
+            "HTTP/1.1 404 Not Found\r\nX-Seen: {line}\r\nTransfer-Encoding: chunked\r\n\r\n4\r\ngone\r\n0\r\n\r\n"
+        )
     };
     stream.write_all(reply.as_bytes()).await.unwrap();
     if line.contains("/attach") {
@@ -71,7 +74,10 @@ async fn echo(mut stream: UnixStream) {
     loop {
         match stream.read(&mut buffer).await.unwrap() {
             0 => break,
-            n => stream.write_all(&buffer[..n].to_ascii_uppercase()).await.unwrap(),
+            n => stream
+                .write_all(&buffer[..n].to_ascii_uppercase())
+                .await
+                .unwrap(),
         }
     }
     stream.write_all(b"bye").await.unwrap();
@@ -92,10 +98,16 @@ async fn read_head(stream: &mut UnixStream) -> String {
 async fn engine_requests_are_forwarded_unmodified() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(Some(fake_engine(dir.path()).await)).await;
-    let request = Request::get("/v1.41/images/json?all=1").header("host", "docker").body(Body::empty()).unwrap();
+    let request = Request::get("/v1.41/images/json?all=1")
+        .header("host", "docker")
+        .body(Body::empty())
+        .unwrap();
     let response = send(&server.socket(), request).await;
     assert_eq!(response.status, StatusCode::NOT_FOUND);
-    assert_eq!(response.headers["x-seen"], "GET /v1.41/images/json?all=1 HTTP/1.1");
+    assert_eq!(
+        response.headers["x-seen"],
+        "GET /v1.41/images/json?all=1 HTTP/1.1"
+    );
     assert_eq!(response.body, b"gone");
     server.stop().await;
 }
@@ -108,7 +120,10 @@ async fn advertised_version_is_capped_by_engine() {
     assert_eq!(ping.headers["api-version"], "1.41");
     assert_eq!(ping.headers["builder-version"], "2");
     let version = server.get("/version").await.json();
-    assert_eq!((&version["Version"], &version["ApiVersion"]), (&json!("20.10.24"), &json!("1.41")));
+    assert_eq!(
+        (&version["Version"], &version["ApiVersion"]),
+        (&json!("20.10.24"), &json!("1.41"))
+    );
     assert_eq!(version["Components"][0]["Name"], "peer");
     server.stop().await;
 }
@@ -131,18 +146,50 @@ fn front_network_id() -> ObjectId {
 async fn network_list_hides_cluster_bridges() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(Some(fake_engine(dir.path()).await)).await;
-    let created =
-        server.call("POST", "/v1.41/networks/create", Body::from(r#"{"Name":"front","Driver":"overlay"}"#)).await;
+    let created = server
+        .call(
+            "POST",
+            "/v1.41/networks/create",
+            Body::from(r#"{"Name":"front","Driver":"overlay"}"#),
+        )
+        .await;
     assert_eq!(created.status, StatusCode::CREATED);
     let listed = server.get("/v1.41/networks?filters={}").await.json();
-    let names: Vec<_> = listed.as_array().unwrap().iter().map(|n| (&n["Name"], &n["Scope"])).collect();
-    assert_eq!(json!(names), json!([["ingress", "swarm"], ["front", "swarm"], ["bridge", "local"]]));
+    let names: Vec<_> = listed
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|n| (&n["Name"], &n["Scope"]))
+        .collect();
+    assert_eq!(
+        json!(names),
+        json!([
+            ["ingress", "swarm"],
+            ["front", "swarm"],
+            ["bridge", "local"]
+        ])
+    );
     // Requests for the engine's local networks are forwarded.
-    for path in ["/v1.41/networks/bridge", "/v1.41/networks/front?scope=local"] {
-        assert_eq!(server.get(path).await.headers["x-seen"], format!("GET {path} HTTP/1.1"));
+    for path in [
+        "/v1.41/networks/bridge",
+        "/v1.41/networks/front?scope=local",
+    ] {
+        assert_eq!(
+            server.get(path).await.headers["x-seen"],
+            format!("GET {path} HTTP/1.1")
+        );
     }
-    let local = server.call("POST", "/v1.41/networks/create", Body::from(r#"{"Name":"x","Driver":"bridge"}"#)).await;
-    assert_eq!(local.headers["x-seen"], "POST /v1.41/networks/create HTTP/1.1");
+    let local = server
+        .call(
+            "POST",
+            "/v1.41/networks/create",
+            Body::from(r#"{"Name":"x","Driver":"bridge"}"#),
+        )
+        .await;
+    assert_eq!(
+        local.headers["x-seen"],
+        "POST /v1.41/networks/create HTTP/1.1"
+    );
     server.stop().await;
 }
 
@@ -151,16 +198,41 @@ async fn network_list_hides_cluster_bridges() {
 async fn standalone_container_requires_attachable_network() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(Some(fake_engine(dir.path()).await)).await;
-    let post = async |path: &str, body: &'static str| server.call("POST", path, Body::from(body)).await;
-    post("/v1.41/networks/create", r#"{"Name":"front","Driver":"overlay","Attachable":true}"#).await;
-    post("/v1.41/networks/create", r#"{"Name":"back","Driver":"overlay"}"#).await;
-    let created = post("/v1.41/containers/create", r#"{"HostConfig":{"NetworkMode":"front"}}"#).await;
-    assert_eq!(created.headers["x-seen"], "POST /v1.41/containers/create HTTP/1.1");
+    let post =
+        async |path: &str, body: &'static str| server.call("POST", path, Body::from(body)).await;
+    post(
+        "/v1.41/networks/create",
+        r#"{"Name":"front","Driver":"overlay","Attachable":true}"#,
+    )
+    .await;
+    post(
+        "/v1.41/networks/create",
+        r#"{"Name":"back","Driver":"overlay"}"#,
+    )
+    .await;
+    let created = post(
+        "/v1.41/containers/create",
+        r#"{"HostConfig":{"NetworkMode":"front"}}"#,
+    )
+    .await;
+    assert_eq!(
+        created.headers["x-seen"],
+        "POST /v1.41/containers/create HTTP/1.1"
+    );
     let body = r#"{"NetworkingConfig":{"EndpointsConfig":{"back":{}}}}"#;
-    for (path, body) in [("/v1.41/containers/create", body), ("/v1.41/networks/back/connect", "{}")] {
+    for (path, body) in [
+        ("/v1.41/containers/create", body),
+        ("/v1.41/networks/back/connect", "{}"),
+    ] {
         let refused = post(path, body).await;
         assert_eq!(refused.status, StatusCode::FORBIDDEN);
-        assert!(refused.message().starts_with("network back not manually attachable"), "{}", refused.message());
+        assert!(
+            refused
+                .message()
+                .starts_with("network back not manually attachable"),
+            "{}",
+            refused.message()
+        );
     }
     for (body, expected) in [
         (r#"{"Name":"a","Scope":"swarm"}"#, "Driver: expected a name"),
@@ -169,22 +241,39 @@ async fn standalone_container_requires_attachable_network() {
             "Options: the value has the wrong JSON type",
         ),
     ] {
-        assert!(post("/v1.41/networks/create", body).await.message().contains(expected), "{expected}");
+        assert!(
+            post("/v1.41/networks/create", body)
+                .await
+                .message()
+                .contains(expected),
+            "{expected}"
+        );
     }
-    let created = post("/v1.41/networks/create", r#"{"Name":"b","Driver":"overlay","Options":{"encrypted":""}}"#).await;
+    let created = post(
+        "/v1.41/networks/create",
+        r#"{"Name":"b","Driver":"overlay","Options":{"encrypted":""}}"#,
+    )
+    .await;
     assert_eq!(created.json()["Warning"], "");
     let body = r#"{"Name":"d","Driver":"overlay","IPAM":{"Driver":"foo","Config":[{"Subnet":"10.8.0.0/24"},{"Subnet":"10.9.0.0/24"}]}}"#;
     let warning = post("/v1.41/networks/create", body).await.json()["Warning"].to_string();
     assert!(
-        warning.contains("IPAM driver foo has no effect") && warning.contains("uses only 10.8.0.0/24"),
+        warning.contains("IPAM driver foo has no effect")
+            && warning.contains("uses only 10.8.0.0/24"),
         "{warning}"
     );
     let ipam = &server.get("/v1.41/networks/d").await.json()["IPAM"];
-    assert_eq!((&ipam["Driver"], &ipam["Config"][1]), (&json!("foo"), &json!({ "Subnet": "10.9.0.0/24" })));
+    assert_eq!(
+        (&ipam["Driver"], &ipam["Config"][1]),
+        (&json!("foo"), &json!({ "Subnet": "10.9.0.0/24" }))
+    );
     post("/peer/network/settings", r#"{"Encrypted":false}"#).await;
     let body = r#"{"Name":"c","Driver":"overlay","EnableIPv6":true,"Options":{"encrypted":""}}"#;
     let warning = post("/v1.41/networks/create", body).await.json()["Warning"].to_string();
-    assert!(warning.contains("--encryption on") && warning.contains("IPv6 works only"), "{warning}");
+    assert!(
+        warning.contains("--encryption on") && warning.contains("IPv6 works only"),
+        "{warning}"
+    );
     server.stop().await;
 }
 
@@ -197,7 +286,12 @@ async fn unreachable_engine_fails_only_engine_paths() {
     assert_eq!(images.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(images.message().contains("is not responding"));
     let info = server.get("/info").await.json();
-    assert!(info["Warnings"][0].as_str().unwrap().contains("unreachable"));
+    assert!(
+        info["Warnings"][0]
+            .as_str()
+            .unwrap()
+            .contains("unreachable")
+    );
     assert_eq!(info["Swarm"]["ControlAvailable"], true);
     assert_eq!(server.get("/nodes").await.status, StatusCode::OK);
     server.stop().await;
@@ -212,7 +306,11 @@ async fn attach_relays_both_directions_until_closed() {
     client.write_all(request.as_bytes()).await.unwrap();
     let head = read_head(&mut client).await;
     assert!(head.starts_with("HTTP/1.1 101"), "{head}");
-    assert!(head.to_ascii_lowercase().contains("application/vnd.docker.raw-stream"), "{head}");
+    assert!(
+        head.to_ascii_lowercase()
+            .contains("application/vnd.docker.raw-stream"),
+        "{head}"
+    );
     client.write_all(b"hello").await.unwrap();
     let mut echoed = [0; 5];
     client.read_exact(&mut echoed).await.unwrap();
@@ -231,10 +329,20 @@ const SOURCE: crate::tls_listener::Source = crate::tls_listener::Source {
 };
 
 async fn add_client(server: &Server, name: &str, expires: WallTime) -> ClientIdentity {
-    let certificate = ClientCertificate { fingerprint: [1; 32], role: ClientRole::Admin, expires };
-    let request = peer_core::io::Request::AddClientCertificate { name: name.to_owned(), certificate };
+    let certificate = ClientCertificate {
+        fingerprint: [1; 32],
+        role: ClientRole::Admin,
+        expires,
+    };
+    let request = peer_core::io::Request::AddClientCertificate {
+        name: name.to_owned(),
+        certificate,
+    };
     server.api.backend.request(request).await.unwrap();
-    ClientIdentity { name: name.to_owned(), fingerprint: certificate.fingerprint }
+    ClientIdentity {
+        name: name.to_owned(),
+        fingerprint: certificate.fingerprint,
+    }
 }
 
 #[tokio::test]
@@ -243,21 +351,36 @@ async fn attach_ends_when_certificate_is_revoked() {
     let server = Server::start(Some(fake_engine(dir.path()).await)).await;
     let (mut client, server_end) = tokio::io::duplex(4096);
     let ann = add_client(&server, "ann", NEVER).await;
-    let serving = tokio::spawn(serve_client(server.api.clone(), server_end, ann, SOURCE, Duration::from_millis(10)));
+    let serving = tokio::spawn(serve_client(
+        server.api.clone(),
+        server_end,
+        ann,
+        SOURCE,
+        Duration::from_millis(10),
+    ));
     let request = "POST /v1.41/containers/x/attach?stream=1 HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: 0\r\n\r\n";
     client.write_all(request.as_bytes()).await.unwrap();
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(client.read_u8().await.unwrap());
     }
-    assert!(head.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&head));
+    assert!(
+        head.starts_with(b"HTTP/1.1 101"),
+        "{}",
+        String::from_utf8_lossy(&head)
+    );
     client.write_all(b"hello").await.unwrap();
     let mut echoed = [0; 5];
     client.read_exact(&mut echoed).await.unwrap();
     assert_eq!(&echoed, b"HELLO");
-    assert!(!serving.is_finished(), "the upgraded connection is still monitored");
+    assert!(
+        !serving.is_finished(),
+        "the upgraded connection is still monitored"
+    );
 
-    let revoked = server.call("POST", "/peer/certs/ann/revoke", Body::empty()).await;
+    let revoked = server
+        .call("POST", "/peer/certs/ann/revoke", Body::empty())
+        .await;
     assert_eq!(revoked.status, StatusCode::OK, "{}", revoked.message());
     let mut rest = Vec::new();
     let ended = tokio::time::timeout(Duration::from_secs(10), client.read_to_end(&mut rest)).await;
@@ -272,10 +395,21 @@ async fn client_is_refused_with_another_key_or_after_expiry() {
     let check = async |client| crate::handlers::cert::role_of(&server.api, &client).await;
     let ann = add_client(&server, "ann", NEVER).await;
     assert_eq!(check(ann.clone()).await, Ok(ClientRole::Admin));
-    let other_key = ClientIdentity { fingerprint: [2; 32], ..ann };
-    assert_eq!(check(other_key).await.unwrap_err().status, StatusCode::FORBIDDEN);
-    let expired = check(add_client(&server, "bob", WallTime(1)).await).await.unwrap_err();
-    assert!(expired.status == StatusCode::FORBIDDEN && expired.body.message.contains("has expired"), "{expired:?}");
+    let other_key = ClientIdentity {
+        fingerprint: [2; 32],
+        ..ann
+    };
+    assert_eq!(
+        check(other_key).await.unwrap_err().status,
+        StatusCode::FORBIDDEN
+    );
+    let expired = check(add_client(&server, "bob", WallTime(1)).await)
+        .await
+        .unwrap_err();
+    assert!(
+        expired.status == StatusCode::FORBIDDEN && expired.body.message.contains("has expired"),
+        "{expired:?}"
+    );
     server.stop().await;
 }
 
@@ -286,7 +420,13 @@ async fn upgraded_connection_ends_with_its_stream() {
     let server = Server::start(Some(fake_engine(dir.path()).await)).await;
     let (mut client, server_end) = tokio::io::duplex(4096);
     let ann = add_client(&server, "ann", NEVER).await;
-    let serving = tokio::spawn(serve_client(server.api.clone(), server_end, ann, SOURCE, Duration::from_secs(60)));
+    let serving = tokio::spawn(serve_client(
+        server.api.clone(),
+        server_end,
+        ann,
+        SOURCE,
+        Duration::from_secs(60),
+    ));
     let request = "POST /v1.41/containers/x/attach HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: 0\r\n\r\n";
     client.write_all(request.as_bytes()).await.unwrap();
     let mut received = Vec::new();
@@ -294,8 +434,18 @@ async fn upgraded_connection_ends_with_its_stream() {
         received.push(client.read_u8().await.unwrap());
     }
     client.shutdown().await.unwrap();
-    tokio::time::timeout(Duration::from_secs(10), client.read_to_end(&mut received)).await.unwrap().unwrap();
-    assert!(received.ends_with(b"bye"), "{}", String::from_utf8_lossy(&received));
-    tokio::time::timeout(Duration::from_secs(10), serving).await.expect("the connection ends").unwrap();
+    tokio::time::timeout(Duration::from_secs(10), client.read_to_end(&mut received))
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(
+        received.ends_with(b"bye"),
+        "{}",
+        String::from_utf8_lossy(&received)
+    );
+    tokio::time::timeout(Duration::from_secs(10), serving)
+        .await
+        .expect("the connection ends")
+        .unwrap();
     server.stop().await;
 }

@@ -2,7 +2,8 @@
 
 use crate::backend::Snapshot;
 use peer_core::view::{
-    ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RevisionView, ServiceView, StartTime, TaskView,
+    ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RevisionView, ServiceView,
+    StartTime, TaskView,
 };
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{Ipv4Net, NetworkSettings, NetworkSupport, NodeNetwork, Subnet};
@@ -12,8 +13,8 @@ use peer_model::record::{Hlc, RevisionId, Term};
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{
-    ContainerSpec, Mode, Placement, Protocol, PublishMode, PublishedPort, Resources, RestartPolicy, ServiceSpec,
-    TaskSpec, UpdateConfig,
+    ContainerSpec, Mode, Placement, Protocol, PublishMode, PublishedPort, Resources, RestartPolicy,
+    ServiceSpec, TaskSpec, UpdateConfig,
 };
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
@@ -23,7 +24,10 @@ use std::sync::Arc;
 
 pub const NOW: WallTime = WallTime(1_780_000_000_000);
 /// A write that one of three nodes has stored.
-pub const PENDING: peer_core::view::PendingNote = peer_core::view::PendingNote { stored_on: 1, nodes: 3 };
+pub const PENDING: peer_core::view::PendingNote = peer_core::view::PendingNote {
+    stored_on: 1,
+    nodes: 3,
+};
 pub const CLUSTER: ClusterId = ClusterId::from_u128(42);
 
 /// Puts `n` in the high bits, so that shortened ids differ.
@@ -81,7 +85,10 @@ pub fn spec(name: &str, replicas: u32, image: &str) -> ServiceSpec {
         labels: BTreeMap::from([("tier".to_owned(), "front".to_owned())]),
         mode: Mode::Replicated(replicas),
         task: TaskSpec {
-            container: ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() },
+            container: ContainerSpec {
+                image: image.to_owned(),
+                ..ContainerSpec::default()
+            },
             resources: Resources::default(),
             restart: RestartPolicy::default(),
             placement: Placement::default(),
@@ -97,11 +104,20 @@ pub fn spec(name: &str, replicas: u32, image: &str) -> ServiceSpec {
 }
 
 fn port(published: u16) -> PublishedPort {
-    PublishedPort { name: String::new(), protocol: Protocol::Tcp, target: 5000, published, mode: PublishMode::Ingress }
+    PublishedPort {
+        name: String::new(),
+        protocol: Protocol::Tcp,
+        target: 5000,
+        published,
+        mode: PublishMode::Ingress,
+    }
 }
 
 pub fn revision_id(count: u16) -> RevisionId {
-    RevisionId { hlc: Hlc::new(NOW, count), author: node_id(1) }
+    RevisionId {
+        hlc: Hlc::new(NOW, count),
+        author: node_id(1),
+    }
 }
 
 pub fn object(kind: ObjectKind, spec_json: &str, data: &[u8]) -> ObjectView {
@@ -116,7 +132,10 @@ pub fn object(kind: ObjectKind, spec_json: &str, data: &[u8]) -> ObjectView {
         created: NOW,
         updated: NOW,
     };
-    ObjectView { object, index: Hlc::new(NOW, 1) }
+    ObjectView {
+        object,
+        index: Hlc::new(NOW, 1),
+    }
 }
 
 /// Returns a network with the subnet `10.200.N.0/24`.
@@ -135,16 +154,30 @@ pub fn network(spec_json: &str, n: u8) -> NetworkView {
         internal: false,
         attachable: false,
     };
-    NetworkView { object, index, subnet: Some(subnet), subnet_error: None, blocks: BTreeMap::new(), is_ingress: false }
+    NetworkView {
+        object,
+        index,
+        subnet: Some(subnet),
+        subnet_error: None,
+        blocks: BTreeMap::new(),
+        is_ingress: false,
+    }
 }
 
 pub fn ingress() -> NetworkView {
-    NetworkView { is_ingress: true, ..network(r#"{"Name":"ingress"}"#, 0) }
+    NetworkView {
+        is_ingress: true,
+        ..network(r#"{"Name":"ingress"}"#, 0)
+    }
 }
 
 /// Makes a node take part in the cluster network.
 pub fn with_router(mut node: NodeView) -> NodeView {
-    let network = NodeNetwork { public_key: [0; 32], accepts_ingress: true, routes: Vec::new() };
+    let network = NodeNetwork {
+        public_key: [0; 32],
+        accepts_ingress: true,
+        routes: Vec::new(),
+    };
     node.description.as_mut().unwrap().network = NetworkSupport::Available(network);
     node
 }
@@ -254,7 +287,11 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
 /// Returns a cluster with three nodes, two services and three tasks.
 pub fn snapshot() -> Snapshot {
     let (web, db) = (service("web", 2), service("db", 1));
-    let tasks = vec![task(&web, 1, 10, node_id(1)), task(&web, 2, 20, node_id(2)), task(&db, 1, 30, node_id(3))];
+    let tasks = vec![
+        task(&web, 1, 10, node_id(1)),
+        task(&web, 2, 20, node_id(2)),
+        task(&db, 1, 30, node_id(3)),
+    ];
     let nodes = vec![node(1, "node1"), node(2, "node2"), node(3, "node3")];
     let cluster = ClusterView {
         trust_root: "-----BEGIN CERTIFICATE-----\n".to_owned(),
@@ -267,8 +304,17 @@ pub fn snapshot() -> Snapshot {
         swarm_settings: None,
         autolock: peer_core::Autolock::Unset,
         voter_set_epoch: 0,
-        leader: Some((node_id(1), Term { round: 7, node: node_id(1) })),
-        leader_since: Some(StartTime { at: NOW, is_exact: true }),
+        leader: Some((
+            node_id(1),
+            Term {
+                round: 7,
+                node: node_id(1),
+            },
+        )),
+        leader_since: Some(StartTime {
+            at: NOW,
+            is_exact: true,
+        }),
         has_quorum: true,
         role: peer_model::trust::Role::Full,
         role_warning: None,

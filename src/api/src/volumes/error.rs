@@ -32,8 +32,14 @@ pub enum VolumeError {
          move --no-copy {volume} {host}`; to overwrite it with the data on {from}, run `peer volume move --replace \
          {volume} {host}`"
     )]
-    DestinationHasData { volume: String, host: String, from: String },
-    #[error("{host} has no complete copy of volume {volume}; see where it exists with: peer volume inspect {volume}")]
+    DestinationHasData {
+        volume: String,
+        host: String,
+        from: String,
+    },
+    #[error(
+        "{host} has no complete copy of volume {volume}; see where it exists with: peer volume inspect {volume}"
+    )]
     NoCopy { volume: String, host: String },
     #[error(
         "volume {volume} is on {host}, which is available, and a release can restart its task without the data; to \
@@ -47,8 +53,13 @@ pub enum VolumeError {
          anyway, add --force"
     )]
     ReleaseWithCopies { volume: String, hosts: String },
-    #[error("the data is compressed with {program}; decompress it first: {program} -dc FILE | {command}")]
-    Compressed { program: &'static str, command: String },
+    #[error(
+        "the data is compressed with {program}; decompress it first: {program} -dc FILE | {command}"
+    )]
+    Compressed {
+        program: &'static str,
+        command: String,
+    },
     #[error("{0}; create an archive with `peer volume export` or `tar -C DIRECTORY -cf FILE .`")]
     InvalidArchive(ArchiveError),
     #[error(
@@ -57,14 +68,24 @@ pub enum VolumeError {
     )]
     External { volume: String, host: String },
     #[error("container {container} on {host} mounts volume {volume}; remove that container first")]
-    Mounted { volume: String, host: String, container: String },
+    Mounted {
+        volume: String,
+        host: String,
+        container: String,
+    },
     #[error("another move, export or import is using volume {0}; try again when it has ended")]
     Busy(String),
     #[error(
         "the tasks that use volume {volume} did not stop within {seconds} s; check them with: peer service ps {service}"
     )]
-    StillRunning { volume: String, service: String, seconds: u64 },
-    #[error("the binding of volume {0} changed in the meantime; check it with `peer volume ls` and repeat the command")]
+    StillRunning {
+        volume: String,
+        service: String,
+        seconds: u64,
+    },
+    #[error(
+        "the binding of volume {0} changed in the meantime; check it with `peer volume ls` and repeat the command"
+    )]
     HoldLost(String),
     #[error("a task may still use volume {0}; repeat the command")]
     NotStopped(String),
@@ -76,9 +97,19 @@ pub enum VolumeError {
     )]
     BindPending { volume: String, host: String },
     #[error("{host} cannot run the tasks of volume {volume}: {reason}; choose another node")]
-    Unsuitable { volume: String, host: String, reason: String },
-    #[error("{host} cannot run the tasks of volume {volume}: {reason}; choose another node with --node NODE")]
-    UnsuitableForImport { volume: String, host: String, reason: String },
+    Unsuitable {
+        volume: String,
+        host: String,
+        reason: String,
+    },
+    #[error(
+        "{host} cannot run the tasks of volume {volume}: {reason}; choose another node with --node NODE"
+    )]
+    UnsuitableForImport {
+        volume: String,
+        host: String,
+        reason: String,
+    },
     #[error(
         "no other node can run the tasks of volume {0}; check the nodes' availability and the service's constraints"
     )]
@@ -120,7 +151,10 @@ impl VolumeError {
     /// Adds the hostname to an error that came from a connection to that node.
     pub fn on_node(self, host: &str) -> Self {
         match self {
-            Self::Remote(_) | Self::Connection(_) => Self::Node { host: host.to_owned(), reason: self.to_string() },
+            Self::Remote(_) | Self::Connection(_) => Self::Node {
+                host: host.to_owned(),
+                reason: self.to_string(),
+            },
             other => other,
         }
     }
@@ -147,7 +181,9 @@ impl From<VolumeError> for ApiError {
             | HoldLost(_)
             | Unsuitable { .. }
             | NoDestination(_) => StatusCode::CONFLICT,
-            Upload(_) | Compressed { .. } | InvalidArchive(_) | Cancelled => StatusCode::BAD_REQUEST,
+            Upload(_) | Compressed { .. } | InvalidArchive(_) | Cancelled => {
+                StatusCode::BAD_REQUEST
+            }
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         ApiError::new(status, error.to_string())

@@ -43,7 +43,10 @@ struct Held {
 
 impl Holds {
     pub fn new(api: Arc<Api>) -> Self {
-        Self { api, held: BTreeMap::new() }
+        Self {
+            api,
+            held: BTreeMap::new(),
+        }
     }
 
     async fn snapshot(&self) -> Result<Snapshot, RequestError> {
@@ -56,19 +59,41 @@ impl Holds {
         version: Option<Hlc>,
         change: VolumeChange,
     ) -> Result<WriteReceipt, RequestError> {
-        self.api.backend.request(Request::UpdateVolumes { volumes: vec![(name.to_owned(), version)], change }).await
+        self.api
+            .backend
+            .request(Request::UpdateVolumes {
+                volumes: vec![(name.to_owned(), version)],
+                change,
+            })
+            .await
     }
 
     /// Holds a volume, provided that it is still bound to `node`. Without `node`, the volume has no
     /// binding to hold, and [`Self::end`] fails if it gets one.
     ///
     /// This must not be cancelled, because the hold may already be written.
-    pub async fn acquire(&mut self, name: &str, node: Option<NodeId>, purpose: HoldPurpose) -> Result<(), VolumeError> {
+    pub async fn acquire(
+        &mut self,
+        name: &str,
+        node: Option<NodeId>,
+        purpose: HoldPurpose,
+    ) -> Result<(), VolumeError> {
         let deadline = Instant::now() + BUSY_TIMEOUT;
         let busy = || VolumeError::Busy(name.to_owned());
-        let guard = self.api.transfers.lock(name, BUSY_TIMEOUT).await.ok_or_else(busy)?;
+        let guard = self
+            .api
+            .transfers
+            .lock(name, BUSY_TIMEOUT)
+            .await
+            .ok_or_else(busy)?;
         // A write that fails, for example on a full disk, can still take effect later.
-        self.held.insert(name.to_owned(), Held { version: None, _guard: guard });
+        self.held.insert(
+            name.to_owned(),
+            Held {
+                version: None,
+                _guard: guard,
+            },
+        );
         loop {
             let snapshot = self.snapshot().await?;
             let view = snapshot.volume(name);
@@ -79,13 +104,19 @@ impl Holds {
                 return Err(VolumeError::HoldLost(name.to_owned()));
             }
             let Some(view) = view else { return Ok(()) };
-            match self.update(name, Some(view.index), VolumeChange::Hold(purpose)).await {
+            match self
+                .update(name, Some(view.index), VolumeChange::Hold(purpose))
+                .await
+            {
                 Ok(receipt) if is_pending(&receipt) => return Err(VolumeError::NoQuorum),
                 Ok(receipt) => {
-                    self.held.entry(name.to_owned()).and_modify(|held| held.version = Some(receipt.index));
+                    self.held
+                        .entry(name.to_owned())
+                        .and_modify(|held| held.version = Some(receipt.index));
                     return Ok(());
                 }
-                Err(RequestError::OutOfSequence | RequestError::VolumeHeld { .. }) if Instant::now() < deadline => {}
+                Err(RequestError::OutOfSequence | RequestError::VolumeHeld { .. })
+                    if Instant::now() < deadline => {}
                 Err(error) => return Err(error.into()),
             }
             sleep(RETRY_INTERVAL).await;
@@ -98,20 +129,41 @@ impl Holds {
     }
 
     /// Waits until no task on `node` uses the volume. Calls `on_waiting` regularly until then.
-    pub async fn wait_stopped(&self, name: &str, node: NodeId, on_waiting: impl Fn()) -> Result<(), VolumeError> {
-        let Some(version) = self.version(name) else { return Ok(()) };
+    pub async fn wait_stopped(
+        &self,
+        name: &str,
+        node: NodeId,
+        on_waiting: impl Fn(),
+    ) -> Result<(), VolumeError> {
+        let Some(version) = self.version(name) else {
+            return Ok(());
+        };
         let started = Instant::now();
         loop {
             let snapshot = self.api.backend.snapshot(SnapshotScope::ALL).await?;
             let view = snapshot.volume(name).filter(|view| view.index == version);
             let view = view.ok_or_else(|| VolumeError::HoldLost(name.to_owned()))?;
-            let mut tasks = snapshot.tasks.iter().filter(|task| view.tasks.contains(&task.task.id));
-            let Some(task) = tasks.find(|task| task.task.node == Some(node)) else { return Ok(()) };
-            let grace = services_of(&snapshot, view).filter_map(|service| service.spec.task.container.stop_grace).max();
-            let limit = grace.unwrap_or_default().saturating_add(STOP_MARGIN).min(MAX_STOP_TIMEOUT);
+            let mut tasks = snapshot
+                .tasks
+                .iter()
+                .filter(|task| view.tasks.contains(&task.task.id));
+            let Some(task) = tasks.find(|task| task.task.node == Some(node)) else {
+                return Ok(());
+            };
+            let grace = services_of(&snapshot, view)
+                .filter_map(|service| service.spec.task.container.stop_grace)
+                .max();
+            let limit = grace
+                .unwrap_or_default()
+                .saturating_add(STOP_MARGIN)
+                .min(MAX_STOP_TIMEOUT);
             if started.elapsed() >= limit {
                 let (volume, service) = (name.to_owned(), task.service_name.clone());
-                return Err(VolumeError::StillRunning { volume, service, seconds: limit.as_secs() });
+                return Err(VolumeError::StillRunning {
+                    volume,
+                    service,
+                    seconds: limit.as_secs(),
+                });
             }
             on_waiting();
             sleep(POLL_INTERVAL).await;
@@ -121,9 +173,18 @@ impl Holds {
     /// Binds all held volumes to `node` in one write, so that a kill cannot separate them. Fails if a
     /// hold has not lasted until now. Returns whether the write is acknowledged.
     pub async fn bind_all(&self, node: NodeId) -> Result<bool, VolumeError> {
-        let Some(first) = self.held.keys().next() else { return Ok(true) };
-        let volumes = self.held.iter().map(|(name, held)| (name.clone(), held.version)).collect();
-        let request = Request::UpdateVolumes { volumes, change: VolumeChange::Bind(node) };
+        let Some(first) = self.held.keys().next() else {
+            return Ok(true);
+        };
+        let volumes = self
+            .held
+            .iter()
+            .map(|(name, held)| (name.clone(), held.version))
+            .collect();
+        let request = Request::UpdateVolumes {
+            volumes,
+            change: VolumeChange::Bind(node),
+        };
         is_end_acknowledged(first, self.api.backend.request(request).await)
     }
 
@@ -151,10 +212,16 @@ impl Holds {
             // A pending write is enough. It can lose only to another write that ends the hold.
             let resuming = async {
                 let snapshot = self.snapshot().await?;
-                let is_own =
-                    |view: &&VolumeView| view.binding.hold.is_some_and(|hold| hold.node == snapshot.cluster.node);
+                let is_own = |view: &&VolumeView| {
+                    view.binding
+                        .hold
+                        .is_some_and(|hold| hold.node == snapshot.cluster.node)
+                };
                 match snapshot.volume(&name).filter(is_own) {
-                    Some(view) => self.update(&name, Some(view.index), VolumeChange::Resume).await.map(drop),
+                    Some(view) => self
+                        .update(&name, Some(view.index), VolumeChange::Resume)
+                        .await
+                        .map(drop),
                     None => Ok(()),
                 }
             };
@@ -166,14 +233,22 @@ impl Holds {
 }
 
 /// Returns whether the write that ends the hold on `name` is acknowledged.
-fn is_end_acknowledged(name: &str, result: Result<WriteReceipt, RequestError>) -> Result<bool, VolumeError> {
+fn is_end_acknowledged(
+    name: &str,
+    result: Result<WriteReceipt, RequestError>,
+) -> Result<bool, VolumeError> {
     match result {
         Ok(receipt) => Ok(!is_pending(&receipt)),
-        Err(RequestError::OutOfSequence | RequestError::NotFound(_)) => Err(VolumeError::HoldLost(name.to_owned())),
+        Err(RequestError::OutOfSequence | RequestError::NotFound(_)) => {
+            Err(VolumeError::HoldLost(name.to_owned()))
+        }
         Err(error) => Err(error.into()),
     }
 }
 
 fn is_pending(receipt: &WriteReceipt) -> bool {
-    receipt.warnings.iter().any(|warning| warning.code == WarningCode::Pending)
+    receipt
+        .warnings
+        .iter()
+        .any(|warning| warning.code == WarningCode::Pending)
 }

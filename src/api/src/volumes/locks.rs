@@ -20,11 +20,17 @@ impl NameLocks {
     pub async fn lock(&self, name: &str, max_wait: Duration) -> Option<NameGuard> {
         let mut changes = self.0.subscribe();
         let locking = async {
-            while !self.0.send_if_modified(|names| names.insert(name.to_owned())) {
+            while !self
+                .0
+                .send_if_modified(|names| names.insert(name.to_owned()))
+            {
                 // This cannot fail, because `self` owns the sender.
                 let _ = changes.changed().await;
             }
-            NameGuard { locks: self.clone(), name: name.to_owned() }
+            NameGuard {
+                locks: self.clone(),
+                name: name.to_owned(),
+            }
         };
         timeout(max_wait, locking).await.ok()
     }
@@ -32,6 +38,8 @@ impl NameLocks {
 
 impl Drop for NameGuard {
     fn drop(&mut self) {
-        self.locks.0.send_if_modified(|names| names.remove(&self.name));
+        self.locks
+            .0
+            .send_if_modified(|names| names.remove(&self.name));
     }
 }

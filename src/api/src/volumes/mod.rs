@@ -67,16 +67,32 @@ pub struct VolumeService {
 
 impl VolumeService {
     /// Creates the service for the local node `node`. Its requests end when `stop` is cancelled.
-    pub fn new(node: NodeId, volumes: Volumes, agent: AgentHandle, net: Net, stop: CancellationToken) -> Self {
+    pub fn new(
+        node: NodeId,
+        volumes: Volumes,
+        agent: AgentHandle,
+        net: Net,
+        stop: CancellationToken,
+    ) -> Self {
         let running = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
-        Self { node, volumes, agent, net, locks: NameLocks::default(), running, stop }
+        Self {
+            node,
+            volumes,
+            agent,
+            net,
+            locks: NameLocks::default(),
+            running,
+            stop,
+        }
     }
 
     /// Serves a request from another node. The caller has already read [`STREAM_KIND`].
     pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
         // This fails only if the stream is closed, which the first write detects too.
         let _ = send.set_priority(STREAM_PRIORITY);
-        self.stop.run_until_cancelled(server::serve(self, Connection::new(recv, send))).await;
+        self.stop
+            .run_until_cancelled(server::serve(self, Connection::new(recv, send)))
+            .await;
     }
 }
 
@@ -92,7 +108,11 @@ impl VolumeNodes for VolumeService {
                 }));
                 return Ok(Connection::new(client_reader, client_writer));
             }
-            let (mut send, recv) = self.net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
+            let (mut send, recv) = self
+                .net
+                .open_tunnel(node, addr)
+                .await
+                .map_err(io::Error::other)?;
             send.set_priority(STREAM_PRIORITY)?;
             send.write_u8(STREAM_KIND).await?;
             Ok(Connection::new(recv, send))

@@ -107,7 +107,10 @@ pub struct Hasher {
 
 impl Default for Hasher {
     fn default() -> Self {
-        Self { context: digest::Context::new(&digest::SHA256), bytes: 0 }
+        Self {
+            context: digest::Context::new(&digest::SHA256),
+            bytes: 0,
+        }
     }
 }
 
@@ -118,7 +121,10 @@ impl Hasher {
     }
 
     pub fn finish(self) -> Checksum {
-        Checksum { bytes: self.bytes, sha256: hex::encode(self.context.finish()) }
+        Checksum {
+            bytes: self.bytes,
+            sha256: hex::encode(self.context.finish()),
+        }
     }
 }
 
@@ -133,19 +139,31 @@ impl Connection {
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
     ) -> Self {
-        Self { reader: FrameReader(Box::new(reader)), writer: FrameWriter(Box::new(writer)) }
+        Self {
+            reader: FrameReader(Box::new(reader)),
+            writer: FrameWriter(Box::new(writer)),
+        }
     }
 }
 
 impl Endpoint {
     /// Connects to the node and sends `request`.
-    pub async fn send(&self, nodes: &dyn super::VolumeNodes, request: Request) -> Result<Connection, VolumeError> {
+    pub async fn send(
+        &self,
+        nodes: &dyn super::VolumeNodes,
+        request: Request,
+    ) -> Result<Connection, VolumeError> {
         let sending = async {
             let mut connection = nodes.connect(self.node, self.addr).await?;
-            connection.writer.send(Frame::Message(Message::Request(Box::new(request)))).await?;
+            connection
+                .writer
+                .send(Frame::Message(Message::Request(Box::new(request))))
+                .await?;
             Ok(connection)
         };
-        sending.await.map_err(|error: VolumeError| error.on_node(&self.host))
+        sending
+            .await
+            .map_err(|error: VolumeError| error.on_node(&self.host))
     }
 }
 
@@ -166,7 +184,9 @@ impl FrameWriter {
     }
 
     async fn write(&mut self, tag: u8, bytes: &[u8]) -> io::Result<()> {
-        let [a, b, c, d] = u32::try_from(bytes.len()).map_err(io::Error::other)?.to_be_bytes();
+        let [a, b, c, d] = u32::try_from(bytes.len())
+            .map_err(io::Error::other)?
+            .to_be_bytes();
         let writing = async {
             self.0.write_all(&[tag, a, b, c, d]).await?;
             self.0.write_all(bytes).await
@@ -181,13 +201,17 @@ pub(super) struct FrameReader(Box<dyn AsyncRead + Send + Unpin>);
 impl FrameReader {
     /// Returns the next frame. [`Message::Failed`] becomes an error.
     pub async fn next(&mut self) -> Result<Frame, VolumeError> {
-        let (tag, bytes) = timeout(IDLE_TIMEOUT, self.read()).await.map_err(io::Error::from)??;
+        let (tag, bytes) = timeout(IDLE_TIMEOUT, self.read())
+            .await
+            .map_err(io::Error::from)??;
         match tag {
             DATA_TAG => Ok(Frame::Data(bytes.into())),
-            MESSAGE_TAG => match codec::decode(&bytes, MAX_FRAME_BYTES).map_err(io::Error::other)? {
-                Message::Failed(reason) => Err(VolumeError::Remote(reason)),
-                message => Ok(Frame::Message(message)),
-            },
+            MESSAGE_TAG => {
+                match codec::decode(&bytes, MAX_FRAME_BYTES).map_err(io::Error::other)? {
+                    Message::Failed(reason) => Err(VolumeError::Remote(reason)),
+                    message => Ok(Frame::Message(message)),
+                }
+            }
             _ => Err(unexpected_frame()),
         }
     }
@@ -198,7 +222,9 @@ impl FrameReader {
         let [tag, length @ ..] = header;
         let length = u32::from_be_bytes(length) as usize;
         if length > MAX_FRAME_BYTES {
-            return Err(io::Error::other(format!("{length} bytes, more than the {MAX_FRAME_BYTES} allowed")));
+            return Err(io::Error::other(format!(
+                "{length} bytes, more than the {MAX_FRAME_BYTES} allowed"
+            )));
         }
         let mut bytes = vec![0; length];
         self.0.read_exact(&mut bytes).await?;
@@ -221,7 +247,10 @@ pub(super) enum ArchiveItem {
 
 impl<'a> ArchiveReceiver<'a> {
     pub fn new(reader: &'a mut FrameReader) -> Self {
-        Self { reader, hasher: Hasher::default() }
+        Self {
+            reader,
+            hasher: Hasher::default(),
+        }
     }
 
     pub async fn next(&mut self) -> Result<ArchiveItem, VolumeError> {
@@ -233,7 +262,11 @@ impl<'a> ArchiveReceiver<'a> {
                 }
                 Frame::Message(Message::End(checksum)) => {
                     let is_equal = std::mem::take(&mut self.hasher).finish() == checksum;
-                    return if is_equal { Ok(ArchiveItem::End(checksum)) } else { Err(VolumeError::Checksum) };
+                    return if is_equal {
+                        Ok(ArchiveItem::End(checksum))
+                    } else {
+                        Err(VolumeError::Checksum)
+                    };
                 }
                 Frame::Message(Message::Progress(_)) => {}
                 Frame::Message(_) => return Err(unexpected_frame()),
@@ -254,8 +287,14 @@ mod tests {
     /// Sends the data "abc" and then `rest`, and returns what follows the data.
     async fn receive(rest: impl AsyncFnOnce(&mut FrameWriter)) -> Result<ArchiveItem, VolumeError> {
         let (reader, writer) = tokio::io::duplex(1024);
-        let Connection { mut reader, mut writer } = Connection::new(reader, writer);
-        writer.send(Frame::Data(Bytes::from_static(b"abc"))).await.unwrap();
+        let Connection {
+            mut reader,
+            mut writer,
+        } = Connection::new(reader, writer);
+        writer
+            .send(Frame::Data(Bytes::from_static(b"abc")))
+            .await
+            .unwrap();
         rest(&mut writer).await;
         drop(writer);
         let mut archive = ArchiveReceiver::new(&mut reader);
@@ -277,12 +316,22 @@ mod tests {
         );
         let different = receive(async |writer| writer.send(end(b"abd")).await.unwrap()).await;
         assert!(matches!(different, Err(VolumeError::Checksum)));
-        assert!(matches!(receive(async |_| {}).await, Err(VolumeError::Connection(_))));
+        assert!(matches!(
+            receive(async |_| {}).await,
+            Err(VolumeError::Connection(_))
+        ));
     }
 
     #[tokio::test]
     async fn oversized_frame_is_rejected_before_its_data() {
-        let result = receive(async |writer| writer.0.write_all(&[DATA_TAG, 255, 255, 255, 255]).await.unwrap()).await;
+        let result = receive(async |writer| {
+            writer
+                .0
+                .write_all(&[DATA_TAG, 255, 255, 255, 255])
+                .await
+                .unwrap()
+        })
+        .await;
         assert!(matches!(result, Err(error) if error.to_string().contains("more than the")));
     }
 
@@ -293,8 +342,11 @@ mod tests {
             options: [("type".into(), "tmpfs".into())].into(),
             labels: [("tier".into(), "back".into())].into(),
         };
-        let source =
-            Endpoint { node: NodeId::from_u128(0x0102), addr: "192.0.2.1:7001".parse().unwrap(), host: "node1".into() };
+        let source = Endpoint {
+            node: NodeId::from_u128(0x0102),
+            addr: "192.0.2.1:7001".parse().unwrap(),
+            host: "node1".into(),
+        };
         let write = WriteRequest {
             name: "data".into(),
             settings: settings.clone(),
@@ -305,24 +357,54 @@ mod tests {
         let requests = [
             ("List", Request::List),
             ("Find", Request::Find("data".into())),
-            ("Read", Request::Read { name: "data".into(), hold: Some(Hlc(1_002)) }),
+            (
+                "Read",
+                Request::Read {
+                    name: "data".into(),
+                    hold: Some(Hlc(1_002)),
+                },
+            ),
             ("Write", Request::Write(write)),
             ("Commit", Request::Commit("data".into())),
         ];
-        let user = VolumeUser { container: "web.1".into(), is_running: true, service: Some("web".into()) };
-        let volume = LocalVolume { name: "data".into(), settings, copy: Some(CopyState::Unused), users: vec![user] };
+        let user = VolumeUser {
+            container: "web.1".into(),
+            is_running: true,
+            service: Some("web".into()),
+        };
+        let volume = LocalVolume {
+            name: "data".into(),
+            settings,
+            copy: Some(CopyState::Unused),
+            users: vec![user],
+        };
         let messages = [
-            ("Request", Message::Request(Box::new(Request::Find("data".into())))),
+            (
+                "Request",
+                Message::Request(Box::new(Request::Find("data".into()))),
+            ),
             ("Volumes", Message::Volumes(vec![volume])),
             ("Progress", Message::Progress(1_003)),
-            ("End", Message::End(Checksum { bytes: 1_004, sha256: "ba7816bf".into() })),
+            (
+                "End",
+                Message::End(Checksum {
+                    bytes: 1_004,
+                    sha256: "ba7816bf".into(),
+                }),
+            ),
             ("Failed", Message::Failed("disk full".into())),
         ];
 
         let (sender, mut receiver) = tokio::io::duplex(1024);
         let mut writer = FrameWriter(Box::new(sender));
-        writer.send(Frame::Data(Bytes::from_static(b"abc"))).await.unwrap();
-        writer.send(Frame::Message(Message::Progress(3))).await.unwrap();
+        writer
+            .send(Frame::Data(Bytes::from_static(b"abc")))
+            .await
+            .unwrap();
+        writer
+            .send(Frame::Message(Message::Progress(3)))
+            .await
+            .unwrap();
         drop(writer);
         let mut frames = Vec::new();
         receiver.read_to_end(&mut frames).await.unwrap();
@@ -332,7 +414,13 @@ mod tests {
             golden.bytes("frames", &frames);
             golden.variants("Request", &requests);
             golden.variants("Message", &messages);
-            golden.variants("CopyState", &[("Incomplete", CopyState::Incomplete), ("Unused", CopyState::Unused)]);
+            golden.variants(
+                "CopyState",
+                &[
+                    ("Incomplete", CopyState::Incomplete),
+                    ("Unused", CopyState::Unused),
+                ],
+            );
         });
     }
 }

@@ -4,8 +4,8 @@
 //! and cleans up before it releases the volume's lock.
 
 use super::protocol::{
-    ArchiveItem, ArchiveReceiver, Checksum, Connection, Frame, FrameReader, FrameWriter, Hasher, Message, Request,
-    WriteRequest, unexpected_frame,
+    ArchiveItem, ArchiveReceiver, Checksum, Connection, Frame, FrameReader, FrameWriter, Hasher,
+    Message, Request, WriteRequest, unexpected_frame,
 };
 use super::{VolumeError, VolumeService};
 use peer_core::view::VolumeView;
@@ -33,9 +33,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn serve(service: &VolumeService, Connection { mut reader, writer }: Connection) {
     let (out, frames) = mpsc::channel(QUEUE_CAPACITY);
     let received = AtomicU64::new(0);
-    let session = Session { service, out, received: &received };
+    let session = Session {
+        service,
+        out,
+        received: &received,
+    };
     let responding = async move {
-        let response = session.execute(&mut reader).await.unwrap_or_else(|error| Message::Failed(error.to_string()));
+        let response = session
+            .execute(&mut reader)
+            .await
+            .unwrap_or_else(|error| Message::Failed(error.to_string()));
         // The client may be gone.
         let _ = session.out.send(Frame::Message(response)).await;
     };
@@ -43,7 +50,11 @@ pub(super) async fn serve(service: &VolumeService, Connection { mut reader, writ
 }
 
 /// Sends `frames` and progress messages until the request ends or the client is gone.
-async fn send_frames(mut writer: FrameWriter, mut frames: mpsc::Receiver<Frame>, received: &AtomicU64) {
+async fn send_frames(
+    mut writer: FrameWriter,
+    mut frames: mpsc::Receiver<Frame>,
+    received: &AtomicU64,
+) {
     let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -59,15 +70,27 @@ async fn send_frames(mut writer: FrameWriter, mut frames: mpsc::Receiver<Frame>,
 }
 
 /// Checks that `volume` on `host` may be overwritten, apart from the tasks that still run on it.
-pub(super) fn check_replaceable(volume: &LocalVolume, host: &str, replace: bool) -> Result<(), VolumeError> {
+pub(super) fn check_replaceable(
+    volume: &LocalVolume,
+    host: &str,
+    replace: bool,
+) -> Result<(), VolumeError> {
     let (name, host) = (volume.name.clone(), host.to_owned());
     if !volume.settings.is_stored_by_engine() {
         return Err(VolumeError::External { volume: name, host });
     }
     if let Some(user) = volume.users.iter().find(|user| user.service.is_none()) {
-        return Err(VolumeError::Mounted { volume: name, host, container: user.container.clone() });
+        return Err(VolumeError::Mounted {
+            volume: name,
+            host,
+            container: user.container.clone(),
+        });
     }
-    if replace || volume.copy.is_some() { Ok(()) } else { Err(VolumeError::Exists { volume: name, host }) }
+    if replace || volume.copy.is_some() {
+        Ok(())
+    } else {
+        Err(VolumeError::Exists { volume: name, host })
+    }
 }
 
 /// The state of one request.
@@ -82,11 +105,21 @@ struct Session<'a> {
 impl Session<'_> {
     /// Reads the request, executes it, and returns the last message of the response.
     async fn execute(&self, reader: &mut FrameReader) -> Result<Message, VolumeError> {
-        let _permit = self.service.running.try_acquire().map_err(|_| VolumeError::Overloaded)?;
-        let Frame::Message(Message::Request(request)) = reader.next().await? else { return Err(unexpected_frame()) };
+        let _permit = self
+            .service
+            .running
+            .try_acquire()
+            .map_err(|_| VolumeError::Overloaded)?;
+        let Frame::Message(Message::Request(request)) = reader.next().await? else {
+            return Err(unexpected_frame());
+        };
         let volumes = &self.service.volumes;
         let lock = async |name: &str| {
-            self.service.locks.lock(name, LOCK_TIMEOUT).await.ok_or_else(|| VolumeError::Busy(name.to_owned()))
+            self.service
+                .locks
+                .lock(name, LOCK_TIMEOUT)
+                .await
+                .ok_or_else(|| VolumeError::Busy(name.to_owned()))
         };
         match *request {
             Request::Find(name)
@@ -122,23 +155,39 @@ impl Session<'_> {
     }
 
     /// Returns a volume once no running container mounts it.
-    async fn find_stopped(&self, name: &str, max_wait: Duration) -> Result<Option<LocalVolume>, VolumeError> {
+    async fn find_stopped(
+        &self,
+        name: &str,
+        max_wait: Duration,
+    ) -> Result<Option<LocalVolume>, VolumeError> {
         let deadline = Instant::now() + max_wait;
         loop {
             let volume = self.service.volumes.find(name).await?;
-            let Some(user) = volume.iter().flat_map(|volume| &volume.users).find(|user| user.is_running) else {
+            let Some(user) = volume
+                .iter()
+                .flat_map(|volume| &volume.users)
+                .find(|user| user.is_running)
+            else {
                 return Ok(volume);
             };
             if Instant::now() >= deadline {
                 let (volume, container) = (name.to_owned(), user.container.clone());
-                return Err(VolumeError::Mounted { volume, host: THIS_NODE.to_owned(), container });
+                return Err(VolumeError::Mounted {
+                    volume,
+                    host: THIS_NODE.to_owned(),
+                    container,
+                });
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn binding(&self, name: &str) -> Result<Option<VolumeView>, VolumeError> {
-        let volumes = self.service.agent.query(|core| core.query().volumes()).await?;
+        let volumes = self
+            .service
+            .agent
+            .query(|core| core.query().volumes())
+            .await?;
         Ok(volumes.into_iter().find(|view| view.binding.name == name))
     }
 
@@ -149,8 +198,12 @@ impl Session<'_> {
         loop {
             match self.binding(name).await? {
                 Some(view) if view.index == version && view.tasks.is_empty() => return Ok(()),
-                Some(view) if view.index > version => return Err(VolumeError::HoldLost(name.to_owned())),
-                _ if Instant::now() >= deadline => return Err(VolumeError::NotStopped(name.to_owned())),
+                Some(view) if view.index > version => {
+                    return Err(VolumeError::HoldLost(name.to_owned()));
+                }
+                _ if Instant::now() >= deadline => {
+                    return Err(VolumeError::NotStopped(name.to_owned()));
+                }
                 _ => sleep(POLL_INTERVAL).await,
             }
         }
@@ -162,7 +215,11 @@ impl Session<'_> {
         }
         let live = hold.is_none();
         let volumes = &self.service.volumes;
-        let found = if live { volumes.find(name).await? } else { self.find_stopped(name, EXIT_TIMEOUT).await? };
+        let found = if live {
+            volumes.find(name).await?
+        } else {
+            self.find_stopped(name, EXIT_TIMEOUT).await?
+        };
         check_readable(found, name, THIS_NODE)?;
         let (sender, mut parts) = mpsc::channel(QUEUE_CAPACITY);
         let sending = async move {
@@ -172,9 +229,14 @@ impl Session<'_> {
                     part = parts.recv() => part,
                     () = self.out.closed() => return Err(VolumeError::Cancelled),
                 };
-                let Some(part): Option<axum::body::Bytes> = part else { return Ok(hasher.finish()) };
+                let Some(part): Option<axum::body::Bytes> = part else {
+                    return Ok(hasher.finish());
+                };
                 hasher.update(&part);
-                self.out.send(Frame::Data(part)).await.map_err(|_| VolumeError::Cancelled)?;
+                self.out
+                    .send(Frame::Data(part))
+                    .await
+                    .map_err(|_| VolumeError::Cancelled)?;
             }
         };
         let (read, checksum) = tokio::join!(volumes.read(name, sender), sending);
@@ -186,7 +248,11 @@ impl Session<'_> {
         checksum
     }
 
-    async fn write(&self, request: &WriteRequest, client: &mut FrameReader) -> Result<Checksum, VolumeError> {
+    async fn write(
+        &self,
+        request: &WriteRequest,
+        client: &mut FrameReader,
+    ) -> Result<Checksum, VolumeError> {
         let (name, volumes) = (request.name.as_str(), &self.service.volumes);
         if !request.settings.is_stored_by_engine() {
             return Err(unexpected_frame());
@@ -201,9 +267,18 @@ impl Session<'_> {
         match (&request.source, existing) {
             (Some(source), _) => {
                 volumes.remove(name).await?;
-                let mut connection =
-                    source.send(self.service, Request::Read { name: name.to_owned(), hold: request.hold }).await?;
-                self.receive(name, request, &mut connection.reader).await.map_err(|error| error.on_node(&source.host))
+                let mut connection = source
+                    .send(
+                        self.service,
+                        Request::Read {
+                            name: name.to_owned(),
+                            hold: request.hold,
+                        },
+                    )
+                    .await?;
+                self.receive(name, request, &mut connection.reader)
+                    .await
+                    .map_err(|error| error.on_node(&source.host))
             }
             (None, None) => self.receive(name, request, client).await,
             (None, Some(_)) => self.replace_with_upload(request, client).await,
@@ -224,8 +299,10 @@ impl Session<'_> {
         // After a failure or a crash from here on, the volume is incomplete, so no task starts on it.
         volumes.remove_for_replacement(name).await?;
         let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
-        let (read, written) =
-            tokio::join!(volumes.read(&temporary, sender), volumes.write(name, &request.settings, parts));
+        let (read, written) = tokio::join!(
+            volumes.read(&temporary, sender),
+            volumes.write(name, &request.settings, parts)
+        );
         written.and(read)?;
         volumes.complete_copy(name).await?;
         self.discard(&temporary).await;
@@ -253,7 +330,8 @@ impl Session<'_> {
                 match item {
                     ArchiveItem::End(checksum) => return Ok(Some(checksum)),
                     ArchiveItem::Part(part) => {
-                        self.received.fetch_add(part.len() as u64, Ordering::Relaxed);
+                        self.received
+                            .fetch_add(part.len() as u64, Ordering::Relaxed);
                         if sender.send(part).await.is_err() {
                             return Ok(None);
                         }
@@ -262,7 +340,8 @@ impl Session<'_> {
             }
         };
         let writing = async {
-            let (received, written) = tokio::join!(receiving, volumes.write(name, &request.settings, parts));
+            let (received, written) =
+                tokio::join!(receiving, volumes.write(name, &request.settings, parts));
             let checksum = received?;
             written?;
             let checksum = checksum.ok_or(VolumeError::Checksum)?;
@@ -295,11 +374,17 @@ impl Session<'_> {
 const THIS_NODE: &str = "that node";
 
 /// Returns the volume `name` that was looked up on `host`, if it exists and is complete.
-pub(super) fn check_readable(found: Option<LocalVolume>, name: &str, host: &str) -> Result<LocalVolume, VolumeError> {
+pub(super) fn check_readable(
+    found: Option<LocalVolume>,
+    name: &str,
+    host: &str,
+) -> Result<LocalVolume, VolumeError> {
     let (volume, host) = (name.to_owned(), host.to_owned());
     match found {
         None => Err(VolumeError::Missing { volume, host }),
-        Some(found) if found.copy == Some(CopyState::Incomplete) => Err(VolumeError::Incomplete { volume, host }),
+        Some(found) if found.copy == Some(CopyState::Incomplete) => {
+            Err(VolumeError::Incomplete { volume, host })
+        }
         Some(found) => Ok(found),
     }
 }

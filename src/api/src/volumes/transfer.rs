@@ -7,8 +7,8 @@ use super::VolumeError;
 use super::hold::Holds;
 use super::placement::{check_node, group, rank_nodes};
 use super::protocol::{
-    ArchiveItem, ArchiveReceiver, Checksum, Connection, Endpoint, Frame, FrameReader, FrameWriter, Hasher,
-    IDLE_TIMEOUT, Message, Request, WriteRequest, unexpected_frame,
+    ArchiveItem, ArchiveReceiver, Checksum, Connection, Endpoint, Frame, FrameReader, FrameWriter,
+    Hasher, IDLE_TIMEOUT, Message, Request, WriteRequest, unexpected_frame,
 };
 use super::server::{QUEUE_CAPACITY, check_readable, check_replaceable};
 use crate::agent_handle::{ACTOR, current_actor};
@@ -17,7 +17,9 @@ use axum::body::{Body, BodyDataStream, Bytes};
 use futures_util::{StreamExt, stream};
 use peer_api_types::{TransferStage, VolumeProgress};
 use peer_core::io::VolumeChange;
-use peer_engine::volumes::{ArchiveError, CopyState, LocalVolume, VolumeSettings, check_archive_start};
+use peer_engine::volumes::{
+    ArchiveError, CopyState, LocalVolume, VolumeSettings, check_archive_start,
+};
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_model::volume::HoldPurpose;
@@ -42,7 +44,11 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECKED_UPLOAD_BYTES: usize = 128 * 1024;
 
 /// Sends a request whose response is a list of volumes.
-async fn query(api: &Api, node: &Endpoint, request: Request) -> Result<Vec<LocalVolume>, VolumeError> {
+async fn query(
+    api: &Api,
+    node: &Endpoint,
+    request: Request,
+) -> Result<Vec<LocalVolume>, VolumeError> {
     let querying = async {
         let mut connection = node.send(&*api.deps.volumes, request).await?;
         loop {
@@ -53,7 +59,9 @@ async fn query(api: &Api, node: &Endpoint, request: Request) -> Result<Vec<Local
             }
         }
     };
-    let result = timeout(QUERY_TIMEOUT, querying).await.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
+    let result = timeout(QUERY_TIMEOUT, querying)
+        .await
+        .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
     result.map_err(|error| error.on_node(&node.host))
 }
 
@@ -63,13 +71,19 @@ pub async fn list(api: &Api, node: &Endpoint) -> Result<Vec<LocalVolume>, Volume
 }
 
 async fn find(api: &Api, node: &Endpoint, name: &str) -> Result<Option<LocalVolume>, VolumeError> {
-    Ok(query(api, node, Request::Find(name.to_owned())).await?.pop())
+    Ok(query(api, node, Request::Find(name.to_owned()))
+        .await?
+        .pop())
 }
 
 /// Returns a volume that can be read once its tasks have stopped.
 async fn find_source(api: &Api, source: &Endpoint, name: &str) -> Result<LocalVolume, VolumeError> {
     let volume = check_readable(find(api, source, name).await?, name, &source.host)?;
-    match volume.users.iter().find(|user| user.is_running && user.service.is_none()) {
+    match volume
+        .users
+        .iter()
+        .find(|user| user.is_running && user.service.is_none())
+    {
         Some(user) => Err(VolumeError::Mounted {
             volume: name.to_owned(),
             host: source.host.clone(),
@@ -83,7 +97,10 @@ async fn find_source(api: &Api, source: &Endpoint, name: &str) -> Result<LocalVo
 async fn check_copy(api: &Api, node: &Endpoint, name: &str) -> Result<(), VolumeError> {
     match find(api, node, name).await? {
         Some(volume) if volume.copy != Some(CopyState::Incomplete) => Ok(()),
-        _ => Err(VolumeError::NoCopy { volume: name.to_owned(), host: node.host.clone() }),
+        _ => Err(VolumeError::NoCopy {
+            volume: name.to_owned(),
+            host: node.host.clone(),
+        }),
     }
 }
 
@@ -125,28 +142,51 @@ impl Transfer {
         node: Option<NodeId>,
         replace: bool,
     ) -> Result<Self, VolumeError> {
-        let bound = snapshot.volume(name).ok_or_else(|| VolumeError::NotBound(name.to_owned()))?;
+        let bound = snapshot
+            .volume(name)
+            .ok_or_else(|| VolumeError::NotBound(name.to_owned()))?;
         let volumes = group(snapshot, bound);
         let candidates = match node {
             Some(node) => vec![check_node(snapshot, &volumes, name, node)?],
             None => {
-                let others =
-                    rank_nodes(snapshot, &volumes, name).into_iter().filter(|(id, _)| *id != bound.binding.node);
-                others.filter_map(|(_, endpoint)| endpoint.ok()).take(MAX_CANDIDATES).collect()
+                let others = rank_nodes(snapshot, &volumes, name)
+                    .into_iter()
+                    .filter(|(id, _)| *id != bound.binding.node);
+                others
+                    .filter_map(|(_, endpoint)| endpoint.ok())
+                    .take(MAX_CANDIDATES)
+                    .collect()
             }
         };
         let mut result = Err(VolumeError::NoDestination(name.to_owned()));
         for destination in candidates {
             let checking = async {
                 let mut copies = Vec::new();
-                for view in volumes.iter().filter(|view| view.binding.node != destination.node) {
-                    copies.push(PlannedCopy::for_move(api, snapshot, &view.binding.name, &destination, replace).await?);
+                for view in volumes
+                    .iter()
+                    .filter(|view| view.binding.node != destination.node)
+                {
+                    copies.push(
+                        PlannedCopy::for_move(
+                            api,
+                            snapshot,
+                            &view.binding.name,
+                            &destination,
+                            replace,
+                        )
+                        .await?,
+                    );
                 }
                 // A common order keeps two moves of one group from blocking each other.
                 copies.sort_by(|a, b| a.name.cmp(&b.name));
                 Ok(copies)
             };
-            result = checking.await.map(|copies| Self { name: name.to_owned(), destination, replace, copies });
+            result = checking.await.map(|copies| Self {
+                name: name.to_owned(),
+                destination,
+                replace,
+                copies,
+            });
             if result.is_ok() {
                 break;
             }
@@ -155,20 +195,42 @@ impl Transfer {
     }
 
     /// Checks a move that binds a volume and its group to the copies that `node` already has.
-    pub async fn plan_rebind(api: &Api, snapshot: &Snapshot, name: &str, node: NodeId) -> Result<Self, VolumeError> {
-        let volumes = snapshot.volume(name).map(|bound| group(snapshot, bound)).unwrap_or_default();
+    pub async fn plan_rebind(
+        api: &Api,
+        snapshot: &Snapshot,
+        name: &str,
+        node: NodeId,
+    ) -> Result<Self, VolumeError> {
+        let volumes = snapshot
+            .volume(name)
+            .map(|bound| group(snapshot, bound))
+            .unwrap_or_default();
         let destination = check_node(snapshot, &volumes, name, node)?;
-        let names: BTreeSet<&str> = volumes.iter().map(|view| view.binding.name.as_str()).chain([name]).collect();
+        let names: BTreeSet<&str> = volumes
+            .iter()
+            .map(|view| view.binding.name.as_str())
+            .chain([name])
+            .collect();
         let mut copies = Vec::new();
         for name in names {
             check_copy(api, &destination, name).await?;
             let bound_to = snapshot.volume(name).map(|view| view.binding.node);
             if bound_to != Some(node) {
                 let settings = VolumeSettings::default();
-                copies.push(PlannedCopy { name: name.to_owned(), settings, bound_to, source: Source::Destination });
+                copies.push(PlannedCopy {
+                    name: name.to_owned(),
+                    settings,
+                    bound_to,
+                    source: Source::Destination,
+                });
             }
         }
-        Ok(Self { name: name.to_owned(), destination, replace: false, copies })
+        Ok(Self {
+            name: name.to_owned(),
+            destination,
+            replace: false,
+            copies,
+        })
     }
 
     /// Checks an import. The default destination is the volume's node, or else this node.
@@ -182,23 +244,48 @@ impl Transfer {
         let view = snapshot.volume(name);
         let bound_to = view.map(|view| view.binding.node);
         if let Some(view) = view.filter(|_| !replace) {
-            return Err(VolumeError::Exists { volume: name.to_owned(), host: view.hostname.clone() });
+            return Err(VolumeError::Exists {
+                volume: name.to_owned(),
+                host: view.hostname.clone(),
+            });
         }
         let node = node.or(bound_to).unwrap_or(snapshot.cluster.node);
         if let Some(view) = view.filter(|_| snapshot.node(node).is_none()) {
-            return Err(VolumeError::SourceRemoved { volume: name.to_owned(), host: view.hostname.clone() });
+            return Err(VolumeError::SourceRemoved {
+                volume: name.to_owned(),
+                host: view.hostname.clone(),
+            });
         }
-        let destination = check_node(snapshot, view.as_slice(), name, node).map_err(|error| match error {
-            VolumeError::Unsuitable { volume, host, reason } => {
-                VolumeError::UnsuitableForImport { volume, host, reason }
-            }
-            other => other,
-        })?;
+        let destination =
+            check_node(snapshot, view.as_slice(), name, node).map_err(|error| match error {
+                VolumeError::Unsuitable {
+                    volume,
+                    host,
+                    reason,
+                } => VolumeError::UnsuitableForImport {
+                    volume,
+                    host,
+                    reason,
+                },
+                other => other,
+            })?;
         let existing = find(api, &destination, name).await?;
-        existing.as_ref().map_or(Ok(()), |volume| check_replaceable(volume, &destination.host, replace))?;
+        existing.as_ref().map_or(Ok(()), |volume| {
+            check_replaceable(volume, &destination.host, replace)
+        })?;
         let settings = existing.map(|volume| volume.settings).unwrap_or_default();
-        let copies = vec![PlannedCopy { name: name.to_owned(), settings, bound_to, source: Source::Upload }];
-        Ok(Self { name: name.to_owned(), destination, replace, copies })
+        let copies = vec![PlannedCopy {
+            name: name.to_owned(),
+            settings,
+            bound_to,
+            source: Source::Upload,
+        }];
+        Ok(Self {
+            name: name.to_owned(),
+            destination,
+            replace,
+            copies,
+        })
     }
 
     /// Checks the start of an import's archive, so that a wrong file stops no task. `upload` yields
@@ -207,15 +294,24 @@ impl Transfer {
         let mut start = Vec::new();
         let reading = async {
             while start.len() < CHECKED_UPLOAD_BYTES {
-                let Some(part) = upload.next().await else { return Ok(true) };
-                start.extend_from_slice(&part.map_err(|error| VolumeError::Upload(error.to_string()))?);
+                let Some(part) = upload.next().await else {
+                    return Ok(true);
+                };
+                start.extend_from_slice(
+                    &part.map_err(|error| VolumeError::Upload(error.to_string()))?,
+                );
             }
             Ok::<_, VolumeError>(false)
         };
-        let is_complete = timeout(IDLE_TIMEOUT, reading).await.map_err(|_| upload_stalled())??;
+        let is_complete = timeout(IDLE_TIMEOUT, reading)
+            .await
+            .map_err(|_| upload_stalled())??;
         check_archive_start(&start, is_complete).map_err(|error| match error {
             ArchiveError::Compressed { program } => {
-                let (replace, host) = (if self.replace { " --replace" } else { "" }, &self.destination.host);
+                let (replace, host) = (
+                    if self.replace { " --replace" } else { "" },
+                    &self.destination.host,
+                );
                 let command = format!("peer volume import{replace} --node {host} {} -", self.name);
                 VolumeError::Compressed { program, command }
             }
@@ -233,7 +329,11 @@ impl Transfer {
 
     /// Starts the transfer. `upload` is the archive of an import. Dropping the receiver cancels the
     /// transfer, unless all volumes are already copied.
-    pub fn start(self, api: Arc<Api>, mut upload: Option<BodyDataStream>) -> mpsc::Receiver<VolumeProgress> {
+    pub fn start(
+        self,
+        api: Arc<Api>,
+        mut upload: Option<BodyDataStream>,
+    ) -> mpsc::Receiver<VolumeProgress> {
         let (reports, receiver) = mpsc::channel(PROGRESS_CAPACITY);
         spawn(&api.clone(), async move {
             let mut holds = Holds::new(api.clone());
@@ -280,7 +380,11 @@ impl Transfer {
         reports: &mpsc::Sender<VolumeProgress>,
     ) -> Result<(), VolumeError> {
         for copy in &self.copies {
-            let purpose = if copy.source == Source::Upload { HoldPurpose::Import } else { HoldPurpose::Move };
+            let purpose = if copy.source == Source::Upload {
+                HoldPurpose::Import
+            } else {
+                HoldPurpose::Move
+            };
             holds.acquire(&copy.name, copy.bound_to, purpose).await?;
         }
         tokio::select! {
@@ -289,7 +393,10 @@ impl Transfer {
         }
         let Endpoint { node, host, .. } = &self.destination;
         if !holds.bind_all(*node).await? {
-            return Err(VolumeError::BindPending { volume: self.name.clone(), host: host.clone() });
+            return Err(VolumeError::BindPending {
+                volume: self.name.clone(),
+                host: host.clone(),
+            });
         }
         for PlannedCopy { name, .. } in &self.copies {
             // If this fails, the destination commits the copy when the first task mounts it.
@@ -310,8 +417,16 @@ impl Transfer {
         // A report is dropped if the client is slow or gone.
         let send = |progress| drop(reports.try_send(progress));
         let nodes = api.backend.snapshot(crate::SnapshotScope::NODES).await?;
-        let is_to_worker = nodes.node(self.destination.node).is_some_and(|node| node.role == Role::Worker);
-        for PlannedCopy { name, settings, source, .. } in &self.copies {
+        let is_to_worker = nodes
+            .node(self.destination.node)
+            .is_some_and(|node| node.role == Role::Worker);
+        for PlannedCopy {
+            name,
+            settings,
+            source,
+            ..
+        } in &self.copies
+        {
             let source = match source {
                 Source::Node(node) => Some(node),
                 Source::Upload => None,
@@ -323,8 +438,17 @@ impl Transfer {
             };
             // An import does not wait for other nodes. They may be down, and their data is unused.
             let node = source.unwrap_or(&self.destination).node;
-            holds.wait_stopped(name, node, || send(self.report(TransferStage::Stopping, name))).await?;
-            let on_progress = |bytes| send(VolumeProgress { bytes, ..self.report(TransferStage::Copying, name) });
+            holds
+                .wait_stopped(name, node, || {
+                    send(self.report(TransferStage::Stopping, name))
+                })
+                .await?;
+            let on_progress = |bytes| {
+                send(VolumeProgress {
+                    bytes,
+                    ..self.report(TransferStage::Copying, name)
+                })
+            };
             on_progress(0);
             // A worker may not read from other nodes, so the coordinator passes the archive on.
             let relayed = source.filter(|_| is_to_worker);
@@ -335,11 +459,21 @@ impl Transfer {
                 replace: self.replace,
                 hold: holds.version(name),
             };
-            let Connection { mut reader, mut writer } =
-                self.destination.send(&*api.deps.volumes, Request::Write(request)).await?;
+            let Connection {
+                mut reader,
+                mut writer,
+            } = self
+                .destination
+                .send(&*api.deps.volumes, Request::Write(request))
+                .await?;
             let sending = async {
-                let Some(source) = relayed else { return send_upload(upload.as_deref_mut(), &mut writer).await };
-                let read = Request::Read { name: name.clone(), hold: holds.version(name) };
+                let Some(source) = relayed else {
+                    return send_upload(upload.as_deref_mut(), &mut writer).await;
+                };
+                let read = Request::Read {
+                    name: name.clone(),
+                    hold: holds.version(name),
+                };
                 match relay_archive(api, source, read, &mut writer).await {
                     Ok(()) => std::future::pending().await,
                     Err(error) => error.on_node(&source.host),
@@ -349,8 +483,13 @@ impl Transfer {
                 written = wait_written(&mut reader, on_progress) => written,
                 error = sending => Err(error),
             };
-            let Checksum { bytes, sha256 } = written.map_err(|error| error.on_node(&self.destination.host))?;
-            send(VolumeProgress { bytes, sha256, ..self.report(TransferStage::Copied, name) });
+            let Checksum { bytes, sha256 } =
+                written.map_err(|error| error.on_node(&self.destination.host))?;
+            send(VolumeProgress {
+                bytes,
+                sha256,
+                ..self.report(TransferStage::Copied, name)
+            });
         }
         Ok(())
     }
@@ -367,27 +506,47 @@ impl PlannedCopy {
         let source = Endpoint::of_volume(snapshot, name)?;
         let settings = find_source(api, &source, name).await?.settings;
         if !settings.is_stored_by_engine() {
-            return Err(VolumeError::External { volume: name.to_owned(), host: source.host });
+            return Err(VolumeError::External {
+                volume: name.to_owned(),
+                host: source.host,
+            });
         }
         if let Some(existing) = find(api, destination, name).await? {
-            check_replaceable(&existing, &destination.host, replace).map_err(|error| match error {
-                VolumeError::Exists { volume, host } => {
-                    VolumeError::DestinationHasData { volume, host, from: source.host.clone() }
-                }
-                other => other,
-            })?;
+            check_replaceable(&existing, &destination.host, replace).map_err(
+                |error| match error {
+                    VolumeError::Exists { volume, host } => VolumeError::DestinationHasData {
+                        volume,
+                        host,
+                        from: source.host.clone(),
+                    },
+                    other => other,
+                },
+            )?;
         }
-        Ok(Self { name: name.to_owned(), settings, bound_to: Some(source.node), source: Source::Node(source) })
+        Ok(Self {
+            name: name.to_owned(),
+            settings,
+            bound_to: Some(source.node),
+            source: Source::Node(source),
+        })
     }
 }
 
 fn spawn(api: &Api, task: impl Future<Output = ()> + Send + 'static) {
     let task = ACTOR.scope(current_actor(), task);
-    tokio::spawn(api.stop.clone().run_until_cancelled_owned(task).in_current_span());
+    tokio::spawn(
+        api.stop
+            .clone()
+            .run_until_cancelled_owned(task)
+            .in_current_span(),
+    );
 }
 
 /// Waits for the result of a [`Request::Write`].
-async fn wait_written(reader: &mut FrameReader, on_progress: impl Fn(u64)) -> Result<Checksum, VolumeError> {
+async fn wait_written(
+    reader: &mut FrameReader,
+    on_progress: impl Fn(u64),
+) -> Result<Checksum, VolumeError> {
     loop {
         match reader.next().await? {
             Frame::Message(Message::Progress(bytes)) => on_progress(bytes),
@@ -408,7 +567,9 @@ async fn send_upload(upload: Option<&mut BodyDataStream>, writer: &mut FrameWrit
                 Ok(Some(Err(error))) => return VolumeError::Upload(error.to_string()),
                 Err(_) => return upload_stalled(),
                 Ok(None) => {
-                    let _ = writer.send(Frame::Message(Message::End(hasher.finish()))).await;
+                    let _ = writer
+                        .send(Frame::Message(Message::End(hasher.finish())))
+                        .await;
                     break;
                 }
             };
@@ -443,12 +604,18 @@ async fn relay_archive(
 }
 
 fn upload_stalled() -> VolumeError {
-    VolumeError::Upload(format!("too little data arrived within {} s", IDLE_TIMEOUT.as_secs()))
+    VolumeError::Upload(format!(
+        "too little data arrived within {} s",
+        IDLE_TIMEOUT.as_secs()
+    ))
 }
 
 /// Reads the rest of an upload for a short time.
 pub async fn discard_upload(mut upload: BodyDataStream) {
-    let _ = timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = upload.next().await {} }).await;
+    let _ = timeout(DISCARD_TIMEOUT, async {
+        while let Some(Ok(_)) = upload.next().await {}
+    })
+    .await;
 }
 
 /// An item of an export: a part of the archive, or `None` after its verified end.
@@ -472,15 +639,34 @@ pub async fn start_export(
         let mut holds = Holds::new(api.clone());
         let exporting = async {
             if live {
-                return forward_archive(&api, &source, Request::Read { name: name.clone(), hold: None }, &out).await;
+                return forward_archive(
+                    &api,
+                    &source,
+                    Request::Read {
+                        name: name.clone(),
+                        hold: None,
+                    },
+                    &out,
+                )
+                .await;
             }
-            holds.acquire(&name, Some(source.node), HoldPurpose::Export).await?;
+            holds
+                .acquire(&name, Some(source.node), HoldPurpose::Export)
+                .await?;
             tokio::select! {
                 stopped = holds.wait_stopped(&name, source.node, || {}) => stopped?,
                 () = out.closed() => return Err(VolumeError::Cancelled),
             }
-            forward_archive(&api, &source, Request::Read { name: name.clone(), hold: holds.version(&name) }, &out)
-                .await?;
+            forward_archive(
+                &api,
+                &source,
+                Request::Read {
+                    name: name.clone(),
+                    hold: holds.version(&name),
+                },
+                &out,
+            )
+            .await?;
             holds.end(&name, VolumeChange::Resume).await.map(drop)
         };
         let result = exporting.await.map_err(|error| error.on_node(&source.host));
@@ -507,7 +693,11 @@ async fn forward_archive(
             item = archive.next() => item?,
             () = out.closed() => return Err(VolumeError::Cancelled),
         };
-        let ArchiveItem::Part(part) = item else { return Ok(()) };
-        out.send_timeout(Ok(Some(part)), IDLE_TIMEOUT).await.map_err(|_| VolumeError::Cancelled)?;
+        let ArchiveItem::Part(part) = item else {
+            return Ok(());
+        };
+        out.send_timeout(Ok(Some(part)), IDLE_TIMEOUT)
+            .await
+            .map_err(|_| VolumeError::Cancelled)?;
     }
 }

@@ -42,7 +42,9 @@ impl Chaos {
 
     /// Returns the time at which [`Self::tick`] must be called next.
     pub fn next_deadline(&self) -> Instant {
-        self.frozen.map_or(self.next_fault_at, |(_, _, resume_at)| resume_at.min(self.next_fault_at))
+        self.frozen.map_or(self.next_fault_at, |(_, _, resume_at)| {
+            resume_at.min(self.next_fault_at)
+        })
     }
 
     /// Resumes the frozen node and injects the next fault, if they are due. `killed` lists the
@@ -63,7 +65,11 @@ impl Chaos {
             return Ok(());
         }
         let random_bits = random::number()?;
-        self.next_fault_at = now + self.min_interval + self.min_interval.mul_f64((random_bits % 1_000) as f64 / 500.0);
+        self.next_fault_at = now
+            + self.min_interval
+            + self
+                .min_interval
+                .mul_f64((random_bits % 1_000) as f64 / 500.0);
         let frozen = self.frozen.map(|(index, _, _)| index);
         let mut unavailable: Vec<usize> = killed.to_vec();
         unavailable.extend(frozen);
@@ -77,16 +83,25 @@ impl Chaos {
             .filter(|(index, _)| !unavailable.contains(index))
             .filter_map(|(index, node)| Some((index, node.pid()?)))
             .collect();
-        let Some((index, pid)) = candidates.get((random_bits >> 16) as usize % candidates.len().max(1)).copied() else {
+        let Some((index, pid)) = candidates
+            .get((random_bits >> 16) as usize % candidates.len().max(1))
+            .copied()
+        else {
             return Ok(());
         };
         if frozen.is_none() && (random_bits >> 60) & 1 == 1 {
-            outln!("\nchaos: {} is frozen for {FREEZE_DURATION:?} (kill -STOP {pid}).", node_name(nodes, index))?;
+            outln!(
+                "\nchaos: {} is frozen for {FREEZE_DURATION:?} (kill -STOP {pid}).",
+                node_name(nodes, index)
+            )?;
             self.frozen = Some((index, pid, now + FREEZE_DURATION));
             // This fails if the process has just exited. The supervisor loop reports that.
             let _ = signal(pid, Signal::STOP);
         } else {
-            outln!("\nchaos: {} is killed (kill -9 {pid}).", node_name(nodes, index))?;
+            outln!(
+                "\nchaos: {} is killed (kill -9 {pid}).",
+                node_name(nodes, index)
+            )?;
             let _ = kill(pid);
         }
         Ok(())

@@ -97,16 +97,24 @@ impl LocalCluster {
             true => Box::pin(Tour::new(self, args.pace(), kill_sender)?.run()),
             false => Box::pin(std::future::pending()),
         };
-        let chaos = if args.chaos { Some(Chaos::new(self.nodes.len(), args.pace())?) } else { None };
+        let chaos = if args.chaos {
+            Some(Chaos::new(self.nodes.len(), args.pace())?)
+        } else {
+            None
+        };
         self.supervise(tour, kill_requests, chaos).await
     }
 
     async fn choose_engine(&mut self, choice: &EngineArg) -> anyhow::Result<()> {
         match choice {
-            EngineArg::BuiltIn => outln!("Using the built-in demo engine: containers are simulated.")?,
+            EngineArg::BuiltIn => {
+                outln!("Using the built-in demo engine: containers are simulated.")?
+            }
             EngineArg::Docker(socket) => {
                 ping_engine(socket).await?;
-                self.use_docker(socket).await.with_context(|| format!("--engine {}", socket.display()))?;
+                self.use_docker(socket)
+                    .await
+                    .with_context(|| format!("--engine {}", socket.display()))?;
             }
             EngineArg::Auto => {
                 let socket = default_docker_socket();
@@ -114,7 +122,9 @@ impl LocalCluster {
                     outln!("Using the built-in demo engine: containers are simulated.")?;
                     outln!("(Docker at {} cannot be used: {error:#})", socket.display())?;
                     if let Err(error) = self.clean_up_docker().await {
-                        outln!("(Cleanup failed, so demo resources may remain in Docker: {error:#})")?;
+                        outln!(
+                            "(Cleanup failed, so demo resources may remain in Docker: {error:#})"
+                        )?;
                         self.docker = None;
                     }
                 }
@@ -125,9 +135,15 @@ impl LocalCluster {
 
     async fn use_docker(&mut self, socket: &Path) -> anyhow::Result<()> {
         let engine = DemoDocker::connect(socket).await?;
-        outln!("Using the Docker Engine at {}: loading the greeter images ...", socket.display())?;
+        outln!(
+            "Using the Docker Engine at {}: loading the greeter images ...",
+            socket.display()
+        )?;
         // Store the engine first, so that a failed preparation is cleaned up too.
-        let docker = self.docker.insert(Docker { socket: socket.to_owned(), engine });
+        let docker = self.docker.insert(Docker {
+            socket: socket.to_owned(),
+            engine,
+        });
         docker.engine.prepare().await
     }
 
@@ -144,24 +160,53 @@ impl LocalCluster {
                 flag if index == 0 || flag == Some("none") => flag.map(str::to_owned),
                 _ => Some(free_tcp_addr(address(index + 1))?.to_string()),
             };
-            self.nodes.push(Node::new(index, self.dir.path(), &engine, dashboard, self.exit_sender.clone())?);
+            self.nodes.push(Node::new(
+                index,
+                self.dir.path(),
+                &engine,
+                dashboard,
+                self.exit_sender.clone(),
+            )?);
         }
-        let Some((first, others)) = self.nodes.split_first_mut() else { bail!("the demo has no nodes") };
+        let Some((first, others)) = self.nodes.split_first_mut() else {
+            bail!("the demo has no nodes")
+        };
         first.start(None).await?;
         let client = first.client();
-        self.cluster_id = Some(client.get::<Swarm>("/swarm").await.map_err(CliError::from)?.id);
-        let IssueTokenResponse { token, .. } = client.post_empty("/peer/tokens").await.map_err(CliError::from)?;
+        self.cluster_id = Some(
+            client
+                .get::<Swarm>("/swarm")
+                .await
+                .map_err(CliError::from)?
+                .id,
+        );
+        let IssueTokenResponse { token, .. } = client
+            .post_empty("/peer/tokens")
+            .await
+            .map_err(CliError::from)?;
         let host = first.join_addr();
-        try_join_all(others.iter_mut().map(|node| node.start(Some((&host, &token))))).await?;
+        try_join_all(
+            others
+                .iter_mut()
+                .map(|node| node.start(Some((&host, &token)))),
+        )
+        .await?;
 
         let deadline = Instant::now() + FORMATION_TIMEOUT;
         loop {
-            let nodes: Vec<peer_api_types::Node> = client.get("/nodes").await.map_err(CliError::from)?;
-            let ready = nodes.iter().filter(|node| node.status.state == NodeState::Ready).count();
+            let nodes: Vec<peer_api_types::Node> =
+                client.get("/nodes").await.map_err(CliError::from)?;
+            let ready = nodes
+                .iter()
+                .filter(|node| node.status.state == NodeState::Ready)
+                .count();
             if ready == count {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "only {ready} of {count} nodes are ready after {FORMATION_TIMEOUT:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "only {ready} of {count} nodes are ready after {FORMATION_TIMEOUT:?}"
+            );
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -170,19 +215,43 @@ impl LocalCluster {
     async fn deploy(&self) -> anyhow::Result<()> {
         let ports = format!("published={},target=5000,protocol=http", self.port);
         let image = self.image("1");
-        let mut args = vec!["service", "create", "--name", SERVICE, "--replicas", REPLICAS, "--publish", &ports];
-        args.extend(["--update-order", "start-first", "--update-monitor", "1s", "--no-resolve-image"]);
+        let mut args = vec![
+            "service",
+            "create",
+            "--name",
+            SERVICE,
+            "--replicas",
+            REPLICAS,
+            "--publish",
+            &ports,
+        ];
+        args.extend([
+            "--update-order",
+            "start-first",
+            "--update-monitor",
+            "1s",
+            "--no-resolve-image",
+        ]);
         if self.docker.is_some() {
             // A real container can only report its node through its hostname. Simulated greeters do
             // not need this.
-            args.extend(["--hostname", "{{.Service.Name}}-{{.Task.Slot}}-{{.Node.Hostname}}"]);
+            args.extend([
+                "--hostname",
+                "{{.Service.Name}}-{{.Task.Slot}}-{{.Node.Hostname}}",
+            ]);
         }
         args.push(&image);
         let quoted_args: Vec<String> = args.iter().map(|arg| quoted(arg)).collect();
         outln!("\n$ peer {}", quoted_args.join(" "))?;
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(&args).env("PEER_HOST", self.host()?).kill_on_drop(true);
-        ensure!(command.status().await?.success(), "the greeters service failed to start");
+        command
+            .args(&args)
+            .env("PEER_HOST", self.host()?)
+            .kill_on_drop(true);
+        ensure!(
+            command.status().await?.success(),
+            "the greeters service failed to start"
+        );
         Ok(())
     }
 
@@ -191,8 +260,22 @@ impl LocalCluster {
         let file = self.dir.path().join("stack.yml");
         std::fs::write(&file, include_str!("stack.yml"))?;
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(["stack", "deploy", "--detach=true", "--resolve-image", "never", "-c"]).arg(&file).arg(STACK);
-        let output = command.env("PEER_HOST", self.host()?).kill_on_drop(true).output().await?;
+        command
+            .args([
+                "stack",
+                "deploy",
+                "--detach=true",
+                "--resolve-image",
+                "never",
+                "-c",
+            ])
+            .arg(&file)
+            .arg(STACK);
+        let output = command
+            .env("PEER_HOST", self.host()?)
+            .kill_on_drop(true)
+            .output()
+            .await?;
         ensure!(
             output.status.success(),
             "cannot deploy the stack {STACK}: {}",
@@ -204,7 +287,10 @@ impl LocalCluster {
 
     /// Returns the first node's socket in the form used by `PEER_HOST`.
     pub fn host(&self) -> anyhow::Result<String> {
-        Ok(format!("unix://{}", self.nodes.first().context("no node")?.socket().display()))
+        Ok(format!(
+            "unix://{}",
+            self.nodes.first().context("no node")?.socket().display()
+        ))
     }
 
     /// Returns a client for the first node.
@@ -214,7 +300,11 @@ impl LocalCluster {
 
     /// Returns the name of the greeter image with the given tag, for the engine in use.
     pub fn image(&self, tag: &str) -> String {
-        let repository = if self.docker.is_some() { image::REPOSITORY } else { "demo/greeter" };
+        let repository = if self.docker.is_some() {
+            image::REPOSITORY
+        } else {
+            "demo/greeter"
+        };
         format!("{repository}:{tag}")
     }
 
@@ -230,7 +320,11 @@ impl LocalCluster {
 
     /// Returns the name and address of the first and the last node.
     pub fn first_and_last_node(&self) -> anyhow::Result<[(String, IpAddr); 2]> {
-        let (first, last) = self.nodes.first().zip(self.nodes.last()).context("no node")?;
+        let (first, last) = self
+            .nodes
+            .first()
+            .zip(self.nodes.last())
+            .context("no node")?;
         Ok([first, last].map(|node| (node.name.clone(), node.ip)))
     }
 
@@ -240,13 +334,29 @@ impl LocalCluster {
     }
 
     async fn print_instructions(&self, args: &DemoArgs) -> anyhow::Result<()> {
-        let (first, last) = self.nodes.first().zip(self.nodes.last()).context("no node")?;
+        let (first, last) = self
+            .nodes
+            .first()
+            .zip(self.nodes.last())
+            .context("no node")?;
         let (host, port) = (self.host()?, self.port);
-        let path = dir_missing_from_path()?.map(|dir| format!("PATH=\"{}:$PATH\" ", dir.display())).unwrap_or_default();
-        outln!("\nA cluster of {} identical nodes is running. Any node accepts any command.", self.nodes.len())?;
+        let path = dir_missing_from_path()?
+            .map(|dir| format!("PATH=\"{}:$PATH\" ", dir.display()))
+            .unwrap_or_default();
+        outln!(
+            "\nA cluster of {} identical nodes is running. Any node accepts any command.",
+            self.nodes.len()
+        )?;
         if args.dashboard.as_deref() != Some("none") {
-            let dashboard: DashboardResponse = first.client().get("/peer/dashboard").await.map_err(CliError::from)?;
-            outln!("Open the dashboard in a browser on this machine:\n\n  {}\n", dashboard.link)?;
+            let dashboard: DashboardResponse = first
+                .client()
+                .get("/peer/dashboard")
+                .await
+                .map_err(CliError::from)?;
+            outln!(
+                "Open the dashboard in a browser on this machine:\n\n  {}\n",
+                dashboard.link
+            )?;
             if args.tour {
                 outln!("The dashboard shows each step of the tour as it happens.")?;
             }
@@ -259,14 +369,26 @@ impl LocalCluster {
         outln!("  export {path}PEER_HOST={host}\n")?;
         outln!("  peer node ls")?;
         outln!("  peer service ps {SERVICE}")?;
-        outln!("  curl http://{}:{port}/             # every node routes to all replicas", first.ip)?;
+        outln!(
+            "  curl http://{}:{port}/             # every node routes to all replicas",
+            first.ip
+        )?;
         outln!("  curl http://{}:{port}/", last.ip)?;
         outln!("  peer service scale {SERVICE}=5\n")?;
         outln!("Updates do not drop requests. To see this, run in a third terminal:\n")?;
-        outln!("  while curl -sS http://{}:{port}/; do sleep 0.1; done\n", first.ip)?;
+        outln!(
+            "  while curl -sS http://{}:{port}/; do sleep 0.1; done\n",
+            first.ip
+        )?;
         outln!("While that runs, try:\n")?;
-        outln!("  peer service update --no-resolve-image --image {} {SERVICE}", self.image("2"))?;
-        outln!("  peer service update --no-resolve-image --image {} {SERVICE}   # pauses", self.image("bad"))?;
+        outln!(
+            "  peer service update --no-resolve-image --image {} {SERVICE}",
+            self.image("2")
+        )?;
+        outln!(
+            "  peer service update --no-resolve-image --image {} {SERVICE}   # pauses",
+            self.image("bad")
+        )?;
         outln!("  peer service ps {SERVICE}              # shows the reason")?;
         outln!("  peer service rollback {SERVICE}")?;
         outln!(
@@ -339,7 +461,11 @@ impl LocalCluster {
     async fn restart_node(&mut self, index: usize) -> anyhow::Result<()> {
         let node = &mut self.nodes[index];
         match node.restart().await {
-            Ok(()) => outln!("{} is back, as process {}.", node.name, node.pid().unwrap_or_default())?,
+            Ok(()) => outln!(
+                "{} is back, as process {}.",
+                node.name,
+                node.pid().unwrap_or_default()
+            )?,
             // The node may have been removed from the cluster in the meantime. The demo continues
             // without it.
             Err(error) => outln!("{} failed to restart: {error:#}", node.name)?,
@@ -357,9 +483,11 @@ impl LocalCluster {
 
     async fn clean_up_docker(&mut self) -> anyhow::Result<()> {
         match &self.docker {
-            Some(docker) => {
-                docker.engine.clean_up(self.cluster_id.as_deref()).await.context("cleaning up in Docker")?
-            }
+            Some(docker) => docker
+                .engine
+                .clean_up(self.cluster_id.as_deref())
+                .await
+                .context("cleaning up in Docker")?,
             None => return Ok(()),
         }
         self.docker = None;
@@ -370,7 +498,11 @@ impl LocalCluster {
 /// Returns the path in `DOCKER_HOST` if that is a unix socket, otherwise Docker's default socket.
 fn default_docker_socket() -> PathBuf {
     let docker_host = std::env::var("DOCKER_HOST").ok();
-    docker_host.as_deref().and_then(|host| host.strip_prefix("unix://")).unwrap_or(DOCKER_SOCKET).into()
+    docker_host
+        .as_deref()
+        .and_then(|host| host.strip_prefix("unix://"))
+        .unwrap_or(DOCKER_SOCKET)
+        .into()
 }
 
 /// Checks that the published port is free on every node address. Otherwise the service would start
@@ -392,11 +524,21 @@ fn check_port_is_free(args: &DemoArgs) -> anyhow::Result<()> {
 fn dir_missing_from_path() -> anyhow::Result<Option<PathBuf>> {
     let current_exe = std::env::current_exe()?;
     let dirs = std::env::var_os("PATH").unwrap_or_default();
-    let on_path = std::env::split_paths(&dirs).map(|dir| dir.join("peer")).find(|path| path.exists());
+    let on_path = std::env::split_paths(&dirs)
+        .map(|dir| dir.join("peer"))
+        .find(|path| path.exists());
     let same = on_path.and_then(|path| path.canonicalize().ok()) == current_exe.canonicalize().ok();
-    Ok(if same { None } else { current_exe.parent().map(Path::to_owned) })
+    Ok(if same {
+        None
+    } else {
+        current_exe.parent().map(Path::to_owned)
+    })
 }
 
 fn quoted(arg: &str) -> String {
-    if arg.contains(['{', ' ']) { format!("'{arg}'") } else { arg.to_owned() }
+    if arg.contains(['{', ' ']) {
+        format!("'{arg}'")
+    } else {
+        arg.to_owned()
+    }
 }

@@ -88,7 +88,10 @@ enum FlagError {
 }
 
 fn parse_in_range(text: &str, range: RangeInclusive<u16>) -> Result<u16, FlagError> {
-    text.parse().ok().filter(|number| range.contains(number)).ok_or(FlagError::NotInRange(range))
+    text.parse()
+        .ok()
+        .filter(|number| range.contains(number))
+        .ok_or(FlagError::NotInRange(range))
 }
 
 impl DemoArgs {
@@ -125,7 +128,9 @@ pub fn run(args: &DemoArgs) -> Result<(), CliError> {
     log_to_stderr(&LogArgs::default(), "error");
     // Validate the flag before starting anything.
     args.dashboard.as_deref().map(parse_dashboard).transpose()?;
-    runtime()?.block_on(run_until_signal(args)).map_err(to_cli_error)
+    runtime()?
+        .block_on(run_until_signal(args))
+        .map_err(to_cli_error)
 }
 
 async fn run_until_signal(args: &DemoArgs) -> anyhow::Result<()> {
@@ -139,7 +144,11 @@ async fn run_until_signal(args: &DemoArgs) -> anyhow::Result<()> {
         // Clean up even if stdout is closed.
         let _ = outln!("\nStopping and cleaning up.");
     }
-    let leftover_note = if cluster.uses_docker() { ": some containers may remain" } else { "" };
+    let leftover_note = if cluster.uses_docker() {
+        ": some containers may remain"
+    } else {
+        ""
+    };
     let cleanup_result = tokio::select! {
         cleanup_result = cluster.clean_up() => cleanup_result,
         // A second signal aborts the cleanup.
@@ -153,7 +162,11 @@ struct ShutdownSignals([Signal; 3]);
 
 impl ShutdownSignals {
     fn new() -> anyhow::Result<Self> {
-        Ok(Self([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?, signal(SignalKind::hangup())?]))
+        Ok(Self([
+            signal(SignalKind::interrupt())?,
+            signal(SignalKind::terminate())?,
+            signal(SignalKind::hangup())?,
+        ]))
     }
 
     async fn recv(&mut self) {
@@ -186,14 +199,22 @@ pub struct GreeterArgs {
 /// Runs the hidden command `peer greeter`.
 pub fn run_greeter(args: &GreeterArgs) -> Result<(), CliError> {
     if args.check && args.variant == Greeter::Sick {
-        return Err(CliError::new("the sick greeter always fails its health check"));
+        return Err(CliError::new(
+            "the sick greeter always fails its health check",
+        ));
     }
     if args.check {
         return Ok(());
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))?;
-    match runtime.block_on(greeter::run(args.variant)).map_err(to_cli_error)? {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = runtime
+        .map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))?;
+    match runtime
+        .block_on(greeter::run(args.variant))
+        .map_err(to_cli_error)?
+    {
         0 => Ok(()),
         _ => Err(CliError::silent()),
     }
@@ -207,7 +228,11 @@ mod tests {
     fn out_of_range_number_error_states_range() {
         for bad in ["x", "0", "51", "-1", ""] {
             let error = parse_in_range(bad, 1..=MAX_NODES).unwrap_err();
-            assert_eq!(error.to_string(), "expected an integer from 1 to 50", "{bad}");
+            assert_eq!(
+                error.to_string(),
+                "expected an integer from 1 to 50",
+                "{bad}"
+            );
         }
         assert_eq!(parse_in_range("50", 1..=MAX_NODES), Ok(50));
     }
@@ -220,7 +245,11 @@ mod tests {
         assert_eq!("unix:///run/docker.sock".parse(), Ok(docker.clone()));
         assert_eq!("/run/docker.sock".parse(), Ok(docker));
         assert!(
-            "tcp://10.0.0.1:2375".parse::<EngineArg>().unwrap_err().to_string().contains("unix:///var/run/docker.sock")
+            "tcp://10.0.0.1:2375"
+                .parse::<EngineArg>()
+                .unwrap_err()
+                .to_string()
+                .contains("unix:///var/run/docker.sock")
         );
     }
 }

@@ -77,7 +77,18 @@ impl Node {
         let ip = address(index + 1);
         let listen = SocketAddr::new(ip, free_udp_port(ip)?);
         let (dir, log) = (dir.join(&name), dir.join(format!("{name}.log")));
-        Ok(Self { index, name, ip, listen, dir, engine: engine.to_owned(), dashboard, log, exits, process: None })
+        Ok(Self {
+            index,
+            name,
+            ip,
+            listen,
+            dir,
+            engine: engine.to_owned(),
+            dashboard,
+            log,
+            exits,
+            process: None,
+        })
     }
 
     /// Returns the path of the agent's API socket.
@@ -93,7 +104,10 @@ impl Node {
     /// Returns the process id while the agent runs. After it exits, the id may belong to an
     /// unrelated process.
     pub fn pid(&self) -> Option<u32> {
-        self.process.as_ref().filter(|process| !process.monitor.is_finished()).map(|process| process.pid)
+        self.process
+            .as_ref()
+            .filter(|process| !process.monitor.is_finished())
+            .map(|process| process.pid)
     }
 
     /// Returns the address that other nodes pass to `--join`.
@@ -106,12 +120,28 @@ impl Node {
     pub async fn start(&mut self, join: Option<(&str, &str)>) -> anyhow::Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(["start", "--until-eof", "--engine", &self.engine, "--hostname", &self.name]);
-        command.arg("--data-dir").arg(&self.dir).arg("--socket").arg(self.socket());
+        command.args([
+            "start",
+            "--until-eof",
+            "--engine",
+            &self.engine,
+            "--hostname",
+            &self.name,
+        ]);
+        command
+            .arg("--data-dir")
+            .arg(&self.dir)
+            .arg("--socket")
+            .arg(self.socket());
         for flag in ["--listen-addr", "--advertise-addr"] {
             command.args([flag, &self.listen.to_string()]);
         }
-        command.args(["--publish-addr", &self.ip.to_string(), "--mesh", "userspace"]);
+        command.args([
+            "--publish-addr",
+            &self.ip.to_string(),
+            "--mesh",
+            "userspace",
+        ]);
         if let Some(dashboard) = &self.dashboard {
             command.args(["--dashboard", dashboard]);
         }
@@ -119,10 +149,16 @@ impl Node {
             command.args(["--join", host]).env("PEER_TOKEN", token);
         }
         // Use a separate process group, so that Ctrl-C reaches only the demo process.
-        command.process_group(0).stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
+        command
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(log.try_clone()?)
+            .stderr(log);
         let child = command.spawn().context("starting an agent")?;
         self.process = Some(Process::watch(child, self.index, self.exits.clone())?);
-        self.wait_until_ready().await.with_context(|| self.name.clone())
+        self.wait_until_ready()
+            .await
+            .with_context(|| self.name.clone())
     }
 
     /// Restarts a killed agent. It loads its identity from its data directory.
@@ -133,12 +169,22 @@ impl Node {
     async fn wait_until_ready(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         while self.client().get_text("/peer/status").await.is_err() {
-            let exited = self.process.as_ref().is_none_or(|process| process.monitor.is_finished());
+            let exited = self
+                .process
+                .as_ref()
+                .is_none_or(|process| process.monitor.is_finished());
             if exited || Instant::now() > deadline {
                 let log = std::fs::read_to_string(&self.log).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().collect();
                 let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-                bail!("the agent {}:\n{tail}", if exited { "exited" } else { "is not responding" });
+                bail!(
+                    "the agent {}:\n{tail}",
+                    if exited {
+                        "exited"
+                    } else {
+                        "is not responding"
+                    }
+                );
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -156,7 +202,11 @@ impl Node {
 }
 
 impl Process {
-    fn watch(mut child: Child, index: usize, exits: mpsc::UnboundedSender<NodeExit>) -> anyhow::Result<Self> {
+    fn watch(
+        mut child: Child,
+        index: usize,
+        exits: mpsc::UnboundedSender<NodeExit>,
+    ) -> anyhow::Result<Self> {
         let pid = child.id().context("the agent exited immediately")?;
         let stdin = child.stdin.take();
         let kill = CancellationToken::new();
@@ -173,6 +223,11 @@ impl Process {
                 () = kill_requested.cancelled() => drop(child.kill().await),
             }
         });
-        Ok(Self { pid, _stdin: stdin, kill, monitor })
+        Ok(Self {
+            pid,
+            _stdin: stdin,
+            kill,
+            monitor,
+        })
     }
 }

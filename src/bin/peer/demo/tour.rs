@@ -63,8 +63,10 @@ impl Tour {
     /// Runs all steps. Fails if a step has an unexpected result.
     pub async fn run(self) -> anyhow::Result<()> {
         self.narrate("The tour begins.").await?;
-        self.narrate("Three replicas are spread over the nodes. First, scale to five.").await?;
-        self.run_peer(&["service", "scale", &format!("{SERVICE}=5")]).await?;
+        self.narrate("Three replicas are spread over the nodes. First, scale to five.")
+            .await?;
+        self.run_peer(&["service", "scale", &format!("{SERVICE}=5")])
+            .await?;
         self.narrate("Update to version 2, one replica at a time. Each new task starts before the old one stops. A client sends requests throughout:").await?;
         let load = LoadGenerator::start(self.service_addr);
         self.update(&self.images[0]).await?;
@@ -74,23 +76,41 @@ impl Tour {
             "Update to a version that crashes. The update pauses at the first failure, and the other replicas keep running:",
         )
         .await?;
-        ensure!(self.update(&self.images[1]).await.is_err(), "the update to the bad version unexpectedly succeeded");
+        ensure!(
+            self.update(&self.images[1]).await.is_err(),
+            "the update to the bad version unexpectedly succeeded"
+        );
         self.run_peer(&["service", "ps", SERVICE]).await?;
         self.narrate("Roll back to the previous version:").await?;
         self.run_peer(&["service", "rollback", SERVICE]).await?;
         self.release_flaky_version().await?;
-        self.narrate(&format!("Drain {} for maintenance. Its tasks move to other nodes.", self.last_node)).await?;
-        self.run_peer(&["node", "update", "--availability", "drain", &self.last_node]).await?;
+        self.narrate(&format!(
+            "Drain {} for maintenance. Its tasks move to other nodes.",
+            self.last_node
+        ))
+        .await?;
+        self.run_peer(&["node", "update", "--availability", "drain", &self.last_node])
+            .await?;
         self.pause().await;
-        self.narrate("Make the node active again. Running tasks do not move back automatically.").await?;
-        self.run_peer(&["node", "update", "--availability", "active", &self.last_node]).await?;
+        self.narrate("Make the node active again. Running tasks do not move back automatically.")
+            .await?;
+        self.run_peer(&[
+            "node",
+            "update",
+            "--availability",
+            "active",
+            &self.last_node,
+        ])
+        .await?;
         if let Some(name) = &self.victim {
             let restart_delay = self.restart_delay;
             self.narrate(&format!(
                 "Now {name} crashes. Its tasks move to other nodes within seconds, and it restarts after {restart_delay:?}."
             ))
             .await?;
-            self.kill_requests.send(()).context("the demo cluster has stopped")?;
+            self.kill_requests
+                .send(())
+                .context("the demo cluster has stopped")?;
             self.wait_until_down(name).await?;
             self.pause().await;
             self.run_peer(&["node", "ls"]).await?;
@@ -107,9 +127,20 @@ impl Tour {
     async fn release_flaky_version(&self) -> anyhow::Result<()> {
         let load = LoadGenerator::start(self.service_addr);
         self.narrate("The next version stays up, but fails every fifth request. As a canary, it first receives 10% of the traffic. peer compares its errors with those of the stable version, and rolls it back:").await?;
-        let update =
-            ["service", "update", "--no-resolve-image", "--canary", "10,50", "--image", &self.images[2], SERVICE];
-        ensure!(self.run_peer(&update).await.is_err(), "the release of the flaky version unexpectedly succeeded");
+        let update = [
+            "service",
+            "update",
+            "--no-resolve-image",
+            "--canary",
+            "10,50",
+            "--image",
+            &self.images[2],
+            SERVICE,
+        ];
+        ensure!(
+            self.run_peer(&update).await.is_err(),
+            "the release of the flaky version unexpectedly succeeded"
+        );
         self.pause().await;
         let (sent, failed) = load.stop().await;
         outln!("{sent} requests were sent around the release; {failed} failed.")?;
@@ -122,7 +153,11 @@ impl Tour {
         let deadline = Instant::now() + self.restart_delay;
         loop {
             let nodes: Vec<Node> = self.client.get("/nodes").await.map_err(CliError::from)?;
-            if nodes.iter().any(|node| node.hostname() == name && node.is_down()) || Instant::now() >= deadline {
+            if nodes
+                .iter()
+                .any(|node| node.hostname() == name && node.is_down())
+                || Instant::now() >= deadline
+            {
                 return Ok(());
             }
             sleep(POLL_INTERVAL).await;
@@ -141,14 +176,30 @@ impl Tour {
     }
 
     async fn update(&self, image: &str) -> anyhow::Result<()> {
-        self.run_peer(&["service", "update", "--no-resolve-image", "--image", image, SERVICE]).await
+        self.run_peer(&[
+            "service",
+            "update",
+            "--no-resolve-image",
+            "--image",
+            image,
+            SERVICE,
+        ])
+        .await
     }
 
     async fn run_peer(&self, args: &[&str]) -> anyhow::Result<()> {
         outln!("\n$ peer {}", args.join(" "))?;
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(args).env("PEER_HOST", &self.host).stdin(Stdio::null()).kill_on_drop(true);
-        ensure!(command.status().await?.success(), "peer {} failed", args.join(" "));
+        command
+            .args(args)
+            .env("PEER_HOST", &self.host)
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        ensure!(
+            command.status().await?.success(),
+            "peer {} failed",
+            args.join(" ")
+        );
         Ok(())
     }
 }
@@ -160,7 +211,10 @@ pub fn kill(pid: u32) -> anyhow::Result<()> {
 
 /// Sends a signal to a process.
 pub fn signal(pid: u32, signal: rustix::process::Signal) -> anyhow::Result<()> {
-    let pid = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw).context("invalid process id")?;
+    let pid = i32::try_from(pid)
+        .ok()
+        .and_then(rustix::process::Pid::from_raw)
+        .context("invalid process id")?;
     Ok(rustix::process::kill_process(pid, signal)?)
 }
 
@@ -174,17 +228,27 @@ struct LoadGenerator {
 
 impl LoadGenerator {
     fn start(addr: SocketAddr) -> Self {
-        let (stop_flag, counts) = (Arc::new(AtomicBool::new(false)), Arc::new([AtomicU64::new(0), AtomicU64::new(0)]));
+        let (stop_flag, counts) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new([AtomicU64::new(0), AtomicU64::new(0)]),
+        );
         let (should_stop, task_counts) = (stop_flag.clone(), counts.clone());
         let task = tokio::spawn(async move {
             while !should_stop.load(Ordering::Relaxed) {
                 let result = timeout(REQUEST_TIMEOUT, send_request(addr)).await;
                 task_counts[0].fetch_add(1, Ordering::Relaxed);
-                task_counts[1].fetch_add(u64::from(!matches!(result, Ok(Ok(true)))), Ordering::Relaxed);
+                task_counts[1].fetch_add(
+                    u64::from(!matches!(result, Ok(Ok(true)))),
+                    Ordering::Relaxed,
+                );
                 sleep(REQUEST_INTERVAL).await;
             }
         });
-        Self { stop_flag, counts, task }
+        Self {
+            stop_flag,
+            counts,
+            task,
+        }
     }
 
     /// Stops sending. Returns the total number of requests and the number that failed.
@@ -192,7 +256,10 @@ impl LoadGenerator {
         self.stop_flag.store(true, Ordering::Relaxed);
         // The task cannot fail.
         let _ = self.task.await;
-        (self.counts[0].load(Ordering::Relaxed), self.counts[1].load(Ordering::Relaxed))
+        (
+            self.counts[0].load(Ordering::Relaxed),
+            self.counts[1].load(Ordering::Relaxed),
+        )
     }
 }
 
@@ -202,7 +269,11 @@ async fn send_request(addr: SocketAddr) -> std::io::Result<bool> {
         IpAddr::V4(ip) => ip.to_string(),
         IpAddr::V6(ip) => format!("[{ip}]"),
     };
-    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
+    stream
+        .write_all(
+            format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes(),
+        )
+        .await?;
     let mut response = Vec::new();
     stream.take(64 * 1024).read_to_end(&mut response).await?;
     Ok(response.starts_with(b"HTTP/1.1 200"))

@@ -19,14 +19,18 @@ pub fn to_cli_error(error: anyhow::Error) -> CliError {
         return cli_error.hint(error.hint);
     }
     if let Some(DataDirError::Io { .. }) = error.downcast_ref() {
-        return CliError::new(format!("--data-dir: {error:#}"))
-            .hint("choose a directory that this user can write to with --data-dir DIR, or run as root");
+        return CliError::new(format!("--data-dir: {error:#}")).hint(
+            "choose a directory that this user can write to with --data-dir DIR, or run as root",
+        );
     }
     if let Some(DataDirError::InUse { .. }) = error.downcast_ref() {
         return CliError::new(format!("--data-dir: {error:#}"))
             .hint("to run a second agent, give it its own --data-dir, --socket and --listen-addr");
     }
-    if let Some(NetError::Listen { error: io_error, .. }) = error.downcast_ref() {
+    if let Some(NetError::Listen {
+        error: io_error, ..
+    }) = error.downcast_ref()
+    {
         return match io_error.kind() {
             ErrorKind::AddrInUse => cli_error.hint("another agent may already be running; to run a second one, give it its own --listen-addr IP:PORT, --data-dir and --socket"),
             ErrorKind::AddrNotAvailable => cli_error.hint("specify an address of this machine: --listen-addr IP[:PORT]"),
@@ -47,7 +51,10 @@ pub fn to_cli_error(error: anyhow::Error) -> CliError {
 }
 
 fn is_addr_in_use(error: &anyhow::Error) -> bool {
-    error.root_cause().downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == ErrorKind::AddrInUse)
+    error
+        .root_cause()
+        .downcast_ref::<std::io::Error>()
+        .is_some_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 #[cfg(test)]
@@ -59,17 +66,44 @@ mod tests {
     #[test]
     fn startup_errors_include_matching_hint() {
         let addr = SocketAddr::from(([10, 0, 0, 1], 7373));
-        let listen = |kind: ErrorKind| NetError::Listen { addr, error: io::Error::from(kind) }.into();
+        let listen = |kind: ErrorKind| {
+            NetError::Listen {
+                addr,
+                error: io::Error::from(kind),
+            }
+            .into()
+        };
         let join = |error: JoinError| anyhow::Error::new(error).context("--join n1");
-        let wrong_token = JoinError::TokenRejected { addr, reason: "wrong token".to_owned() };
-        let unknown = JoinError::UnknownHost { host: "n1".to_owned(), reason: "no address".to_owned() };
-        let port_in_use = anyhow::Error::new(io::Error::from(ErrorKind::AddrInUse)).context("--dashboard 10.0.0.1:80");
-        let in_use = DataDirError::InUse { dir: "/d".into(), pid: Some(7) };
+        let wrong_token = JoinError::TokenRejected {
+            addr,
+            reason: "wrong token".to_owned(),
+        };
+        let unknown = JoinError::UnknownHost {
+            host: "n1".to_owned(),
+            reason: "no address".to_owned(),
+        };
+        let port_in_use = anyhow::Error::new(io::Error::from(ErrorKind::AddrInUse))
+            .context("--dashboard 10.0.0.1:80");
+        let in_use = DataDirError::InUse {
+            dir: "/d".into(),
+            pid: Some(7),
+        };
         let errors: [(anyhow::Error, &str, Option<&str>); 9] = [
-            (listen(ErrorKind::AddrInUse), "cannot listen on 10.0.0.1:7373", Some("--listen-addr")),
-            (listen(ErrorKind::AddrNotAvailable), "cannot listen on 10.0.0.1:7373", Some("--listen-addr")),
             (
-                join(JoinError::Unreachable { addr, reason: "timed out".to_owned() }),
+                listen(ErrorKind::AddrInUse),
+                "cannot listen on 10.0.0.1:7373",
+                Some("--listen-addr"),
+            ),
+            (
+                listen(ErrorKind::AddrNotAvailable),
+                "cannot listen on 10.0.0.1:7373",
+                Some("--listen-addr"),
+            ),
+            (
+                join(JoinError::Unreachable {
+                    addr,
+                    reason: "timed out".to_owned(),
+                }),
                 "--join n1: no response",
                 Some("UDP"),
             ),
@@ -78,18 +112,40 @@ mod tests {
                 "--join n1: 10.0.0.1:7373: this token belongs",
                 Some("peer token"),
             ),
-            (port_in_use, "--dashboard 10.0.0.1:80: ", Some("another port")),
-            (in_use.into(), "--data-dir: /d is in use by another agent (pid 7)", Some("--listen-addr")),
-            (join(unknown), "--join n1: no such host: n1: no", Some("--join HOST")),
+            (
+                port_in_use,
+                "--dashboard 10.0.0.1:80: ",
+                Some("another port"),
+            ),
+            (
+                in_use.into(),
+                "--data-dir: /d is in use by another agent (pid 7)",
+                Some("--listen-addr"),
+            ),
+            (
+                join(unknown),
+                "--join n1: no such host: n1: no",
+                Some("--join HOST"),
+            ),
             // The leader's reason already says what to do.
             (join(wrong_token), "--join n1: refused by", None),
-            (join(JoinError::Rejected { addr, reason: "duplicate node id".to_owned() }), "--join n1: refused by", None),
+            (
+                join(JoinError::Rejected {
+                    addr,
+                    reason: "duplicate node id".to_owned(),
+                }),
+                "--join n1: refused by",
+                None,
+            ),
         ];
         for (error, message, hint) in errors {
             let error = to_cli_error(error);
             assert!(error.message().starts_with(message), "{error}");
             assert_eq!(error.hint_text().is_some(), hint.is_some(), "{error}");
-            assert!(hint.is_none_or(|hint| error.hint_text().unwrap().contains(hint)), "{error}");
+            assert!(
+                hint.is_none_or(|hint| error.hint_text().unwrap().contains(hint)),
+                "{error}"
+            );
         }
     }
 }

@@ -11,12 +11,12 @@ pub use errors::to_cli_error;
 use crate::logging::{LogArgs, log_to_stderr};
 use clap::Args;
 use peer_agent::{
-    AutolockOptions, DashboardChoice, DataDirBaseline, EngineChoice, ExitReason, JoinTarget, KeySource, MeshChoice,
-    Restore, StartOptions,
+    AutolockOptions, DashboardChoice, DataDirBaseline, EngineChoice, ExitReason, JoinTarget,
+    KeySource, MeshChoice, Restore, StartOptions,
 };
 use peer_cli::{
-    AddressPoolArgs, CliError, RestoreArgs, Switch, default_agent_socket, default_data_dir, parse_pair,
-    parse_socket_path,
+    AddressPoolArgs, CliError, RestoreArgs, Switch, default_agent_socket, default_data_dir,
+    parse_pair, parse_socket_path,
 };
 use peer_identity::{Token, TokenError};
 use peer_model::node::Availability;
@@ -148,8 +148,13 @@ pub fn start(args: StartArgs) -> Result<(), CliError> {
     }
     let restore = args.read_backup(&options)?;
     let baseline = DataDirBaseline::record(&options.data_dir);
-    let parent_exited =
-        async move { if until_eof { wait_for_stdin_eof().await } else { std::future::pending().await } };
+    let parent_exited = async move {
+        if until_eof {
+            wait_for_stdin_eof().await
+        } else {
+            std::future::pending().await
+        }
+    };
     let result = runtime()?.block_on(async {
         let mut config = options.resolve()?;
         config.trace_file = trace_file;
@@ -183,7 +188,11 @@ fn reexec_without_token_argument(token: &str) {
     }
     let error = match std::env::current_exe() {
         // `exec` returns only on failure.
-        Ok(exe) => Command::new(exe).arg0(name).args(kept_args).env(TOKEN_ENV, token).exec(),
+        Ok(exe) => Command::new(exe)
+            .arg0(name)
+            .args(kept_args)
+            .env(TOKEN_ENV, token)
+            .exec(),
         Err(error) => error,
     };
     eprintln!(
@@ -217,7 +226,9 @@ async fn wait_for_stdin_eof() {
 
 /// Creates a multi-threaded Tokio runtime.
 pub fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build();
     runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))
 }
 
@@ -232,7 +243,9 @@ impl Defaults {
     fn from_env() -> Self {
         Self {
             data_dir: default_data_dir(),
-            token: std::env::var(TOKEN_ENV).ok().filter(|token| !token.trim().is_empty()),
+            token: std::env::var(TOKEN_ENV)
+                .ok()
+                .filter(|token| !token.trim().is_empty()),
             socket: default_agent_socket,
         }
     }
@@ -242,32 +255,49 @@ impl StartArgs {
     /// Validates the flags. Options that are not given stay `None` and later take their value from
     /// the previous start.
     fn options(&self, defaults: &Defaults) -> Result<StartOptions, CliError> {
-        let data_dir = self.data_dir.clone().unwrap_or_else(|| defaults.data_dir.clone());
+        let data_dir = self
+            .data_dir
+            .clone()
+            .unwrap_or_else(|| defaults.data_dir.clone());
         let data_dir = absolute("--data-dir", &data_dir)?;
         let default_socket = (defaults.socket)(&data_dir);
         let socket = self.socket.as_deref().map(socket_path).transpose()?;
         check_socket(socket.as_ref().unwrap_or(&default_socket))?;
-        let availability =
-            |text: &str| text.parse::<Availability>().map_err(|reason| invalid_value("--availability", text, reason));
+        let availability = |text: &str| {
+            text.parse::<Availability>()
+                .map_err(|reason| invalid_value("--availability", text, reason))
+        };
         Ok(StartOptions {
             listen: self
                 .listen_addr
                 .as_deref()
                 .map(|text| parse_address("--listen-addr", text, DEFAULT_PORT))
                 .transpose()?,
-            advertise: self.advertise_addr.as_deref().map(parse_advertise_addr).transpose()?,
+            advertise: self
+                .advertise_addr
+                .as_deref()
+                .map(parse_advertise_addr)
+                .transpose()?,
             join: self.join(defaults, &data_dir)?,
             // A restore overrides the saved setting of an earlier start.
-            standby: self.standby.or(self.restore.restore.as_ref().map(|_| false)),
+            standby: self
+                .standby
+                .or(self.restore.restore.as_ref().map(|_| false)),
             engine: self.engine.as_deref().map(parse_engine).transpose()?,
             socket,
             default_socket,
             hostname: self.hostname.as_deref().map(parse_hostname).transpose()?,
             labels: self.labels()?,
             availability: self.availability.as_deref().map(availability).transpose()?,
-            network: self.address_pools.for_new_cluster(self.network_encryption)?,
+            network: self
+                .address_pools
+                .for_new_cluster(self.network_encryption)?,
             dashboard: self.dashboard.as_deref().map(parse_dashboard).transpose()?,
-            publish_on: self.publish_addr.as_deref().map(|text| parse_ip("--publish-addr", text)).transpose()?,
+            publish_on: self
+                .publish_addr
+                .as_deref()
+                .map(|text| parse_ip("--publish-addr", text))
+                .transpose()?,
             mesh: self.mesh.as_deref().map(parse_mesh).transpose()?,
             api: self.api.as_deref().map(parse_api).transpose()?,
             data_dir,
@@ -275,20 +305,39 @@ impl StartArgs {
     }
 
     fn autolock_options(&self) -> Result<AutolockOptions, CliError> {
-        let file = self.unlock_key_file.as_deref().map(|path| absolute("--unlock-key-file", path)).transpose()?;
-        let source = file.map(KeySource::File).or_else(|| self.unlock_command.clone().map(KeySource::Command));
-        Ok(AutolockOptions { for_new_cluster: self.autolock, source, key: None })
+        let file = self
+            .unlock_key_file
+            .as_deref()
+            .map(|path| absolute("--unlock-key-file", path))
+            .transpose()?;
+        let source = file
+            .map(KeySource::File)
+            .or_else(|| self.unlock_command.clone().map(KeySource::Command));
+        Ok(AutolockOptions {
+            for_new_cluster: self.autolock,
+            source,
+            key: None,
+        })
     }
 
     /// Reads the backup of `--restore`, unless this node was already restored from it.
     fn read_backup(&self, options: &StartOptions) -> Result<Option<Restore>, CliError> {
-        let Some(given) = &self.restore.restore else { return Ok(None) };
+        let Some(given) = &self.restore.restore else {
+            return Ok(None);
+        };
         let (path, data_dir) = (absolute("--restore", given)?, &options.data_dir);
-        if !Restore::is_needed(&path, data_dir, is_member(data_dir)).map_err(|error| to_cli_error(error.into()))? {
-            tracing::info!("--restore {} is ignored, because this node was already restored from it", path.display());
+        if !Restore::is_needed(&path, data_dir, is_member(data_dir))
+            .map_err(|error| to_cli_error(error.into()))?
+        {
+            tracing::info!(
+                "--restore {} is ignored, because this node was already restored from it",
+                path.display()
+            );
             return Ok(None);
         }
-        Restore::new(path, self.restore.read(given)?, &options.network).map(Some).map_err(to_cli_error)
+        Restore::new(path, self.restore.read(given)?, &options.network)
+            .map(Some)
+            .map_err(to_cli_error)
     }
 
     fn labels(&self) -> Result<std::collections::BTreeMap<String, String>, CliError> {
@@ -308,13 +357,20 @@ impl StartArgs {
         };
         check_host(host)?;
         match self.token(defaults)? {
-            Some(token) => Ok(Some(JoinTarget { host: host.to_owned(), token })),
+            Some(token) => Ok(Some(JoinTarget {
+                host: host.to_owned(),
+                token,
+            })),
             // A member no longer needs the token, which may have been deleted after the first
             // start.
             None if is_member(data_dir) => Ok(None),
             None => Err(match &self.token_file {
-                Some(file) => CliError::usage(format!("--token-file {}: no such file", file.display())),
-                None => CliError::usage("--join requires a join token: use --token, --token-file or PEER_TOKEN"),
+                Some(file) => {
+                    CliError::usage(format!("--token-file {}: no such file", file.display()))
+                }
+                None => CliError::usage(
+                    "--join requires a join token: use --token, --token-file or PEER_TOKEN",
+                ),
             }
             .hint(TOKEN_HINT)),
         }
@@ -342,7 +398,11 @@ impl StartArgs {
                 Ok(text) => ("--token-file", text),
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 Err(error) => {
-                    return Err(invalid_value("--token-file", &file.display().to_string(), error));
+                    return Err(invalid_value(
+                        "--token-file",
+                        &file.display().to_string(),
+                        error,
+                    ));
                 }
             },
             (None, None, Some(token)) => (TOKEN_ENV, token.clone()),
@@ -372,7 +432,8 @@ fn absolute(flag: &str, path: &Path) -> Result<PathBuf, CliError> {
     if path.as_os_str().is_empty() {
         return Err(CliError::usage(format!("{flag}: the path is empty")));
     }
-    std::path::absolute(path).map_err(|error| invalid_value(flag, &path.display().to_string(), error))
+    std::path::absolute(path)
+        .map_err(|error| invalid_value(flag, &path.display().to_string(), error))
 }
 
 fn socket_path(text: &str) -> Result<PathBuf, CliError> {
@@ -406,14 +467,21 @@ fn parse_ip(flag: &str, text: &str) -> Result<IpAddr, CliError> {
 
 /// Parses `IP[:PORT]`, `INTERFACE[:PORT]` or `:PORT`. The port defaults to `port`.
 fn parse_address(flag: &str, text: &str, port: u16) -> Result<SocketAddr, CliError> {
-    parse_flag_address(flag, text).map(|(ip, explicit_port)| SocketAddr::new(ip, explicit_port.unwrap_or(port)))
+    parse_flag_address(flag, text)
+        .map(|(ip, explicit_port)| SocketAddr::new(ip, explicit_port.unwrap_or(port)))
 }
 
 /// Like [`parse_address`], but returns `None` if the port is omitted.
 fn parse_flag_address(flag: &str, text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
-    if let Some(port) = text.strip_prefix(':').filter(|_| text.parse::<IpAddr>().is_err()) {
-        let port: u16 =
-            port.parse().ok().filter(|port| *port > 0).ok_or_else(|| invalid_value(flag, text, "expected IP:PORT"))?;
+    if let Some(port) = text
+        .strip_prefix(':')
+        .filter(|_| text.parse::<IpAddr>().is_err())
+    {
+        let port: u16 = port
+            .parse()
+            .ok()
+            .filter(|port| *port > 0)
+            .ok_or_else(|| invalid_value(flag, text, "expected IP:PORT"))?;
         return Ok((Ipv4Addr::UNSPECIFIED.into(), Some(port)));
     }
     match parse_ip_and_port(text).map_err(|reason| invalid_value(flag, text, reason))? {
@@ -435,7 +503,11 @@ fn parse_mesh(text: &str) -> Result<MeshChoice, CliError> {
         "auto" => Ok(MeshChoice::Auto),
         "kernel" => Ok(MeshChoice::Kernel),
         "userspace" => Ok(MeshChoice::Userspace),
-        _ => Err(invalid_value("--mesh", text, "expected auto, kernel or userspace")),
+        _ => Err(invalid_value(
+            "--mesh",
+            text,
+            "expected auto, kernel or userspace",
+        )),
     }
 }
 
@@ -443,7 +515,11 @@ fn parse_api(text: &str) -> Result<Option<SocketAddr>, CliError> {
     match text.strip_prefix("tcp://") {
         Some(text) => parse_address("--api", text, 2376).map(Some),
         None if text == "none" => Ok(None),
-        None => Err(invalid_value("--api", text, "expected tcp://IP[:PORT], or none")),
+        None => Err(invalid_value(
+            "--api",
+            text,
+            "expected tcp://IP[:PORT], or none",
+        )),
     }
 }
 
@@ -464,15 +540,26 @@ fn parse_advertise_addr(text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
 /// later.
 fn check_host(text: &str) -> Result<(), CliError> {
     let invalid = |reason: &str| Err(invalid_value("--join", text, reason));
-    if text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok_and(|address| address.port() > 0) {
+    if text.parse::<IpAddr>().is_ok()
+        || text
+            .parse::<SocketAddr>()
+            .is_ok_and(|address| address.port() > 0)
+    {
         return Ok(());
     }
     let (host, port) = text.split_once(':').unwrap_or((text, "1"));
     match () {
         () if text.contains("://") => invalid("expected HOST or HOST:PORT, without a scheme"),
         () if host.is_empty() => invalid("expected HOST or HOST:PORT"),
-        () if !port.parse::<u16>().is_ok_and(|port| port > 0) => invalid("the port must be a number from 1 to 65535"),
-        () if !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) => invalid("invalid hostname"),
+        () if !port.parse::<u16>().is_ok_and(|port| port > 0) => {
+            invalid("the port must be a number from 1 to 65535")
+        }
+        () if !host
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) =>
+        {
+            invalid("invalid hostname")
+        }
         () => Ok(()),
     }
 }
@@ -490,10 +577,17 @@ fn parse_engine(text: &str) -> Result<EngineChoice, CliError> {
 }
 
 fn parse_hostname(text: &str) -> Result<String, CliError> {
-    let valid =
-        !text.is_empty() && text.len() <= 253 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+    let valid = !text.is_empty()
+        && text.len() <= 253
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
     if valid && !text.starts_with(['-', '.']) {
         return Ok(text.to_owned());
     }
-    Err(invalid_value("--hostname", text, "expected at most 253 letters, digits, hyphens, dots and underscores"))
+    Err(invalid_value(
+        "--hostname",
+        text,
+        "expected at most 253 letters, digits, hyphens, dots and underscores",
+    ))
 }

@@ -8,7 +8,8 @@ struct TestCli {
     start: StartArgs,
 }
 
-const TOKEN: &str = "PEERTKN-2-0000000000000000000000000-0000000000000000000000000-0000000000000000000000000";
+const TOKEN: &str =
+    "PEERTKN-2-0000000000000000000000000-0000000000000000000000000-0000000000000000000000000";
 
 /// Replaces the placeholder `TOKEN` with a well-formed token.
 fn with_token(line: &str) -> String {
@@ -16,11 +17,17 @@ fn with_token(line: &str) -> String {
 }
 
 fn test_defaults() -> Defaults {
-    Defaults { data_dir: "/var/lib/peer".into(), token: None, socket: |dir| dir.join("peer.sock") }
+    Defaults {
+        data_dir: "/var/lib/peer".into(),
+        token: None,
+        socket: |dir| dir.join("peer.sock"),
+    }
 }
 
 fn args(line: &str) -> StartArgs {
-    TestCli::try_parse_from(std::iter::once("start").chain(line.split_whitespace())).unwrap().start
+    TestCli::try_parse_from(std::iter::once("start").chain(line.split_whitespace()))
+        .unwrap()
+        .start
 }
 
 fn options_with(defaults: &Defaults, line: &str) -> Result<StartOptions, CliError> {
@@ -34,7 +41,15 @@ fn options(line: &str) -> Result<StartOptions, CliError> {
 #[test]
 fn all_flags_are_optional() {
     let options = options("").unwrap();
-    assert_eq!((options.listen, options.advertise, options.engine, options.socket), (None, None, None, None));
+    assert_eq!(
+        (
+            options.listen,
+            options.advertise,
+            options.engine,
+            options.socket
+        ),
+        (None, None, None, None)
+    );
     assert!(options.join.is_none() && options.hostname.is_none() && options.labels.is_empty());
     assert_eq!(options.data_dir, Path::new("/var/lib/peer"));
     assert_eq!(options.default_socket, Path::new("/var/lib/peer/peer.sock"));
@@ -49,7 +64,10 @@ fn flags_are_parsed_into_options() {
     let options = options(line).unwrap();
     assert_eq!(options.publish_on, Some(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     let join = options.join.unwrap();
-    assert_eq!((join.host.as_str(), join.token.as_str()), ("10.0.0.1:7400", TOKEN));
+    assert_eq!(
+        (join.host.as_str(), join.token.as_str()),
+        ("10.0.0.1:7400", TOKEN)
+    );
     assert_eq!(options.advertise, Some(("10.0.0.2".parse().unwrap(), None)));
     assert_eq!(options.listen, Some("10.0.0.2:7401".parse().unwrap()));
     assert_eq!(options.engine, Some(EngineChoice::Demo));
@@ -59,18 +77,37 @@ fn flags_are_parsed_into_options() {
     );
     assert_eq!(options.availability, Some(Availability::Drain));
     assert_eq!(options.mesh, Some(MeshChoice::Kernel));
-    assert_eq!(parse_advertise_addr("::1").unwrap(), ("::1".parse().unwrap(), None));
-    assert_eq!(parse_address("--listen-addr", "::1", 7373).unwrap(), "[::1]:7373".parse().unwrap());
-    assert_eq!(parse_address("--listen-addr", ":7400", 7373).unwrap(), "0.0.0.0:7400".parse().unwrap());
-    assert_eq!(parse_advertise_addr("10.0.0.2:9").unwrap(), ("10.0.0.2".parse().unwrap(), Some(9)));
-    assert_eq!(parse_engine("/run/docker.sock").unwrap(), EngineChoice::Docker("/run/docker.sock".into()));
+    assert_eq!(
+        parse_advertise_addr("::1").unwrap(),
+        ("::1".parse().unwrap(), None)
+    );
+    assert_eq!(
+        parse_address("--listen-addr", "::1", 7373).unwrap(),
+        "[::1]:7373".parse().unwrap()
+    );
+    assert_eq!(
+        parse_address("--listen-addr", ":7400", 7373).unwrap(),
+        "0.0.0.0:7400".parse().unwrap()
+    );
+    assert_eq!(
+        parse_advertise_addr("10.0.0.2:9").unwrap(),
+        ("10.0.0.2".parse().unwrap(), Some(9))
+    );
+    assert_eq!(
+        parse_engine("/run/docker.sock").unwrap(),
+        EngineChoice::Docker("/run/docker.sock".into())
+    );
 }
 
 #[test]
 fn removed_node_exits_with_code_3() {
     assert_eq!(exit_result(ExitReason::Removed).unwrap_err().code(), 3);
     let left = exit_result(ExitReason::Left).unwrap_err();
-    assert_eq!((left.code(), left.message()), (3, ""), "the exit code must prevent a restart by systemd");
+    assert_eq!(
+        (left.code(), left.message()),
+        (3, ""),
+        "the exit code must prevent a restart by systemd"
+    );
     assert!(exit_result(ExitReason::Stopped).is_ok());
     assert_eq!(to_cli_error(anyhow::anyhow!("disk full")).code(), 1);
 }
@@ -91,7 +128,10 @@ fn invalid_value_error_names_flag() {
         ("--label =x", "--label"),
         ("--availability sleepy", "--availability"),
         ("--default-addr-pool 10.9.0.0/24", "--default-addr-pool"),
-        ("--default-addr-pool-mask-length 31", "--default-addr-pool-mask-length"),
+        (
+            "--default-addr-pool-mask-length 31",
+            "--default-addr-pool-mask-length",
+        ),
         ("--publish-addr lo", "--publish-addr"),
         ("--mesh ipvs", "--mesh"),
         ("--socket tcp://x", "--socket"),
@@ -102,12 +142,18 @@ fn invalid_value_error_names_flag() {
         ("--token TOKEN", "--token"),
         ("--join host --token SWMTKN-1-a-b", "--token"),
         ("--join host --token hunter2", "--token"),
-        ("--join host --token PEERTKN-2-hunter2", "--token: the token is truncated"),
+        (
+            "--join host --token PEERTKN-2-hunter2",
+            "--token: the token is truncated",
+        ),
     ] {
         let error = options(line).unwrap_err();
         assert!(error.message().starts_with(flag), "{line}: {error}");
         assert_eq!(error.code(), 2, "{line}");
-        assert!(!error.message().contains("hunter2"), "errors must not contain the token");
+        assert!(
+            !error.message().contains("hunter2"),
+            "errors must not contain the token"
+        );
     }
 }
 
@@ -118,28 +164,49 @@ fn token_is_read_from_file_or_environment() {
     std::fs::write(&file, format!("{TOKEN}\n")).unwrap();
     let line = format!("--join host --token-file {}", file.display());
     assert_eq!(options(&line).unwrap().join.unwrap().token, TOKEN);
-    let defaults = Defaults { token: Some(TOKEN.to_owned()), ..test_defaults() };
-    assert_eq!(options_with(&defaults, "--join host").unwrap().join.unwrap().token, TOKEN);
-    assert!(options_with(&defaults, "").unwrap().join.is_none(), "PEER_TOKEN without --join is not an error");
+    let defaults = Defaults {
+        token: Some(TOKEN.to_owned()),
+        ..test_defaults()
+    };
+    assert_eq!(
+        options_with(&defaults, "--join host")
+            .unwrap()
+            .join
+            .unwrap()
+            .token,
+        TOKEN
+    );
+    assert!(
+        options_with(&defaults, "").unwrap().join.is_none(),
+        "PEER_TOKEN without --join is not an error"
+    );
 }
 
 /// A systemd unit passes `--join` on every start. A malformed token is still an error.
 #[test]
 fn member_restarts_without_token_and_warns_about_join() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, missing_file, truncated_file) =
-        (dir.path().join("data"), dir.path().join("none"), dir.path().join("cut"));
+    let (data, missing_file, truncated_file) = (
+        dir.path().join("data"),
+        dir.path().join("none"),
+        dir.path().join("cut"),
+    );
     std::fs::create_dir(&data).unwrap();
     std::fs::write(&truncated_file, &TOKEN[..40]).unwrap();
     let line = |flags: &str| format!("--join host {flags} --data-dir {}", data.display());
     let with_file = |file: &Path| line(&format!("--token-file {}", file.display()));
     let error = options(&with_file(&missing_file)).unwrap_err();
-    assert!(error.message().ends_with("/none: no such file") && error.hint_text().is_some(), "{error}");
+    assert!(
+        error.message().ends_with("/none: no such file") && error.hint_text().is_some(),
+        "{error}"
+    );
 
     std::fs::write(data.join("identity.json"), "{}").unwrap();
     for line in [line(""), with_file(&missing_file)] {
         let args = args(&line);
-        let warning = args.ignored_join_warning(&args.options(&test_defaults()).unwrap()).unwrap();
+        let warning = args
+            .ignored_join_warning(&args.options(&test_defaults()).unwrap())
+            .unwrap();
         assert!(warning.contains("--join host is ignored"), "{warning}");
     }
     let args = args(&with_token(&line("--token TOKEN")));
@@ -148,7 +215,11 @@ fn member_restarts_without_token_and_warns_about_join() {
         None,
         "with a token, the agent checks the cluster itself"
     );
-    for bad in [line("--token hunter2"), line("--token SWMTKN-1-a-b"), with_file(&truncated_file)] {
+    for bad in [
+        line("--token hunter2"),
+        line("--token SWMTKN-1-a-b"),
+        with_file(&truncated_file),
+    ] {
         assert_eq!(options(&bad).unwrap_err().code(), 2, "{bad}");
     }
 }

@@ -56,7 +56,9 @@ async fn wait_until_healthy(
     loop {
         let problem = match shell.probe().await? {
             Probe::Responding(status) => match find_problem(&status, cluster).await {
-                Ok(None) if healthy_since.get_or_insert_with(Instant::now).elapsed() >= stable_for => {
+                Ok(None)
+                    if healthy_since.get_or_insert_with(Instant::now).elapsed() >= stable_for =>
+                {
                     return Ok(*status);
                 }
                 Ok(problem) => problem,
@@ -68,7 +70,10 @@ async fn wait_until_healthy(
         if let Some(problem) = problem {
             healthy_since = None;
             if started.elapsed() >= HEALTH_TIMEOUT {
-                let reason = format!("the node was not healthy within {} s: {problem}", HEALTH_TIMEOUT.as_secs());
+                let reason = format!(
+                    "the node was not healthy within {} s: {problem}",
+                    HEALTH_TIMEOUT.as_secs()
+                );
                 return Err(shell.error(&reason));
             }
             if started.elapsed() >= HEALTH_TIMEOUT / 9 {
@@ -84,15 +89,25 @@ async fn find_problem(own: &ClusterStatus, cluster: Option<&Client>) -> ApiResul
     if own.node.state != NodeState::Ready {
         return Ok(Some("its Docker Engine does not respond".to_owned()));
     }
-    let Some(client) = cluster else { return Ok(find_quorum_problem(own)) };
+    let Some(client) = cluster else {
+        return Ok(find_quorum_problem(own));
+    };
     let nodes: Vec<Node> = client.get("/nodes").await?;
-    if !nodes.iter().any(|node| node.id == own.node.id && node.status.state == NodeState::Ready) {
-        return Ok(Some("the cluster does not list it as ready (is UDP port 7373 open?)".to_owned()));
+    if !nodes
+        .iter()
+        .any(|node| node.id == own.node.id && node.status.state == NodeState::Ready)
+    {
+        return Ok(Some(
+            "the cluster does not list it as ready (is UDP port 7373 open?)".to_owned(),
+        ));
     }
     Ok(find_quorum_problem(&client.get("/peer/status").await?))
 }
 
 fn find_quorum_problem(status: &ClusterStatus) -> Option<String> {
-    let has_leader = status.leader.as_ref().is_some_and(|leader| leader.node.liveness == Liveness::Alive);
+    let has_leader = status
+        .leader
+        .as_ref()
+        .is_some_and(|leader| leader.node.liveness == Liveness::Alive);
     (!status.quorum || !has_leader).then(|| "the cluster has no leader".to_owned())
 }

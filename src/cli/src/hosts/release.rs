@@ -27,24 +27,36 @@ pub struct ReleaseFile {
 impl ReleaseFile {
     /// Reads a tarball or a `.deb`, and verifies it against the `SHA256SUMS` in its directory.
     pub fn verify(path: &Path) -> Result<Self, CliError> {
-        let invalid = |reason: &dyn std::fmt::Display| CliError::new(format!("{}: {reason}", path.display()));
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-._~+".contains(c));
+        let invalid =
+            |reason: &dyn std::fmt::Display| CliError::new(format!("{}: {reason}", path.display()));
+        let name = path
+            .file_name()
+            .and_then(|name| name.to_str())
+            .unwrap_or_default();
+        let is_plain = name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-._~+".contains(c));
         if !is_plain || !(name.ends_with(".tar.gz") || name.ends_with(".deb")) {
-            return Err(
-                invalid(&"not a release file").hint("expected peer-VERSION-linux-ARCH.tar.gz or peer_VERSION_ARCH.deb")
-            );
+            return Err(invalid(&"not a release file")
+                .hint("expected peer-VERSION-linux-ARCH.tar.gz or peer_VERSION_ARCH.deb"));
         }
-        let machine = ARCHITECTURES.iter().find(|(debian, _)| name.contains(debian)).map(|(_, machine)| *machine);
+        let machine = ARCHITECTURES
+            .iter()
+            .find(|(debian, _)| name.contains(debian))
+            .map(|(_, machine)| *machine);
         let file = Self::read(path, name, machine).map_err(|error| invalid(&error))?;
-        let hint = format!("download the file and the release's {CHECKSUMS} into the same directory");
+        let hint =
+            format!("download the file and the release's {CHECKSUMS} into the same directory");
         let checksums = std::fs::read_to_string(path.with_file_name(CHECKSUMS))
             .map_err(|error| invalid(&format!("cannot read {CHECKSUMS}: {error}")).hint(&hint))?;
         // `sha256sum` marks a name with a space or an asterisk.
         let mut entries = checksums.lines().filter_map(|line| line.split_once(' '));
         match entries.find(|(_, listed)| listed.trim_start_matches([' ', '*']) == name) {
             Some((sha256, _)) if sha256.eq_ignore_ascii_case(&file.sha256) => Ok(file),
-            Some(_) => Err(invalid(&format!("the file is corrupt: its checksum differs from {CHECKSUMS}")).hint(hint)),
+            Some(_) => Err(invalid(&format!(
+                "the file is corrupt: its checksum differs from {CHECKSUMS}"
+            ))
+            .hint(hint)),
             None => Err(invalid(&format!("the file is not listed in {CHECKSUMS}")).hint(hint)),
         }
     }
@@ -52,9 +64,11 @@ impl ReleaseFile {
     /// Reads the binary of this process.
     pub fn running_binary() -> Result<Self, CliError> {
         if !cfg!(target_os = "linux") {
-            return Err(CliError::new("this binary does not run on Linux").hint("pass a release file with --file"));
+            return Err(CliError::new("this binary does not run on Linux")
+                .hint("pass a release file with --file"));
         }
-        let file = std::env::current_exe().and_then(|path| Self::read(&path, "peer", Some(std::env::consts::ARCH)));
+        let file = std::env::current_exe()
+            .and_then(|path| Self::read(&path, "peer", Some(std::env::consts::ARCH)));
         file.map_err(|error| CliError::new(format!("cannot read the running binary: {error}")))
     }
 
@@ -65,7 +79,13 @@ impl ReleaseFile {
             digest.update(&buffer[..length]);
             size += length as u64;
         }
-        Ok(Self { path: path.to_owned(), name: name.to_owned(), size, sha256: hex::encode(digest.finish()), machine })
+        Ok(Self {
+            path: path.to_owned(),
+            name: name.to_owned(),
+            size,
+            sha256: hex::encode(digest.finish()),
+            machine,
+        })
     }
 
     fn suits(&self, platform: &Platform) -> bool {
@@ -75,24 +95,40 @@ impl ReleaseFile {
             Installation::Package => is_package,
             Installation::Binary => !is_package,
         };
-        is_same_kind && self.machine.is_none_or(|machine| machine == platform.machine)
+        is_same_kind
+            && self
+                .machine
+                .is_none_or(|machine| machine == platform.machine)
     }
 }
 
 /// Returns the first file that has the host's architecture and keeps its kind of installation.
-pub fn select<'a>(files: &'a [ReleaseFile], host: &str, platform: &Platform) -> Result<&'a ReleaseFile, CliError> {
-    files.iter().find(|file| file.suits(platform)).ok_or_else(|| {
-        let known = ARCHITECTURES.iter().find(|(_, machine)| *machine == platform.machine);
-        let architecture = known.map_or(platform.machine.as_str(), |(debian, _)| *debian);
-        let (kind, hint) = match platform.installation {
-            Installation::None => ("a release file", "pass it with --file"),
-            Installation::Package => ("the .deb", "add it to the command; each host gets the first file that suits it"),
-            Installation::Binary => {
-                ("the tarball", "add it to the command; each host gets the first file that suits it")
-            }
-        };
-        CliError::new(format!("{host} needs {kind} for {architecture}")).hint(hint)
-    })
+pub fn select<'a>(
+    files: &'a [ReleaseFile],
+    host: &str,
+    platform: &Platform,
+) -> Result<&'a ReleaseFile, CliError> {
+    files
+        .iter()
+        .find(|file| file.suits(platform))
+        .ok_or_else(|| {
+            let known = ARCHITECTURES
+                .iter()
+                .find(|(_, machine)| *machine == platform.machine);
+            let architecture = known.map_or(platform.machine.as_str(), |(debian, _)| *debian);
+            let (kind, hint) = match platform.installation {
+                Installation::None => ("a release file", "pass it with --file"),
+                Installation::Package => (
+                    "the .deb",
+                    "add it to the command; each host gets the first file that suits it",
+                ),
+                Installation::Binary => (
+                    "the tarball",
+                    "add it to the command; each host gets the first file that suits it",
+                ),
+            };
+            CliError::new(format!("{host} needs {kind} for {architecture}")).hint(hint)
+        })
 }
 
 #[cfg(test)]
@@ -101,12 +137,22 @@ mod tests {
 
     /// The SHA-256 digest of `abc`.
     const DIGEST: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-    const NAMES: [&str; 3] = ["peer-1-linux-amd64.tar.gz", "peer-1-linux-arm64.tar.gz", "peer_1_amd64.deb"];
+    const NAMES: [&str; 3] = [
+        "peer-1-linux-amd64.tar.gz",
+        "peer-1-linux-arm64.tar.gz",
+        "peer_1_amd64.deb",
+    ];
 
     fn release() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        NAMES.iter().for_each(|name| std::fs::write(dir.path().join(name), "abc").unwrap());
-        std::fs::write(dir.path().join(CHECKSUMS), NAMES.map(|name| format!("{DIGEST}  {name}\n")).concat()).unwrap();
+        NAMES
+            .iter()
+            .for_each(|name| std::fs::write(dir.path().join(name), "abc").unwrap());
+        std::fs::write(
+            dir.path().join(CHECKSUMS),
+            NAMES.map(|name| format!("{DIGEST}  {name}\n")).concat(),
+        )
+        .unwrap();
         dir
     }
 
@@ -115,7 +161,9 @@ mod tests {
         let dir = release();
         let error = |name: &str| {
             std::fs::write(dir.path().join(name), "abd").unwrap();
-            ReleaseFile::verify(&dir.path().join(name)).unwrap_err().to_string()
+            ReleaseFile::verify(&dir.path().join(name))
+                .unwrap_err()
+                .to_string()
         };
         assert!(error(NAMES[0]).contains("is corrupt"));
         assert!(error("other.deb").contains("is not listed"));
@@ -129,12 +177,22 @@ mod tests {
         let dir = release();
         let files = NAMES.map(|name| ReleaseFile::verify(&dir.path().join(name)).unwrap());
         let choose = |machine: &str, installation| {
-            let file = select(&files, "node1", &Platform { machine: machine.to_owned(), installation });
+            let file = select(
+                &files,
+                "node1",
+                &Platform {
+                    machine: machine.to_owned(),
+                    installation,
+                },
+            );
             file.map_or_else(|error| error.to_string(), |file| file.name.clone())
         };
         assert_eq!(choose("aarch64", Installation::None), NAMES[1]);
         assert_eq!(choose("x86_64", Installation::Binary), NAMES[0]);
         assert_eq!(choose("x86_64", Installation::Package), NAMES[2]);
-        assert_eq!(choose("aarch64", Installation::Package), "node1 needs the .deb for arm64");
+        assert_eq!(
+            choose("aarch64", Installation::Package),
+            "node1 needs the .deb for arm64"
+        );
     }
 }

@@ -88,11 +88,26 @@ impl HostShell {
             sh
         };
         let failed = |error| CliError::new(format!("{name}: cannot start a shell: {error}"));
-        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let spawned = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn();
         let mut child = spawned.map_err(failed)?;
-        let output = child.stdout.take().ok_or_else(|| failed(std::io::ErrorKind::BrokenPipe.into()))?;
+        let output = child
+            .stdout
+            .take()
+            .ok_or_else(|| failed(std::io::ErrorKind::BrokenPipe.into()))?;
         let input = child.stdin.take();
-        let mut shell = Self { name, session, is_changing: false, child, input, output, unparsed: Vec::new() };
+        let mut shell = Self {
+            name,
+            session,
+            is_changing: false,
+            child,
+            input,
+            output,
+            unparsed: Vec::new(),
+        };
         shell.request(SCRIPT.as_bytes()).await.map_err(|error| {
             error
                 .hint("the host must run Linux with systemd, and the user must be root or have sudo without a password")
@@ -103,8 +118,14 @@ impl HostShell {
     /// Runs a step and returns its output.
     pub async fn step(&mut self, name: &str, args: &[&str]) -> Result<String, CliError> {
         let args: Vec<String> = args.iter().map(|arg| quote(arg)).collect();
-        let reply = self.request(format!("step {name} {}\n", args.join(" ")).as_bytes()).await?;
-        if reply.status == "0" { Ok(reply.output) } else { Err(self.error(&reply.output)) }
+        let reply = self
+            .request(format!("step {name} {}\n", args.join(" ")).as_bytes())
+            .await?;
+        if reply.status == "0" {
+            Ok(reply.output)
+        } else {
+            Err(self.error(&reply.output))
+        }
     }
 
     /// Returns the host's architecture and installation.
@@ -116,13 +137,18 @@ impl HostShell {
             Some((machine, "binary")) => (machine, Installation::Binary),
             _ => return Err(self.error(&format!("unexpected output: {output}"))),
         };
-        Ok(Platform { machine: machine.to_owned(), installation })
+        Ok(Platform {
+            machine: machine.to_owned(),
+            installation,
+        })
     }
 
     /// Returns the status of the host's agent, or `None` if the host is not a node.
     pub async fn membership(&mut self) -> Result<Option<ClusterStatus>, CliError> {
         let output = self.step("membership", &[]).await?;
-        (!output.is_empty()).then(|| self.parse_status(&output)).transpose()
+        (!output.is_empty())
+            .then(|| self.parse_status(&output))
+            .transpose()
     }
 
     /// Checks the agent that the last step started. Fails with its log if it has exited.
@@ -135,29 +161,55 @@ impl HostShell {
                 Err(self.error(&format!("the agent exited after its start{log}")))
             }
             _ => {
-                let reason = output.lines().next().unwrap_or("its agent does not respond");
-                Ok(Probe::NotResponding(reason.trim_start_matches("error: ").to_owned()))
+                let reason = output
+                    .lines()
+                    .next()
+                    .unwrap_or("its agent does not respond");
+                Ok(Probe::NotResponding(
+                    reason.trim_start_matches("error: ").to_owned(),
+                ))
             }
         }
     }
 
     /// Lets the script unlock the agent after each restart. The key stays in the script's memory.
     pub async fn set_unlock_key(&mut self, key: &str) -> Result<(), CliError> {
-        self.request(format!("unlock_key={}; step true\n", quote(key)).as_bytes()).await.map(drop)
+        self.request(format!("unlock_key={}; step true\n", quote(key)).as_bytes())
+            .await
+            .map(drop)
     }
 
     /// Uploads a release file with the installer. Returns the version that its binary prints.
-    pub async fn stage(&mut self, file: &ReleaseFile, console: &mut Console) -> Result<String, CliError> {
-        console.note(&format!("{}: uploading {} ({} MiB)", self.name, file.name, file.size.div_ceil(1 << 20)));
-        self.upload("install.sh", INSTALLER.len() as u64, INSTALLER.as_bytes()).await?;
-        self.upload("peer.service", UNIT.len() as u64, UNIT.as_bytes()).await?;
-        let content = tokio::fs::File::open(&file.path).await.map_err(|error| self.error(&error.to_string()))?;
+    pub async fn stage(
+        &mut self,
+        file: &ReleaseFile,
+        console: &mut Console,
+    ) -> Result<String, CliError> {
+        console.note(&format!(
+            "{}: uploading {} ({} MiB)",
+            self.name,
+            file.name,
+            file.size.div_ceil(1 << 20)
+        ));
+        self.upload("install.sh", INSTALLER.len() as u64, INSTALLER.as_bytes())
+            .await?;
+        self.upload("peer.service", UNIT.len() as u64, UNIT.as_bytes())
+            .await?;
+        let content = tokio::fs::File::open(&file.path)
+            .await
+            .map_err(|error| self.error(&error.to_string()))?;
         self.upload(&file.name, file.size, content).await?;
         self.step("stage", &[&file.name, &file.sha256]).await
     }
 
-    async fn upload(&mut self, name: &str, size: u64, content: impl AsyncRead + Unpin) -> Result<(), CliError> {
-        self.write(format!("receive {} {size}\n", quote(name)).as_bytes()).await?;
+    async fn upload(
+        &mut self,
+        name: &str,
+        size: u64,
+        content: impl AsyncRead + Unpin,
+    ) -> Result<(), CliError> {
+        self.write(format!("receive {} {size}\n", quote(name)).as_bytes())
+            .await?;
         // The script would run any further bytes as commands.
         let (mut content, mut buffer) = (content.take(size), vec![0; 256 * 1024]);
         while content.limit() > 0 {
@@ -192,12 +244,13 @@ impl HostShell {
             Some(Reply { status, output }) if status != "0" => {
                 console.warn(&format!("{}: cannot undo the changes: {output}", self.name));
             }
-            Some(Reply { output, .. }) => {
-                output.lines().for_each(|line| console.note(&format!("{}: {line}", self.name)))
-            }
-            None if self.is_changing => {
-                console.warn(&format!("{}: the host undoes the changes when it detects the lost connection", self.name))
-            }
+            Some(Reply { output, .. }) => output
+                .lines()
+                .for_each(|line| console.note(&format!("{}: {line}", self.name))),
+            None if self.is_changing => console.warn(&format!(
+                "{}: the host undoes the changes when it detects the lost connection",
+                self.name
+            )),
             None => {}
         }
         let _ = self.child.start_kill();
@@ -209,7 +262,8 @@ impl HostShell {
     }
 
     fn parse_status(&self, json: &str) -> Result<ClusterStatus, CliError> {
-        serde_json::from_str(json).map_err(|error| self.error(&format!("invalid status from the agent: {error}")))
+        serde_json::from_str(json)
+            .map_err(|error| self.error(&format!("invalid status from the agent: {error}")))
     }
 
     async fn request(&mut self, bytes: &[u8]) -> Result<Reply, CliError> {
@@ -221,7 +275,9 @@ impl HostShell {
     }
 
     async fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
-        let Some(input) = &mut self.input else { return Err(self.exit_error().await) };
+        let Some(input) = &mut self.input else {
+            return Err(self.exit_error().await);
+        };
         match tokio::time::timeout(STEP_TIMEOUT, input.write_all(bytes)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(self.exit_error().await),
@@ -239,7 +295,8 @@ impl HostShell {
             if self.unparsed.len() > MAX_OUTPUT_BYTES {
                 return Err(self.error("the host sent too much output"));
             }
-            match tokio::time::timeout_at(deadline, self.output.read_buf(&mut self.unparsed)).await {
+            match tokio::time::timeout_at(deadline, self.output.read_buf(&mut self.unparsed)).await
+            {
                 Ok(Ok(0) | Err(_)) => return Ok(None),
                 Ok(Ok(_)) => {}
                 Err(_) => return Err(self.timeout_error()),
@@ -259,10 +316,15 @@ impl HostShell {
 
 /// Removes the first complete reply from `buffer`.
 fn take_reply(buffer: &mut Vec<u8>) -> Option<Reply> {
-    let marker = buffer.windows(RESULT_MARKER.len()).position(|window| window == RESULT_MARKER)?;
+    let marker = buffer
+        .windows(RESULT_MARKER.len())
+        .position(|window| window == RESULT_MARKER)?;
     let start = marker + RESULT_MARKER.len();
     let end = start + buffer[start..].iter().position(|byte| *byte == b'\n')?;
-    let reply = Reply { status: ssh::printable(&buffer[start..end]), output: ssh::printable(&buffer[..marker]) };
+    let reply = Reply {
+        status: ssh::printable(&buffer[start..end]),
+        output: ssh::printable(&buffer[..marker]),
+    };
     buffer.drain(..=end);
     Some(reply)
 }
@@ -275,7 +337,10 @@ mod tests {
     fn reply_is_taken_only_when_complete() {
         let mut buffer = b"one\ntwo\npeer-step-result 0\n\npeer-step-result 1".to_vec();
         let first = take_reply(&mut buffer).unwrap();
-        assert_eq!((first.status.as_str(), first.output.as_str()), ("0", "one\ntwo"));
+        assert_eq!(
+            (first.status.as_str(), first.output.as_str()),
+            ("0", "one\ntwo")
+        );
         assert!(take_reply(&mut buffer).is_none());
         buffer.extend(b"27\n");
         assert_eq!(take_reply(&mut buffer).unwrap().status, "127");

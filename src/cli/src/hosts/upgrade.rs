@@ -4,7 +4,9 @@
 
 use super::release::{self, ReleaseFile};
 use super::shell::{HostShell, Installation};
-use super::{POLL_INTERVAL, SSH_LABEL, close_all, find_quorum_problem, interruptible, wait_until_healthy};
+use super::{
+    POLL_INTERVAL, SSH_LABEL, close_all, find_quorum_problem, interruptible, wait_until_healthy,
+};
 use crate::client::{Client, SYSTEM_SOCKET};
 use crate::console::Console;
 use crate::error::CliError;
@@ -55,8 +57,16 @@ struct PendingNode {
 }
 
 /// Runs `peer cluster upgrade`.
-pub async fn run(args: &UpgradeArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let files = args.files.iter().map(|path| ReleaseFile::verify(path)).collect::<Result<Vec<_>, _>>()?;
+pub async fn run(
+    args: &UpgradeArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let files = args
+        .files
+        .iter()
+        .map(|path| ReleaseFile::verify(path))
+        .collect::<Result<Vec<_>, _>>()?;
     let mut shells = Vec::new();
     let result = interruptible(async {
         let pending = prepare(args, &files, &mut shells, client, console).await?;
@@ -82,37 +92,59 @@ async fn prepare(
     for (index, node) in healthy_nodes(client).await?.iter().enumerate() {
         let name = crate::ssh::printable(node.hostname().as_bytes());
         let destination = destination(node, args.ssh_user.as_deref(), client)?;
-        let place = destination.as_ref().map_or("this machine".to_owned(), Destination::to_string);
+        let place = destination
+            .as_ref()
+            .map_or("this machine".to_owned(), Destination::to_string);
         console.note(&format!("{name}: checking {place}"));
-        let label_hint =
-            format!("to use another destination, run: peer node update --label-add {SSH_LABEL}=USER@HOST {name}");
+        let label_hint = format!(
+            "to use another destination, run: peer node update --label-add {SSH_LABEL}=USER@HOST {name}"
+        );
         shells.push(HostShell::open(name, destination).await.map_err(|error| {
-            let hint = format!("{}; {label_hint}", error.hint_text().unwrap_or("no node was changed"));
+            let hint = format!(
+                "{}; {label_hint}",
+                error.hint_text().unwrap_or("no node was changed")
+            );
             error.hint(hint)
         })?);
         let shell = &mut shells[index];
-        let Some(before) = shell.membership().await?.filter(|status| status.node.id == node.id) else {
-            return Err(shell.error(&format!("{place} does not run this node in /var/lib/peer")).hint(label_hint));
+        let Some(before) = shell
+            .membership()
+            .await?
+            .filter(|status| status.node.id == node.id)
+        else {
+            return Err(shell
+                .error(&format!("{place} does not run this node in /var/lib/peer"))
+                .hint(label_hint));
         };
         let platform = shell.platform().await?;
         if platform.installation == Installation::None {
             return Err(shell.error("the systemd unit peer.service is not installed"));
         }
-        uploads.push((release::select(files, &shell.name, &platform)?, node.spec.role.clone(), before));
+        uploads.push((
+            release::select(files, &shell.name, &platform)?,
+            node.spec.role.clone(),
+            before,
+        ));
     }
     let UnlockKeyResponse { unlock_key } = client.get("/swarm/unlockkey").await?;
     for (index, (file, role, before)) in uploads.into_iter().enumerate() {
         let shell = &mut shells[index];
         let version = shell.stage(file, console).await?;
         if shell.step("compare", &[]).await? == "current" {
-            console.line(&format!("{} already runs this build of {version}", shell.name))?;
+            console.line(&format!(
+                "{} already runs this build of {version}",
+                shell.name
+            ))?;
             continue;
         }
         // A worker is not trusted with the key.
         if role == NodeRole::Manager {
             shell.set_unlock_key(&unlock_key).await?;
         }
-        pending.push(PendingNode { shell: index, before });
+        pending.push(PendingNode {
+            shell: index,
+            before,
+        });
     }
     Ok(pending)
 }
@@ -125,8 +157,14 @@ async fn upgrade_all(
 ) -> Result<(), CliError> {
     while !pending.is_empty() {
         let nodes = wait_for_healthy_nodes(client).await?;
-        let leader = nodes.iter().find(|node| node.is_leader()).map(|node| &node.id);
-        let next = pending.iter().position(|node| Some(&node.before.node.id) != leader).unwrap_or_default();
+        let leader = nodes
+            .iter()
+            .find(|node| node.is_leader())
+            .map(|node| &node.id);
+        let next = pending
+            .iter()
+            .position(|node| Some(&node.before.node.id) != leader)
+            .unwrap_or_default();
         let PendingNode { shell, before } = pending.remove(next);
         let shell = &mut shells[shell];
         let after = upgrade_node(shell, &before, client, console).await.map_err(|error| {
@@ -135,8 +173,10 @@ async fn upgrade_all(
                 shell.name
             ))
         })?;
-        console
-            .line(&format!("{} was upgraded from {} to {}", shell.name, before.agent_version, after.agent_version))?;
+        console.line(&format!(
+            "{} was upgraded from {} to {}",
+            shell.name, before.agent_version, after.agent_version
+        ))?;
     }
     Ok(())
 }
@@ -147,12 +187,17 @@ async fn upgrade_node(
     client: &Client,
     console: &mut Console,
 ) -> Result<ClusterStatus, CliError> {
-    console.note(&format!("{}: restarting the agent with the new binary", shell.name));
+    console.note(&format!(
+        "{}: restarting the agent with the new binary",
+        shell.name
+    ));
     shell.is_changing = true;
     shell.step("try_new_binary", &[]).await?;
     let after = wait_until_healthy(shell, Some(client), STABLE_FOR, console).await?;
     if let (None, Some(reason)) = (&before.network.unavailable, &after.network.unavailable) {
-        return Err(shell.error(&format!("the new agent cannot start the cluster network: {reason}")));
+        return Err(shell.error(&format!(
+            "the new agent cannot start the cluster network: {reason}"
+        )));
     }
     shell.step("commit_upgrade", &[]).await?;
     shell.is_changing = false;
@@ -174,8 +219,15 @@ async fn wait_for_healthy_nodes(client: &Client) -> Result<Vec<Node>, CliError> 
 async fn healthy_nodes(client: &Client) -> Result<Vec<Node>, CliError> {
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
     nodes.sort_by(|a, b| natural_cmp(a.hostname(), b.hostname()));
-    let problem = match nodes.iter().find(|node| node.status.state != NodeState::Ready) {
-        Some(node) => Some(format!("the state of {} is {}", node.hostname(), node.status.state.as_str())),
+    let problem = match nodes
+        .iter()
+        .find(|node| node.status.state != NodeState::Ready)
+    {
+        Some(node) => Some(format!(
+            "the state of {} is {}",
+            node.hostname(),
+            node.status.state.as_str()
+        )),
         None => find_quorum_problem(&client.get("/peer/status").await?),
     };
     problem.map_or(Ok(nodes), |problem| {
@@ -185,8 +237,15 @@ async fn healthy_nodes(client: &Client) -> Result<Vec<Node>, CliError> {
 }
 
 /// Returns the SSH destination of a node, or `None` if the node is this machine.
-fn destination(node: &Node, user: Option<&str>, client: &Client) -> Result<Option<Destination>, CliError> {
-    let is_connected_node = node.peer_status.as_ref().is_some_and(|status| status.is_self);
+fn destination(
+    node: &Node,
+    user: Option<&str>,
+    client: &Client,
+) -> Result<Option<Destination>, CliError> {
+    let is_connected_node = node
+        .peer_status
+        .as_ref()
+        .is_some_and(|status| status.is_self);
     if is_connected_node && client.socket() == Some(Path::new(SYSTEM_SOCKET)) {
         return Ok(None);
     }
@@ -195,14 +254,24 @@ fn destination(node: &Node, user: Option<&str>, client: &Client) -> Result<Optio
         (Some(connection), _) if is_connected_node => connection.to_string(),
         (_, Some(label)) => label.clone(),
         // The node reports its own address, so it must not be able to name a user or an alias.
-        (_, None) => node.status.addr.parse::<IpAddr>().map(|ip| ip.to_string()).unwrap_or_default(),
+        (_, None) => node
+            .status
+            .addr
+            .parse::<IpAddr>()
+            .map(|ip| ip.to_string())
+            .unwrap_or_default(),
     };
-    let (own_user, host) = text.rsplit_once('@').map_or((None, text.as_str()), |(user, host)| (Some(user), host));
+    let (own_user, host) = text
+        .rsplit_once('@')
+        .map_or((None, text.as_str()), |(user, host)| (Some(user), host));
     let user = user.or(own_user).or(connection.and_then(Destination::user));
     let text = user.map_or(host.to_owned(), |user| format!("{user}@{host}"));
     text.parse().map(Some).map_err(|reason| {
-        CliError::new(format!("{}: invalid SSH destination: {reason}", node.hostname()))
-            .hint(format!("check --ssh-user and the node's label {SSH_LABEL}"))
+        CliError::new(format!(
+            "{}: invalid SSH destination: {reason}",
+            node.hostname()
+        ))
+        .hint(format!("check --ssh-user and the node's label {SSH_LABEL}"))
     })
 }
 
@@ -215,11 +284,16 @@ mod tests {
 
     #[test]
     fn destination_comes_from_connection_label_or_address() {
-        let (local, remote) =
-            (Client::new(SYSTEM_SOCKET), Client::over_ssh(SshAgent::new("--host", "ann@gate").unwrap()));
+        let (local, remote) = (
+            Client::new(SYSTEM_SOCKET),
+            Client::over_ssh(SshAgent::new("--host", "ann@gate").unwrap()),
+        );
         let find = |is_self: bool, labels: serde_json::Value, user, client| {
             let node = json!({ "Spec": { "Labels": labels }, "Status": { "Addr": "10.0.0.2" }, "PeerStatus": { "Self": is_self } });
-            destination(&from_json(node), user, client).unwrap().map(|host| host.to_string()).unwrap_or_default()
+            destination(&from_json(node), user, client)
+                .unwrap()
+                .map(|host| host.to_string())
+                .unwrap_or_default()
         };
         let label = || json!({ SSH_LABEL: "bob@two:2222" });
         assert_eq!(find(true, label(), None, &local), "");

@@ -43,15 +43,22 @@ pub struct Journal {
 impl Journal {
     /// Reads the entry from a Swarm service's spec.
     pub fn read(spec: &ServiceSpec) -> Result<Option<Self>, CliError> {
-        spec.label(LABEL).map(serde_json::from_str).transpose().map_err(|error| {
-            CliError::new(format!("the label {LABEL} of Swarm's service {} is invalid: {error}", spec.name()))
+        spec.label(LABEL)
+            .map(serde_json::from_str)
+            .transpose()
+            .map_err(|error| {
+                CliError::new(format!(
+                    "the label {LABEL} of Swarm's service {} is invalid: {error}",
+                    spec.name()
+                ))
                 .hint("use the version of peer that started the migration")
-        })
+            })
     }
 
     /// Stores the entry in a spec.
     pub fn write(&self, spec: &mut ServiceSpec) {
-        spec.labels_mut().insert(LABEL.to_owned(), serde_json::json!(self).to_string());
+        spec.labels_mut()
+            .insert(LABEL.to_owned(), serde_json::json!(self).to_string());
     }
 
     /// Restores the original spec, and removes the entry from it.
@@ -84,7 +91,12 @@ pub fn set_replicas(spec: &mut ServiceSpec, replicas: Option<u64>) {
 
 /// Adds a placement constraint.
 pub fn add_constraint(spec: &mut ServiceSpec, constraint: String) {
-    spec.task_mut().placement.get_or_insert_default().constraints.get_or_insert_default().push(constraint);
+    spec.task_mut()
+        .placement
+        .get_or_insert_default()
+        .constraints
+        .get_or_insert_default()
+        .push(constraint);
 }
 
 /// Changes a spec so that all its tasks stop at once.
@@ -98,6 +110,9 @@ pub fn stop(spec: &mut ServiceSpec) {
 
 /// Returns true if the spec allows no task.
 pub fn is_stopped(spec: &ServiceSpec) -> bool {
-    let mut constraints = spec.placement().into_iter().flat_map(|placement| placement.constraints.iter().flatten());
+    let mut constraints = spec
+        .placement()
+        .into_iter()
+        .flat_map(|placement| placement.constraints.iter().flatten());
     spec.replicas() == Some(0) || constraints.any(|constraint| constraint == NO_NODE)
 }

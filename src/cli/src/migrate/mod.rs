@@ -70,7 +70,12 @@ pub struct MigrateArgs {
     #[arg(long, global = true, value_name = "DURATION", default_value = "2m")]
     timeout: Nanos,
     /// Socket of the Docker Engine that is a Swarm manager
-    #[arg(long, global = true, value_name = "SOCKET", default_value = "unix:///var/run/docker.sock")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "SOCKET",
+        default_value = "unix:///var/run/docker.sock"
+    )]
     swarm: String,
 }
 
@@ -111,11 +116,14 @@ struct Migration {
 }
 
 /// Runs `peer migrate`.
-pub async fn run(args: &MigrateArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn run(
+    args: &MigrateArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     if args.step.is_some() && !args.selection.stacks.is_empty() {
-        return Err(
-            CliError::usage("the stacks must follow the subcommand").hint("for example: peer migrate revert shop")
-        );
+        return Err(CliError::usage("the stacks must follow the subcommand")
+            .hint("for example: peer migrate revert shop"));
     }
     let socket = parse_socket_path("--swarm", &args.swarm)?;
     let _lock = if args.dry_run { None } else { lock(&socket)? };
@@ -126,8 +134,11 @@ pub async fn run(args: &MigrateArgs, client: &Client, console: &mut Console) -> 
     })?;
     let to = peer.inventory().await?;
     if from.nodes.iter().any(|node| node.peer_status.is_some()) {
-        return Err(CliError::usage(format!("--swarm {}: this is the socket of a peer agent", args.swarm))
-            .hint("specify the socket of the Docker Engine, such as unix:///var/run/docker.sock"));
+        return Err(CliError::usage(format!(
+            "--swarm {}: this is the socket of a peer agent",
+            args.swarm
+        ))
+        .hint("specify the socket of the Docker Engine, such as unix:///var/run/docker.sock"));
     }
     let selection = match &args.step {
         None => &args.selection,
@@ -135,7 +146,13 @@ pub async fn run(args: &MigrateArgs, client: &Client, console: &mut Console) -> 
     };
     let plan = Plan::new(from, to, &selection.stacks)?;
     let timeout = Duration::from_nanos(args.timeout.0);
-    let migration = Migration { swarm, peer, plan, timeout, with_registry_auth: args.with_registry_auth };
+    let migration = Migration {
+        swarm,
+        peer,
+        plan,
+        timeout,
+        with_registry_auth: args.with_registry_auth,
+    };
     match args.step {
         None => migrate(&migration, args, console).await,
         Some(Step::Revert(_)) => revert(&migration, args, console).await,
@@ -146,40 +163,54 @@ pub async fn run(args: &MigrateArgs, client: &Client, console: &mut Console) -> 
 /// Excludes other commands on this manager by locking the directory of the engine's socket.
 fn lock(socket: &Path) -> Result<Option<File>, CliError> {
     // If the directory cannot be opened, the first request reports that.
-    let Some(directory) = socket.parent().and_then(|parent| File::open(parent).ok()) else { return Ok(None) };
+    let Some(directory) = socket.parent().and_then(|parent| File::open(parent).ok()) else {
+        return Ok(None);
+    };
     match directory.try_lock() {
-        Err(TryLockError::WouldBlock) => {
-            Err(CliError::new("another peer migrate command is running on this manager")
-                .hint("wait until it has ended"))
-        }
+        Err(TryLockError::WouldBlock) => Err(CliError::new(
+            "another peer migrate command is running on this manager",
+        )
+        .hint("wait until it has ended")),
         Ok(()) | Err(TryLockError::Error(_)) => Ok(Some(directory)),
     }
 }
 
 /// Returns false for a dry run. Otherwise asks for confirmation, and fails if it is refused.
-fn may_proceed(args: &MigrateArgs, question: &str, console: &mut Console) -> Result<bool, CliError> {
+fn may_proceed(
+    args: &MigrateArgs,
+    question: &str,
+    console: &mut Console,
+) -> Result<bool, CliError> {
     if args.dry_run || args.yes || console.confirm(question)? {
         return Ok(!args.dry_run);
     }
     Err(CliError::new("cancelled; nothing was changed"))
 }
 
-async fn migrate(migration: &Migration, args: &MigrateArgs, console: &mut Console) -> Result<(), CliError> {
+async fn migrate(
+    migration: &Migration,
+    args: &MigrateArgs,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let plan = &migration.plan;
     console.print(&plan.render(args.with_registry_auth))?;
     if !plan.problems().is_empty() {
-        return Err(CliError::new("the migration cannot start; nothing was changed")
-            .hint("fix the problems above, or name only the stacks that have none"));
+        return Err(
+            CliError::new("the migration cannot start; nothing was changed")
+                .hint("fix the problems above, or name only the stacks that have none"),
+        );
     }
     let groups: Vec<&Group> = plan.pending_groups().collect();
     if groups.is_empty() && !plan.groups.is_empty() {
-        return console.line("\nThese stacks already run on peer. To finish, run: peer migrate finalize");
+        return console
+            .line("\nThese stacks already run on peer. To finish, run: peer migrate finalize");
     }
     if !may_proceed(args, "Start the migration?", console)? {
         return Ok(());
     }
     // A move that was killed may have left its services stopped, so it comes before any slow step.
-    let (interrupted, fresh): (Vec<&Group>, Vec<&Group>) = groups.into_iter().partition(|group| group.is_interrupted());
+    let (interrupted, fresh): (Vec<&Group>, Vec<&Group>) =
+        groups.into_iter().partition(|group| group.is_interrupted());
     for group in &interrupted {
         move_or_revert(migration, group, console).await?;
     }
@@ -193,7 +224,9 @@ async fn migrate(migration: &Migration, args: &MigrateArgs, console: &mut Consol
     for group in fresh {
         move_or_revert(migration, group, console).await?;
     }
-    console.note("Check your services. Then run peer migrate finalize, or go back with peer migrate revert.");
+    console.note(
+        "Check your services. Then run peer migrate finalize, or go back with peer migrate revert.",
+    );
     Ok(())
 }
 
@@ -205,69 +238,137 @@ async fn or_interrupt(work: impl Future<Output = Result<(), CliError>>) -> Resul
 }
 
 /// Moves a group to peer. Reverts the group after a failure or Ctrl-C.
-async fn move_or_revert(migration: &Migration, group: &Group, console: &mut Console) -> Result<(), CliError> {
+async fn move_or_revert(
+    migration: &Migration,
+    group: &Group,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let moving = async {
         prepare::prepare(migration, group, console).await?;
         cutover::cut_over(migration, group, console).await
     };
-    let Err(error) = or_interrupt(moving).await else { return Ok(()) };
+    let Err(error) = or_interrupt(moving).await else {
+        return Ok(());
+    };
     let name = group.name();
-    let reason = if error.is_interrupt() { "interrupted" } else { error.message() };
+    let reason = if error.is_interrupt() {
+        "interrupted"
+    } else {
+        error.message()
+    };
     console.note(&format!("{name}: {reason}; reverting"));
     // A new service may have joined a group that an earlier command has moved.
-    let services = Vec::from_iter(group.services.iter().filter(|service| service.phase != Some(Phase::Moved)));
+    let services = Vec::from_iter(
+        group
+            .services
+            .iter()
+            .filter(|service| service.phase != Some(Phase::Moved)),
+    );
     let names = Vec::from_iter(services.iter().map(|service| service.name.as_str())).join(", ");
     let outcome = match or_interrupt(revert::revert(migration, group, &services, console)).await {
-        Ok(()) => CliError::new(format!("{reason}; Swarm still runs {names}"))
-            .hint(error.hint_text().unwrap_or("fix the cause, and run the command again")),
-        Err(second) => {
-            CliError::new(format!("{name} was not moved ({reason}), and the revert is incomplete: {second}"))
-                .hint(format!("its services may be stopped; finish with: peer migrate revert {}", group.first_stack()))
-        }
+        Ok(()) => CliError::new(format!("{reason}; Swarm still runs {names}")).hint(
+            error
+                .hint_text()
+                .unwrap_or("fix the cause, and run the command again"),
+        ),
+        Err(second) => CliError::new(format!(
+            "{name} was not moved ({reason}), and the revert is incomplete: {second}"
+        ))
+        .hint(format!(
+            "its services may be stopped; finish with: peer migrate revert {}",
+            group.first_stack()
+        )),
     };
     Err(outcome.with_code_of(&error))
 }
 
-async fn revert(migration: &Migration, args: &MigrateArgs, console: &mut Console) -> Result<(), CliError> {
-    let groups: Vec<&Group> = migration.plan.groups.iter().filter(|g| g.progress() != Progress::OnSwarm).collect();
-    if let Some(group) = groups.iter().find(|group| group.progress() == Progress::Finalizing) {
-        return Err(CliError::new(format!("{} cannot be reverted, because it is partly finalized", group.name()))
-            .hint("finish with: peer migrate finalize"));
+async fn revert(
+    migration: &Migration,
+    args: &MigrateArgs,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let groups: Vec<&Group> = migration
+        .plan
+        .groups
+        .iter()
+        .filter(|g| g.progress() != Progress::OnSwarm)
+        .collect();
+    if let Some(group) = groups
+        .iter()
+        .find(|group| group.progress() == Progress::Finalizing)
+    {
+        return Err(CliError::new(format!(
+            "{} cannot be reverted, because it is partly finalized",
+            group.name()
+        ))
+        .hint("finish with: peer migrate finalize"));
     }
     if groups.is_empty() {
         return console.line("There is nothing to revert.");
     }
     for group in &groups {
-        console.line(&format!("Revert {}: {}", group.name(), group.service_names()))?;
+        console.line(&format!(
+            "Revert {}: {}",
+            group.name(),
+            group.service_names()
+        ))?;
     }
-    if may_proceed(args, "Remove these services from peer, and start them in Swarm?", console)? {
+    if may_proceed(
+        args,
+        "Remove these services from peer, and start them in Swarm?",
+        console,
+    )? {
         for group in groups {
-            let reverted = revert::revert(migration, group, &Vec::from_iter(&group.services), console).await;
-            reverted
-                .map_err(|error| error.hint("the revert is incomplete; fix the cause, and run the command again"))?;
+            let reverted =
+                revert::revert(migration, group, &Vec::from_iter(&group.services), console).await;
+            reverted.map_err(|error| {
+                error.hint("the revert is incomplete; fix the cause, and run the command again")
+            })?;
         }
     }
     Ok(())
 }
 
-async fn finalize(migration: &Migration, args: &MigrateArgs, console: &mut Console) -> Result<(), CliError> {
+async fn finalize(
+    migration: &Migration,
+    args: &MigrateArgs,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let Migration { swarm, plan, .. } = migration;
-    let groups: Vec<&Group> = plan.groups.iter().filter(|group| group.progress() != Progress::OnSwarm).collect();
+    let groups: Vec<&Group> = plan
+        .groups
+        .iter()
+        .filter(|group| group.progress() != Progress::OnSwarm)
+        .collect();
     if let Some(group) = groups.iter().find(|group| !group.progress().is_on_peer()) {
-        return Err(CliError::new(format!("{} cannot be finalized, because it is not completely moved", group.name()))
-            .hint("first run peer migrate or peer migrate revert"));
+        return Err(CliError::new(format!(
+            "{} cannot be finalized, because it is not completely moved",
+            group.name()
+        ))
+        .hint("first run peer migrate or peer migrate revert"));
     }
     if groups.is_empty() {
         return console.line("There is nothing to finalize.");
     }
     let services = || groups.iter().flat_map(|group| &group.services);
     for group in &groups {
-        console.line(&format!("Finalize {}: {}", group.name(), group.service_names()))?;
+        console.line(&format!(
+            "Finalize {}: {}",
+            group.name(),
+            group.service_names()
+        ))?;
     }
     for service in services().filter(|service| !service.is_on_peer) {
-        console.warn(&format!("{} no longer exists on peer, so Swarm has the only copy of its spec", service.name));
+        console.warn(&format!(
+            "{} no longer exists on peer, so Swarm has the only copy of its spec",
+            service.name
+        ));
     }
-    if !may_proceed(args, "Remove these services from Swarm? This cannot be reverted.", console)? {
+    if !may_proceed(
+        args,
+        "Remove these services from Swarm? This cannot be reverted.",
+        console,
+    )? {
         return Ok(());
     }
     for service in services() {
@@ -277,9 +378,14 @@ async fn finalize(migration: &Migration, args: &MigrateArgs, console: &mut Conso
         swarm.remove_service(&service.name).await?;
     }
     secret_reader::remove(swarm).await?;
-    console.line(&format!("Removed {} services from Swarm.", services().count()))?;
+    console.line(&format!(
+        "Removed {} services from Swarm.",
+        services().count()
+    ))?;
     if swarm.services().await?.is_empty() {
-        console.note("Swarm has no services left. To end it, run on every node: docker swarm leave --force");
+        console.note(
+            "Swarm has no services left. To end it, run on every node: docker swarm leave --force",
+        );
     }
     Ok(())
 }

@@ -17,7 +17,8 @@ impl Machine {
     /// Returns true if both nodes are ready, and the operator lets Swarm's node accept new tasks.
     pub fn is_available(&self) -> bool {
         let spec = &self.swarm.spec;
-        let is_active = spec.availability == Availability::Active || spec.labels.contains_key(PAUSED_LABEL);
+        let is_active =
+            spec.availability == Availability::Active || spec.labels.contains_key(PAUSED_LABEL);
         is_ready(&self.swarm) && is_ready(&self.peer) && is_active
     }
 }
@@ -40,7 +41,11 @@ impl NodeMap {
     /// Pairs the nodes by hostname and address, then by hostname, and then by address. A pair must be
     /// the only match for both of its nodes.
     pub fn new(swarm: &[Node], peer: &[Node]) -> Self {
-        let mut map = Self { machines: Vec::new(), swarm_only: swarm.to_vec(), peer_only: peer.to_vec() };
+        let mut map = Self {
+            machines: Vec::new(),
+            swarm_only: swarm.to_vec(),
+            peer_only: peer.to_vec(),
+        };
         let same_name = |a: &Node, b: &Node| a.hostname() == b.hostname();
         let same_address = |a: &Node, b: &Node| a.status.addr == b.status.addr;
         // A machine that has joined a cluster twice also has a node that is down.
@@ -50,15 +55,25 @@ impl NodeMap {
             map.pair(|a, b| is_eligible(a, b) && same_name(a, b));
             map.pair(|a, b| is_eligible(a, b) && same_address(a, b));
         }
-        map.machines.sort_by(|a, b| a.swarm.hostname().cmp(b.swarm.hostname()));
+        map.machines
+            .sort_by(|a, b| a.swarm.hostname().cmp(b.swarm.hostname()));
         map
     }
 
     fn pair(&mut self, matches: impl Fn(&Node, &Node) -> bool) {
         for swarm in self.swarm_only.clone() {
-            let candidates: Vec<&Node> = self.peer_only.iter().filter(|peer| matches(&swarm, peer)).collect();
+            let candidates: Vec<&Node> = self
+                .peer_only
+                .iter()
+                .filter(|peer| matches(&swarm, peer))
+                .collect();
             if let [peer] = candidates[..]
-                && self.swarm_only.iter().filter(|other| matches(other, peer)).count() == 1
+                && self
+                    .swarm_only
+                    .iter()
+                    .filter(|other| matches(other, peer))
+                    .count()
+                    == 1
             {
                 let peer = peer.clone();
                 self.swarm_only.retain(|node| node.id != swarm.id);
@@ -80,25 +95,39 @@ impl NodeMap {
 
     /// Returns all of Swarm's nodes.
     pub fn swarm_nodes(&self) -> impl Iterator<Item = &Node> {
-        self.machines.iter().map(|machine| &machine.swarm).chain(&self.swarm_only)
+        self.machines
+            .iter()
+            .map(|machine| &machine.swarm)
+            .chain(&self.swarm_only)
     }
 
     /// Returns the hostname of a Swarm node, or its id if it was removed.
     pub fn hostname<'a>(&'a self, swarm_id: &'a str) -> &'a str {
-        self.swarm_nodes().find(|node| node.id == swarm_id).map_or(swarm_id, Node::hostname)
+        self.swarm_nodes()
+            .find(|node| node.id == swarm_id)
+            .map_or(swarm_id, Node::hostname)
     }
 
     /// Returns true if a `node.role` constraint would select other machines on peer.
     pub fn roles_differ(&self) -> bool {
-        self.machines.iter().any(|machine| machine.swarm.spec.role != machine.peer.spec.role)
+        self.machines
+            .iter()
+            .any(|machine| machine.swarm.spec.role != machine.peer.spec.role)
     }
 
     /// Returns a constraint that selects the same machines on peer, or `None` if this one does.
     pub fn rewrite_constraint(&self, constraint: &str) -> Option<String> {
-        let split = |operator| constraint.split_once(operator).map(|(key, value)| (key.trim(), operator, value.trim()));
+        let split = |operator| {
+            constraint
+                .split_once(operator)
+                .map(|(key, value)| (key.trim(), operator, value.trim()))
+        };
         let (key, operator, value) = split("==").or_else(|| split("!="))?;
         let find = |field: fn(&Node) -> &str| {
-            let machine = self.machines.iter().find(|machine| field(&machine.swarm).eq_ignore_ascii_case(value))?;
+            let machine = self
+                .machines
+                .iter()
+                .find(|machine| field(&machine.swarm).eq_ignore_ascii_case(value))?;
             let new = field(&machine.peer);
             (!new.eq_ignore_ascii_case(value)).then(|| format!("{key}{operator}{new}"))
         };
@@ -106,7 +135,9 @@ impl NodeMap {
             "node.id" => find(|node| &node.id),
             "node.hostname" => find(Node::hostname),
             "node.ip" => find(|node| &node.status.addr),
-            "node.role" if self.roles_differ() => Some(format!("node.labels.{ROLE_LABEL}{operator}{value}")),
+            "node.role" if self.roles_differ() => {
+                Some(format!("node.labels.{ROLE_LABEL}{operator}{value}"))
+            }
             _ => None,
         }
     }

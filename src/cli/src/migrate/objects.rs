@@ -7,7 +7,9 @@ use crate::console::Console;
 use crate::error::CliError;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_api_types::{CompareResponse, Network, NetworkCreateRequest, NodeSpec, ObjectSpec, Scope, omit_empty};
+use peer_api_types::{
+    CompareResponse, Network, NetworkCreateRequest, NodeSpec, ObjectSpec, Scope, omit_empty,
+};
 
 /// Swarm adds this option to every overlay.
 const VXLAN_ID_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
@@ -20,9 +22,15 @@ pub async fn copy(migration: &Migration, console: &mut Console) -> Result<(), Cl
     copy_nodes(migration).await?;
     for network in plan.missing_networks() {
         console.note(&format!("Copying network {}", network.name));
-        peer.write("/networks/create", &network_request(network), None).await?;
+        peer.write("/networks/create", &network_request(network), None)
+            .await?;
     }
-    for config in plan.swarm.configs.iter().filter(|config| find(&plan.peer.configs, config).is_none()) {
+    for config in plan
+        .swarm
+        .configs
+        .iter()
+        .filter(|config| find(&plan.peer.configs, config).is_none())
+    {
         console.note(&format!("Copying config {}", config.name()));
         peer.write("/configs/create", &config.spec, None).await?;
     }
@@ -35,17 +43,30 @@ async fn copy_nodes(migration: &Migration) -> Result<(), CliError> {
     for machine in &plan.nodes.machines {
         let mut labels = machine.swarm.spec.labels.clone();
         if plan.nodes.roles_differ() {
-            labels.insert(ROLE_LABEL.to_owned(), machine.swarm.spec.role.as_str().to_owned());
+            labels.insert(
+                ROLE_LABEL.to_owned(),
+                machine.swarm.spec.role.as_str().to_owned(),
+            );
         }
-        let with_data = plan.unmoved_services().filter(|s| s.journal.data_nodes.contains(&machine.swarm.id));
-        labels.extend(with_data.filter_map(|service| Some((service.data_label.clone()?, "true".to_owned()))));
+        let with_data = plan
+            .unmoved_services()
+            .filter(|s| s.journal.data_nodes.contains(&machine.swarm.id));
+        labels.extend(
+            with_data.filter_map(|service| Some((service.data_label.clone()?, "true".to_owned()))),
+        );
         let edit = |spec: &mut NodeSpec| {
             let existing = std::mem::take(&mut spec.labels);
-            let (weaker, stronger) =
-                if plan.has_started { (labels.clone(), existing) } else { (existing, labels.clone()) };
+            let (weaker, stronger) = if plan.has_started {
+                (labels.clone(), existing)
+            } else {
+                (existing, labels.clone())
+            };
             spec.labels = weaker.into_iter().chain(stronger).collect();
             // An earlier migration may have found the data on this node.
-            for label in plan.unmoved_services().filter_map(|service| service.data_label.as_ref()) {
+            for label in plan
+                .unmoved_services()
+                .filter_map(|service| service.data_label.as_ref())
+            {
                 if !labels.contains_key(label) {
                     spec.labels.remove(label);
                 }
@@ -78,7 +99,9 @@ fn network_request(network: &Network) -> NetworkCreateRequest {
 }
 
 async fn copy_secrets(migration: &Migration, console: &mut Console) -> Result<(), CliError> {
-    let Migration { swarm, peer, plan, .. } = migration;
+    let Migration {
+        swarm, peer, plan, ..
+    } = migration;
     let secrets = plan.secrets_to_read();
     if secrets.is_empty() {
         return Ok(());
@@ -87,14 +110,19 @@ async fn copy_secrets(migration: &Migration, console: &mut Console) -> Result<()
     let values = secret_reader::read(swarm, &plan.swarm.local_node, &secrets).await?;
     for (secret, value) in secrets.into_iter().zip(values) {
         let name = secret.name();
-        let spec = ObjectSpec { data: Some(STANDARD.encode(value)), ..secret.spec.clone() };
+        let spec = ObjectSpec {
+            data: Some(STANDARD.encode(value)),
+            ..secret.spec.clone()
+        };
         let Some(existing) = find(&plan.peer.secrets, secret) else {
             console.note(&format!("Copying secret {name}"));
             peer.write("/secrets/create", &spec, None).await?;
             continue;
         };
-        let compared: CompareResponse =
-            peer.client.post(&format!("/peer/secrets/{}/compare", existing.id), &spec).await?;
+        let compared: CompareResponse = peer
+            .client
+            .post(&format!("/peer/secrets/{}/compare", existing.id), &spec)
+            .await?;
         if !compared.same {
             return Err(CliError::new(format!(
                 "peer already has a secret {name} with another value; no stack was moved"

@@ -4,7 +4,8 @@ use crate::client::{ApiError, Client, service_path, with_query};
 use crate::error::CliError;
 use crate::list::encode_filters;
 use peer_api_types::{
-    Network, Node, Object, Scope, Service, ServiceSpec, SystemInfo, Task, TaskState, UpdateResponse, percent_encode,
+    Network, Node, Object, Scope, Service, ServiceSpec, SystemInfo, Task, TaskState,
+    UpdateResponse, percent_encode,
 };
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -40,36 +41,67 @@ pub struct Inventory {
 impl Orchestrator {
     /// Creates a client of the Swarm manager on this socket.
     pub fn swarm(socket: PathBuf) -> Self {
-        Self { client: Client::new(&socket), engine_socket: Some(socket) }
+        Self {
+            client: Client::new(&socket),
+            engine_socket: Some(socket),
+        }
     }
 
     /// Wraps the client of an agent.
     pub fn peer(client: Client) -> Self {
-        Self { client, engine_socket: None }
+        Self {
+            client,
+            engine_socket: None,
+        }
     }
 
     /// Converts a request's error, and names the cluster. The client's own texts assume an agent.
     pub fn error(&self, error: ApiError) -> CliError {
-        let Some(socket) = &self.engine_socket else { return error.into() };
+        let Some(socket) = &self.engine_socket else {
+            return error.into();
+        };
         match error {
-            ApiError::Rejected { body, .. } => CliError::new(format!("Swarm: {}", body.plain_message())),
-            ApiError::InvalidResponse(reason) => CliError::new(format!("invalid response from Swarm: {reason}")),
-            ApiError::Unreachable { .. } => {
-                CliError::new(format!("no response from the Docker Engine on {}", socket.display()))
-                    .hint("run this command as root on a Swarm manager, or specify the socket with --swarm")
+            ApiError::Rejected { body, .. } => {
+                CliError::new(format!("Swarm: {}", body.plain_message()))
             }
+            ApiError::InvalidResponse(reason) => {
+                CliError::new(format!("invalid response from Swarm: {reason}"))
+            }
+            ApiError::Unreachable { .. } => CliError::new(format!(
+                "no response from the Docker Engine on {}",
+                socket.display()
+            ))
+            .hint(
+                "run this command as root on a Swarm manager, or specify the socket with --swarm",
+            ),
         }
     }
 
     /// Sends a GET request.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
-        self.client.get(path).await.map_err(|error| self.error(error))
+        self.client
+            .get(path)
+            .await
+            .map_err(|error| self.error(error))
     }
 
     /// Sends a write. Fails if it is only pending, because later steps depend on it.
-    pub async fn write(&self, path: &str, body: &impl Serialize, auth: Option<&str>) -> Result<(), CliError> {
-        let response: UpdateResponse = self.client.post_with_auth(path, body, auth).await.map_err(|e| self.error(e))?;
-        if response.warnings.is_pending() { Err(no_quorum()) } else { Ok(()) }
+    pub async fn write(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        auth: Option<&str>,
+    ) -> Result<(), CliError> {
+        let response: UpdateResponse = self
+            .client
+            .post_with_auth(path, body, auth)
+            .await
+            .map_err(|e| self.error(e))?;
+        if response.warnings.is_pending() {
+            Err(no_quorum())
+        } else {
+            Ok(())
+        }
     }
 
     /// Sends a DELETE request. Succeeds if the object does not exist.
@@ -89,11 +121,16 @@ impl Orchestrator {
         networks.retain(|network| network.scope == Scope::Swarm);
         if self.engine_socket.is_some() {
             // Swarm does not list its networks `host` and `bridge`.
-            let targets: BTreeSet<&str> =
-                services.iter().flat_map(|s| super::service::network_targets(&s.spec)).collect();
+            let targets: BTreeSet<&str> = services
+                .iter()
+                .flat_map(|s| super::service::network_targets(&s.spec))
+                .collect();
             for target in targets {
                 if !networks.iter().any(|network| network.id == target) {
-                    networks.push(self.get(&format!("/networks/{}?scope=swarm", percent_encode(target))).await?);
+                    networks.push(
+                        self.get(&format!("/networks/{}?scope=swarm", percent_encode(target)))
+                            .await?,
+                    );
                 }
             }
         }
@@ -121,13 +158,18 @@ impl Orchestrator {
 
     /// Returns the tasks of a service, or none if the service does not exist.
     pub async fn tasks(&self, name: &str) -> Result<Vec<Task>, CliError> {
-        let Some(service) = self.service(name).await? else { return Ok(Vec::new()) };
-        self.get(&with_filter("/tasks", "service", &service.id)).await
+        let Some(service) = self.service(name).await? else {
+            return Ok(Vec::new());
+        };
+        self.get(&with_filter("/tasks", "service", &service.id))
+            .await
     }
 
     /// Removes a service if it exists.
     pub async fn remove_service(&self, name: &str) -> Result<(), CliError> {
-        let Some(service) = self.service(name).await? else { return Ok(()) };
+        let Some(service) = self.service(name).await? else {
+            return Ok(());
+        };
         self.delete(&service_path(&service.id)).await
     }
 
@@ -137,7 +179,11 @@ impl Orchestrator {
         name: &str,
         edit: impl Fn(&mut ServiceSpec) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let read = async || self.service(name).await?.ok_or_else(|| CliError::new(format!("{name} was removed")));
+        let read = async || {
+            self.service(name)
+                .await?
+                .ok_or_else(|| CliError::new(format!("{name} was removed")))
+        };
         let (mut service, mut retries) = (read().await?, 0);
         loop {
             let mut spec = service.spec.clone();
@@ -145,8 +191,14 @@ impl Orchestrator {
             if spec == service.spec {
                 return Ok(());
             }
-            let path = format!("{}/update?version={}", service_path(&service.id), service.version.index);
-            let Err(error) = self.write(&path, &spec, None).await else { return Ok(()) };
+            let path = format!(
+                "{}/update?version={}",
+                service_path(&service.id),
+                service.version.index
+            );
+            let Err(error) = self.write(&path, &spec, None).await else {
+                return Ok(());
+            };
             // Swarm has no error code for a version conflict.
             let current = read().await?;
             if current.version == service.version || retries == MAX_UPDATE_RETRIES {
@@ -157,14 +209,23 @@ impl Orchestrator {
     }
 
     /// Applies `edit` to the current spec of a node. Writes nothing if that changes nothing.
-    pub async fn edit_node(&self, id: &str, edit: impl Fn(&mut peer_api_types::NodeSpec)) -> Result<(), CliError> {
+    pub async fn edit_node(
+        &self,
+        id: &str,
+        edit: impl Fn(&mut peer_api_types::NodeSpec),
+    ) -> Result<(), CliError> {
         let node: Node = self.get(&format!("/nodes/{id}")).await?;
         let mut spec = node.spec.clone();
         edit(&mut spec);
         if spec == node.spec {
             return Ok(());
         }
-        self.write(&format!("/nodes/{id}/update?version={}", node.version.index), &spec, None).await
+        self.write(
+            &format!("/nodes/{id}/update?version={}", node.version.index),
+            &spec,
+            None,
+        )
+        .await
     }
 }
 
@@ -173,7 +234,13 @@ fn no_quorum() -> CliError {
 }
 
 fn with_filter(path: &str, key: &str, value: &str) -> String {
-    with_query(path, &[("filters", &encode_filters(&[(key, value)]).unwrap_or_default())])
+    with_query(
+        path,
+        &[(
+            "filters",
+            &encode_filters(&[(key, value)]).unwrap_or_default(),
+        )],
+    )
 }
 
 /// Returns true if the task runs and is meant to keep running.
@@ -190,7 +257,9 @@ pub fn may_have_container(task: &Task) -> bool {
 pub fn last_error(tasks: &[Task]) -> String {
     let failed = tasks.iter().filter(|task| !task.status.err.is_empty());
     let newest = failed.max_by_key(|task| &task.status.timestamp);
-    newest.map(|task| format!(": {}", task.status.plain_error())).unwrap_or_default()
+    newest
+        .map(|task| format!(": {}", task.status.plain_error()))
+        .unwrap_or_default()
 }
 
 /// The deadline of a polling loop.

@@ -15,7 +15,8 @@ use super::{Migration, secret_reader};
 use crate::console::Console;
 use crate::error::CliError;
 use peer_api_types::{
-    Availability, Node, NodeSpec, Placement, Service, ServiceSpec, TaskState, UpdateOrder, VolumeList,
+    Availability, Node, NodeSpec, Placement, Service, ServiceSpec, TaskState, UpdateOrder,
+    VolumeList,
 };
 use std::collections::BTreeSet;
 
@@ -32,13 +33,20 @@ pub async fn revert(
     others.retain(|other| services.iter().all(|service| service.name != other.name()));
     for service in services.iter().filter(|service| service.phase.is_some()) {
         if let Some(conflict) = others.iter().find_map(|other| service.conflict_with(other)) {
-            return Err(CliError::new(format!("{} cannot return to Swarm: {conflict}", service.name)));
+            return Err(CliError::new(format!(
+                "{} cannot return to Swarm: {conflict}",
+                service.name
+            )));
         }
     }
     // The plan is outdated if this command has moved the group.
     let (mut stopped, mut placements, mut busy_volumes) = (Vec::new(), Vec::new(), BTreeSet::new());
     for &service in services {
-        let current = swarm.service(&service.name).await?.map(|current| current.spec).unwrap_or_default();
+        let current = swarm
+            .service(&service.name)
+            .await?
+            .map(|current| current.spec)
+            .unwrap_or_default();
         let entry = Journal::read(&current)?;
         if entry.is_none() || !journal::is_stopped(&current) {
             busy_volumes.extend(&service.volumes);
@@ -55,7 +63,9 @@ pub async fn revert(
     let mut copies = Vec::new();
     for &service in services {
         let has_entry = stopped.iter().any(|(other, _)| other.name == service.name);
-        let is_copy = |copy: Service| has_entry || copy.spec.label(SOURCE_LABEL) == service.spec.label(SOURCE_LABEL);
+        let is_copy = |copy: Service| {
+            has_entry || copy.spec.label(SOURCE_LABEL) == service.spec.label(SOURCE_LABEL)
+        };
         if peer.service(&service.name).await?.is_some_and(is_copy) {
             copies.push(service);
         }
@@ -66,7 +76,10 @@ pub async fn revert(
         let is_copied = copies.iter().any(|copy| copy.name == service.name);
         // Otherwise peer has never run the service, and Swarm ran it beside any other container.
         if is_copied || service.phase.is_some() {
-            let volumes = service.volumes.iter().filter(|volume| !busy_volumes.contains(volume));
+            let volumes = service
+                .volumes
+                .iter()
+                .filter(|volume| !busy_volumes.contains(volume));
             wait_for_volumes(migration, service, volumes.map(String::as_str).collect()).await?;
         }
         if is_copied {
@@ -97,10 +110,18 @@ pub async fn revert(
     }
     remove_pull_services(peer).await?;
     secret_reader::remove(swarm).await?;
-    if services.len() == group.services.len() { console.line(&format!("{name} runs on Swarm")) } else { Ok(()) }
+    if services.len() == group.services.len() {
+        console.line(&format!("{name} runs on Swarm"))
+    } else {
+        Ok(())
+    }
 }
 
-async fn restore(swarm: &Orchestrator, service: &ServicePlan, entry: &Journal) -> Result<(), CliError> {
+async fn restore(
+    swarm: &Orchestrator,
+    service: &ServicePlan,
+    entry: &Journal,
+) -> Result<(), CliError> {
     let edit = |spec: &mut ServiceSpec| {
         entry.restore(spec);
         Ok(())
@@ -109,20 +130,34 @@ async fn restore(swarm: &Orchestrator, service: &ServicePlan, entry: &Journal) -
 }
 
 /// Returns the Swarm node that has each replica's data now. A volume may have moved on peer.
-async fn data_nodes(migration: &Migration, service: &ServicePlan, entry: &Journal) -> Result<Vec<String>, CliError> {
+async fn data_nodes(
+    migration: &Migration,
+    service: &ServicePlan,
+    entry: &Journal,
+) -> Result<Vec<String>, CliError> {
     let mut nodes = entry.data_nodes.clone();
     if service.bound_volumes.iter().all(Vec::is_empty) {
         return Ok(nodes);
     }
     let list: VolumeList = migration.peer.get("/peer/volumes").await?;
     for (node, names) in nodes.iter_mut().zip(&service.bound_volumes) {
-        let Some(volume) = list.volumes.iter().find(|v| names.contains(&v.name) && !v.node_id.is_empty()) else {
+        let Some(volume) = list
+            .volumes
+            .iter()
+            .find(|v| names.contains(&v.name) && !v.node_id.is_empty())
+        else {
             continue;
         };
-        let machine = migration.plan.nodes.by_peer_id(&volume.node_id).filter(|machine| machine.is_available());
+        let machine = migration
+            .plan
+            .nodes
+            .by_peer_id(&volume.node_id)
+            .filter(|machine| machine.is_available());
         let machine = machine.ok_or_else(|| {
             let (name, host) = (&volume.name, &volume.hostname);
-            CliError::new(format!("the volume {name} is on {host}, which is not a ready and active node of the Swarm"))
+            CliError::new(format!(
+                "the volume {name} is on {host}, which is not a ready and active node of the Swarm"
+            ))
         })?;
         node.clone_from(&machine.swarm.id);
     }
@@ -131,7 +166,11 @@ async fn data_nodes(migration: &Migration, service: &ServicePlan, entry: &Journa
 
 /// Stops services and waits for their tasks. peer does not list the tasks of a removed service, so
 /// this removes only the services that need no confirmation.
-async fn stop_on_peer(peer: &Orchestrator, group: &Group, services: &[&ServicePlan]) -> Result<(), CliError> {
+async fn stop_on_peer(
+    peer: &Orchestrator,
+    group: &Group,
+    services: &[&ServicePlan],
+) -> Result<(), CliError> {
     for service in services {
         let stop = |spec: &mut ServiceSpec| {
             journal::stop(spec);
@@ -148,7 +187,14 @@ async fn stop_on_peer(peer: &Orchestrator, group: &Group, services: &[&ServicePl
     let deadline = stop_deadline(group);
     for service in services {
         while !has_stopped(peer, service).await? {
-            deadline.tick(|| format!("peer did not confirm that the tasks of {} have stopped", service.name)).await?;
+            deadline
+                .tick(|| {
+                    format!(
+                        "peer did not confirm that the tasks of {} have stopped",
+                        service.name
+                    )
+                })
+                .await?;
         }
     }
     Ok(())
@@ -163,10 +209,16 @@ async fn place_replicas(
 ) -> Result<(), CliError> {
     let (swarm, name) = (&migration.swarm, &service.name);
     let deadline = Deadline::after(migration.timeout.saturating_add(service.stop_grace));
-    let replicas = swarm.service(name).await?.and_then(|current| current.spec.replicas()).unwrap_or_default();
+    let replicas = swarm
+        .service(name)
+        .await?
+        .and_then(|current| current.spec.replicas())
+        .unwrap_or_default();
     // A move that failed early may have left tasks that are still stopping.
     while replicas == 0 && !has_stopped(swarm, service).await? {
-        deadline.tick(|| format!("Swarm did not confirm that the old tasks of {name} have stopped")).await?;
+        deadline
+            .tick(|| format!("Swarm did not confirm that the old tasks of {name} have stopped"))
+            .await?;
     }
     let mut allowed = BTreeSet::new();
     for (slot, node) in (1..).zip(nodes) {
@@ -181,8 +233,16 @@ async fn place_replicas(
         }
         let scale = |spec: &mut ServiceSpec| {
             let original = entry.placement.clone().unwrap_or_default();
-            spec.task_mut().placement = Some(Placement { preferences: None, ..original });
-            for other in migration.plan.nodes.swarm_nodes().filter(|other| !allowed.contains(&other.id)) {
+            spec.task_mut().placement = Some(Placement {
+                preferences: None,
+                ..original
+            });
+            for other in migration
+                .plan
+                .nodes
+                .swarm_nodes()
+                .filter(|other| !allowed.contains(&other.id))
+            {
                 journal::add_constraint(spec, format!("node.id!={}", other.id));
             }
             journal::set_replicas(spec, Some(slot));
@@ -192,11 +252,20 @@ async fn place_replicas(
         let host = migration.plan.nodes.hostname(node);
         loop {
             let tasks = swarm.tasks(name).await?;
-            let mut assigned = tasks.iter().filter(|t| may_have_container(t) && t.desired_state == TaskState::Running);
+            let mut assigned = tasks
+                .iter()
+                .filter(|t| may_have_container(t) && t.desired_state == TaskState::Running);
             if assigned.any(|task| task.slot == Some(slot) && task.node_id == *node) {
                 break;
             }
-            deadline.tick(|| format!("Swarm did not assign {name}.{slot} to {host}{}", last_error(&tasks))).await?;
+            deadline
+                .tick(|| {
+                    format!(
+                        "Swarm did not assign {name}.{slot} to {host}{}",
+                        last_error(&tasks)
+                    )
+                })
+                .await?;
         }
         if !is_new {
             resume_paused_nodes(swarm).await?;
@@ -208,14 +277,18 @@ async fn place_replicas(
 fn pause(spec: &mut NodeSpec) {
     if spec.availability == Availability::Active {
         spec.availability = Availability::Pause;
-        spec.labels.insert(PAUSED_LABEL.to_owned(), "true".to_owned());
+        spec.labels
+            .insert(PAUSED_LABEL.to_owned(), "true".to_owned());
     }
 }
 
 /// Activates the nodes that this revert or a killed one has paused.
 async fn resume_paused_nodes(swarm: &Orchestrator) -> Result<(), CliError> {
     let nodes: Vec<Node> = swarm.get("/nodes").await?;
-    for node in nodes.iter().filter(|node| node.spec.labels.contains_key(PAUSED_LABEL)) {
+    for node in nodes
+        .iter()
+        .filter(|node| node.spec.labels.contains_key(PAUSED_LABEL))
+    {
         let resume = |spec: &mut NodeSpec| {
             spec.labels.remove(PAUSED_LABEL);
             spec.availability = Availability::Active;
@@ -238,7 +311,12 @@ async fn wait_until_running(
             return Ok(());
         }
         deadline
-            .tick(|| format!("only {count} of {wanted} tasks of {name} run in Swarm{}", last_error(&tasks)))
+            .tick(|| {
+                format!(
+                    "only {count} of {wanted} tasks of {name} run in Swarm{}",
+                    last_error(&tasks)
+                )
+            })
             .await?;
     }
 }

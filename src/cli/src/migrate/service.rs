@@ -6,8 +6,8 @@ use super::orchestrator::{Inventory, is_running, may_have_container};
 use crate::error::CliError;
 use crate::spec_diff::migrate_networks;
 use peer_api_types::{
-    ModeKind, Mount, MountType, Network, NodeRole, PortConfig, PublishMode, RestartCondition, Service, ServiceSpec,
-    Task,
+    ModeKind, Mount, MountType, Network, NodeRole, PortConfig, PublishMode, RestartCondition,
+    Service, ServiceSpec, Task,
 };
 use peer_compose::NAMESPACE_LABEL;
 use peer_model::ids::PublicId;
@@ -59,22 +59,33 @@ pub struct ServicePlan {
 
 /// Returns the ids or names of a spec's networks.
 pub fn network_targets(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let in_task = spec.task_template.iter().flat_map(|task| task.networks.iter().flatten());
-    in_task.chain(spec.networks.iter().flatten()).filter_map(|network| network.target.as_deref())
+    let in_task = spec
+        .task_template
+        .iter()
+        .flat_map(|task| task.networks.iter().flatten());
+    in_task
+        .chain(spec.networks.iter().flatten())
+        .filter_map(|network| network.target.as_deref())
 }
 
 /// Returns the slot and the node of each running replica, ordered by slot.
 pub fn running_replicas<'a>(tasks: impl IntoIterator<Item = &'a Task>) -> BTreeMap<u64, String> {
     let running = tasks.into_iter().filter(|task| is_running(task));
-    running.filter_map(|task| Some((task.slot?, task.node_id.clone()))).collect()
+    running
+        .filter_map(|task| Some((task.slot?, task.node_id.clone())))
+        .collect()
 }
 
 fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
-    spec.container().into_iter().flat_map(|container| container.mounts.iter().flatten())
+    spec.container()
+        .into_iter()
+        .flat_map(|container| container.mounts.iter().flatten())
 }
 
 fn volume_sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    mounts(spec).filter(|mount| mount.kind == Some(MountType::Volume)).filter_map(|mount| mount.source.as_deref())
+    mounts(spec)
+        .filter(|mount| mount.kind == Some(MountType::Volume))
+        .filter_map(|mount| mount.source.as_deref())
 }
 
 fn is_host_port(port: &PortConfig) -> bool {
@@ -83,9 +94,18 @@ fn is_host_port(port: &PortConfig) -> bool {
 
 impl ServicePlan {
     /// Plans the move of one of Swarm's services. Fails only if its journal entry is invalid.
-    pub fn new(service: &Service, swarm: &Inventory, peer: &Inventory, nodes: &NodeMap) -> Result<Self, CliError> {
+    pub fn new(
+        service: &Service,
+        swarm: &Inventory,
+        peer: &Inventory,
+        nodes: &NodeMap,
+    ) -> Result<Self, CliError> {
         let name = service.name().to_owned();
-        let tasks: Vec<&Task> = swarm.tasks.iter().filter(|task| task.service_id == service.id).collect();
+        let tasks: Vec<&Task> = swarm
+            .tasks
+            .iter()
+            .filter(|task| task.service_id == service.id)
+            .collect();
         let stored = Journal::read(&service.spec)?;
         let mut original = service.spec.clone();
         if let Some(journal) = &stored {
@@ -94,18 +114,26 @@ impl ServicePlan {
         let existing = peer.services.iter().find(|other| other.name() == name);
         // A global service gets no new task on a paused node.
         let is_expected = |task: &Task| {
-            original.replicas().is_some() || nodes.by_swarm_id(&task.node_id).is_some_and(|node| node.is_available())
+            original.replicas().is_some()
+                || nodes
+                    .by_swarm_id(&task.node_id)
+                    .is_some_and(|node| node.is_available())
         };
         let mut plan = Self {
             stack: original.label(NAMESPACE_LABEL).unwrap_or(&name).to_owned(),
             spec: original.clone(),
             phase: stored.as_ref().map(|journal| journal.phase),
-            is_on_peer: existing.is_some_and(|s| stored.is_some() || s.spec.label(SOURCE_LABEL) == Some(&service.id)),
+            is_on_peer: existing.is_some_and(|s| {
+                stored.is_some() || s.spec.label(SOURCE_LABEL) == Some(&service.id)
+            }),
             journal: stored.unwrap_or_else(|| Journal {
                 phase: Phase::Stopped,
                 replicas: original.replicas(),
                 placement: original.placement().cloned(),
-                running: tasks.iter().filter(|task| is_running(task) && is_expected(task)).count(),
+                running: tasks
+                    .iter()
+                    .filter(|task| is_running(task) && is_expected(task))
+                    .count(),
                 data_nodes: Vec::new(),
             }),
             may_run_twice: false,
@@ -121,7 +149,9 @@ impl ServicePlan {
             name,
             original,
         };
-        plan.spec.labels_mut().insert(SOURCE_LABEL.to_owned(), service.id.clone());
+        plan.spec
+            .labels_mut()
+            .insert(SOURCE_LABEL.to_owned(), service.id.clone());
         let has_only_overlays = plan.rewrite_networks(&swarm.networks);
         plan.rewrite_constraints(nodes);
         plan.keep_assigned_ports(&service.endpoint.ports);
@@ -130,7 +160,11 @@ impl ServicePlan {
             plan.stop_grace = parsed.task.container.stop_grace();
             plan.locate_data(&parsed, &tasks, nodes);
             // A task that starts early cannot reach its database, so it must be able to restart.
-            let restart = plan.spec.task_template.as_ref().and_then(|task| task.restart_policy.as_ref());
+            let restart = plan
+                .spec
+                .task_template
+                .as_ref()
+                .and_then(|task| task.restart_policy.as_ref());
             plan.may_run_twice = parsed.is_stateless()
                 && !plan.has_local_data
                 && has_only_overlays
@@ -139,11 +173,19 @@ impl ServicePlan {
                 && restart.is_none_or(|policy| policy.condition != Some(RestartCondition::None));
         }
         if existing.is_some() && !plan.is_on_peer {
-            plan.problems.push("peer already has a service of this name: remove or rename one of them".to_owned());
+            plan.problems.push(
+                "peer already has a service of this name: remove or rename one of them".to_owned(),
+            );
         }
         // Its tasks may then differ from its spec, and a revert could not restore them.
-        if plan.phase.is_none() && service.update_state().is_some_and(|s| s.is_in_progress() || s.is_paused()) {
-            plan.problems.push("its update is in progress or paused: complete it, or roll it back".to_owned());
+        if plan.phase.is_none()
+            && service
+                .update_state()
+                .is_some_and(|s| s.is_in_progress() || s.is_paused())
+        {
+            plan.problems.push(
+                "its update is in progress or paused: complete it, or roll it back".to_owned(),
+            );
         }
         Ok(plan)
     }
@@ -153,7 +195,12 @@ impl ServicePlan {
         migrate_networks(&mut self.spec);
         let mut has_only_overlays = true;
         for attachment in self.spec.task_mut().networks.iter_mut().flatten() {
-            let Some(network) = networks.iter().find(|n| attachment.target.as_ref() == Some(&n.id)) else { continue };
+            let Some(network) = networks
+                .iter()
+                .find(|n| attachment.target.as_ref() == Some(&n.id))
+            else {
+                continue;
+            };
             attachment.target = Some(network.name.clone());
             if network.driver == OVERLAY {
                 self.overlays.insert(network.name.clone());
@@ -165,9 +212,16 @@ impl ServicePlan {
     }
 
     fn rewrite_constraints(&mut self, nodes: &NodeMap) {
-        for constraint in self.spec.task_mut().placement.iter_mut().flat_map(|p| p.constraints.iter_mut().flatten()) {
+        for constraint in self
+            .spec
+            .task_mut()
+            .placement
+            .iter_mut()
+            .flat_map(|p| p.constraints.iter_mut().flatten())
+        {
             if let Some(new) = nodes.rewrite_constraint(constraint) {
-                self.differences.push(format!("the constraint {constraint} becomes {new}"));
+                self.differences
+                    .push(format!("the constraint {constraint} becomes {new}"));
                 *constraint = new;
             }
         }
@@ -175,21 +229,40 @@ impl ServicePlan {
 
     /// Writes the port numbers that Swarm has chosen into the spec, so that clients still find them.
     fn keep_assigned_ports(&mut self, assigned: &[PortConfig]) {
-        let Some(ports) = self.spec.endpoint_spec.as_mut().and_then(|endpoint| endpoint.ports.as_mut()) else { return };
+        let Some(ports) = self
+            .spec
+            .endpoint_spec
+            .as_mut()
+            .and_then(|endpoint| endpoint.ports.as_mut())
+        else {
+            return;
+        };
         let mut taken: Vec<PortConfig> = ports.clone();
         for port in ports.iter_mut().filter(|port| port.published() == 0) {
             let is_free = |found: &PortConfig| {
-                !taken.iter().any(|other| other.published() == found.published() && other.protocol == found.protocol)
+                !taken.iter().any(|other| {
+                    other.published() == found.published() && other.protocol == found.protocol
+                })
             };
-            let is_same = |found: &PortConfig| found.target() == port.target() && found.protocol == port.protocol;
-            match assigned.iter().find(|found| !is_host_port(port) && is_same(found) && is_free(found)) {
+            let is_same = |found: &PortConfig| {
+                found.target() == port.target() && found.protocol == port.protocol
+            };
+            match assigned
+                .iter()
+                .find(|found| !is_host_port(port) && is_same(found) && is_free(found))
+            {
                 Some(found) => {
                     port.published_port = found.published_port;
                     taken.push(found.clone());
-                    self.differences
-                        .push(format!("port {}, which Swarm chose, becomes part of the spec", found.published()));
+                    self.differences.push(format!(
+                        "port {}, which Swarm chose, becomes part of the spec",
+                        found.published()
+                    ));
                 }
-                None => self.differences.push(format!("target port {} gets a new published port", port.target())),
+                None => self.differences.push(format!(
+                    "target port {} gets a new published port",
+                    port.target()
+                )),
             }
         }
     }
@@ -200,22 +273,38 @@ impl ServicePlan {
             let Some(source) = mount.source.as_deref().filter(|source| !source.is_empty()) else {
                 if mount.kind == Some(MountType::Volume) {
                     let target = mount.target.as_deref().unwrap_or_default();
-                    self.differences.push(format!("the anonymous volume at {target} starts empty"));
+                    self.differences
+                        .push(format!("the anonymous volume at {target} starts empty"));
                 }
                 continue;
             };
             if source.ends_with("/docker.sock") {
-                let has_workers = nodes.machines.iter().any(|machine| machine.peer.spec.role == NodeRole::Worker);
-                let limit = if has_workers { ", but not on peer's workers" } else { "" };
-                self.differences.push(format!("{source} shows peer's services, and no longer Swarm's{limit}"));
+                let has_workers = nodes
+                    .machines
+                    .iter()
+                    .any(|machine| machine.peer.spec.role == NodeRole::Worker);
+                let limit = if has_workers {
+                    ", but not on peer's workers"
+                } else {
+                    ""
+                };
+                self.differences.push(format!(
+                    "{source} shows peer's services, and no longer Swarm's{limit}"
+                ));
                 continue;
             }
             let uses = |field: &str| source.contains("{{") && source.contains(field);
             if uses(".Service.ID") || uses(".Node.ID") || is_global && uses(".Task.Slot") {
-                self.problems.push(format!("the mount source {source} contains an id that changes: rename the source"));
+                self.problems.push(format!(
+                    "the mount source {source} contains an id that changes: rename the source"
+                ));
             }
             // Two services that use this template do not get the same name.
-            let key = if uses(".Service") { format!("{} {source}", self.name) } else { source.to_owned() };
+            let key = if uses(".Service") {
+                format!("{} {source}", self.name)
+            } else {
+                source.to_owned()
+            };
             *self.storage.entry(key).or_default() |= mount.read_only != Some(true);
         }
     }
@@ -226,16 +315,27 @@ impl ServicePlan {
         let mut spec = self.spec.clone();
         let mut placeholders = (1..).map(|number| PublicId::from_u128(number).to_string());
         let container = spec.container_mut();
-        container.secrets.iter_mut().flatten().for_each(|secret| secret.id = placeholders.next());
-        container.configs.iter_mut().flatten().for_each(|config| config.id = placeholders.next());
+        container
+            .secrets
+            .iter_mut()
+            .flatten()
+            .for_each(|secret| secret.id = placeholders.next());
+        container
+            .configs
+            .iter_mut()
+            .flatten()
+            .for_each(|config| config.id = placeholders.next());
         match model::parse_with_warnings(&serde_json::json!(spec).to_string()) {
             Ok((parsed, warnings)) => {
-                self.differences.extend(warnings.into_iter().map(|warning| warning.message));
-                self.problems.extend(parsed.task.container.rejection.clone());
+                self.differences
+                    .extend(warnings.into_iter().map(|warning| warning.message));
+                self.problems
+                    .extend(parsed.task.container.rejection.clone());
                 Some(parsed)
             }
             Err(error) => {
-                self.problems.push(format!("peer refuses its spec: {error}"));
+                self.problems
+                    .push(format!("peer refuses its spec: {error}"));
                 None
             }
         }
@@ -248,17 +348,35 @@ impl ServicePlan {
             claims.into_iter().map(|claim| claim.name).collect()
         };
         // A single replica claims all of its local volumes.
-        let single = model::ServiceSpec { mode: Mode::Replicated(1), ..parsed.clone() };
-        let replicas = if let Mode::Replicated(replicas) = parsed.mode { Some(replicas) } else { None };
-        self.volumes = (1..=replicas.unwrap_or(1).max(1)).flat_map(|slot| claims(&single, slot)).collect();
+        let single = model::ServiceSpec {
+            mode: Mode::Replicated(1),
+            ..parsed.clone()
+        };
+        let replicas = if let Mode::Replicated(replicas) = parsed.mode {
+            Some(replicas)
+        } else {
+            None
+        };
+        self.volumes = (1..=replicas.unwrap_or(1).max(1))
+            .flat_map(|slot| claims(&single, slot))
+            .collect();
         self.has_local_data = parsed.has_local_data() || !self.volumes.is_empty();
         if !self.has_local_data {
             return;
         }
-        let is_down = |id: &str| nodes.swarm_nodes().any(|node| node.id == id && !is_ready(node));
-        if let Some(task) = tasks.iter().find(|task| may_have_container(task) && is_down(&task.node_id)) {
+        let is_down = |id: &str| {
+            nodes
+                .swarm_nodes()
+                .any(|node| node.id == id && !is_ready(node))
+        };
+        if let Some(task) = tasks
+            .iter()
+            .find(|task| may_have_container(task) && is_down(&task.node_id))
+        {
             let host = nodes.hostname(&task.node_id);
-            self.problems.push(format!("a task may still run on {host}, which is down: repair or remove that node"));
+            self.problems.push(format!(
+                "a task may still run on {host}, which is down: repair or remove that node"
+            ));
         }
         let Some(replicas) = replicas else { return };
         if replicas == 0 {
@@ -272,31 +390,54 @@ impl ServicePlan {
         self.bound_volumes = (1..=replicas).map(|slot| claims(parsed, slot)).collect();
         if self.phase.is_none() {
             let running = running_replicas(tasks.iter().copied());
-            let uses_slot = self.storage.keys().any(|source| source.contains(".Task.Slot"));
+            let uses_slot = self
+                .storage
+                .keys()
+                .any(|source| source.contains(".Task.Slot"));
             if u32::try_from(running.len()) != Ok(replicas) {
                 self.problems.push(
                     "not all of its tasks run, so their data cannot be located: see docker service ps --no-trunc"
                         .to_owned(),
                 );
             } else if uses_slot && !running.keys().copied().eq(1..=u64::from(replicas)) {
-                self.problems.push(format!("its mounts depend on the slot, but its slots are not 1 to {replicas}"));
+                self.problems.push(format!(
+                    "its mounts depend on the slot, but its slots are not 1 to {replicas}"
+                ));
             }
             self.journal.data_nodes = running.into_values().collect();
         }
         let mut machines = BTreeMap::new();
         for id in &self.journal.data_nodes {
-            match nodes.by_swarm_id(id).filter(|machine| machine.is_available()) {
-                Some(machine) if machine.peer.peer_status.as_ref().is_some_and(|s| s.disk_pressure.is_some()) => {
-                    self.problems.push(format!("{} has its data, but is short of disk space", nodes.hostname(id)));
+            match nodes
+                .by_swarm_id(id)
+                .filter(|machine| machine.is_available())
+            {
+                Some(machine)
+                    if machine
+                        .peer
+                        .peer_status
+                        .as_ref()
+                        .is_some_and(|s| s.disk_pressure.is_some()) =>
+                {
+                    self.problems.push(format!(
+                        "{} has its data, but is short of disk space",
+                        nodes.hostname(id)
+                    ));
                 }
                 Some(machine) => drop(machines.insert(machine.swarm.hostname(), &machine.peer.id)),
-                None => self.problems.push(format!("{} has its data, but is not ready and active", nodes.hostname(id))),
+                None => self.problems.push(format!(
+                    "{} has its data, but is not ready and active",
+                    nodes.hostname(id)
+                )),
             }
         }
         if self.bound_volumes.iter().all(Vec::is_empty) && !machines.is_empty() {
             let constraint = match Vec::from_iter(machines.values())[..] {
                 [id] => format!("node.id=={id}"),
-                _ => format!("node.labels.{}==true", self.data_label.insert(format!("data-of.{}", self.name))),
+                _ => format!(
+                    "node.labels.{}==true",
+                    self.data_label.insert(format!("data-of.{}", self.name))
+                ),
             };
             if machines.len() > 1 {
                 match self.storage.iter().find(|(source, writes)| **writes && source.contains(".Task.Slot")) {
@@ -308,7 +449,9 @@ impl ServicePlan {
                 }
             }
             let hosts = Vec::from_iter(machines.into_keys()).join(", ");
-            self.differences.push(format!("the new constraint {constraint} keeps it with its data on {hosts}"));
+            self.differences.push(format!(
+                "the new constraint {constraint} keeps it with its data on {hosts}"
+            ));
             add_constraint(&mut self.spec, constraint);
         }
     }
@@ -316,24 +459,46 @@ impl ServicePlan {
     /// Returns each bound volume with the Swarm node that has its data.
     pub fn bindings(&self) -> impl Iterator<Item = (&str, &str)> {
         let replicas = self.bound_volumes.iter().zip(&self.journal.data_nodes);
-        replicas.flat_map(|(volumes, node)| volumes.iter().map(move |volume| (volume.as_str(), node.as_str())))
+        replicas.flat_map(|(volumes, node)| {
+            volumes
+                .iter()
+                .map(move |volume| (volume.as_str(), node.as_str()))
+        })
     }
 
     /// Returns true if both services mount a volume or a host path that one of them writes to.
     pub fn shares_storage_with(&self, other: &Self) -> bool {
-        self.storage.iter().any(|(source, writes)| other.storage.get(source).is_some_and(|too| *writes || *too))
+        self.storage
+            .iter()
+            .any(|(source, writes)| other.storage.get(source).is_some_and(|too| *writes || *too))
     }
 
     /// Returns why the service cannot run together with an unrelated service on peer.
     pub fn conflict_with(&self, other: &Service) -> Option<String> {
-        if let Some(volume) = volume_sources(&other.spec).find(|volume| self.volumes.contains(*volume)) {
-            return Some(format!("peer's service {} also mounts the volume {volume}: remove it", other.name()));
+        if let Some(volume) =
+            volume_sources(&other.spec).find(|volume| self.volumes.contains(*volume))
+        {
+            return Some(format!(
+                "peer's service {} also mounts the volume {volume}: remove it",
+                other.name()
+            ));
         }
         let is_same = |a: &PortConfig, b: &PortConfig| {
-            a.published() == b.published() && a.protocol == b.protocol && !(is_host_port(a) && is_host_port(b))
+            a.published() == b.published()
+                && a.protocol == b.protocol
+                && !(is_host_port(a) && is_host_port(b))
         };
-        let mut published = self.spec.ports().iter().filter(|port| port.published() != 0);
-        let port = published.find(|port| other.endpoint.ports.iter().any(|used| is_same(port, used)))?;
-        Some(format!("peer's service {} already publishes port {}: remove it", other.name(), port.published()))
+        let mut published = self
+            .spec
+            .ports()
+            .iter()
+            .filter(|port| port.published() != 0);
+        let port =
+            published.find(|port| other.endpoint.ports.iter().any(|used| is_same(port, used)))?;
+        Some(format!(
+            "peer's service {} already publishes port {}: remove it",
+            other.name(),
+            port.published()
+        ))
     }
 }

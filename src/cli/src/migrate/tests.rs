@@ -20,15 +20,26 @@ fn node(id: &str, hostname: &str, address: &str, role: &str, state: &str) -> Nod
 
 /// Returns a cluster of three nodes whose ids are `prefix` and a number.
 fn cluster(prefix: &str, roles: [&str; 3]) -> Inventory {
-    let nodes = (1..)
-        .zip(roles)
-        .map(|(n, role)| node(&format!("{prefix}{n}"), &format!("node{n}"), &format!("10.0.0.{n}"), role, "ready"));
-    Inventory { local_node: format!("{prefix}1"), nodes: nodes.collect(), ..Inventory::default() }
+    let nodes = (1..).zip(roles).map(|(n, role)| {
+        node(
+            &format!("{prefix}{n}"),
+            &format!("node{n}"),
+            &format!("10.0.0.{n}"),
+            role,
+            "ready",
+        )
+    });
+    Inventory {
+        local_node: format!("{prefix}1"),
+        nodes: nodes.collect(),
+        ..Inventory::default()
+    }
 }
 
 fn swarm() -> Inventory {
     let mut swarm = cluster("s", ["manager", "worker", "worker"]);
-    swarm.networks = from_json(json!([{"Id": "n1", "Name": "front", "Driver": "overlay", "Scope": "swarm"}]));
+    swarm.networks =
+        from_json(json!([{"Id": "n1", "Name": "front", "Driver": "overlay", "Scope": "swarm"}]));
     swarm
 }
 
@@ -37,16 +48,26 @@ fn peer() -> Inventory {
 }
 
 /// Adds a service that has one running replica on each of `nodes`.
-fn add<'a>(cluster: &'a mut Inventory, name: &str, nodes: &[&str], mut task: Value) -> &'a mut Service {
+fn add<'a>(
+    cluster: &'a mut Inventory,
+    name: &str,
+    nodes: &[&str],
+    mut task: Value,
+) -> &'a mut Service {
     task["ContainerSpec"]["Image"] = json!("app:1");
-    let labels = name.split_once('_').map_or(json!({}), |(stack, _)| json!({"com.docker.stack.namespace": stack}));
+    let labels = name.split_once('_').map_or(
+        json!({}),
+        |(stack, _)| json!({"com.docker.stack.namespace": stack}),
+    );
     let spec = json!({"Name": name, "Labels": labels, "TaskTemplate": task, "Mode": {"Replicated": {"Replicas": nodes.len()}}});
     for (slot, node) in (1..).zip(nodes) {
         cluster.tasks.push(from_json(json!({
             "ServiceID": name, "Slot": slot, "NodeID": node, "DesiredState": "running", "Status": {"State": "running"},
         })));
     }
-    cluster.services.push(from_json(json!({"ID": name, "Spec": spec})));
+    cluster
+        .services
+        .push(from_json(json!({"ID": name, "Spec": spec})));
     cluster.services.last_mut().unwrap()
 }
 
@@ -59,21 +80,48 @@ fn plan(swarm: Inventory) -> Plan {
 }
 
 fn service<'a>(plan: &'a Plan, name: &str) -> &'a ServicePlan {
-    plan.groups.iter().flat_map(|group| &group.services).find(|service| service.name == name).unwrap()
+    plan.groups
+        .iter()
+        .flat_map(|group| &group.services)
+        .find(|service| service.name == name)
+        .unwrap()
 }
 
 #[test]
 fn nodes_pair_by_hostname_or_address_and_prefer_ready_nodes() {
     let ready = |id, hostname, address| node(id, hostname, address, "manager", "ready");
     let old = node("s0", "a", "10.0.0.1", "worker", "down");
-    let swarm = [old, ready("s1", "a", "10.0.0.1"), ready("s2", "b", "10.0.0.2"), ready("s3", "c", "10.0.0.3")];
-    let peer = [ready("p1", "a", "10.9.0.1"), ready("p2", "b.example", "10.0.0.2"), ready("p4", "d", "10.0.0.4")];
+    let swarm = [
+        old,
+        ready("s1", "a", "10.0.0.1"),
+        ready("s2", "b", "10.0.0.2"),
+        ready("s3", "c", "10.0.0.3"),
+    ];
+    let peer = [
+        ready("p1", "a", "10.9.0.1"),
+        ready("p2", "b.example", "10.0.0.2"),
+        ready("p4", "d", "10.0.0.4"),
+    ];
     let map = NodeMap::new(&swarm, &peer);
-    let pairs = Vec::from_iter(map.machines.iter().map(|machine| (&*machine.swarm.id, &*machine.peer.id)));
+    let pairs = Vec::from_iter(
+        map.machines
+            .iter()
+            .map(|machine| (&*machine.swarm.id, &*machine.peer.id)),
+    );
     assert_eq!(pairs, [("s1", "p1"), ("s2", "p2")]);
-    assert_eq!(map.rewrite_constraint("node.id != s1").unwrap(), "node.id!=p1");
-    assert_eq!(map.rewrite_constraint("node.hostname==b").unwrap(), "node.hostname==b.example");
-    for unchanged in ["node.hostname==a", "node.role==manager", "node.labels.id==s1"] {
+    assert_eq!(
+        map.rewrite_constraint("node.id != s1").unwrap(),
+        "node.id!=p1"
+    );
+    assert_eq!(
+        map.rewrite_constraint("node.hostname==b").unwrap(),
+        "node.hostname==b.example"
+    );
+    for unchanged in [
+        "node.hostname==a",
+        "node.role==manager",
+        "node.labels.id==s1",
+    ] {
         assert_eq!(map.rewrite_constraint(unchanged), None);
     }
 }
@@ -87,34 +135,81 @@ fn stacks_that_share_a_network_or_a_volume_form_one_group() {
         add(&mut swarm, "backup", &["s2"], mount("volume", "data"));
         add(&mut swarm, "b_db", &["s2"], mount("volume", "data"));
         add(&mut swarm, "b_web", &["s1"], on_front);
-        add(&mut swarm, "c_web", &["s1"], mount("bind", "/var/run/docker.sock"));
-        add(&mut swarm, "d_web", &["s1"], mount("bind", "/var/run/docker.sock"));
+        add(
+            &mut swarm,
+            "c_web",
+            &["s1"],
+            mount("bind", "/var/run/docker.sock"),
+        );
+        add(
+            &mut swarm,
+            "d_web",
+            &["s1"],
+            mount("bind", "/var/run/docker.sock"),
+        );
         swarm
     };
     let names = |plan: Plan| Vec::from_iter(plan.groups.iter().map(Group::name));
     assert_eq!(names(plan(inventory())), ["a + b + backup", "c", "d"]);
-    assert_eq!(names(Plan::new(inventory(), peer(), &["b".to_owned()]).unwrap()), ["a + b + backup"]);
+    assert_eq!(
+        names(Plan::new(inventory(), peer(), &["b".to_owned()]).unwrap()),
+        ["a + b + backup"]
+    );
     assert!(Plan::new(inventory(), peer(), &["b_db".to_owned()]).is_err());
 }
 
 #[test]
 fn only_stateless_services_start_early_and_data_keeps_its_nodes() {
     let mut swarm = swarm();
-    add(&mut swarm, "web", &["s1", "s2"], json!({"Placement": {"Constraints": ["node.role==worker"]}}));
+    add(
+        &mut swarm,
+        "web",
+        &["s1", "s2"],
+        json!({"Placement": {"Constraints": ["node.role==worker"]}}),
+    );
     add(&mut swarm, "cron", &["s1"], json!({}));
-    add(&mut swarm, "shards", &["s3", "s2"], mount("volume", "shard{{.Task.Slot}}"));
+    add(
+        &mut swarm,
+        "shards",
+        &["s3", "s2"],
+        mount("volume", "shard{{.Task.Slot}}"),
+    );
     add(&mut swarm, "files", &["s2"], mount("bind", "/srv/files"));
-    add(&mut swarm, "mirrors", &["s1", "s3"], mount("volume", "mirror"));
+    add(
+        &mut swarm,
+        "mirrors",
+        &["s1", "s3"],
+        mount("volume", "mirror"),
+    );
     let plan = plan(swarm);
     assert_eq!(plan.problems(), [""; 0]);
-    assert_eq!(Vec::from_iter(plan.unmoved_services().filter(|s| s.may_run_twice).map(|s| &s.name)), ["web"]);
-    assert_eq!(Vec::from_iter(service(&plan, "shards").bindings()), [("shard1", "s3"), ("shard2", "s2")]);
+    assert_eq!(
+        Vec::from_iter(
+            plan.unmoved_services()
+                .filter(|s| s.may_run_twice)
+                .map(|s| &s.name)
+        ),
+        ["web"]
+    );
+    assert_eq!(
+        Vec::from_iter(service(&plan, "shards").bindings()),
+        [("shard1", "s3"), ("shard2", "s2")]
+    );
     for (name, constraint) in [
         ("web", "node.labels.swarm-role==worker"),
         ("files", "node.id==p2"),
         ("mirrors", "node.labels.data-of.mirrors==true"),
     ] {
-        assert_eq!(service(&plan, name).spec.placement().unwrap().constraints.as_deref().unwrap(), [constraint]);
+        assert_eq!(
+            service(&plan, name)
+                .spec
+                .placement()
+                .unwrap()
+                .constraints
+                .as_deref()
+                .unwrap(),
+            [constraint]
+        );
         assert!(plan.render(false).contains(constraint));
     }
 }
@@ -124,11 +219,22 @@ fn plan_lists_each_problem_and_skips_jobs() {
     let (mut swarm, mut peer) = (swarm(), peer());
     add(&mut swarm, "a", &["s1"], mount("volume", "data"));
     add(&mut swarm, "b", &["s2"], mount("volume", "data"));
-    add(&mut swarm, "by-id", &["s1"], mount("volume", "data-{{.Node.ID}}"));
-    add(&mut swarm, "crashed", &[], mount("volume", "other")).spec.mode =
-        from_json(json!({"Replicated": {"Replicas": 1}}));
+    add(
+        &mut swarm,
+        "by-id",
+        &["s1"],
+        mount("volume", "data-{{.Node.ID}}"),
+    );
+    add(&mut swarm, "crashed", &[], mount("volume", "other"))
+        .spec
+        .mode = from_json(json!({"Replicated": {"Replicas": 1}}));
     add(&mut swarm, "job", &[], json!({})).spec.mode = from_json(json!({"ReplicatedJob": {}}));
-    add(&mut swarm, "slots", &["s1", "s2"], mount("bind", "/data/{{.Task.Slot}}"));
+    add(
+        &mut swarm,
+        "slots",
+        &["s1", "s2"],
+        mount("bind", "/data/{{.Task.Slot}}"),
+    );
     add(&mut swarm, "taken", &["s1"], json!({}));
     add(&mut peer, "taken", &[], json!({}));
     peer.nodes.pop();
@@ -143,18 +249,28 @@ fn plan_lists_each_problem_and_skips_jobs() {
         "taken: peer already has a service",
     ];
     assert_eq!(problems.len(), expected.len(), "{problems:#?}");
-    assert!(problems.iter().zip(expected).all(|(problem, start)| problem.starts_with(start)), "{problems:#?}");
+    assert!(
+        problems
+            .iter()
+            .zip(expected)
+            .all(|(problem, start)| problem.starts_with(start)),
+        "{problems:#?}"
+    );
     assert!(plan.render(false).contains("job: a job is not moved"));
 }
 
 #[test]
 fn journal_restores_the_spec_and_locates_the_data_of_a_stopped_service() {
-    for mode in [json!({"Replicated": {"Replicas": 1}}), json!({"Global": {}})] {
+    for mode in [
+        json!({"Replicated": {"Replicas": 1}}),
+        json!({"Global": {}}),
+    ] {
         let inventory = || {
             let mut swarm = swarm();
             let spec = &mut add(&mut swarm, "shop_db", &["s2"], mount("volume", "data")).spec;
             spec.mode = from_json(mode.clone());
-            spec.task_mut().placement = from_json(json!({"Constraints": ["node.labels.data==true"]}));
+            spec.task_mut().placement =
+                from_json(json!({"Constraints": ["node.labels.data==true"]}));
             add(&mut swarm, "shop_web", &["s1"], json!({}));
             swarm
         };
@@ -169,8 +285,14 @@ fn journal_restores_the_spec_and_locates_the_data_of_a_stopped_service() {
 
         let resumed = plan(killed);
         let after = service(&resumed, "shop_db");
-        assert_eq!((resumed.groups[0].progress(), resumed.problems()), (Progress::Moving, Vec::new()));
-        assert_eq!((&after.original, &after.spec), (&before.original, &before.spec));
+        assert_eq!(
+            (resumed.groups[0].progress(), resumed.problems()),
+            (Progress::Moving, Vec::new())
+        );
+        assert_eq!(
+            (&after.original, &after.spec),
+            (&before.original, &before.spec)
+        );
         assert!(after.bindings().eq(before.bindings()));
     }
 }

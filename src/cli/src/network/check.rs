@@ -37,24 +37,38 @@ pub struct CheckArgs {
 }
 
 /// Runs `peer network check`.
-pub async fn check(args: &CheckArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn check(
+    args: &CheckArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let format = args.format.as_deref().filter(|format| !format.is_empty());
     if format.is_none() {
         let status: ClusterStatus = client.get("/peer/status").await?;
-        console.note(&format!("Probing the cluster network from {}...", count(status.nodes.total, "node")));
+        console.note(&format!(
+            "Probing the cluster network from {}...",
+            count(status.nodes.total, "node")
+        ));
     }
-    let response: Value = client.get_with_timeout("/peer/network/check", None, TIMEOUT).await?;
+    let response: Value = client
+        .get_with_timeout("/peer/network/check", None, TIMEOUT)
+        .await?;
     let check: NetworkCheck = parse_response(&response.to_string())?;
     match format {
         None => console.print(&format_check(&check))?,
         Some("json") => console.line(&response.to_string())?,
         Some(format) => console.line(&template::render(format, &response)?)?,
     }
-    let is_disconnected = check.blocked_pairs > 0 || check.nodes.iter().any(|node| node.unavailable.is_some());
+    let is_disconnected =
+        check.blocked_pairs > 0 || check.nodes.iter().any(|node| node.unavailable.is_some());
     match (check.healthy, is_disconnected) {
         (true, _) => Ok(()),
-        (false, true) => Err(CliError::new("the cluster network does not connect all nodes")),
-        (false, false) => Err(CliError::new("the check is incomplete: some nodes ran no probes")),
+        (false, true) => Err(CliError::new(
+            "the cluster network does not connect all nodes",
+        )),
+        (false, false) => Err(CliError::new(
+            "the check is incomplete: some nodes ran no probes",
+        )),
     }
 }
 
@@ -63,7 +77,11 @@ fn count(number: usize, noun: &str) -> String {
 }
 
 fn name(node: &CheckedNode) -> &str {
-    if node.hostname.is_empty() { &node.id } else { &node.hostname }
+    if node.hostname.is_empty() {
+        &node.id
+    } else {
+        &node.hostname
+    }
 }
 
 /// A listed pair of nodes, with its state and MTU.
@@ -71,13 +89,30 @@ type Path<'a> = ([&'a CheckedNode; 2], &'a PathState, Option<u16>);
 
 /// Formats the report as paragraphs. A healthy cluster with the default MTU has only the summary.
 fn format_check(check: &NetworkCheck) -> String {
-    let nodes: BTreeMap<&String, &CheckedNode> = check.nodes.iter().map(|node| (&node.id, node)).collect();
+    let nodes: BTreeMap<&String, &CheckedNode> =
+        check.nodes.iter().map(|node| (&node.id, node)).collect();
     let paths = check.paths.iter().filter_map(|path| {
-        Some(([*nodes.get(&path.node_ids[0])?, *nodes.get(&path.node_ids[1])?], &path.state, path.mtu))
+        Some((
+            [
+                *nodes.get(&path.node_ids[0])?,
+                *nodes.get(&path.node_ids[1])?,
+            ],
+            &path.state,
+            path.mtu,
+        ))
     });
     let paths: Vec<Path<'_>> = paths.collect();
-    let paragraphs = [summary(check), node_problems(&check.nodes), path_table(&paths), advice(check, &paths)];
-    paragraphs.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join("\n")
+    let paragraphs = [
+        summary(check),
+        node_problems(&check.nodes),
+        path_table(&paths),
+        advice(check, &paths),
+    ];
+    paragraphs
+        .into_iter()
+        .filter(|text| !text.is_empty())
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 fn summary(check: &NetworkCheck) -> String {
@@ -87,7 +122,11 @@ fn summary(check: &NetworkCheck) -> String {
         (true, _) => format!(
             "All {} nodes reach each other ({}; longest round trip {:.1} ms).\n",
             check.nodes.len(),
-            if check.encrypted { "encrypted" } else { "not encrypted" },
+            if check.encrypted {
+                "encrypted"
+            } else {
+                "not encrypted"
+            },
             Duration::from_nanos(check.max_round_trip).as_secs_f64() * 1_000.0,
         ),
         (false, 0) => String::new(),
@@ -102,12 +141,22 @@ fn summary(check: &NetworkCheck) -> String {
 fn node_problems(nodes: &[CheckedNode]) -> String {
     let mut groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     for node in nodes {
-        let unavailable = node.unavailable.as_deref().map(|reason| ("The cluster network is unavailable on", reason));
-        if let Some(key) = unavailable.or(node.error.as_deref().map(|reason| ("No probes ran on", reason))) {
+        let unavailable = node
+            .unavailable
+            .as_deref()
+            .map(|reason| ("The cluster network is unavailable on", reason));
+        if let Some(key) = unavailable.or(node
+            .error
+            .as_deref()
+            .map(|reason| ("No probes ran on", reason)))
+        {
             groups.entry(key).or_default().insert(name(node));
         }
     }
-    groups.into_iter().map(|((title, reason), names)| format!("{title} {}: {reason}.\n", join(names))).collect()
+    groups
+        .into_iter()
+        .map(|((title, reason), names)| format!("{title} {}: {reason}.\n", join(names)))
+        .collect()
 }
 
 fn path_table(paths: &[Path<'_>]) -> String {
@@ -120,7 +169,12 @@ fn path_table(paths: &[Path<'_>]) -> String {
             (_, Some(mtu)) => ("ok", format!("ok, MTU reduced to {mtu}")),
             (_, None) => ("ok", "blocked".to_owned()),
         };
-        vec![name(a).to_owned(), name(b).to_owned(), agents.to_owned(), tunnel]
+        vec![
+            name(a).to_owned(),
+            name(b).to_owned(),
+            agents.to_owned(),
+            tunnel,
+        ]
     };
     let rows: Vec<_> = paths.iter().take(MAX_ROWS).map(row).collect();
     let mut table = format_table(&["NODE", "OTHER NODE", "AGENTS", "TUNNEL"], &rows);
@@ -132,19 +186,36 @@ fn path_table(paths: &[Path<'_>]) -> String {
 
 fn advice(check: &NetworkCheck, paths: &[Path<'_>]) -> String {
     let mut sources: BTreeMap<(&str, SocketAddr), BTreeSet<String>> = BTreeMap::new();
-    for ([a, b], _, _) in paths.iter().filter(|(_, state, _)| **state != PathState::ReducedMtu) {
-        if let (Ok(addr_a), Ok(addr_b)) = (a.addr.parse::<SocketAddr>(), b.addr.parse::<SocketAddr>()) {
-            sources.entry((name(a), addr_a)).or_default().insert(addr_b.ip().to_string());
-            sources.entry((name(b), addr_b)).or_default().insert(addr_a.ip().to_string());
+    for ([a, b], _, _) in paths
+        .iter()
+        .filter(|(_, state, _)| **state != PathState::ReducedMtu)
+    {
+        if let (Ok(addr_a), Ok(addr_b)) =
+            (a.addr.parse::<SocketAddr>(), b.addr.parse::<SocketAddr>())
+        {
+            sources
+                .entry((name(a), addr_a))
+                .or_default()
+                .insert(addr_b.ip().to_string());
+            sources
+                .entry((name(b), addr_b))
+                .or_default()
+                .insert(addr_a.ip().to_string());
         }
     }
     let mut text = String::new();
     if !sources.is_empty() {
-        text.push_str("Check that these nodes are running, and that every firewall on the way allows:\n");
+        text.push_str(
+            "Check that these nodes are running, and that every firewall on the way allows:\n",
+        );
     }
     for ((name, addr), from) in &sources {
         let from = join(from.iter().map(String::as_str));
-        text.push_str(&format!("  UDP port {} on {} ({name}) from {from}\n", addr.port(), addr.ip()));
+        text.push_str(&format!(
+            "  UDP port {} on {} ({name}) from {from}\n",
+            addr.port(),
+            addr.ip()
+        ));
     }
     let has = |wanted: PathState| paths.iter().any(|(_, state, _)| **state == wanted);
     if has(PathState::TunnelBlocked) {
@@ -155,7 +226,9 @@ fn advice(check: &NetworkCheck, paths: &[Path<'_>]) -> String {
         ));
     }
     if has(PathState::ReducedMtu) {
-        text.push_str("A reduced MTU needs no action: the nodes send smaller packets on those paths.\n");
+        text.push_str(
+            "A reduced MTU needs no action: the nodes send smaller packets on those paths.\n",
+        );
     }
     if check.untested_pairs > 0 {
         text.push_str("A pair is not tested if neither node responds, or if one has just joined. Try again shortly.\n");

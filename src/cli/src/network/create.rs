@@ -5,7 +5,9 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::service::parse_pair;
 use clap::Args;
-use peer_api_types::{Ipam, IpamConfig, NetworkConfigReference, NetworkCreateRequest, NetworkCreateResponse, Scope};
+use peer_api_types::{
+    Ipam, IpamConfig, NetworkConfigReference, NetworkCreateRequest, NetworkCreateResponse, Scope,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -62,9 +64,15 @@ impl CreateArgs {
             name: Some(self.name.clone()),
             driver: Some(self.driver.clone()),
             scope: Some(Scope::Swarm),
-            config_from: self.config_from.clone().map(|network| NetworkConfigReference { network }),
+            config_from: self
+                .config_from
+                .clone()
+                .map(|network| NetworkConfigReference { network }),
             enable_ipv6: self.ipv6.then_some(true),
-            ipam: Some(Ipam { config: Some(self.subnets()?), ..Ipam::default() }),
+            ipam: Some(Ipam {
+                config: Some(self.subnets()?),
+                ..Ipam::default()
+            }),
             internal: Some(self.internal),
             attachable: Some(self.attachable),
             options: Some(self.opt.iter().cloned().collect()),
@@ -76,15 +84,36 @@ impl CreateArgs {
     /// Assigns the address flags to the subnet of their IP version. The agent validates the rest.
     fn subnets(&self) -> Result<Vec<IpamConfig>, CliError> {
         let is_same_version = |a: &str, b: &str| a.contains(':') == b.contains(':');
-        let mut addresses = self.gateway.iter().chain(&self.ip_range).chain(self.aux_address.iter().map(|(_, ip)| ip));
-        if let Some(address) = addresses.find(|address| !self.subnet.iter().any(|net| is_same_version(net, address))) {
-            return Err(CliError::usage(format!("{address} needs a --subnet of the same IP version")));
+        let mut addresses = self
+            .gateway
+            .iter()
+            .chain(&self.ip_range)
+            .chain(self.aux_address.iter().map(|(_, ip)| ip));
+        if let Some(address) =
+            addresses.find(|address| !self.subnet.iter().any(|net| is_same_version(net, address)))
+        {
+            return Err(CliError::usage(format!(
+                "{address} needs a --subnet of the same IP version"
+            )));
         }
         let config = |subnet: &String| {
-            let find = |values: &[String]| values.iter().rfind(|value| is_same_version(subnet, value)).cloned();
+            let find = |values: &[String]| {
+                values
+                    .iter()
+                    .rfind(|value| is_same_version(subnet, value))
+                    .cloned()
+            };
             let (gateway, ip_range) = (find(&self.gateway), find(&self.ip_range));
-            let mut config = IpamConfig { subnet: Some(subnet.clone()), gateway, ip_range, ..IpamConfig::default() };
-            let auxiliary = self.aux_address.iter().filter(|(_, address)| is_same_version(subnet, address));
+            let mut config = IpamConfig {
+                subnet: Some(subnet.clone()),
+                gateway,
+                ip_range,
+                ..IpamConfig::default()
+            };
+            let auxiliary = self
+                .aux_address
+                .iter()
+                .filter(|(_, address)| is_same_version(subnet, address));
             config.set_auxiliary_addresses(auxiliary.cloned().collect());
             config
         };
@@ -93,13 +122,25 @@ impl CreateArgs {
 }
 
 /// Runs `peer network create`.
-pub async fn create(args: &CreateArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let response = client.post::<NetworkCreateResponse>("/networks/create", &args.to_request()?).await;
-    let response = response.map_err(|error| match error.body().and_then(|body| body.field_and_reason()) {
-        Some(("Driver", reason)) => CliError::new(format!("--driver: {reason}")),
-        Some(("IPAM.Config", reason)) => CliError::new(reason),
-        _ => error.into(),
-    })?;
-    response.peer_warnings.iter().for_each(|warning| console.warn(&warning.message));
+pub async fn create(
+    args: &CreateArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let response = client
+        .post::<NetworkCreateResponse>("/networks/create", &args.to_request()?)
+        .await;
+    let response =
+        response.map_err(
+            |error| match error.body().and_then(|body| body.field_and_reason()) {
+                Some(("Driver", reason)) => CliError::new(format!("--driver: {reason}")),
+                Some(("IPAM.Config", reason)) => CliError::new(reason),
+                _ => error.into(),
+            },
+        )?;
+    response
+        .peer_warnings
+        .iter()
+        .for_each(|warning| console.warn(&warning.message));
     console.line(&response.id)
 }

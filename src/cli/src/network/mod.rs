@@ -67,7 +67,11 @@ pub struct RmArgs {
 }
 
 /// Runs a `peer network` subcommand.
-pub async fn run(command: &NetworkCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn run(
+    command: &NetworkCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match command {
         NetworkCommand::Create(args) => create::create(args, client, console).await,
         NetworkCommand::Ls(args) => ls(args, client, console).await,
@@ -81,7 +85,10 @@ pub async fn run(command: &NetworkCommand, client: &Client, console: &mut Consol
 /// Returns the names of all networks by id.
 pub async fn network_names(client: &Client) -> Result<StringMap, CliError> {
     let networks: Vec<Network> = client.get("/networks").await?;
-    Ok(networks.into_iter().map(|network| (network.id, network.name)).collect())
+    Ok(networks
+        .into_iter()
+        .map(|network| (network.id, network.name))
+        .collect())
 }
 
 fn network_path(reference: &str) -> String {
@@ -90,11 +97,23 @@ fn network_path(reference: &str) -> String {
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.filter);
-    let parameters: Vec<_> = filters.as_deref().map(|filters| ("filters", filters)).into_iter().collect();
+    let parameters: Vec<_> = filters
+        .as_deref()
+        .map(|filters| ("filters", filters))
+        .into_iter()
+        .collect();
     let mut networks: Vec<Network> = client.get(&with_query("/networks", &parameters)).await?;
     networks.sort_by(|a, b| natural_cmp(&a.name, &b.name));
-    let rows = networks.iter().map(|network| row(network, args.no_trunc)).collect();
-    list::print_rows(args, &["NETWORK ID", "NAME", "DRIVER", "SCOPE", "SUBNET"], rows, console)?;
+    let rows = networks
+        .iter()
+        .map(|network| row(network, args.no_trunc))
+        .collect();
+    list::print_rows(
+        args,
+        &["NETWORK ID", "NAME", "DRIVER", "SCOPE", "SUBNET"],
+        rows,
+        console,
+    )?;
     for network in &networks {
         if let Some(reason) = &network.peer_subnet_error {
             console.warn(&format!("network {} has no subnet: {reason}", network.name));
@@ -105,23 +124,42 @@ async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(
 
 fn row(network: &Network, no_trunc: bool) -> Row {
     let id = list::short_id(&network.id, no_trunc);
-    let subnets: Vec<&str> =
-        network.ipam.config.iter().flatten().filter_map(|config| config.subnet.as_deref()).collect();
-    let cells =
-        vec![id.clone(), network.name.clone(), network.driver.clone(), network.scope.to_string(), subnets.join(", ")];
+    let subnets: Vec<&str> = network
+        .ipam
+        .config
+        .iter()
+        .flatten()
+        .filter_map(|config| config.subnet.as_deref())
+        .collect();
+    let cells = vec![
+        id.clone(),
+        network.name.clone(),
+        network.driver.clone(),
+        network.scope.to_string(),
+        subnets.join(", "),
+    ];
     let mut row = Row::new(id, &["ID", "Name", "Driver", "Scope", "Subnet"], cells);
-    let labels: Vec<String> = network.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let labels: Vec<String> = network
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
     let fields = [
         ("CreatedAt", format_timestamp(&network.created)),
         ("IPv6", network.enable_ipv6.to_string()),
         ("Internal", network.internal.to_string()),
         ("Labels", labels.join(",")),
     ];
-    row.fields.extend(fields.map(|(name, value)| (name.to_owned(), value.into())));
+    row.fields
+        .extend(fields.map(|(name, value)| (name.to_owned(), value.into())));
     row
 }
 
-async fn inspect(args: &InspectArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn inspect(
+    args: &InspectArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let (mut bodies, mut errors) = (Vec::new(), Vec::new());
     for reference in &args.networks {
         match client.get_text(&network_path(reference)).await {
@@ -130,16 +168,25 @@ async fn inspect(args: &InspectArgs, client: &Client, console: &mut Console) -> 
             Err(error) => return Err(error.into()),
         }
     }
-    print_objects(&bodies, InspectFormat::<Network>::from_flag(args.format.as_deref()), console)?;
+    print_objects(
+        &bodies,
+        InspectFormat::<Network>::from_flag(args.format.as_deref()),
+        console,
+    )?;
     combine_errors(errors)
 }
 
 async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for reference in &args.networks {
-        match client.delete::<EmptyResponse>(&network_path(reference)).await {
+        match client
+            .delete::<EmptyResponse>(&network_path(reference))
+            .await
+        {
             Ok(_) => console.line(reference)?,
-            Err(error) if error.is_not_found() => errors.extend((!args.force).then(|| no_such("network", reference))),
+            Err(error) if error.is_not_found() => {
+                errors.extend((!args.force).then(|| no_such("network", reference)))
+            }
             Err(error) => errors.push(error.into()),
         }
     }

@@ -40,7 +40,8 @@ pub struct AddressPoolArgs {
 impl AddressPoolArgs {
     fn to_request(&self, encryption: Option<Switch>) -> ClusterNetworkSettings {
         ClusterNetworkSettings {
-            default_addr_pool: Some(self.default_addr_pool.clone()).filter(|pools| !pools.is_empty()),
+            default_addr_pool: Some(self.default_addr_pool.clone())
+                .filter(|pools| !pools.is_empty()),
             subnet_size: self.default_addr_pool_mask_length,
             encrypted: encryption.map(|switch| switch == Switch::On),
             direct_ports: None,
@@ -48,10 +49,16 @@ impl AddressPoolArgs {
     }
 
     /// Returns the flags as a change of the default settings. Fails if the result is invalid.
-    pub fn for_new_cluster(&self, encryption: Option<Switch>) -> Result<NetworkSettingsChange, CliError> {
+    pub fn for_new_cluster(
+        &self,
+        encryption: Option<Switch>,
+    ) -> Result<NetworkSettingsChange, CliError> {
         let to_error = |error: NetworkSpecError| flag_error((error.field, &error.reason));
-        let change = NetworkSettingsChange::parse(&self.to_request(encryption)).map_err(to_error)?;
-        change.apply_to(NetworkSettings::default()).map_err(to_error)?;
+        let change =
+            NetworkSettingsChange::parse(&self.to_request(encryption)).map_err(to_error)?;
+        change
+            .apply_to(NetworkSettings::default())
+            .map_err(to_error)?;
         Ok(change)
     }
 }
@@ -88,13 +95,27 @@ pub struct SettingsArgs {
 }
 
 /// Runs `peer network settings`: applies the flags, if there are any, and prints the settings.
-pub async fn settings(args: &SettingsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn settings(
+    args: &SettingsArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let direct_ports = args.direct_ports.map(|switch| switch == Switch::On);
-    let change = ClusterNetworkSettings { direct_ports, ..args.address_pools.to_request(args.encryption) };
+    let change = ClusterNetworkSettings {
+        direct_ports,
+        ..args.address_pools.to_request(args.encryption)
+    };
     if change != ClusterNetworkSettings::default() {
-        let response = client.post::<UpdateResponse>(PATH, &change).await.map_err(|error| {
-            error.body().and_then(|body| body.field_and_reason()).map(flag_error).unwrap_or_else(|| error.into())
-        })?;
+        let response = client
+            .post::<UpdateResponse>(PATH, &change)
+            .await
+            .map_err(|error| {
+                error
+                    .body()
+                    .and_then(|body| body.field_and_reason())
+                    .map(flag_error)
+                    .unwrap_or_else(|| error.into())
+            })?;
         console.print_warnings(&response.warnings);
     }
     match args.format.as_deref() {
@@ -107,8 +128,16 @@ pub async fn settings(args: &SettingsArgs, client: &Client, console: &mut Consol
 fn format_settings(settings: ClusterNetworkSettings) -> String {
     format!(
         "Encryption:     {}\nDirect ports:   {}\nAddress pools:  {}\nMask length:    {}\n",
-        if settings.encrypted == Some(true) { "on (WireGuard)" } else { "off (VXLAN)" },
-        if settings.direct_ports == Some(true) { "on" } else { "off" },
+        if settings.encrypted == Some(true) {
+            "on (WireGuard)"
+        } else {
+            "off (VXLAN)"
+        },
+        if settings.direct_ports == Some(true) {
+            "on"
+        } else {
+            "off"
+        },
         settings.default_addr_pool.unwrap_or_default().join(", "),
         settings.subnet_size.unwrap_or_default(),
     )

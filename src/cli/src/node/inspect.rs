@@ -34,9 +34,17 @@ pub struct Inspect {
 }
 
 /// Runs `peer node inspect`. Missing nodes are reported after the others are printed.
-pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn inspect(
+    args: &Inspect,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let local_node = ["self".to_owned()];
-    let requested = if args.nodes.is_empty() { &local_node[..] } else { &args.nodes };
+    let requested = if args.nodes.is_empty() {
+        &local_node[..]
+    } else {
+        &args.nodes
+    };
     let mut bodies = Vec::new();
     let mut errors = Vec::new();
     for node in requested {
@@ -60,15 +68,28 @@ fn format_pretty(node: &Node, _now: Timestamp) -> String {
     lines.push(format!("ID:\t\t\t{}", node.id));
     push_labels(&mut lines, "Labels:", &node.spec.labels);
     lines.push(format!("Hostname:              \t{}", node.hostname()));
-    lines.push(format!("Joined at:             \t{}", format_timestamp(&node.created_at)));
+    lines.push(format!(
+        "Joined at:             \t{}",
+        format_timestamp(&node.created_at)
+    ));
     push_status(&mut lines, node);
     if let Some(manager) = &node.manager_status {
         lines.push("Manager Status:".to_owned());
         lines.push(format!(" Address:\t\t{}", manager.addr));
-        lines.push(format!(" Raft Status:\t\t{}", capitalize(manager.reachability.as_str())));
-        lines.push(format!(" Leader:\t\t{}", if manager.leader { "Yes" } else { "No" }));
+        lines.push(format!(
+            " Raft Status:\t\t{}",
+            capitalize(manager.reachability.as_str())
+        ));
+        lines.push(format!(
+            " Leader:\t\t{}",
+            if manager.leader { "Yes" } else { "No" }
+        ));
     }
-    if let Some(admission) = node.peer_status.as_ref().and_then(|status| status.admission.as_ref()) {
+    if let Some(admission) = node
+        .peer_status
+        .as_ref()
+        .and_then(|status| status.admission.as_ref())
+    {
         push_admission(&mut lines, admission);
     }
     push_description(&mut lines, &node.description);
@@ -82,20 +103,28 @@ fn push_labels(lines: &mut Vec<String>, title: &str, labels: &StringMap) {
     if !labels.is_empty() {
         lines.push(title.to_owned());
     }
-    lines.extend(
-        labels
-            .iter()
-            .map(|(key, value)| if value.is_empty() { format!(" - {key}") } else { format!(" - {key}={value}") }),
-    );
+    lines.extend(labels.iter().map(|(key, value)| {
+        if value.is_empty() {
+            format!(" - {key}")
+        } else {
+            format!(" - {key}={value}")
+        }
+    }));
 }
 
 fn push_status(lines: &mut Vec<String>, node: &Node) {
     lines.push("Status:".to_owned());
-    lines.push(format!(" State:\t\t\t{}", capitalize(node.status.state.as_str())));
+    lines.push(format!(
+        " State:\t\t\t{}",
+        capitalize(node.status.state.as_str())
+    ));
     if !node.status.message.is_empty() {
         lines.push(format!(" Message:              \t{}", node.status.message));
     }
-    lines.push(format!(" Availability:         \t{}", capitalize(node.spec.availability.as_str())));
+    lines.push(format!(
+        " Availability:         \t{}",
+        capitalize(node.spec.availability.as_str())
+    ));
     if !node.status.addr.is_empty() {
         lines.push(format!(" Address:\t\t{}", node.status.addr));
     }
@@ -103,7 +132,10 @@ fn push_status(lines: &mut Vec<String>, node: &Node) {
 
 fn push_admission(lines: &mut Vec<String>, admission: &NodeAdmission) {
     lines.push("Admission:".to_owned());
-    lines.push(format!(" Admitted at:\t\t{}", format_timestamp(&admission.admitted_at)));
+    lines.push(format!(
+        " Admitted at:\t\t{}",
+        format_timestamp(&admission.admitted_at)
+    ));
     if admission.token.is_empty() {
         lines.push(" Token:\t\t\tnone (this node created the cluster)".to_owned());
     } else {
@@ -115,14 +147,31 @@ fn push_admission(lines: &mut Vec<String>, admission: &NodeAdmission) {
 }
 
 fn push_description(lines: &mut Vec<String>, description: &NodeDescription) {
-    let NodeDescription { platform, resources, engine, .. } = description;
+    let NodeDescription {
+        platform,
+        resources,
+        engine,
+        ..
+    } = description;
     lines.push("Platform:".to_owned());
-    lines.push(format!(" Operating System:\t{}", platform.os.as_deref().unwrap_or_default()));
-    lines.push(format!(" Architecture:\t\t{}", platform.architecture.as_deref().unwrap_or_default()));
+    lines.push(format!(
+        " Operating System:\t{}",
+        platform.os.as_deref().unwrap_or_default()
+    ));
+    lines.push(format!(
+        " Architecture:\t\t{}",
+        platform.architecture.as_deref().unwrap_or_default()
+    ));
     lines.push("Resources:".to_owned());
-    lines.push(format!(" CPUs:\t\t\t{}", resources.nano_cpus.unwrap_or_default() / 1_000_000_000));
+    lines.push(format!(
+        " CPUs:\t\t\t{}",
+        resources.nano_cpus.unwrap_or_default() / 1_000_000_000
+    ));
     let memory = resources.memory_bytes.filter(|bytes| *bytes > 0);
-    lines.push(format!(" Memory:\t\t{}", memory.map(format_size).unwrap_or_default()));
+    lines.push(format!(
+        " Memory:\t\t{}",
+        memory.map(format_size).unwrap_or_default()
+    ));
     let mut plugins: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for plugin in engine.plugins.iter().flatten() {
         plugins.entry(&plugin.kind).or_default().push(&plugin.name);
@@ -130,7 +179,11 @@ fn push_description(lines: &mut Vec<String>, description: &NodeDescription) {
     if !plugins.is_empty() {
         lines.push("Plugins:".to_owned());
     }
-    lines.extend(plugins.iter().map(|(kind, names)| format!(" {kind}:\t\t{}", names.join(", "))));
+    lines.extend(
+        plugins
+            .iter()
+            .map(|(kind, names)| format!(" {kind}:\t\t{}", names.join(", "))),
+    );
     lines.push(format!("Engine Version:\t\t{}", engine.engine_version));
     if let Some(labels) = &engine.labels {
         push_labels(lines, "Engine Labels:", labels);
@@ -138,7 +191,12 @@ fn push_description(lines: &mut Vec<String>, description: &NodeDescription) {
 }
 
 fn push_tls_info(lines: &mut Vec<String>, tls_info: &TlsInfo) {
-    let TlsInfo { trust_root: root, cert_issuer_subject: subject, cert_issuer_public_key: key, .. } = tls_info;
+    let TlsInfo {
+        trust_root: root,
+        cert_issuer_subject: subject,
+        cert_issuer_public_key: key,
+        ..
+    } = tls_info;
     if root.is_empty() && subject.is_empty() && key.is_empty() {
         return;
     }
@@ -156,6 +214,9 @@ mod tests {
 
     #[test]
     fn pretty_output_matches_docker() {
-        assert_eq!(format_pretty(&from_json(fixtures::node_self()), Timestamp::UNIX_EPOCH), fixtures::NODE_PRETTY);
+        assert_eq!(
+            format_pretty(&from_json(fixtures::node_self()), Timestamp::UNIX_EPOCH),
+            fixtures::NODE_PRETTY
+        );
     }
 }

@@ -12,7 +12,8 @@ use super::units::capitalize;
 use super::volume;
 use clap::{Args, Subcommand};
 use peer_api_types::{
-    Availability, Node, NodeRole, NodeSpec, NodeState, SystemInfo, UpdateResponse, Volume, percent_encode,
+    Availability, Node, NodeRole, NodeSpec, NodeState, SystemInfo, UpdateResponse, Volume,
+    percent_encode,
 };
 
 /// Maximum number of attempts for an update that conflicts with concurrent writes.
@@ -150,7 +151,11 @@ pub struct Rm {
 }
 
 /// Runs a `peer node` command.
-pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn run(
+    command: NodeCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match command {
         NodeCommand::Add(args) => crate::hosts::add::run(&args, client, console).await,
         NodeCommand::Ls(args) => ls(&args, client, console).await,
@@ -159,7 +164,9 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
         NodeCommand::Update(args) => {
             let is_drain = args.availability.as_deref() == Some("drain");
             if args.move_volumes && !is_drain {
-                return Err(CliError::usage("--move-volumes requires --availability drain"));
+                return Err(CliError::usage(
+                    "--move-volumes requires --availability drain",
+                ));
             }
             if args.is_empty() {
                 return Err(CliError::usage(format!("node update {}: no changes specified", args.node)).hint(
@@ -169,8 +176,13 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
             if args.move_volumes {
                 // Moving first keeps each task running until its own volume is copied.
                 let node: Node = client.get(&node_path(&args.node)).await?;
-                let hint = format!("{} was not drained; resolve this and repeat the command", args.node);
-                volume::move_all(&node.id, client, console).await.map_err(|error| error.hint(hint))?;
+                let hint = format!(
+                    "{} was not drained; resolve this and repeat the command",
+                    args.node
+                );
+                volume::move_all(&node.id, client, console)
+                    .await
+                    .map_err(|error| error.hint(hint))?;
             }
             let is_pending = update(&args.node, |spec| args.edit(spec), client, console).await?;
             console.line(&args.node)?;
@@ -187,20 +199,33 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
             Ok(())
         }
         NodeCommand::Rm(args) => remove(&args, client, console).await,
-        NodeCommand::Promote(args) => set_role(&args.nodes, NodeRole::Manager, client, console).await,
+        NodeCommand::Promote(args) => {
+            set_role(&args.nodes, NodeRole::Manager, client, console).await
+        }
         NodeCommand::Demote(args) => set_role(&args.nodes, NodeRole::Worker, client, console).await,
     }
 }
 
-async fn set_role(nodes: &[String], role: NodeRole, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let (name, verb) = if role == NodeRole::Worker { ("a worker", "demoted") } else { ("a full node", "promoted") };
+async fn set_role(
+    nodes: &[String],
+    role: NodeRole,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let (name, verb) = if role == NodeRole::Worker {
+        ("a worker", "demoted")
+    } else {
+        ("a full node", "promoted")
+    };
     let edit = |spec: &mut NodeSpec| {
         spec.role = role.clone();
         Ok(())
     };
     for node in nodes {
         match client.get::<Node>(&node_path(node)).await {
-            Ok(current) if current.spec.role == role => console.line(&format!("Node {node} is already {name}."))?,
+            Ok(current) if current.spec.role == role => {
+                console.line(&format!("Node {node} is already {name}."))?
+            }
             Ok(_) => {
                 update(node, edit, client, console).await?;
                 console.line(&format!("Node {node} {verb} to {name}."))?;
@@ -212,9 +237,19 @@ async fn set_role(nodes: &[String], role: NodeRole, client: &Client, console: &m
     Ok(())
 }
 
-fn bound_volume_warning(Volume { name, hostname, services, .. }: &Volume) -> String {
-    let effect =
-        if services.is_empty() { String::new() } else { format!(", so {} cannot run elsewhere", services.join(", ")) };
+fn bound_volume_warning(
+    Volume {
+        name,
+        hostname,
+        services,
+        ..
+    }: &Volume,
+) -> String {
+    let effect = if services.is_empty() {
+        String::new()
+    } else {
+        format!(", so {} cannot run elsewhere", services.join(", "))
+    };
     format!(
         "volume {name} is bound to {hostname}{effect}; move the data with `peer volume move {name} NODE`, or start \
          without it with `peer volume release {name}`"
@@ -222,8 +257,9 @@ fn bound_volume_warning(Volume { name, hostname, services, .. }: &Volume) -> Str
 }
 
 fn drain_notice(node: &str, is_down: bool, nodes: &[Node]) -> String {
-    let is_schedulable =
-        |node: &Node| node.spec.availability == Availability::Active && node.status.state == NodeState::Ready;
+    let is_schedulable = |node: &Node| {
+        node.spec.availability == Availability::Active && node.status.state == NodeState::Ready
+    };
     match nodes.iter().any(is_schedulable) {
         true if is_down => format!("{node} is down: its tasks are replaced on other nodes, as after any node failure"),
         false if is_down => {
@@ -241,12 +277,29 @@ pub fn node_path(node: &str) -> String {
     format!("/nodes/{}", percent_encode(node))
 }
 
-const HEADER: [&str; 6] = ["ID", "HOSTNAME", "STATUS", "AVAILABILITY", "MANAGER STATUS", "ENGINE VERSION"];
-const FIELDS: [&str; 6] = ["ID", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"];
+const HEADER: [&str; 6] = [
+    "ID",
+    "HOSTNAME",
+    "STATUS",
+    "AVAILABILITY",
+    "MANAGER STATUS",
+    "ENGINE VERSION",
+];
+const FIELDS: [&str; 6] = [
+    "ID",
+    "Hostname",
+    "Status",
+    "Availability",
+    "ManagerStatus",
+    "EngineVersion",
+];
 
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.list.filter);
-    let parameters: Vec<(&str, &str)> = filters.iter().map(|filters| ("filters", filters.as_str())).collect();
+    let parameters: Vec<(&str, &str)> = filters
+        .iter()
+        .map(|filters| ("filters", filters.as_str()))
+        .collect();
     let mut nodes: Vec<Node> = client.get(&with_query("/nodes", &parameters)).await?;
     nodes.sort_by(|a, b| natural_cmp(a.hostname(), b.hostname()));
     let local_id = local_node_id(&nodes, client).await?;
@@ -258,7 +311,11 @@ async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), Cli
 /// daemon reports it only in `/info`.
 async fn local_node_id(nodes: &[Node], client: &Client) -> ApiResult<String> {
     if nodes.iter().any(|node| node.peer_status.is_some()) {
-        let local_node = nodes.iter().find(|node| node.peer_status.as_ref().is_some_and(|status| status.is_self));
+        let local_node = nodes.iter().find(|node| {
+            node.peer_status
+                .as_ref()
+                .is_some_and(|status| status.is_self)
+        });
         return Ok(local_node.map(|node| node.id.clone()).unwrap_or_default());
     }
     let info: SystemInfo = client.get("/info").await?;
@@ -281,13 +338,18 @@ fn row(node: &Node, local_id: &str) -> Row {
         node.description.engine.engine_version.clone(),
     ];
     let mut row = Row::new(id.clone(), &FIELDS, cells);
-    let has_disk_pressure = node.peer_status.as_ref().is_some_and(|status| status.disk_pressure.is_some());
+    let has_disk_pressure = node
+        .peer_status
+        .as_ref()
+        .is_some_and(|status| status.disk_pressure.is_some());
     // The `Status` field of templates keeps Docker's value.
     if let Some(status) = row.cells.get_mut(2).filter(|_| has_disk_pressure) {
         status.push_str(" (low disk)");
     }
-    row.fields.insert("Self".to_owned(), (id == local_id).into());
-    row.fields.insert("Role".to_owned(), node.spec.role.as_str().into());
+    row.fields
+        .insert("Self".to_owned(), (id == local_id).into());
+    row.fields
+        .insert("Role".to_owned(), node.spec.role.as_str().into());
     if let Some(first) = row.cells.first_mut() {
         first.push_str(if id == local_id { " *" } else { "  " });
     }
@@ -296,7 +358,11 @@ fn row(node: &Node, local_id: &str) -> Row {
 
 async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let local_node = ["self".to_owned()];
-    let requested = if args.nodes.is_empty() { &local_node[..] } else { &args.nodes };
+    let requested = if args.nodes.is_empty() {
+        &local_node[..]
+    } else {
+        &args.nodes
+    };
     let mut ids = Vec::new();
     let mut errors = Vec::new();
     for node in requested {
@@ -318,7 +384,10 @@ fn no_such_node(node: &str) -> CliError {
 
 impl Update {
     fn is_empty(&self) -> bool {
-        self.availability.is_none() && self.role.is_none() && self.label_add.is_empty() && self.label_rm.is_empty()
+        self.availability.is_none()
+            && self.role.is_none()
+            && self.label_add.is_empty()
+            && self.label_rm.is_empty()
     }
 
     fn edit(&self, spec: &mut NodeSpec) -> Result<(), CliError> {
@@ -326,12 +395,19 @@ impl Update {
             spec.availability = availability.as_str().into();
         }
         if let Some(role) = &self.role {
-            spec.role = if role == "worker" { NodeRole::Worker } else { NodeRole::Manager };
+            spec.role = if role == "worker" {
+                NodeRole::Worker
+            } else {
+                NodeRole::Manager
+            };
         }
         spec.labels.extend(self.label_add.iter().cloned());
         for key in &self.label_rm {
             if spec.labels.remove(key).is_none() {
-                return Err(CliError::new(format!("cannot remove label {key}: node {} has no such label", self.node)));
+                return Err(CliError::new(format!(
+                    "cannot remove label {key}: node {} has no such label",
+                    self.node
+                )));
             }
         }
         Ok(())
@@ -351,11 +427,21 @@ pub async fn update(
 ) -> Result<bool, CliError> {
     let mut attempt = 1;
     loop {
-        let Node { id, version, mut spec, .. } = client.get(&node_path(node)).await?;
+        let Node {
+            id,
+            version,
+            mut spec,
+            ..
+        } = client.get(&node_path(node)).await?;
         edit(&mut spec)?;
-        let path = with_query(&format!("{}/update", node_path(&id)), &[("version", &version.index.to_string())]);
+        let path = with_query(
+            &format!("{}/update", node_path(&id)),
+            &[("version", &version.index.to_string())],
+        );
         match client.post::<UpdateResponse>(&path, &spec).await {
-            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
+            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => {
+                attempt += 1
+            }
             response => return Ok(console.print_warnings(&response?.warnings)),
         }
     }
@@ -365,7 +451,10 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
     let parameters: &[(&str, &str)] = if args.force { &[("force", "1")] } else { &[] };
     let mut errors = Vec::new();
     for node in &args.nodes {
-        match client.delete::<UpdateResponse>(&with_query(&node_path(node), parameters)).await {
+        match client
+            .delete::<UpdateResponse>(&with_query(&node_path(node), parameters))
+            .await
+        {
             Ok(response) => {
                 console.print_warnings(&response.warnings);
                 console.line(node)?;
@@ -386,17 +475,27 @@ mod tests {
     use serde_json::json;
 
     fn list_args() -> ListArgs {
-        ListArgs { filter: Vec::new(), format: "table".to_owned(), quiet: false, no_trunc: false }
+        ListArgs {
+            filter: Vec::new(),
+            format: "table".to_owned(),
+            quiet: false,
+            no_trunc: false,
+        }
     }
 
     #[tokio::test]
     async fn ls_output_matches_docker() {
         let agent = FakeAgent::start(|request| match request.path.as_str() {
-            "/info" => (200, json!({ "Swarm": { "NodeID": "c7gdukl1zdpgwzkbpn3j622j0" } })),
+            "/info" => (
+                200,
+                json!({ "Swarm": { "NodeID": "c7gdukl1zdpgwzkbpn3j622j0" } }),
+            ),
             _ => (200, fixtures::nodes()),
         });
         let (mut console, out, _) = console(false);
-        ls(&Ls { list: list_args() }, &agent.client(), &mut console).await.unwrap();
+        ls(&Ls { list: list_args() }, &agent.client(), &mut console)
+            .await
+            .unwrap();
         assert_eq!(out.text(), fixtures::NODE_LS);
     }
 
@@ -410,8 +509,13 @@ mod tests {
             )
         });
         let (mut console, out, _) = console(false);
-        let list = ListArgs { format: "{{.ID}} {{.Self}}".to_owned(), ..list_args() };
-        ls(&Ls { list }, &agent.client(), &mut console).await.unwrap();
+        let list = ListArgs {
+            format: "{{.ID}} {{.Self}}".to_owned(),
+            ..list_args()
+        };
+        ls(&Ls { list }, &agent.client(), &mut console)
+            .await
+            .unwrap();
         assert_eq!(out.text(), "a false\nb true\n");
     }
 
@@ -420,10 +524,17 @@ mod tests {
         let mut index = 7;
         let agent = FakeAgent::start(move |request| {
             if request.path == "/nodes" {
-                return (200, json!([{ "Spec": { "Availability": "drain" }, "Status": { "State": "ready" } }]));
+                return (
+                    200,
+                    json!([{ "Spec": { "Availability": "drain" }, "Status": { "State": "ready" } }]),
+                );
             }
             if request.method == "GET" {
-                let label = if index == 7 { json!({}) } else { json!({ "by": "another" }) };
+                let label = if index == 7 {
+                    json!({})
+                } else {
+                    json!({ "by": "another" })
+                };
                 return (
                     200,
                     json!({ "ID": "abc", "Version": { "Index": index }, "Spec": { "Labels": label, "Unknown": 1, "Role": "manager", "Availability": "active" } }),
@@ -431,7 +542,10 @@ mod tests {
             }
             if request.path.ends_with("version=7") {
                 index = 8;
-                return error_response(500, ErrorBody::new(ErrorCode::OutOfSequence, "update out of sequence"));
+                return error_response(
+                    500,
+                    ErrorBody::new(ErrorCode::OutOfSequence, "update out of sequence"),
+                );
             }
             assert_eq!(request.path, "/nodes/abc/update?version=8");
             assert_eq!(
@@ -449,15 +563,23 @@ mod tests {
             label_add: vec![("zone".to_owned(), "a".to_owned())],
             label_rm: Vec::new(),
         };
-        run(NodeCommand::Update(args), &agent.client(), &mut console).await.unwrap();
+        run(NodeCommand::Update(args), &agent.client(), &mut console)
+            .await
+            .unwrap();
         assert_eq!(out.text(), "node4\n");
-        assert!(err.text().starts_with("No other node can run tasks"), "{}", err.text());
+        assert!(
+            err.text().starts_with("No other node can run tasks"),
+            "{}",
+            err.text()
+        );
         assert_eq!(agent.requests().len(), 7);
     }
 
     #[test]
     fn drain_notice_depends_on_node_states() {
-        let ready = [from_json(json!({ "Spec": { "Availability": "active" }, "Status": { "State": "ready" } }))];
+        let ready = [from_json(
+            json!({ "Spec": { "Availability": "active" }, "Status": { "State": "ready" } }),
+        )];
         assert!(drain_notice("two", false, &ready).starts_with("Moving the node's tasks"));
         assert!(drain_notice("two", true, &ready).contains("are replaced on other nodes"));
         assert!(drain_notice("two", true, &[]).contains("cannot be replaced"));
@@ -475,8 +597,13 @@ mod tests {
             label_add: Vec::new(),
             label_rm: Vec::new(),
         };
-        let error = run(NodeCommand::Update(args), &agent.client(), &mut console).await.unwrap_err();
-        assert_eq!((error.code(), error.message()), (2, "node update node4: no changes specified"));
+        let error = run(NodeCommand::Update(args), &agent.client(), &mut console)
+            .await
+            .unwrap_err();
+        assert_eq!(
+            (error.code(), error.message()),
+            (2, "node update node4: no changes specified")
+        );
         for flag in ["--availability", "--label-add", "--label-rm"] {
             assert!(error.hint_text().unwrap().contains(flag), "{flag}");
         }
@@ -486,12 +613,27 @@ mod tests {
     #[tokio::test]
     async fn rm_continues_after_one_node_fails() {
         let agent = FakeAgent::start(|request| match request.path.as_str() {
-            "/nodes/b" => (500, json!({ "message": "node b is not down and can't be removed" })),
+            "/nodes/b" => (
+                500,
+                json!({ "message": "node b is not down and can't be removed" }),
+            ),
             _ => (200, json!({})),
         });
         let (mut console, out, _) = console(false);
         let nodes = ["a", "b", "c"].map(str::to_owned).to_vec();
-        let error = remove(&Rm { nodes, force: false }, &agent.client(), &mut console).await.unwrap_err();
-        assert_eq!((out.text().as_str(), error.message()), ("a\nc\n", "node b is not down and can't be removed"));
+        let error = remove(
+            &Rm {
+                nodes,
+                force: false,
+            },
+            &agent.client(),
+            &mut console,
+        )
+        .await
+        .unwrap_err();
+        assert_eq!(
+            (out.text().as_str(), error.message()),
+            ("a\nc\n", "node b is not down and can't be removed")
+        );
     }
 }

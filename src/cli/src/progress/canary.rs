@@ -25,12 +25,15 @@ impl CanaryProgress {
     /// Reads the release from `service`. It ignores the release of an earlier rollout.
     pub fn observe(&mut self, service: &Service) {
         let is_updating = service.update_state() == Some(&UpdateState::Updating);
-        self.status =
-            canary::of_latest_rollout(service).filter(|status| is_updating || !canary::is_active(status)).cloned();
+        self.status = canary::of_latest_rollout(service)
+            .filter(|status| is_updating || !canary::is_active(status))
+            .cloned();
         if self.is_promoted() {
             self.candidate = None;
-        } else if let Some(change) =
-            self.active().filter(|_| self.candidate.is_none()).map(|status| status.change.clone())
+        } else if let Some(change) = self
+            .active()
+            .filter(|_| self.candidate.is_none())
+            .map(|status| status.change.clone())
         {
             self.candidate = Some((change, service.spec.task_template.clone()));
         }
@@ -39,7 +42,9 @@ impl CanaryProgress {
     /// Returns true if another update has replaced the tasks of the observed release. An update that
     /// changes only the policy still delivers them.
     pub fn is_superseded(&self, service: &Service) -> bool {
-        let Some((change, template)) = &self.candidate else { return false };
+        let Some((change, template)) = &self.candidate else {
+            return false;
+        };
         let continues = canary::active(service).is_some_and(|status| status.change == *change);
         !continues
             && service.spec.task_template != *template
@@ -53,12 +58,16 @@ impl CanaryProgress {
 
     /// Returns the release if it is in progress.
     pub fn active(&self) -> Option<&CanaryStatus> {
-        self.status.as_ref().filter(|status| canary::is_active(status))
+        self.status
+            .as_ref()
+            .filter(|status| canary::is_active(status))
     }
 
     /// Returns true if the release has passed all of its steps.
     pub fn is_promoted(&self) -> bool {
-        self.status.as_ref().is_some_and(|status| status.state == "promoted")
+        self.status
+            .as_ref()
+            .is_some_and(|status| status.state == "promoted")
     }
 
     /// Updates the lines of `display`. Without a terminal, each change prints a line, so the counts
@@ -66,10 +75,17 @@ impl CanaryProgress {
     pub fn update_display(&mut self, display: &mut ProgressDisplay, console: &Console) {
         let Some(status) = &self.status else { return };
         display.set("canary steps", &canary::steps(status), None);
-        display.set(CANARY_LINE, &canary::state(status, console.is_terminal.then(|| console.now())), None);
+        display.set(
+            CANARY_LINE,
+            &canary::state(status, console.is_terminal.then(|| console.now())),
+            None,
+        );
         let is_final = !canary::is_active(status) || canary::is_waiting(status);
-        let is_due =
-            console.is_terminal || is_final || self.counts_shown_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
+        let is_due = console.is_terminal
+            || is_final
+            || self
+                .counts_shown_at
+                .is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
         if is_due && status.stable.total + status.canary.total > 0 {
             self.counts_shown_at = Some(Instant::now());
             display.set("stable revision", &canary::traffic(&status.stable), None);
@@ -81,14 +97,22 @@ impl CanaryProgress {
     /// would cut its lines off.
     pub fn print_result(&self, service: &str, console: &mut Console) {
         let Some(status) = &self.status else { return };
-        let (release, verdict) = (format!("the canary release of {service}"), canary::verdict(status));
+        let (release, verdict) = (
+            format!("the canary release of {service}"),
+            canary::verdict(status),
+        );
         match (self.is_promoted(), status.verdict.as_str()) {
             (true, "acceptable") => console.note(&format!("{release} passed: {verdict}")),
-            (true, "inconclusive") => console.warn(&format!("{release} was promoted without a verdict: {verdict}")),
+            (true, "inconclusive") => console.warn(&format!(
+                "{release} was promoted without a verdict: {verdict}"
+            )),
             _ => console.note(&format!("canary analysis of {service}: {verdict}")),
         }
         if canary::is_waiting(status) {
-            console.note(&format!("The canary release of {service} waits at {}% of the traffic.", status.percent));
+            console.note(&format!(
+                "The canary release of {service} waits at {}% of the traffic.",
+                status.percent
+            ));
             console.note(&format!("  continue with:  peer service promote {service}"));
             console.note(&format!("  roll back with: peer service abort {service}"));
         }
@@ -98,12 +122,18 @@ impl CanaryProgress {
     /// message, which names a failed task.
     pub fn failure(&self, service: &str, reason: &str) -> Option<CliError> {
         let status = self.status.as_ref()?;
-        let history = format!("see the revisions and their verdicts with: peer service history {service}");
+        let history =
+            format!("see the revisions and their verdicts with: peer service history {service}");
         let (outcome, hint) = match status.state.as_str() {
             "aborted" => ("aborted by an operator".to_owned(), history),
-            "rolled_back" if canary::is_worse(status) => (format!("rolled back: {}", canary::verdict(status)), history),
+            "rolled_back" if canary::is_worse(status) => {
+                (format!("rolled back: {}", canary::verdict(status)), history)
+            }
             "rolled_back" => (
-                format!("rolled back: {}", reason.trim_start_matches("update rolled back: ")),
+                format!(
+                    "rolled back: {}",
+                    reason.trim_start_matches("update rolled back: ")
+                ),
                 format!("see task errors with: peer service ps --no-trunc {service}"),
             ),
             _ => return None,

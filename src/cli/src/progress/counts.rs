@@ -39,15 +39,21 @@ pub struct TaskCounts<'a> {
 impl<'a> TaskCounts<'a> {
     /// Counts the tasks of `service`. `tasks` must contain only its up-to-date tasks.
     pub fn new(service: &Service, tasks: &'a [Task], nodes: &[Node]) -> Self {
-        let alive: BTreeSet<&str> = nodes.iter().filter(|node| !node.is_down()).map(|node| node.id.as_str()).collect();
+        let alive: BTreeSet<&str> = nodes
+            .iter()
+            .filter(|node| !node.is_down())
+            .map(|node| node.id.as_str())
+            .collect();
         let is_alive = |node: &str| alive.contains(node);
         let slots = |count: Option<u64>| usize::try_from(count.unwrap_or(1)).unwrap_or(usize::MAX);
         match service.spec.mode_kind() {
             Some(ModeKind::Global) => {
                 // A drained or ineligible node keeps its last task in the list. That task must not
                 // count.
-                let is_wanted = |task: &Task| !task.desired_state.is_terminal() || task.peer_restarts_exhausted;
-                let mut counts = Self::per_node(tasks, |task| is_alive(&task.node_id) && is_wanted(task));
+                let is_wanted =
+                    |task: &Task| !task.desired_state.is_terminal() || task.peer_restarts_exhausted;
+                let mut counts =
+                    Self::per_node(tasks, |task| is_alive(&task.node_id) && is_wanted(task));
                 // If no node can run the service, there is nothing to wait for.
                 if !nodes.is_empty() && !nodes.iter().any(is_schedulable) {
                     counts.desired.get_or_insert(0);
@@ -56,7 +62,10 @@ impl<'a> TaskCounts<'a> {
             }
             Some(ModeKind::GlobalJob) => Self::per_node(tasks, |_| true).into_job(),
             Some(ModeKind::ReplicatedJob) => {
-                let total = service.spec.replicated_job().and_then(|job| job.total_completions);
+                let total = service
+                    .spec
+                    .replicated_job()
+                    .and_then(|job| job.total_completions);
                 Self::per_slot(tasks, slots(total), |_| true).into_job()
             }
             _ => Self::per_slot(tasks, slots(service.spec.replicas()), is_alive),
@@ -66,10 +75,18 @@ impl<'a> TaskCounts<'a> {
     /// Converts the counts for a job, which counts completed tasks instead of running tasks.
     fn into_job(self) -> Self {
         let tasks = self.lines.iter().map(|(_, task)| *task);
-        let (complete, others): (Vec<_>, Vec<_>) = tasks.partition(|task| task.status.state == TaskState::Complete);
-        let not_restarted = others.into_iter().filter(|task| task.peer_restarts_exhausted);
+        let (complete, others): (Vec<_>, Vec<_>) =
+            tasks.partition(|task| task.status.state == TaskState::Complete);
+        let not_restarted = others
+            .into_iter()
+            .filter(|task| task.peer_restarts_exhausted);
         let failures = not_restarted.map(|task| task.status.err.as_str()).collect();
-        Self { running: complete.len(), failures, is_job: true, ..self }
+        Self {
+            running: complete.len(),
+            failures,
+            is_job: true,
+            ..self
+        }
     }
 
     /// Returns an error message if all tasks of a job have finished and at least one failed.
@@ -77,7 +94,10 @@ impl<'a> TaskCounts<'a> {
         let error = self.failures.first()?;
         let finished = self.running + self.failures.len();
         let desired = self.desired.filter(|desired| finished >= *desired)?;
-        Some(format!("{} out of {desired} tasks failed permanently: {error}", self.failures.len()))
+        Some(format!(
+            "{} out of {desired} tasks failed permanently: {error}",
+            self.failures.len()
+        ))
     }
 
     /// Returns true if the service is a job.
@@ -94,9 +114,18 @@ impl<'a> TaskCounts<'a> {
             }
         }
         let running = slots.values().filter(|task| is_running(task)).count();
-        let lines =
-            slots.into_values().zip(1..).map(|(task, n): (_, usize)| (format!("{n}/{replicas}"), task)).collect();
-        Self { lines, running, desired: Some(replicas), failures: Vec::new(), is_job: false }
+        let lines = slots
+            .into_values()
+            .zip(1..)
+            .map(|(task, n): (_, usize)| (format!("{n}/{replicas}"), task))
+            .collect();
+        Self {
+            lines,
+            running,
+            desired: Some(replicas),
+            failures: Vec::new(),
+            is_job: false,
+        }
     }
 
     /// Counts one task per node. The API does not report how many nodes should run the service. The
@@ -108,8 +137,17 @@ impl<'a> TaskCounts<'a> {
         }
         let desired = Some(by_node.len()).filter(|_| !tasks.is_empty());
         let running = by_node.values().filter(|task| is_running(task)).count();
-        let lines = by_node.into_iter().map(|(node, task)| (node.chars().take(12).collect(), task)).collect();
-        Self { lines, running, desired, failures: Vec::new(), is_job: false }
+        let lines = by_node
+            .into_iter()
+            .map(|(node, task)| (node.chars().take(12).collect(), task))
+            .collect();
+        Self {
+            lines,
+            running,
+            desired,
+            failures: Vec::new(),
+            is_job: false,
+        }
     }
 
     /// Returns true if all desired tasks are running or, for a job, complete.
@@ -125,7 +163,10 @@ impl<'a> TaskCounts<'a> {
     /// Returns how long the most recently started task has been running.
     pub fn min_uptime(&self, now: Timestamp) -> Duration {
         let running = self.lines.iter().filter(|(_, task)| is_running(task));
-        running.map(|(_, task)| units::age(&task.status.timestamp, now).unwrap_or_default()).min().unwrap_or_default()
+        running
+            .map(|(_, task)| units::age(&task.status.timestamp, now).unwrap_or_default())
+            .min()
+            .unwrap_or_default()
     }
 
     /// Returns true if the service has not converged and a task reports an error.
@@ -140,17 +181,27 @@ impl<'a> TaskCounts<'a> {
             "" => None,
             error => Some(format!("{name}: {}", shorten(error))),
         };
-        if self.converged() { None } else { self.lines.iter().find_map(describe_error) }
+        if self.converged() {
+            None
+        } else {
+            self.lines.iter().find_map(describe_error)
+        }
     }
 
     /// Returns the advice of the first task that waits for its volume.
     pub fn volume_advice(&self) -> Option<&str> {
-        self.lines.iter().find_map(|(_, task)| Some(task_error::split_volume_advice(&task.status.err)?.1))
+        self.lines
+            .iter()
+            .find_map(|(_, task)| Some(task_error::split_volume_advice(&task.status.err)?.1))
     }
 
     /// Returns true if a task reports an error or has stopped.
     pub fn has_failure(&self) -> bool {
-        self.has_task_error() || self.lines.iter().any(|(_, task)| task.status.state.is_terminal())
+        self.has_task_error()
+            || self
+                .lines
+                .iter()
+                .any(|(_, task)| task.status.state.is_terminal())
     }
 
     /// Updates the overall line and the task lines of `display`.
@@ -159,9 +210,17 @@ impl<'a> TaskCounts<'a> {
             return display.set(OVERALL_LINE, "waiting for new tasks", None);
         };
         if self.is_job {
-            display.set("job progress", &format!("{} out of {desired} complete", self.running), None);
+            display.set(
+                "job progress",
+                &format!("{} out of {desired} complete", self.running),
+                None,
+            );
         } else {
-            let (prefix, done) = if rollout.rolling_back { ("rolling back update: ", "done") } else { ("", "updated") };
+            let (prefix, done) = if rollout.rolling_back {
+                ("rolling back update: ", "done")
+            } else {
+                ("", "updated")
+            };
             let mut overall = format!("{prefix}{} out of {desired} tasks", self.running);
             if let Some(serving) = rollout.serving {
                 // In a start-first update, the old and the new task both run briefly. Do not show
@@ -171,7 +230,11 @@ impl<'a> TaskCounts<'a> {
             }
             display.set(OVERALL_LINE, &overall, None);
         }
-        let target_rank = if self.is_job { TaskState::Complete.rank() } else { TaskState::Running.rank() };
+        let target_rank = if self.is_job {
+            TaskState::Complete.rank()
+        } else {
+            TaskState::Running.rank()
+        };
         if desired > MAX_LINES {
             return;
         }
@@ -182,11 +245,17 @@ impl<'a> TaskCounts<'a> {
             let (error, state) = (&task.status.err, &task.status.state);
             if !error.is_empty() {
                 display.set(name, &shorten(error), None);
-            } else if *state == TaskState::Preparing && !matches!(task.status.message.as_str(), "" | "preparing") {
+            } else if *state == TaskState::Preparing
+                && !matches!(task.status.message.as_str(), "" | "preparing")
+            {
                 // The message has the progress of a fetch from another node.
                 display.set(name, &shorten(&task.status.message), None);
             } else if task.desired_state.rank() <= target_rank && state.rank() <= target_rank {
-                display.set(name, &format!("{state:<9}"), Some((state.rank(), target_rank)));
+                display.set(
+                    name,
+                    &format!("{state:<9}"),
+                    Some((state.rank(), target_rank)),
+                );
             }
         }
     }
@@ -194,18 +263,32 @@ impl<'a> TaskCounts<'a> {
 
 /// Shortens a task's error. Advice about a volume is omitted, because it gets its own lines.
 fn shorten(error: &str) -> String {
-    task_error::shorten(task_error::split_volume_advice(error).map_or(error, |(cause, _)| cause), MAX_ERROR_CHARS)
+    task_error::shorten(
+        task_error::split_volume_advice(error).map_or(error, |(cause, _)| cause),
+        MAX_ERROR_CHARS,
+    )
 }
 
 /// Selects the least advanced task for `key`: the lowest desired state, then the lowest observed
 /// state. During a start-first update a slot has two tasks, and this selects the new one.
 fn keep_least_advanced<'a, K: Ord>(selected: &mut BTreeMap<K, &'a Task>, key: K, task: &'a Task) {
-    let is_ignored = |state: &TaskState| matches!(state, TaskState::Remove | TaskState::Orphaned | TaskState::Other(_));
+    let is_ignored = |state: &TaskState| {
+        matches!(
+            state,
+            TaskState::Remove | TaskState::Orphaned | TaskState::Other(_)
+        )
+    };
     if is_ignored(&task.desired_state) || is_ignored(&task.status.state) {
         return;
     }
     // The last attempt of a finished task has the same desired state as its earlier attempts.
-    let order = |task: &Task| (task.desired_state.rank(), !task.peer_restarts_exhausted, task.status.state.rank());
+    let order = |task: &Task| {
+        (
+            task.desired_state.rank(),
+            !task.peer_restarts_exhausted,
+            task.status.state.rank(),
+        )
+    };
     let slot = selected.entry(key).or_insert(task);
     if order(slot) > order(task) {
         *slot = task;
@@ -218,11 +301,18 @@ fn is_running(task: &Task) -> bool {
 
 fn is_schedulable(node: &Node) -> bool {
     node.status.state == NodeState::Ready
-        && !matches!(node.spec.availability, Availability::Drain | Availability::Pause)
+        && !matches!(
+            node.spec.availability,
+            Availability::Drain | Availability::Pause
+        )
 }
 
 /// Returns the ids of the counted tasks.
 #[cfg(test)]
 pub fn counted_task_ids<'a>(counts: &'a TaskCounts<'_>) -> Vec<&'a str> {
-    counts.lines.iter().map(|(_, task)| task.id.as_str()).collect()
+    counts
+        .lines
+        .iter()
+        .map(|(_, task)| task.id.as_str())
+        .collect()
 }

@@ -30,20 +30,33 @@ struct Line {
 impl ProgressDisplay {
     /// Creates an empty display. A `quiet` display tracks lines but prints nothing.
     pub fn new(quiet: bool) -> Self {
-        Self { quiet, lines: Vec::new(), drawn: 0 }
+        Self {
+            quiet,
+            lines: Vec::new(),
+            drawn: 0,
+        }
     }
 
     /// Adds an empty line if `id` is new. Lines are shown in the order in which they were added.
     pub fn reserve(&mut self, id: &str) {
         if !self.lines.iter().any(|line| line.id == id) {
-            self.lines.push(Line { id: id.to_owned(), text: String::new(), bar: None, changed: false });
+            self.lines.push(Line {
+                id: id.to_owned(),
+                text: String::new(),
+                bar: None,
+                changed: false,
+            });
         }
     }
 
     /// Sets a line's text. `bar` is an optional progress bar, as (done, total).
     pub fn set(&mut self, id: &str, text: &str, bar: Option<(u64, u64)>) {
         self.reserve(id);
-        if let Some(line) = self.lines.iter_mut().find(|line| line.id == id && (line.text != text || line.bar != bar)) {
+        if let Some(line) = self
+            .lines
+            .iter_mut()
+            .find(|line| line.id == id && (line.text != text || line.bar != bar))
+        {
             (line.text, line.bar, line.changed) = (text.to_owned(), bar, true);
         }
     }
@@ -51,13 +64,22 @@ impl ProgressDisplay {
     /// Joins the overall, canary, verify and rollback lines into one, for commands that wait for
     /// several services.
     pub fn summary(&self) -> String {
-        let is_summary_line =
-            |line: &&Line| matches!(line.id.as_str(), OVERALL_LINE | CANARY_LINE | "verify" | "rollback");
+        let is_summary_line = |line: &&Line| {
+            matches!(
+                line.id.as_str(),
+                OVERALL_LINE | CANARY_LINE | "verify" | "rollback"
+            )
+        };
         let text = |line: &Line| match line.id.as_str() {
             CANARY_LINE => format!("{CANARY_LINE} {}", line.text),
             _ => line.text.trim_end().to_owned(),
         };
-        let texts = self.lines.iter().filter(is_summary_line).map(text).filter(|text| !text.is_empty());
+        let texts = self
+            .lines
+            .iter()
+            .filter(is_summary_line)
+            .map(text)
+            .filter(|text| !text.is_empty());
         texts.collect::<Vec<_>>().join("; ")
     }
 
@@ -74,12 +96,15 @@ impl ProgressDisplay {
             // Disable line wrapping. A wrapped line takes two rows, so the next redraw would not
             // move the cursor up far enough.
             out.push_str(NO_WRAP);
-            self.lines.iter().for_each(|line| out.push_str(&format!("\r\x1b[2K{}\n", line.render())));
+            self.lines
+                .iter()
+                .for_each(|line| out.push_str(&format!("\r\x1b[2K{}\n", line.render())));
             out.push_str(WRAP);
             self.drawn = self.lines.len();
         } else {
             let changed = self.lines.iter().filter(|line| line.changed);
-            changed.for_each(|line| out.push_str(&format!("{}: {}\n", line.id, line.text.trim_end())));
+            changed
+                .for_each(|line| out.push_str(&format!("{}: {}\n", line.id, line.text.trim_end())));
         }
         self.lines.iter_mut().for_each(|line| line.changed = false);
         console.print(&out)
@@ -88,10 +113,15 @@ impl ProgressDisplay {
 
 impl Line {
     fn render(&self) -> String {
-        let Some((done, total)) = self.bar else { return format!("{}: {} ", self.id, self.text) };
+        let Some((done, total)) = self.bar else {
+            return format!("{}: {} ", self.id, self.text);
+        };
         let filled = (done * BAR_WIDTH / total.max(1)).min(BAR_WIDTH);
         let count = |n: u64| usize::try_from(n).unwrap_or_default();
-        let (bar, rest) = ("=".repeat(count(filled)), " ".repeat(count(BAR_WIDTH - filled)));
+        let (bar, rest) = (
+            "=".repeat(count(filled)),
+            " ".repeat(count(BAR_WIDTH - filled)),
+        );
         format!("{}: {} [{bar}>{rest}] ", self.id, self.text)
     }
 }
@@ -104,7 +134,10 @@ mod tests {
     #[test]
     fn terminal_is_redrawn_and_file_gets_only_changes() {
         for (terminal, expected) in [
-            (false, "overall progress: 0 out of 2 tasks\noverall progress: 1 out of 2 tasks\n1/2: running\n"),
+            (
+                false,
+                "overall progress: 0 out of 2 tasks\noverall progress: 1 out of 2 tasks\n1/2: running\n",
+            ),
             (
                 true,
                 "\x1b[?7l\r\x1b[2Koverall progress: 0 out of 2 tasks \n\r\x1b[2K1/2:  \n\x1b[?7h\

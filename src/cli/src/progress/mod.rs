@@ -21,7 +21,9 @@ use super::units;
 use canary::CanaryProgress;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts};
 use display::{OVERALL_LINE, ProgressDisplay};
-use peer_api_types::{Node, Revision, Service, Task, TaskState, UpdateState, UpdateStatus, percent_encode};
+use peer_api_types::{
+    Node, Revision, Service, Task, TaskState, UpdateState, UpdateStatus, percent_encode,
+};
 use peer_model::spec::DEFAULT_MONITOR;
 use peer_model::units::Nanos;
 use std::collections::BTreeSet;
@@ -66,13 +68,15 @@ impl WaitOptions {
     pub fn new(quiet: bool, timeout: Option<Nanos>) -> Self {
         Self {
             quiet,
-            deadline: timeout.and_then(|Nanos(nanos)| Instant::now().checked_add(Duration::from_nanos(nanos))),
+            deadline: timeout
+                .and_then(|Nanos(nanos)| Instant::now().checked_add(Duration::from_nanos(nanos))),
         }
     }
 
     /// Returns true if the timeout has expired.
     pub fn has_timed_out(&self) -> bool {
-        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
+        self.deadline
+            .is_some_and(|deadline| Instant::now() >= deadline)
     }
 }
 
@@ -96,20 +100,32 @@ pub enum Operation {
 /// Fails if the update is paused or rolled back, a job fails, the service is removed, the agent
 /// stays unreachable, the timeout expires or the user presses Ctrl-C. The cluster continues the
 /// operation regardless.
-pub async fn wait(target: &WaitTarget<'_>, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut watcher = ServiceWatcher::new(target, ProgressDisplay::new(target.options.quiet), client);
+pub async fn wait(
+    target: &WaitTarget<'_>,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let mut watcher =
+        ServiceWatcher::new(target, ProgressDisplay::new(target.options.quiet), client);
     let interrupted = tokio::select! {
         result = watcher.run(console) => return result,
         _ = tokio::signal::ctrl_c() => CliError::interrupted(),
     };
     console.line("Operation continuing in background.")?;
-    console.line(&format!("Use `peer service ps {}` to check progress.", target.display_name))?;
+    console.line(&format!(
+        "Use `peer service ps {}` to check progress.",
+        target.display_name
+    ))?;
     Err(interrupted)
 }
 
 /// Waits for several services, with one progress line each. Waits for all of them even if some
 /// fail, and combines the failures into one error.
-pub async fn wait_all(targets: &[WaitTarget<'_>], client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn wait_all(
+    targets: &[WaitTarget<'_>],
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let watching = watch_all(targets, client, console);
     let interrupted = tokio::select! {
         result = watching => return result,
@@ -119,9 +135,20 @@ pub async fn wait_all(targets: &[WaitTarget<'_>], client: &Client, console: &mut
     Err(interrupted)
 }
 
-async fn watch_all(targets: &[WaitTarget<'_>], client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut watchers: Vec<(ServiceWatcher<'_>, Option<Result<(), CliError>>)> =
-        targets.iter().map(|target| (ServiceWatcher::new(target, ProgressDisplay::new(true), client), None)).collect();
+async fn watch_all(
+    targets: &[WaitTarget<'_>],
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let mut watchers: Vec<(ServiceWatcher<'_>, Option<Result<(), CliError>>)> = targets
+        .iter()
+        .map(|target| {
+            (
+                ServiceWatcher::new(target, ProgressDisplay::new(true), client),
+                None,
+            )
+        })
+        .collect();
     let mut display = ProgressDisplay::new(targets.iter().all(|target| target.options.quiet));
     while watchers.iter().any(|(_, outcome)| outcome.is_none()) {
         for (watcher, outcome) in watchers.iter_mut().filter(|(_, outcome)| outcome.is_none()) {
@@ -137,18 +164,33 @@ async fn watch_all(targets: &[WaitTarget<'_>], client: &Client, console: &mut Co
         // Show the hint for the first stalled service only. Setting it for each service would
         // change the line, and so print it again, on every poll.
         if let Some((watcher, _)) = watchers.iter().find(|(watcher, _)| watcher.stalled) {
-            display.set(HINT_LINE, &interrupt_hint(watcher.target.display_name), None);
+            display.set(
+                HINT_LINE,
+                &interrupt_hint(watcher.target.display_name),
+                None,
+            );
         }
-        if let Some(advice) = watchers.iter().find_map(|(watcher, _)| watcher.volume_advice.as_ref()) {
+        if let Some(advice) = watchers
+            .iter()
+            .find_map(|(watcher, _)| watcher.volume_advice.as_ref())
+        {
             show_advice(&mut display, advice);
         }
         display.draw(console)?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    for (watcher, _) in watchers.iter().filter(|(_, outcome)| *outcome == Some(Ok(()))) {
+    for (watcher, _) in watchers
+        .iter()
+        .filter(|(_, outcome)| *outcome == Some(Ok(())))
+    {
         watcher.print_closing_lines(console);
     }
-    combine_errors(watchers.into_iter().filter_map(|(_, outcome)| outcome?.err()).collect())
+    combine_errors(
+        watchers
+            .into_iter()
+            .filter_map(|(_, outcome)| outcome?.err())
+            .collect(),
+    )
 }
 
 /// The state of the wait for one service.
@@ -176,7 +218,10 @@ struct ServiceWatcher<'a> {
 
 /// Displays each alternative of `advice` on its own line, because a terminal cuts long lines off.
 fn show_advice(display: &mut ProgressDisplay, advice: &str) {
-    for (id, text) in [RECOVERY_LINE, "or"].into_iter().zip(advice.splitn(2, ", or ")) {
+    for (id, text) in [RECOVERY_LINE, "or"]
+        .into_iter()
+        .zip(advice.splitn(2, ", or "))
+    {
         display.set(id, text, None);
     }
 }
@@ -232,12 +277,20 @@ impl<'a> ServiceWatcher<'a> {
 
     /// Returns the progress and the current task error, if any, on one line.
     fn summary(&self) -> String {
-        let parts = [Some(self.display.summary()), self.task_error.clone()].into_iter().flatten();
-        parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ")
+        let parts = [Some(self.display.summary()), self.task_error.clone()]
+            .into_iter()
+            .flatten();
+        parts
+            .filter(|part| !part.is_empty())
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 
     fn timeout_error(&self) -> CliError {
-        let mut message = format!("timed out waiting for service {} to converge", self.target.display_name);
+        let mut message = format!(
+            "timed out waiting for service {} to converge",
+            self.target.display_name
+        );
         if !self.summary().is_empty() {
             message.push_str(&format!(": {}", self.summary()));
         }
@@ -262,8 +315,8 @@ impl<'a> ServiceWatcher<'a> {
             Ok(PollOutcome::Converged) => return Some(self.finish(console)),
             Ok(PollOutcome::CanaryContinues) => return Some(Ok(())),
             Ok(PollOutcome::Continue) => self.last_response = Instant::now(),
-            Err(PollError::Api(ApiError::Unreachable { .. })) if self.last_response.elapsed() < UNREACHABLE_TIMEOUT => {
-            }
+            Err(PollError::Api(ApiError::Unreachable { .. }))
+                if self.last_response.elapsed() < UNREACHABLE_TIMEOUT => {}
             Err(PollError::Api(error @ ApiError::Unreachable { .. })) => {
                 let hint = format!(
                     "the operation continues in the background; check progress with: peer service ps {}",
@@ -280,7 +333,10 @@ impl<'a> ServiceWatcher<'a> {
             Err(PollError::Api(error)) => return Some(Err(error.into())),
             Err(PollError::Fatal(error)) => return Some(Err(error)),
         }
-        self.target.options.has_timed_out().then(|| Err(self.timeout_error()))
+        self.target
+            .options
+            .has_timed_out()
+            .then(|| Err(self.timeout_error()))
     }
 
     async fn poll_once(&mut self, console: &mut Console) -> Result<PollOutcome, PollError> {
@@ -289,45 +345,80 @@ impl<'a> ServiceWatcher<'a> {
         self.canary.observe(&service);
         if self.target.operation == Operation::Deploy && self.canary.is_superseded(&service) {
             let name = self.target.display_name;
-            let error = CliError::new(format!("the canary release of {name} was superseded by another update"));
-            return Err(error.hint(format!("see the revisions with: peer service history {name}")).into());
+            let error = CliError::new(format!(
+                "the canary release of {name} was superseded by another update"
+            ));
+            return Err(error
+                .hint(format!(
+                    "see the revisions with: peer service history {name}"
+                ))
+                .into());
         }
         self.canary.update_display(&mut self.display, console);
         self.check_update_state(&update).await?;
         if self.target.operation == Operation::Abort && self.canary.is_promoted() {
             let name = self.target.display_name;
-            let error = CliError::new(format!("the canary release of {name} passed its last step before the abort"));
-            return Err(error.hint(format!("roll back with: peer service rollback {name}")).into());
+            let error = CliError::new(format!(
+                "the canary release of {name} passed its last step before the abort"
+            ));
+            return Err(error
+                .hint(format!("roll back with: peer service rollback {name}"))
+                .into());
         }
         let awaits_abort = self.target.operation == Operation::Abort && !update.state.is_rollback();
-        if update.state == UpdateState::Updating && (self.canary.active().is_some() || awaits_abort) {
+        if update.state == UpdateState::Updating && (self.canary.active().is_some() || awaits_abort)
+        {
             return self.poll_canary(&service, console).await;
         }
         let filters = filters(&[("_up-to-date", "true"), ("service", self.target.id)]);
-        let tasks: Vec<Task> = self.client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
+        let tasks: Vec<Task> = self
+            .client
+            .get(&with_query("/tasks", &[("filters", &filters)]))
+            .await?;
         let nodes: Vec<Node> = self.client.get("/nodes").await?;
         let rolling_back = update.state.is_rollback();
         let counts = TaskCounts::new(&service, &tasks, &nodes);
-        if self.target.operation == Operation::Rollback && update.state == UpdateState::default() && !counts.is_job() {
+        if self.target.operation == Operation::Rollback
+            && update.state == UpdateState::default()
+            && !counts.is_job()
+        {
             // Until the rollback starts, the leader has not checked whether the running tasks may
             // stay on their nodes. They would wrongly count as done.
-            self.display.set(OVERALL_LINE, "waiting for the rollback to begin", None);
+            self.display
+                .set(OVERALL_LINE, "waiting for the rollback to begin", None);
             self.display.draw(console)?;
             return Ok(PollOutcome::Continue);
         }
         self.poll_count += 1;
         let in_progress = update.state.is_in_progress() && !counts.is_job();
-        let serving = if in_progress { self.serving_task_count().await? } else { None };
-        counts.update_display(&mut self.display, RolloutState { rolling_back, serving });
+        let serving = if in_progress {
+            self.serving_task_count().await?
+        } else {
+            None
+        };
+        counts.update_display(
+            &mut self.display,
+            RolloutState {
+                rolling_back,
+                serving,
+            },
+        );
         self.task_error = counts.first_task_error();
         self.volume_advice = counts.volume_advice().map(str::to_owned);
         if !self.stalled && (counts.has_task_error() || self.is_rollback_stalled(&counts)) {
             self.stalled = true;
-            self.display.set(HINT_LINE, &interrupt_hint(self.target.display_name), None);
+            self.display
+                .set(HINT_LINE, &interrupt_hint(self.target.display_name), None);
             // A rollback would wait for the same volume.
             let can_roll_back = in_progress && self.volume_advice.is_none();
-            let command = if can_roll_back { self.recovery_command(rolling_back).await } else { None };
-            command.iter().for_each(|command| self.display.set(RECOVERY_LINE, command, None));
+            let command = if can_roll_back {
+                self.recovery_command(rolling_back).await
+            } else {
+                None
+            };
+            command
+                .iter()
+                .for_each(|command| self.display.set(RECOVERY_LINE, command, None));
         }
         if let Some(advice) = &self.volume_advice {
             show_advice(&mut self.display, advice);
@@ -338,11 +429,18 @@ impl<'a> ServiceWatcher<'a> {
                 "see task errors with: peer service ps --no-trunc {}; run the job again with: peer service update --force {0}",
                 self.target.display_name
             );
-            return Err(CliError::new(format!("job failed: {reason}")).hint(hint).into());
+            return Err(CliError::new(format!("job failed: {reason}"))
+                .hint(hint)
+                .into());
         }
         // A finished job needs no monitor period.
-        let monitor = if counts.is_job() { Duration::ZERO } else { monitor_period(&service, rolling_back) };
-        let completed = update.state.is_completed() && completion_covers_tasks(&update, &counts, console.now());
+        let monitor = if counts.is_job() {
+            Duration::ZERO
+        } else {
+            monitor_period(&service, rolling_back)
+        };
+        let completed =
+            update.state.is_completed() && completion_covers_tasks(&update, &counts, console.now());
         let outcome = self.check_stability(&counts, monitor, completed, console);
         self.port_warnings = blocked_port_warnings(&service, &nodes);
         self.display.draw(console)?;
@@ -351,25 +449,50 @@ impl<'a> ServiceWatcher<'a> {
 
     /// Displays the tasks of the canary release in progress. The release, not the number of updated
     /// tasks, determines when the wait ends.
-    async fn poll_canary(&mut self, service: &Service, console: &mut Console) -> Result<PollOutcome, PollError> {
-        let Some(status) = self.canary.active().cloned() else { return Ok(PollOutcome::Continue) };
+    async fn poll_canary(
+        &mut self,
+        service: &Service,
+        console: &mut Console,
+    ) -> Result<PollOutcome, PollError> {
+        let Some(status) = self.canary.active().cloned() else {
+            return Ok(PollOutcome::Continue);
+        };
         let filters = filters(&[("desired-state", "running"), ("service", self.target.id)]);
-        let tasks: Vec<Task> = self.client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
-        let is_canary = |task: &&Task| status.slots.iter().any(|slot| task.slot == Some(u64::from(*slot)));
+        let tasks: Vec<Task> = self
+            .client
+            .get(&with_query("/tasks", &[("filters", &filters)]))
+            .await?;
+        let is_canary = |task: &&Task| {
+            status
+                .slots
+                .iter()
+                .any(|slot| task.slot == Some(u64::from(*slot)))
+        };
         let (new, old): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(is_canary);
         let running = |tasks: &[&Task]| {
-            let running = tasks.iter().filter(|task| task.status.state == TaskState::Running);
+            let running = tasks
+                .iter()
+                .filter(|task| task.status.state == TaskState::Running);
             running.map(|task| task.slot).collect::<BTreeSet<_>>().len() as u64
         };
-        let (replicas, slots) = (service.spec.replicas().unwrap_or(1), status.slots.len() as u64);
+        let (replicas, slots) = (
+            service.spec.replicas().unwrap_or(1),
+            status.slots.len() as u64,
+        );
         let (new_running, old_running) = (running(&new), running(&old));
-        let overall =
-            format!("{new_running} of {slots} new tasks running beside {old_running} of {replicas} stable tasks");
+        let overall = format!(
+            "{new_running} of {slots} new tasks running beside {old_running} of {replicas} stable tasks"
+        );
         self.display.set(OVERALL_LINE, &overall, None);
-        let error = new.iter().chain(&old).map(|task| task.status.plain_error()).find(|error| !error.is_empty());
+        let error = new
+            .iter()
+            .chain(&old)
+            .map(|task| task.status.plain_error())
+            .find(|error| !error.is_empty());
         let error = error.map(|error| task_error::shorten(error, MAX_ERROR_CHARS));
         if error.is_some() || self.task_error.is_some() {
-            self.display.set("task error", error.as_deref().unwrap_or("resolved"), None);
+            self.display
+                .set("task error", error.as_deref().unwrap_or("resolved"), None);
         }
         self.task_error = error;
         self.display.draw(console)?;
@@ -378,11 +501,16 @@ impl<'a> ServiceWatcher<'a> {
             Operation::Abort | Operation::Rollback => false,
             Operation::Deploy | Operation::Unchanged => crate::canary::is_waiting(&status),
         };
-        Ok(if is_done { PollOutcome::CanaryContinues } else { PollOutcome::Continue })
+        Ok(if is_done {
+            PollOutcome::CanaryContinues
+        } else {
+            PollOutcome::Continue
+        })
     }
 
     fn print_closing_lines(&self, console: &mut Console) {
-        let has_result = !self.target.options.quiet && self.target.operation != Operation::Unchanged;
+        let has_result =
+            !self.target.options.quiet && self.target.operation != Operation::Unchanged;
         // An unfinished release is reported even with `--quiet`.
         if has_result || self.canary.active().is_some() {
             self.canary.print_result(self.target.display_name, console);
@@ -390,14 +518,24 @@ impl<'a> ServiceWatcher<'a> {
     }
 
     fn is_rollback_stalled(&self, counts: &TaskCounts<'_>) -> bool {
-        self.target.operation == Operation::Rollback && self.poll_count >= STALLED_ROLLBACK_POLLS && !counts.converged()
+        self.target.operation == Operation::Rollback
+            && self.poll_count >= STALLED_ROLLBACK_POLLS
+            && !counts.converged()
     }
 
     /// Returns the number of running tasks of the service, across all revisions.
     async fn serving_task_count(&self) -> Result<Option<u64>, ApiError> {
-        let path = with_query("/services", &[("status", "true"), ("filters", &filters(&[("id", self.target.id)]))]);
+        let path = with_query(
+            "/services",
+            &[
+                ("status", "true"),
+                ("filters", &filters(&[("id", self.target.id)])),
+            ],
+        );
         let services: Vec<Service> = self.client.get(&path).await?;
-        Ok(services.first().map(|service| service.service_status.unwrap_or_default().running_tasks))
+        Ok(services
+            .first()
+            .map(|service| service.service_status.unwrap_or_default().running_tasks))
     }
 
     /// Returns the command that recovers from a failing rollout: a rollback to the revision that is
@@ -408,7 +546,10 @@ impl<'a> ServiceWatcher<'a> {
         // Ignore errors: without the history, the hint is only less specific.
         let history: Vec<Revision> = self.client.get(&path).await.unwrap_or_default();
         match history.iter().find(|revision| revision.fallback) {
-            Some(revision) => Some(format!("peer service rollback --to {} {display_name}", revision.number)),
+            Some(revision) => Some(format!(
+                "peer service rollback --to {} {display_name}",
+                revision.number
+            )),
             None if rolling_back => Some(format!(
                 "peer service rollback --to N {display_name} (find N with: peer service history {display_name})"
             )),
@@ -418,9 +559,15 @@ impl<'a> ServiceWatcher<'a> {
 
     /// Returns " (error)" for the task that paused the rollout, or "" if no error is available.
     async fn failed_task_detail(&self, update: &UpdateStatus) -> String {
-        let Some(id) = &update.peer_failed_task_id else { return String::new() };
+        let Some(id) = &update.peer_failed_task_id else {
+            return String::new();
+        };
         // Ignore errors: the detail is optional, and the task may have been deleted.
-        let task: Task = self.client.get(&format!("/tasks/{}", percent_encode(id))).await.unwrap_or_default();
+        let task: Task = self
+            .client
+            .get(&format!("/tasks/{}", percent_encode(id)))
+            .await
+            .unwrap_or_default();
         match task.status.plain_error() {
             "" => String::new(),
             error => format!(" ({})", task_error::shorten(error, MAX_ERROR_CHARS)),
@@ -455,17 +602,27 @@ impl<'a> ServiceWatcher<'a> {
                 if self.rollback_reason.is_none() {
                     // The rollback may finish between two polls. The message then reports its
                     // completion instead of its cause, except after a canary release.
-                    let has_cause = update.state == UpdateState::RollbackStarted || self.canary.exists();
+                    let has_cause =
+                        update.state == UpdateState::RollbackStarted || self.canary.exists();
                     let has_cause = has_cause && !message.is_empty();
-                    let reason = if has_cause { message } else { "update rolled back due to failure of new tasks" };
-                    let line = if self.canary.exists() { "returning to the stable revision" } else { reason };
+                    let reason = if has_cause {
+                        message
+                    } else {
+                        "update rolled back due to failure of new tasks"
+                    };
+                    let line = if self.canary.exists() {
+                        "returning to the stable revision"
+                    } else {
+                        reason
+                    };
                     self.display.set("rollback", line, None);
                     self.rollback_reason = Some(reason.to_owned());
                 }
                 Ok(())
             }
             UpdateState::RollbackStarted => {
-                self.display.set("rollback", "manually requested rollback", None);
+                self.display
+                    .set("rollback", "manually requested rollback", None);
                 Ok(())
             }
             _ => Ok(()),
@@ -485,8 +642,11 @@ impl<'a> ServiceWatcher<'a> {
             if self.converged_since.take().is_some() {
                 // The count also drops when more tasks are replaced or a node is lost. Those are
                 // not task failures.
-                let status =
-                    if counts.has_failure() { "Detected task failure" } else { "Waiting for the rest of the tasks" };
+                let status = if counts.has_failure() {
+                    "Detected task failure"
+                } else {
+                    "Waiting for the rest of the tasks"
+                };
                 self.display.set("verify", status, None);
             }
             return PollOutcome::Continue;
@@ -494,39 +654,69 @@ impl<'a> ServiceWatcher<'a> {
         let since = *self.converged_since.get_or_insert_with(Instant::now);
         // If the tasks were already running at the first poll, that time counts towards the monitor
         // period.
-        let already_running = if self.poll_count == 1 { counts.min_uptime(console.now()) } else { Duration::ZERO };
-        if let Some(earlier) = Instant::now().checked_sub(already_running).filter(|earlier| *earlier < since) {
+        let already_running = if self.poll_count == 1 {
+            counts.min_uptime(console.now())
+        } else {
+            Duration::ZERO
+        };
+        if let Some(earlier) = Instant::now()
+            .checked_sub(already_running)
+            .filter(|earlier| *earlier < since)
+        {
             self.converged_since = Some(earlier);
         }
-        let remaining = monitor.saturating_sub(self.converged_since.map_or(Duration::ZERO, |since| since.elapsed()));
+        let remaining = monitor.saturating_sub(
+            self.converged_since
+                .map_or(Duration::ZERO, |since| since.elapsed()),
+        );
         if completed || remaining.is_zero() || counts.is_empty() {
             return PollOutcome::Converged;
         }
         let seconds = remaining.as_nanos().div_ceil(1_000_000_000);
-        self.display.set("verify", &format!("Waiting {seconds} seconds to verify that tasks are stable..."), None);
+        self.display.set(
+            "verify",
+            &format!("Waiting {seconds} seconds to verify that tasks are stable..."),
+            None,
+        );
         PollOutcome::Continue
     }
 
     fn finish(&mut self, console: &mut Console) -> Result<(), CliError> {
-        self.display.set("verify", &format!("Service {} converged", self.target.id), None);
+        self.display.set(
+            "verify",
+            &format!("Service {} converged", self.target.id),
+            None,
+        );
         self.display.draw(console)?;
         for warning in &self.port_warnings {
             console.warn(warning);
         }
         match &self.rollback_reason {
             None => Ok(()),
-            Some(reason) => Err(self.canary.failure(self.target.display_name, reason).unwrap_or_else(|| {
-                CliError::new(format!("service update rolled back: {reason}"))
-                    .hint(format!("see task errors with: peer service ps --no-trunc {}", self.target.display_name))
-            })),
+            Some(reason) => Err(self
+                .canary
+                .failure(self.target.display_name, reason)
+                .unwrap_or_else(|| {
+                    CliError::new(format!("service update rolled back: {reason}")).hint(format!(
+                        "see task errors with: peer service ps --no-trunc {}",
+                        self.target.display_name
+                    ))
+                })),
         }
     }
 }
 
 /// Returns true if all running tasks started before the update completed. A task that started later
 /// has not passed its monitor period yet.
-fn completion_covers_tasks(update: &UpdateStatus, counts: &TaskCounts, now: jiff::Timestamp) -> bool {
-    let since = update.completed_at.as_deref().and_then(|time| units::age(time, now));
+fn completion_covers_tasks(
+    update: &UpdateStatus,
+    counts: &TaskCounts,
+    now: jiff::Timestamp,
+) -> bool {
+    let since = update
+        .completed_at
+        .as_deref()
+        .and_then(|time| units::age(time, now));
     since.is_none_or(|since| counts.min_uptime(now) >= since)
 }
 
@@ -535,10 +725,15 @@ fn completion_covers_tasks(update: &UpdateStatus, counts: &TaskCounts, now: jiff
 fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<String> {
     let mut warnings = Vec::new();
     for node in nodes.iter().filter(|node| !node.is_down()) {
-        let Some(status) = &node.peer_status else { continue };
+        let Some(status) = &node.peer_status else {
+            continue;
+        };
         for port in service.endpoint.ports.iter().map(|port| port.published()) {
             if let Some(reason) = status.blocked_ports.get(&port) {
-                warnings.push(format!("published port {port} cannot be opened on {}: {reason}", node.hostname()));
+                warnings.push(format!(
+                    "published port {port} cannot be opened on {}: {reason}",
+                    node.hostname()
+                ));
             }
         }
     }
@@ -546,12 +741,22 @@ fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<String> {
 }
 
 fn monitor_period(service: &Service, rolling_back: bool) -> Duration {
-    let config = if rolling_back { &service.spec.rollback_config } else { &service.spec.update_config };
-    config.as_ref().and_then(|config| config.monitor).map_or(DEFAULT_MONITOR, Duration::from_nanos)
+    let config = if rolling_back {
+        &service.spec.rollback_config
+    } else {
+        &service.spec.update_config
+    };
+    config
+        .as_ref()
+        .and_then(|config| config.monitor)
+        .map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }
 
 fn filters(pairs: &[(&str, &str)]) -> String {
-    let pairs: Vec<_> = pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+    let pairs: Vec<_> = pairs
+        .iter()
+        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+        .collect();
     encode_filters(&pairs).unwrap_or_default()
 }
 

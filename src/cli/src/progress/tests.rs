@@ -46,12 +46,17 @@ impl PollState {
     }
 
     fn service(&self) -> Value {
-        let mode = if self.global { json!({ "Global": {} }) } else { json!({ "Replicated": { "Replicas": 2 } }) };
+        let mode = if self.global {
+            json!({ "Global": {} })
+        } else {
+            json!({ "Replicated": { "Replicas": 2 } })
+        };
         let monitor = self.monitor_ms * 1_000_000;
         let mut service = json!({ "ID": "abc", "Spec": { "Name": "web", "Mode": mode,
             "UpdateConfig": { "Monitor": monitor }, "RollbackConfig": { "Monitor": monitor } } });
         if let Some((state, message)) = self.update {
-            service["UpdateStatus"] = json!({ "State": state, "Message": message, "CompletedAt": self.completed_at });
+            service["UpdateStatus"] =
+                json!({ "State": state, "Message": message, "CompletedAt": self.completed_at });
             if message.ends_with(" task t1") {
                 service["UpdateStatus"]["PeerFailedTaskID"] = json!("t1");
             }
@@ -77,31 +82,48 @@ fn scripted_agent(states: Vec<PollState>) -> FakeAgent {
         if request.path.starts_with("/services/abc") {
             poll_count += 1;
         }
-        let current = states.get(poll_count - 1).or(states.last()).cloned().unwrap();
+        let current = states
+            .get(poll_count - 1)
+            .or(states.last())
+            .cloned()
+            .unwrap();
         match request.path.as_str() {
             "/services/abc" => (200, current.service()),
-            r#"/services?status=true&filters={"id":{"abc":true}}"# => {
-                (200, json!([{ "ID": "abc", "ServiceStatus": { "RunningTasks": 2, "DesiredTasks": 2 } }]))
-            }
+            r#"/services?status=true&filters={"id":{"abc":true}}"# => (
+                200,
+                json!([{ "ID": "abc", "ServiceStatus": { "RunningTasks": 2, "DesiredTasks": 2 } }]),
+            ),
             // Only `Fallback` marks a safe rollback target. Being the previous revision is not
             // enough.
             "/peer/services/abc/history" => {
                 let revision = |number: u64| json!({ "Number": number, "Current": number == 2, "Fallback": number == current.fallback });
                 (200, (1..=3).map(revision).collect())
             }
-            "/nodes" => {
-                (200, (1..=3).map(|n| json!({ "ID": format!("node{n}"), "Status": { "State": "ready" } })).collect())
-            }
-            "/tasks/t1" => (200, json!({ "ID": "t1", "Status": { "Err": "task: non-zero exit (1)" } })),
+            "/nodes" => (
+                200,
+                (1..=3)
+                    .map(|n| json!({ "ID": format!("node{n}"), "Status": { "State": "ready" } }))
+                    .collect(),
+            ),
+            "/tasks/t1" => (
+                200,
+                json!({ "ID": "t1", "Status": { "Err": "task: non-zero exit (1)" } }),
+            ),
             tasks => {
-                assert_eq!(tasks, r#"/tasks?filters={"_up-to-date":{"true":true},"service":{"abc":true}}"#);
+                assert_eq!(
+                    tasks,
+                    r#"/tasks?filters={"_up-to-date":{"true":true},"service":{"abc":true}}"#
+                );
                 (200, current.tasks())
             }
         }
     })
 }
 
-async fn wait_on_states(states: Vec<PollState>, operation: Operation) -> (Result<(), CliError>, String) {
+async fn wait_on_states(
+    states: Vec<PollState>,
+    operation: Operation,
+) -> (Result<(), CliError>, String) {
     wait_on_agent(&scripted_agent(states), operation).await
 }
 
@@ -117,7 +139,9 @@ async fn wait_on_agent(agent: &FakeAgent, operation: Operation) -> (Result<(), C
     };
     let client = agent.client();
     let watching = super::wait(&target, &client, &mut console);
-    let result = tokio::time::timeout(Duration::from_secs(20), watching).await.expect("the wait must end");
+    let result = tokio::time::timeout(Duration::from_secs(20), watching)
+        .await
+        .expect("the wait must end");
     (result, out.text())
 }
 
@@ -149,14 +173,28 @@ async fn monitor_period_restarts_after_task_failure() {
     ];
     let (result, out) = wait_on_states(states, Operation::Deploy).await;
     assert_eq!(result, Ok(()));
-    let verify: Vec<&str> = out.lines().filter_map(|line| line.strip_prefix("verify: ")).collect();
-    let waiting = |seconds: u64| format!("Waiting {seconds} seconds to verify that tasks are stable...");
-    assert_eq!(verify, [&waiting(3_600), "Detected task failure", &waiting(1), "Service abc converged"]);
+    let verify: Vec<&str> = out
+        .lines()
+        .filter_map(|line| line.strip_prefix("verify: "))
+        .collect();
+    let waiting =
+        |seconds: u64| format!("Waiting {seconds} seconds to verify that tasks are stable...");
+    assert_eq!(
+        verify,
+        [
+            &waiting(3_600),
+            "Detected task failure",
+            &waiting(1),
+            "Service abc converged"
+        ]
+    );
 }
 
 #[tokio::test]
 async fn monitor_period_is_skipped_for_long_running_tasks() {
-    let agent = scripted_agent(vec![poll_state(&["running", "running"]).with_monitor(3_600_000)]);
+    let agent = scripted_agent(vec![
+        poll_state(&["running", "running"]).with_monitor(3_600_000),
+    ]);
     let (mut console, out, _) = console(false);
     console.set_now("2026-11-22T21:35:30Z");
     let target = WaitTarget {
@@ -166,7 +204,9 @@ async fn monitor_period_is_skipped_for_long_running_tasks() {
         options: WaitOptions::new(false, None),
         poll_interval: Duration::from_millis(1),
     };
-    super::wait(&target, &agent.client(), &mut console).await.unwrap();
+    super::wait(&target, &agent.client(), &mut console)
+        .await
+        .unwrap();
     assert!(out.text().ends_with("verify: Service abc converged\n"));
 }
 
@@ -174,7 +214,9 @@ async fn monitor_period_is_skipped_for_long_running_tasks() {
 /// wait forever.
 #[tokio::test]
 async fn timeout_reports_task_error() {
-    let agent = scripted_agent(vec![poll_state(&["running", "rejected"]).with_error("No such image: web:9")]);
+    let agent = scripted_agent(vec![
+        poll_state(&["running", "rejected"]).with_error("No such image: web:9"),
+    ]);
     let (mut console, out, _) = console(false);
     let options = WaitOptions::new(true, Some("50ms".parse().unwrap()));
     let target = WaitTarget {
@@ -185,8 +227,12 @@ async fn timeout_reports_task_error() {
         poll_interval: Duration::from_millis(1),
     };
     for error in [
-        super::wait(&target, &agent.client(), &mut console).await.unwrap_err(),
-        super::wait_all(&[target], &agent.client(), &mut console).await.unwrap_err(),
+        super::wait(&target, &agent.client(), &mut console)
+            .await
+            .unwrap_err(),
+        super::wait_all(&[target], &agent.client(), &mut console)
+            .await
+            .unwrap_err(),
     ] {
         let message = "timed out waiting for service web to converge: 1 out of 2 tasks; 2/2: No such image: web:9";
         assert_eq!((error.message(), error.code()), (message, 1));
@@ -200,7 +246,10 @@ async fn timeout_reports_task_error() {
 async fn wait_fails_when_update_pauses() {
     let states = vec![
         poll_state(&["starting"]).with_update("updating", "update in progress"),
-        poll_state(&["failed"]).with_update("paused", "update paused due to failure or early termination of task t1"),
+        poll_state(&["failed"]).with_update(
+            "paused",
+            "update paused due to failure or early termination of task t1",
+        ),
     ];
     let (result, _) = wait_on_states(states, Operation::Deploy).await;
     let error = result.unwrap_err();
@@ -211,41 +260,69 @@ async fn wait_fails_when_update_pauses() {
     assert_eq!(error.code(), 1);
     assert_eq!(
         error.hint_text(),
-        Some("see task errors with: peer service ps --no-trunc web; roll back with: peer service rollback web")
+        Some(
+            "see task errors with: peer service ps --no-trunc web; roll back with: peer service rollback web"
+        )
     );
 }
 
 /// After two broken revisions in a row, a plain rollback only goes from the second to the first.
 #[tokio::test]
 async fn recovery_hint_names_serving_revision() {
-    let with_fallback = |current: PollState| PollState { fallback: 1, ..current };
+    let with_fallback = |current: PollState| PollState {
+        fallback: 1,
+        ..current
+    };
     let states = || {
         vec![
-            poll_state(&["starting"]).with_update("rollback_started", "manually requested rollback"),
+            poll_state(&["starting"])
+                .with_update("rollback_started", "manually requested rollback"),
             poll_state(&["failed"]).with_update("rollback_started", "manually requested rollback"),
-            poll_state(&["failed"]).with_update("rollback_paused", "rollback paused due to failure of task t1"),
+            poll_state(&["failed"]).with_update(
+                "rollback_paused",
+                "rollback paused due to failure of task t1",
+            ),
         ]
     };
     let hint_and_output = |(result, out): (Result<(), CliError>, String)| {
         let error = result.unwrap_err();
         assert_eq!(
             (error.code(), error.message()),
-            (1, "service rollback paused: rollback paused due to failure of task t1 (non-zero exit (1))")
+            (
+                1,
+                "service rollback paused: rollback paused due to failure of task t1 (non-zero exit (1))"
+            )
         );
         (error.hint_text().unwrap().to_owned(), out)
     };
-    let (hint, _) =
-        hint_and_output(wait_on_states(states().into_iter().map(with_fallback).collect(), Operation::Rollback).await);
+    let (hint, _) = hint_and_output(
+        wait_on_states(
+            states().into_iter().map(with_fallback).collect(),
+            Operation::Rollback,
+        )
+        .await,
+    );
     assert_eq!(
         hint,
         "see task errors with: peer service ps --no-trunc web; try another revision with: peer service rollback --to 1 web"
     );
     // If no revision is known to be serving, the user has to choose one.
     let (hint, _) = hint_and_output(wait_on_states(states(), Operation::Rollback).await);
-    assert!(hint.ends_with("peer service rollback --to N web (find N with: peer service history web)"), "{hint}");
-    let paused = vec![with_fallback(poll_state(&["failed"]).with_update("paused", "update paused"))];
+    assert!(
+        hint.ends_with("peer service rollback --to N web (find N with: peer service history web)"),
+        "{hint}"
+    );
+    let paused = vec![with_fallback(
+        poll_state(&["failed"]).with_update("paused", "update paused"),
+    )];
     let (result, _) = wait_on_states(paused, Operation::Deploy).await;
-    assert!(result.unwrap_err().hint_text().unwrap().ends_with("roll back with: peer service rollback --to 1 web"));
+    assert!(
+        result
+            .unwrap_err()
+            .hint_text()
+            .unwrap()
+            .ends_with("roll back with: peer service rollback --to 1 web")
+    );
 }
 
 /// A task that never becomes healthy reports no error for minutes.
@@ -267,10 +344,25 @@ async fn stalled_rollback_shows_recovery_hint() {
 #[tokio::test]
 async fn update_that_waits_for_volume_shows_whole_advice_and_no_rollback() {
     let error = peer_model::volume::waiting_reason("data", "node2", "node drained", true).leak();
-    let waiting = PollState { fallback: 1, ..poll_state(&["pending"]).with_update("updating", "").with_error(error) };
-    let (_, out) = wait_on_states(vec![waiting, poll_state(&["running", "running"])], Operation::Deploy).await;
-    assert!(out.contains("to recover: run `peer volume move data NODE` to move the data\n"), "{out}");
-    assert!(out.contains("or: run `peer volume release data`") && !out.contains("rollback"), "{out}");
+    let waiting = PollState {
+        fallback: 1,
+        ..poll_state(&["pending"])
+            .with_update("updating", "")
+            .with_error(error)
+    };
+    let (_, out) = wait_on_states(
+        vec![waiting, poll_state(&["running", "running"])],
+        Operation::Deploy,
+    )
+    .await;
+    assert!(
+        out.contains("to recover: run `peer volume move data NODE` to move the data\n"),
+        "{out}"
+    );
+    assert!(
+        out.contains("or: run `peer volume release data`") && !out.contains("rollback"),
+        "{out}"
+    );
 }
 
 /// Before the leader starts the rollback, the running tasks can look already rolled back.
@@ -278,12 +370,16 @@ async fn update_that_waits_for_volume_shows_whole_advice_and_no_rollback() {
 async fn rollback_is_not_counted_before_it_starts() {
     let states = vec![
         poll_state(&["running", "running"]),
-        poll_state(&["running", "starting"]).with_update("rollback_started", "manually requested rollback"),
+        poll_state(&["running", "starting"])
+            .with_update("rollback_started", "manually requested rollback"),
         poll_state(&["running", "running"]).with_update("rollback_completed", "rollback completed"),
     ];
     let (result, out) = wait_on_states(states, Operation::Rollback).await;
     assert_eq!(result, Ok(()));
-    let overall: Vec<&str> = out.lines().filter_map(|line| line.strip_prefix("overall progress: ")).collect();
+    let overall: Vec<&str> = out
+        .lines()
+        .filter_map(|line| line.strip_prefix("overall progress: "))
+        .collect();
     assert_eq!(
         overall,
         [
@@ -292,20 +388,28 @@ async fn rollback_is_not_counted_before_it_starts() {
             "rolling back update: 2 out of 2 tasks",
         ]
     );
-    assert!(!out.contains("verify: Waiting for") && !out.contains("Detected"), "{out}");
+    assert!(
+        !out.contains("verify: Waiting for") && !out.contains("Detected"),
+        "{out}"
+    );
 }
 
 #[tokio::test]
 async fn update_counts_updated_and_serving_tasks_without_false_failure() {
     let states = vec![
         poll_state(&["running", "running"]).with_monitor(3_600_000),
-        poll_state(&["running"]).with_monitor(3_600_000).with_update("updating", "update in progress"),
+        poll_state(&["running"])
+            .with_monitor(3_600_000)
+            .with_update("updating", "update in progress"),
         poll_state(&["running", "running"]).with_update("completed", "update completed"),
     ];
     let (result, out) = wait_on_states(states, Operation::Deploy).await;
     assert_eq!(result, Ok(()));
     let expected = "overall progress: 1 out of 2 tasks updated, 2 of 2 serving\n";
-    assert!(out.contains(expected) && out.contains("verify: Waiting for the rest of the tasks\n"), "{out}");
+    assert!(
+        out.contains(expected) && out.contains("verify: Waiting for the rest of the tasks\n"),
+        "{out}"
+    );
     assert!(out.lines().all(|line| line.len() <= 80), "{out}");
 }
 
@@ -316,24 +420,39 @@ async fn wait_fails_after_automatic_rollback_converges() {
         vec![
             poll_state(&["failed"]).with_update("updating", ""),
             poll_state(&["running"]).with_update("rollback_started", message),
-            poll_state(&["running", "running"]).with_update("rollback_completed", "rollback completed"),
+            poll_state(&["running", "running"])
+                .with_update("rollback_completed", "rollback completed"),
         ]
     };
     let (result, out) = wait_on_states(states(), Operation::Deploy).await;
     let error = result.unwrap_err();
-    assert_eq!((error.message(), error.code()), (format!("service update rolled back: {message}").as_str(), 1));
+    assert_eq!(
+        (error.message(), error.code()),
+        (format!("service update rolled back: {message}").as_str(), 1)
+    );
     assert!(out.contains(&format!("rollback: {message}\n")), "{out}");
-    assert!(out.contains("overall progress: rolling back update: 1 out of 2 tasks done, 2 of 2 serving\n"), "{out}");
+    assert!(
+        out.contains(
+            "overall progress: rolling back update: 1 out of 2 tasks done, 2 of 2 serving\n"
+        ),
+        "{out}"
+    );
     // The same states are a success if the user requested the rollback.
     let (result, out) = wait_on_states(states(), Operation::Rollback).await;
     assert_eq!(result, Ok(()));
-    assert!(out.contains("rollback: manually requested rollback\n"), "{out}");
+    assert!(
+        out.contains("rollback: manually requested rollback\n"),
+        "{out}"
+    );
 }
 
 #[tokio::test]
 async fn completed_update_skips_monitor_period() {
-    let states =
-        vec![poll_state(&["running", "running"]).with_monitor(3_600_000).with_update("completed", "update completed")];
+    let states = vec![
+        poll_state(&["running", "running"])
+            .with_monitor(3_600_000)
+            .with_update("completed", "update completed"),
+    ];
     assert_eq!(wait_on_states(states, Operation::Deploy).await.0, Ok(()));
 }
 
@@ -343,24 +462,32 @@ async fn completed_update_skips_monitor_period() {
 async fn task_started_after_completion_is_monitored() {
     let completed = |timestamp: &'static str| PollState {
         completed_at: timestamp,
-        ..poll_state(&["running", "running"]).with_monitor(30).with_update("rollback_completed", "rollback completed")
+        ..poll_state(&["running", "running"])
+            .with_monitor(30)
+            .with_update("rollback_completed", "rollback completed")
     };
     // The tasks have been running since 20:35:30.
-    let (result, out) = wait_on_states(vec![completed("2026-11-22T20:35:29Z")], Operation::Rollback).await;
+    let (result, out) =
+        wait_on_states(vec![completed("2026-11-22T20:35:29Z")], Operation::Rollback).await;
     assert_eq!(result, Ok(()));
     assert!(out.contains("verify: Waiting 1 seconds to verify"), "{out}");
-    let (_, out) = wait_on_states(vec![completed("2026-11-22T20:35:30Z")], Operation::Rollback).await;
+    let (_, out) =
+        wait_on_states(vec![completed("2026-11-22T20:35:30Z")], Operation::Rollback).await;
     assert!(!out.contains("Waiting"), "{out}");
 }
 
 #[test]
 fn blocked_port_warning_names_node() {
-    let service = json!({ "Endpoint": { "Ports": [{ "PublishedPort": 7373 }, { "PublishedPort": 80 }] } });
+    let service =
+        json!({ "Endpoint": { "Ports": [{ "PublishedPort": 7373 }, { "PublishedPort": 80 }] } });
     let node = |name: &str, state: &str| {
         json!({ "Description": { "Hostname": name }, "Status": { "State": state },
         "PeerStatus": { "BlockedPorts": { "7373": "address in use", "9": "of another service" } } })
     };
-    let nodes = [from_json(node("node1", "ready")), from_json(node("node2", "down"))];
+    let nodes = [
+        from_json(node("node1", "ready")),
+        from_json(node("node2", "down")),
+    ];
     assert_eq!(
         blocked_port_warnings(&from_json(service), &nodes),
         ["published port 7373 cannot be opened on node1: address in use"]
@@ -369,12 +496,23 @@ fn blocked_port_warning_names_node() {
 
 #[tokio::test]
 async fn global_service_waits_for_tasks_to_appear() {
-    let global = |tasks: &[&'static str]| PollState { global: true, ..poll_state(tasks) };
-    let states =
-        vec![global(&[]), global(&["running", "starting", "running"]), global(&["running", "running", "running"])];
+    let global = |tasks: &[&'static str]| PollState {
+        global: true,
+        ..poll_state(tasks)
+    };
+    let states = vec![
+        global(&[]),
+        global(&["running", "starting", "running"]),
+        global(&["running", "running", "running"]),
+    ];
     let (result, out) = wait_on_states(states, Operation::Deploy).await;
     assert_eq!(result, Ok(()));
-    assert!(out.starts_with("overall progress: waiting for new tasks\noverall progress: 2 out of 3 tasks\n"), "{out}");
+    assert!(
+        out.starts_with(
+            "overall progress: waiting for new tasks\noverall progress: 2 out of 3 tasks\n"
+        ),
+        "{out}"
+    );
 }
 
 #[tokio::test]
@@ -388,16 +526,22 @@ async fn wait_fails_when_service_is_removed() {
         options: WaitOptions::new(true, None),
         poll_interval: Duration::from_millis(1),
     };
-    let error = super::wait(&target, &agent.client(), &mut console).await.unwrap_err();
-    assert_eq!(error.message(), "service web was removed before it converged");
+    let error = super::wait(&target, &agent.client(), &mut console)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.message(),
+        "service web was removed before it converged"
+    );
 }
 
 #[test]
 fn counts_use_least_advanced_task_and_skip_down_nodes() {
     let service = from_json(json!({ "Spec": { "Mode": { "Replicated": { "Replicas": 2 } } } }));
     let task = |id: &str, slot: u64, node: &str, desired: &str, state: &str| json!({ "ID": id, "Slot": slot, "NodeID": node, "DesiredState": desired, "Status": { "State": state } });
-    let nodes: Vec<Node> =
-        from_json(json!([{ "ID": "a", "Status": { "State": "ready" } }, { "ID": "b", "Status": { "State": "down" } }]));
+    let nodes: Vec<Node> = from_json(
+        json!([{ "ID": "a", "Status": { "State": "ready" } }, { "ID": "b", "Status": { "State": "down" } }]),
+    );
     let tasks: Vec<Task> = from_json(json!([
         task("old", 1, "a", "running", "running"),
         task("new", 1, "a", "running", "starting"),
@@ -416,16 +560,26 @@ fn global_service_counts_only_eligible_nodes() {
     let service = from_json(json!({ "Spec": { "Mode": { "Global": {} } } }));
     let task = |node: &str, desired: &str, state: &str| json!({ "ID": node, "NodeID": node, "DesiredState": desired, "Status": { "State": state } });
     let node = |id: &str, state: &str| json!({ "ID": id, "Status": { "State": state } });
-    let nodes: Vec<Node> = from_json(json!([node("a", "ready"), node("b", "down"), node("c", "ready")]));
+    let nodes: Vec<Node> = from_json(json!([
+        node("a", "ready"),
+        node("b", "down"),
+        node("c", "ready")
+    ]));
     let tasks: Vec<Task> = from_json(json!([
         task("a", "running", "running"),
         task("b", "running", "running"),
         task("c", "shutdown", "shutdown")
     ]));
     assert!(TaskCounts::new(&service, &tasks, &nodes).converged());
-    let tasks: Vec<Task> = from_json(json!([task("a", "running", "running"), task("c", "running", "starting")]));
+    let tasks: Vec<Task> = from_json(json!([
+        task("a", "running", "running"),
+        task("c", "running", "starting")
+    ]));
     assert!(!TaskCounts::new(&service, &tasks, &nodes).converged());
-    assert!(!TaskCounts::new(&service, &[], &nodes).converged(), "no task has been created yet");
+    assert!(
+        !TaskCounts::new(&service, &[], &nodes).converged(),
+        "no task has been created yet"
+    );
 }
 
 /// Starts an agent that reports a job. Each poll lists every task's state and whether the task will
@@ -436,7 +590,10 @@ fn scripted_job_agent(polls: Vec<Vec<(&'static str, bool)>>) -> FakeAgent {
         if request.path.starts_with("/services/abc") {
             poll_count += 1;
             let mode = json!({ "ReplicatedJob": { "MaxConcurrent": 2, "TotalCompletions": 3 } });
-            return (200, json!({ "ID": "abc", "Spec": { "Name": "web", "Mode": mode } }));
+            return (
+                200,
+                json!({ "ID": "abc", "Spec": { "Name": "web", "Mode": mode } }),
+            );
         }
         let tasks = polls.get(poll_count - 1).or(polls.last()).unwrap();
         let task = |(n, (state, restarts_exhausted)): (usize, &(&str, bool))| {
@@ -459,8 +616,18 @@ async fn job_wait_ends_when_all_tasks_complete() {
     ]);
     let (result, out) = wait_on_agent(&agent, Operation::Deploy).await;
     assert_eq!(result, Ok(()));
-    let progress: Vec<&str> = out.lines().filter_map(|line| line.strip_prefix("job progress: ")).collect();
-    assert_eq!(progress, ["0 out of 3 complete", "1 out of 3 complete", "3 out of 3 complete"]);
+    let progress: Vec<&str> = out
+        .lines()
+        .filter_map(|line| line.strip_prefix("job progress: "))
+        .collect();
+    assert_eq!(
+        progress,
+        [
+            "0 out of 3 complete",
+            "1 out of 3 complete",
+            "3 out of 3 complete"
+        ]
+    );
 }
 
 #[tokio::test]
@@ -472,7 +639,10 @@ async fn failed_job_is_reported_after_other_tasks_finish() {
     ]);
     let (result, _) = wait_on_agent(&agent, Operation::Deploy).await;
     let error = result.unwrap_err().to_string();
-    assert!(error.contains("job failed: 1 out of 3 tasks failed permanently: task: non-zero exit (3)"), "{error}");
+    assert!(
+        error.contains("job failed: 1 out of 3 tasks failed permanently: task: non-zero exit (3)"),
+        "{error}"
+    );
 }
 
 /// With a missing image or an unsatisfiable constraint the wait may never end, but that is not an
@@ -480,23 +650,35 @@ async fn failed_job_is_reported_after_other_tasks_finish() {
 #[tokio::test]
 async fn unschedulable_task_shows_interrupt_hint_once() {
     let mut polls = 0;
-    let agent = FakeAgent::start(move |request: FakeRequest| match request.path.split('?').next().unwrap() {
-        "/services/abc" => {
-            polls += 1;
-            (200, poll_state(&[]).service())
-        }
-        "/tasks" => {
-            let (state, error) = if polls < 4 { ("pending", "no suitable node") } else { ("running", "") };
-            let task = |slot: u64| {
-                json!({ "Slot": slot, "NodeID": "", "DesiredState": "running",
+    let agent = FakeAgent::start(move |request: FakeRequest| {
+        match request.path.split('?').next().unwrap() {
+            "/services/abc" => {
+                polls += 1;
+                (200, poll_state(&[]).service())
+            }
+            "/tasks" => {
+                let (state, error) = if polls < 4 {
+                    ("pending", "no suitable node")
+                } else {
+                    ("running", "")
+                };
+                let task = |slot: u64| {
+                    json!({ "Slot": slot, "NodeID": "", "DesiredState": "running",
                 "Status": { "State": state, "Err": error, "Timestamp": "2026-11-22T20:35:30Z" } })
-            };
-            (200, json!([task(1), task(2)]))
+                };
+                (200, json!([task(1), task(2)]))
+            }
+            _ => (200, json!([])),
         }
-        _ => (200, json!([])),
     });
     let (result, out) = wait_on_agent(&agent, Operation::Deploy).await;
     assert_eq!(result, Ok(()));
-    let hints: Vec<&str> = out.lines().filter(|line| line.starts_with("hint: ")).collect();
-    assert!(matches!(hints[..], [hint] if hint.contains("Ctrl-C") && hint.contains("--no-trunc web")), "{out}");
+    let hints: Vec<&str> = out
+        .lines()
+        .filter(|line| line.starts_with("hint: "))
+        .collect();
+    assert!(
+        matches!(hints[..], [hint] if hint.contains("Ctrl-C") && hint.contains("--no-trunc web")),
+        "{out}"
+    );
 }

@@ -10,7 +10,9 @@ use crate::progress::Operation;
 use clap::Args;
 use peer_api_types::{PortConfig, PublishMode, ServiceSpec, UpdateResponse, percent_encode};
 use peer_compose::syntax::{mesh_options, options_label_of, remove_options};
-use peer_model::spec::{BLUE_GREEN_STEPS, CANARY_LABEL, CanaryStepsError, PortOptions, parse_canary_steps};
+use peer_model::spec::{
+    BLUE_GREEN_STEPS, CANARY_LABEL, CanaryStepsError, PortOptions, parse_canary_steps,
+};
 
 /// The flags of `service create` and `service update` for canary releases.
 #[derive(Debug, Default, Args)]
@@ -42,40 +44,68 @@ fn parse_steps(text: &str) -> Result<String, CanaryStepsError> {
 impl CanaryFlags {
     /// Applies the flags to `spec`, which must already have its other ports.
     pub fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
-        if let Some(steps) = self.canary.as_deref().or(self.blue_green.then_some(BLUE_GREEN_STEPS)) {
+        if let Some(steps) = self
+            .canary
+            .as_deref()
+            .or(self.blue_green.then_some(BLUE_GREEN_STEPS))
+        {
             set_label(spec, CANARY_LABEL, steps);
         }
-        self.preview_port.map_or(Ok(()), |number| set_preview_port(spec, number))
+        self.preview_port
+            .map_or(Ok(()), |number| set_preview_port(spec, number))
     }
 }
 
 /// Publishes the service's only target port again as `number`. It replaces earlier preview ports.
 fn set_preview_port(spec: &mut ServiceSpec, number: u16) -> Result<(), CliError> {
     let options_of = |port: &PortConfig| {
-        PortOptions::parse(mesh_options(spec, port.published(), port.target()).unwrap_or_default()).unwrap_or_default()
+        PortOptions::parse(mesh_options(spec, port.published(), port.target()).unwrap_or_default())
+            .unwrap_or_default()
     };
-    let ingress = spec.ports().iter().filter(|port| port.publish_mode != Some(PublishMode::Host));
+    let ingress = spec
+        .ports()
+        .iter()
+        .filter(|port| port.publish_mode != Some(PublishMode::Host));
     let (previews, others): (Vec<PortConfig>, Vec<PortConfig>) =
         ingress.cloned().partition(|port| options_of(port).preview);
-    let Some(main) = others.first().filter(|first| others.iter().all(|port| port.target() == first.target())) else {
-        return Err(CliError::usage("--preview-port requires a service that publishes exactly one target port")
-            .hint(format!("name the target yourself by publishing published={number},target=PORT,preview=true")));
+    let Some(main) = others
+        .first()
+        .filter(|first| others.iter().all(|port| port.target() == first.target()))
+    else {
+        return Err(CliError::usage(
+            "--preview-port requires a service that publishes exactly one target port",
+        )
+        .hint(format!(
+            "name the target yourself by publishing published={number},target=PORT,preview=true"
+        )));
     };
     if others.iter().any(|port| port.published() == number) {
         return Err(CliError::usage(format!(
             "--preview-port: the service already publishes port {number}: use another port"
         )));
     }
-    let options = PortOptions { preview: true, ..options_of(main) };
-    let preview = PortConfig { name: None, published_port: Some(number), ..main.clone() };
-    previews.iter().for_each(|old| remove_options(spec, &options_label_of(old)));
+    let options = PortOptions {
+        preview: true,
+        ..options_of(main)
+    };
+    let preview = PortConfig {
+        name: None,
+        published_port: Some(number),
+        ..main.clone()
+    };
+    previews
+        .iter()
+        .for_each(|old| remove_options(spec, &options_label_of(old)));
     set_label(spec, &options_label_of(&preview), &options.to_string());
-    edit_list(&mut spec.endpoint_spec.get_or_insert_default().ports, |ports| {
-        ports.retain(|port| *port == preview || !previews.contains(port));
-        if !ports.contains(&preview) {
-            ports.push(preview);
-        }
-    });
+    edit_list(
+        &mut spec.endpoint_spec.get_or_insert_default().ports,
+        |ports| {
+            ports.retain(|port| *port == preview || !previews.contains(port));
+            if !ports.contains(&preview) {
+                ports.push(preview);
+            }
+        },
+    );
     Ok(())
 }
 
@@ -115,17 +145,32 @@ pub struct Abort {
 }
 
 /// Runs `peer service promote`.
-pub async fn promote(args: &Promote, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn promote(
+    args: &Promote,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let service = fetch_service(&args.service, client).await?;
     // Naming the step keeps this command from ending a later step, if the release advances meanwhile.
-    let release = canary::active(&service).map(|canary| (canary.change.as_str(), canary.step.to_string()));
-    let mut parameters: Vec<_> =
-        release.iter().flat_map(|(change, step)| [("change", *change), ("step", step)]).collect();
+    let release =
+        canary::active(&service).map(|canary| (canary.change.as_str(), canary.step.to_string()));
+    let mut parameters: Vec<_> = release
+        .iter()
+        .flat_map(|(change, step)| [("change", *change), ("step", step)])
+        .collect();
     parameters.extend(args.full.then_some(("full", "true")));
     let is_pending = send(&service.id, "promote", &parameters, client, console).await?;
     console.line(&args.service)?;
-    wait_unless_detached(&service.id, &args.service, Operation::Deploy, args.wait_args, is_pending, client, console)
-        .await
+    wait_unless_detached(
+        &service.id,
+        &args.service,
+        Operation::Deploy,
+        args.wait_args,
+        is_pending,
+        client,
+        console,
+    )
+    .await
 }
 
 /// Runs `peer service abort`.
@@ -133,10 +178,21 @@ pub async fn abort(args: &Abort, client: &Client, console: &mut Console) -> Resu
     let id = fetch_service(&args.service, client).await?.id;
     let is_pending = send(&id, "abort", &[], client, console).await?;
     if is_pending {
-        console.note("the nodes that have received the abort no longer send traffic to the new revision");
+        console.note(
+            "the nodes that have received the abort no longer send traffic to the new revision",
+        );
     }
     console.line(&args.service)?;
-    wait_unless_detached(&id, &args.service, Operation::Abort, args.wait_args, is_pending, client, console).await
+    wait_unless_detached(
+        &id,
+        &args.service,
+        Operation::Abort,
+        args.wait_args,
+        is_pending,
+        client,
+        console,
+    )
+    .await
 }
 
 /// Sends a command and prints its warnings. Returns true if it is pending.
@@ -147,7 +203,10 @@ async fn send(
     client: &Client,
     console: &mut Console,
 ) -> Result<bool, CliError> {
-    let path = with_query(&format!("/peer/services/{}/{command}", percent_encode(id)), parameters);
+    let path = with_query(
+        &format!("/peer/services/{}/{command}", percent_encode(id)),
+        parameters,
+    );
     let response: UpdateResponse = client.post_empty(&path).await?;
     Ok(console.print_warnings(&response.warnings))
 }
@@ -159,8 +218,13 @@ mod tests {
     use serde_json::json;
 
     fn publishing(targets: &[u16]) -> ServiceSpec {
-        let ports: Vec<_> = targets.iter().map(|port| json!({ "TargetPort": port, "PublishedPort": port })).collect();
-        from_json(json!({ "Labels": { "peer.port.80": "protocol=http" }, "EndpointSpec": { "Ports": ports } }))
+        let ports: Vec<_> = targets
+            .iter()
+            .map(|port| json!({ "TargetPort": port, "PublishedPort": port }))
+            .collect();
+        from_json(
+            json!({ "Labels": { "peer.port.80": "protocol=http" }, "EndpointSpec": { "Ports": ports } }),
+        )
     }
 
     #[test]
@@ -169,17 +233,26 @@ mod tests {
         for number in [8081, 8082, 8082] {
             set_preview_port(&mut spec, number).unwrap();
         }
-        let ports: Vec<_> = spec.ports().iter().map(|port| (port.published(), port.target())).collect();
+        let ports: Vec<_> = spec
+            .ports()
+            .iter()
+            .map(|port| (port.published(), port.target()))
+            .collect();
         assert_eq!(ports, [(80, 80), (8082, 80)]);
-        assert_eq!(spec.label("peer.port.8082"), Some("protocol=http,preview=true"));
+        assert_eq!(
+            spec.label("peer.port.8082"),
+            Some("protocol=http,preview=true")
+        );
         assert_eq!(spec.label("peer.port.8081"), None);
     }
 
     #[test]
     fn preview_port_needs_one_target_and_a_new_number() {
-        for (targets, number, expected) in
-            [(&[][..], 81, "exactly one"), (&[80, 443], 81, "exactly one"), (&[80], 80, "already publishes")]
-        {
+        for (targets, number, expected) in [
+            (&[][..], 81, "exactly one"),
+            (&[80, 443], 81, "exactly one"),
+            (&[80], 80, "already publishes"),
+        ] {
             let error = set_preview_port(&mut publishing(targets), number).unwrap_err();
             assert!(error.message().contains(expected), "{error}");
         }

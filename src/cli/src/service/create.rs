@@ -6,9 +6,9 @@ use super::{mounts, values};
 use crate::error::CliError;
 use clap::Args;
 use peer_api_types::{
-    ContainerSpec, DnsConfig, EndpointSpec, GenericResource, ModeKind, Mount, Placement, PlacementPreference,
-    ReplicatedJob, ResolutionMode, ResourceRequirements, Resources, ServiceMode, ServiceSpec, TaskSpec, Ulimit,
-    omit_empty,
+    ContainerSpec, DnsConfig, EndpointSpec, GenericResource, ModeKind, Mount, Placement,
+    PlacementPreference, ReplicatedJob, ResolutionMode, ResourceRequirements, Resources,
+    ServiceMode, ServiceSpec, TaskSpec, Ulimit, omit_empty,
 };
 use peer_compose::syntax::{Port, Ports, parse_ulimit};
 use peer_model::spec::PortOptions;
@@ -122,7 +122,11 @@ impl Create {
             port.store_options(&mut spec);
         }
         if !self.device.is_empty() {
-            set_label(&mut spec, devices::DEVICES_LABEL, &devices::format_devices(&self.device));
+            set_label(
+                &mut spec,
+                devices::DEVICES_LABEL,
+                &devices::format_devices(&self.device),
+            );
         }
         self.shared.apply(&mut spec)?;
         Ok(spec)
@@ -137,8 +141,11 @@ impl Create {
                 // Always send both fields, because other clients do not apply defaults. Without
                 // `--max-concurrent`, all tasks run at once.
                 let total = self.shared.replicas.or(Some(1));
-                mode.replicated_job =
-                    Some(ReplicatedJob { max_concurrent: total, total_completions: total, ..Default::default() });
+                mode.replicated_job = Some(ReplicatedJob {
+                    max_concurrent: total,
+                    total_completions: total,
+                    ..Default::default()
+                });
             }
             ModeKind::Replicated | ModeKind::Other(_) => mode.replicated = Some(Default::default()),
         }
@@ -146,7 +153,10 @@ impl Create {
     }
 
     fn task(&self) -> Result<TaskSpec, CliError> {
-        let generic = self.generic_resource.iter().map(|(kind, count)| GenericResource::discrete(kind, *count));
+        let generic = self
+            .generic_resource
+            .iter()
+            .map(|(kind, count)| GenericResource::discrete(kind, *count));
         Ok(TaskSpec {
             container_spec: Some(self.container()?),
             resources: Some(ResourceRequirements {
@@ -159,7 +169,12 @@ impl Create {
             }),
             placement: Some(Placement {
                 constraints: omit_empty(self.constraint.clone()),
-                preferences: omit_empty(self.placement_pref.iter().map(PlacementPreference::spread_over).collect()),
+                preferences: omit_empty(
+                    self.placement_pref
+                        .iter()
+                        .map(PlacementPreference::spread_over)
+                        .collect(),
+                ),
                 ..Default::default()
             }),
             force_update: Some(0),
@@ -168,7 +183,10 @@ impl Create {
     }
 
     fn container(&self) -> Result<ContainerSpec, CliError> {
-        let (image, args) = self.image.split_first().ok_or_else(|| CliError::usage("an image is required"))?;
+        let (image, args) = self
+            .image
+            .split_first()
+            .ok_or_else(|| CliError::usage("an image is required"))?;
         if image.is_empty() {
             return Err(CliError::usage("the image name is empty"));
         }
@@ -183,7 +201,9 @@ impl Create {
         let mut targets: Vec<&str> = self.mount.iter().map(mounts::target).collect();
         targets.sort_unstable();
         if let Some([duplicate, _]) = targets.windows(2).find(|pair| pair.first() == pair.last()) {
-            return Err(CliError::usage(format!("--mount: two mounts have the target {duplicate}")));
+            return Err(CliError::usage(format!(
+                "--mount: two mounts have the target {duplicate}"
+            )));
         }
         let mut ulimits = self.ulimit.clone();
         ulimits.sort_by(|a, b| a.name.cmp(&b.name));

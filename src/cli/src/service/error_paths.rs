@@ -24,7 +24,10 @@ const FLAGS: [(&str, &str); 77] = [
     ("Labels.peer.privileged", "--privileged"),
     ("Labels.peer.shm-size", "--shm-size"),
     ("Labels.peer.gpus", "--gpus"),
-    ("Labels.peer.stop-after-disconnect", "--stop-after-disconnect"),
+    (
+        "Labels.peer.stop-after-disconnect",
+        "--stop-after-disconnect",
+    ),
     ("Labels.peer.canary", "--canary"),
     ("Labels", "--label+"),
     ("Mode.Replicated.Replicas", "--replicas"),
@@ -44,17 +47,41 @@ const FLAGS: [(&str, &str); 77] = [
     ("TaskTemplate.ContainerSpec.ReadOnly", "--read-only"),
     ("TaskTemplate.ContainerSpec.Groups", "--group+"),
     ("TaskTemplate.ContainerSpec.StopSignal", "--stop-signal"),
-    ("TaskTemplate.ContainerSpec.StopGracePeriod", "--stop-grace-period"),
+    (
+        "TaskTemplate.ContainerSpec.StopGracePeriod",
+        "--stop-grace-period",
+    ),
     ("TaskTemplate.ContainerSpec.Mounts", "--mount+"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.Interval", "--health-interval"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.Timeout", "--health-timeout"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.Retries", "--health-retries"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.StartPeriod", "--health-start-period"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.StartInterval", "--health-start-interval"),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.Interval",
+        "--health-interval",
+    ),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.Timeout",
+        "--health-timeout",
+    ),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.Retries",
+        "--health-retries",
+    ),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.StartPeriod",
+        "--health-start-period",
+    ),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.StartInterval",
+        "--health-start-interval",
+    ),
     ("TaskTemplate.ContainerSpec.Healthcheck", "--health-cmd"),
     ("TaskTemplate.ContainerSpec.Hosts", "--host+"),
-    ("TaskTemplate.ContainerSpec.DNSConfig.Search", "--dns-search+"),
-    ("TaskTemplate.ContainerSpec.DNSConfig.Options", "--dns-option+"),
+    (
+        "TaskTemplate.ContainerSpec.DNSConfig.Search",
+        "--dns-search+",
+    ),
+    (
+        "TaskTemplate.ContainerSpec.DNSConfig.Options",
+        "--dns-option+",
+    ),
     ("TaskTemplate.ContainerSpec.DNSConfig", "--dns+"),
     ("TaskTemplate.ContainerSpec.Secrets", "--secret+"),
     ("TaskTemplate.ContainerSpec.Configs", "--config+"),
@@ -65,18 +92,39 @@ const FLAGS: [(&str, &str); 77] = [
     ("TaskTemplate.ContainerSpec.Privileges", "--security-opt"),
     ("TaskTemplate.ContainerSpec.OomScoreAdj", "--oom-score-adj"),
     ("TaskTemplate.Resources.Limits.NanoCPUs", "--limit-cpu"),
-    ("TaskTemplate.Resources.Limits.MemoryBytes", "--limit-memory"),
+    (
+        "TaskTemplate.Resources.Limits.MemoryBytes",
+        "--limit-memory",
+    ),
     ("TaskTemplate.Resources.Limits.Pids", "--limit-pids"),
-    ("TaskTemplate.Resources.Reservations.NanoCPUs", "--reserve-cpu"),
-    ("TaskTemplate.Resources.Reservations.MemoryBytes", "--reserve-memory"),
-    ("TaskTemplate.Resources.Reservations.GenericResources", "--generic-resource+"),
-    ("TaskTemplate.RestartPolicy.Condition", "--restart-condition"),
+    (
+        "TaskTemplate.Resources.Reservations.NanoCPUs",
+        "--reserve-cpu",
+    ),
+    (
+        "TaskTemplate.Resources.Reservations.MemoryBytes",
+        "--reserve-memory",
+    ),
+    (
+        "TaskTemplate.Resources.Reservations.GenericResources",
+        "--generic-resource+",
+    ),
+    (
+        "TaskTemplate.RestartPolicy.Condition",
+        "--restart-condition",
+    ),
     ("TaskTemplate.RestartPolicy.Delay", "--restart-delay"),
-    ("TaskTemplate.RestartPolicy.MaxAttempts", "--restart-max-attempts"),
+    (
+        "TaskTemplate.RestartPolicy.MaxAttempts",
+        "--restart-max-attempts",
+    ),
     ("TaskTemplate.RestartPolicy.Window", "--restart-window"),
     ("TaskTemplate.Placement.Constraints", "--constraint+"),
     ("TaskTemplate.Placement.Preferences", "--placement-pref+"),
-    ("TaskTemplate.Placement.MaxReplicas", "--replicas-max-per-node"),
+    (
+        "TaskTemplate.Placement.MaxReplicas",
+        "--replicas-max-per-node",
+    ),
     ("TaskTemplate.LogDriver.Options", "--log-opt"),
     ("TaskTemplate.LogDriver", "--log-driver"),
     ("TaskTemplate.Networks", "--network+"),
@@ -91,7 +139,10 @@ const FLAGS: [(&str, &str); 77] = [
     ("RollbackConfig.Delay", "--rollback-delay"),
     ("RollbackConfig.FailureAction", "--rollback-failure-action"),
     ("RollbackConfig.Monitor", "--rollback-monitor"),
-    ("RollbackConfig.MaxFailureRatio", "--rollback-max-failure-ratio"),
+    (
+        "RollbackConfig.MaxFailureRatio",
+        "--rollback-max-failure-ratio",
+    ),
     ("RollbackConfig.Order", "--rollback-order"),
     ("EndpointSpec.Ports", "--publish+"),
     ("EndpointSpec.Mode", "--endpoint-mode"),
@@ -105,7 +156,10 @@ fn flag_for_field(field: &str) -> Option<(&'static str, &str)> {
 
 /// Finds the first path in `table` that is `field` or one of its ancestors. Returns the table's
 /// value and the remainder of `field`.
-pub fn lookup_field<'f>(table: &[(&str, &'static str)], field: &'f str) -> Option<(&'static str, &'f str)> {
+pub fn lookup_field<'f>(
+    table: &[(&str, &'static str)],
+    field: &'f str,
+) -> Option<(&'static str, &'f str)> {
     table.iter().find_map(|(path, entry)| {
         let rest = field.strip_prefix(path)?;
         (rest.is_empty() || rest.starts_with(['.', '['])).then_some((*entry, rest))
@@ -115,7 +169,8 @@ pub fn lookup_field<'f>(table: &[(&str, &'static str)], field: &'f str) -> Optio
 /// Returns the last field name in a path: `TargetPort` for `[0].TargetPort`. The index is dropped,
 /// because the error text identifies the entry.
 pub fn last_field_name(rest: &str) -> Option<&str> {
-    rest.rsplit(['.', ']']).find(|part| !part.is_empty() && !part.starts_with('['))
+    rest.rsplit(['.', ']'])
+        .find(|part| !part.is_empty() && !part.starts_with('['))
 }
 
 /// Returns the name of the field's flag without leading dashes, for example "limit-memory". A field
@@ -126,8 +181,16 @@ pub fn short_name(field: &str) -> String {
         // rejects its value.
         None if field == "TaskTemplate.ForceUpdate" => "force".to_owned(),
         Some(("the image", _)) => "image".to_owned(),
-        Some((flag, _)) => flag.trim_start_matches("--").trim_end_matches('+').to_owned(),
-        None => field.split('[').next().and_then(|path| path.rsplit('.').next()).unwrap_or_default().to_lowercase(),
+        Some((flag, _)) => flag
+            .trim_start_matches("--")
+            .trim_end_matches('+')
+            .to_owned(),
+        None => field
+            .split('[')
+            .next()
+            .and_then(|path| path.rsplit('.').next())
+            .unwrap_or_default()
+            .to_lowercase(),
     }
 }
 
@@ -152,9 +215,18 @@ fn message_with_flag((field, reason): (&str, &str), command: SpecCommand) -> Opt
 /// that is in use, is an ordinary failure.
 pub fn translate_error(error: ApiError, command: SpecCommand) -> CliError {
     // As in Swarm, a malformed constraint has status 500.
-    let ApiError::Rejected { status: status @ (400 | 500 | 501), body } = &error else { return error.into() };
+    let ApiError::Rejected {
+        status: status @ (400 | 500 | 501),
+        body,
+    } = &error
+    else {
+        return error.into();
+    };
     let is_conflict = body.is(ErrorCode::PortInUse) || body.is(ErrorCode::ReferenceNotFound);
-    match body.field_and_reason().and_then(|parts| message_with_flag(parts, command)) {
+    match body
+        .field_and_reason()
+        .and_then(|parts| message_with_flag(parts, command))
+    {
         Some(message) if *status != 501 && !is_conflict => CliError::usage(message),
         Some(message) => CliError::new(message),
         None => error.into(),
@@ -163,11 +235,13 @@ pub fn translate_error(error: ApiError, command: SpecCommand) -> CliError {
 
 /// Replaces field paths with flags in the warnings of a response.
 pub fn translate_warnings(warnings: &Warnings, command: SpecCommand) -> Warnings {
-    let translate =
-        |warning: Warning| match warning.field_and_reason().and_then(|parts| message_with_flag(parts, command)) {
-            Some(message) => Warning::new(warning.code, message),
-            None => warning,
-        };
+    let translate = |warning: Warning| match warning
+        .field_and_reason()
+        .and_then(|parts| message_with_flag(parts, command))
+    {
+        Some(message) => Warning::new(warning.code, message),
+        None => warning,
+    };
     Warnings::new(warnings.to_vec().into_iter().map(translate).collect())
 }
 
@@ -195,20 +269,36 @@ mod tests {
         let command = TestCli::command();
         let has_flag = |subcommand: &str, flag: &str| {
             let flag = flag.trim_start_matches('-');
-            command.find_subcommand(subcommand).unwrap().get_arguments().any(|arg| arg.get_long() == Some(flag))
+            command
+                .find_subcommand(subcommand)
+                .unwrap()
+                .get_arguments()
+                .any(|arg| arg.get_long() == Some(flag))
         };
         for (path, flag) in FLAGS.iter().filter(|(_, flag)| flag.starts_with("--")) {
             let create_flag = flag.trim_end_matches('+');
             // `create` takes the command as positional arguments. `update` cannot change the name
             // or the mode.
-            assert!(*flag == "--args" || has_flag("create", create_flag), "{path}: {create_flag}");
-            let update_flag = if flag.ends_with('+') { format!("{create_flag}-add") } else { create_flag.to_owned() };
+            assert!(
+                *flag == "--args" || has_flag("create", create_flag),
+                "{path}: {create_flag}"
+            );
+            let update_flag = if flag.ends_with('+') {
+                format!("{create_flag}-add")
+            } else {
+                create_flag.to_owned()
+            };
             let create_only = ["--name", "--mode"].contains(flag);
-            assert!(create_only || has_flag("update", &update_flag), "{path}: {update_flag}");
+            assert!(
+                create_only || has_flag("update", &update_flag),
+                "{path}: {update_flag}"
+            );
         }
         for (n, (path, _)) in FLAGS.iter().enumerate() {
-            let shadowing =
-                FLAGS[..n].iter().find(|(before, _)| path.strip_prefix(before).is_some_and(|r| r.starts_with('.')));
+            let shadowing = FLAGS[..n].iter().find(|(before, _)| {
+                path.strip_prefix(before)
+                    .is_some_and(|r| r.starts_with('.'))
+            });
             assert_eq!(shadowing, None, "{path} is shadowed by an earlier entry");
         }
     }
@@ -216,8 +306,16 @@ mod tests {
     #[test]
     fn field_paths_are_replaced_with_flags() {
         for (message, create, update) in [
-            ("TaskTemplate.Placement.Constraints[0]: unknown", "--constraint: unknown", "--constraint-add: unknown"),
-            ("TaskTemplate.ContainerSpec.Image: \"A\" is none", "the image: \"A\" is none", "--image: \"A\" is none"),
+            (
+                "TaskTemplate.Placement.Constraints[0]: unknown",
+                "--constraint: unknown",
+                "--constraint-add: unknown",
+            ),
+            (
+                "TaskTemplate.ContainerSpec.Image: \"A\" is none",
+                "the image: \"A\" is none",
+                "--image: \"A\" is none",
+            ),
             (
                 "EndpointSpec.Ports[0].TargetPort: expected 1",
                 "--publish: TargetPort: expected 1",
@@ -230,30 +328,75 @@ mod tests {
             ),
         ] {
             let parts = message.split_once(": ").unwrap();
-            assert_eq!(message_with_flag(parts, SpecCommand::Create).as_deref(), Some(create));
-            assert_eq!(message_with_flag(parts, SpecCommand::Update).as_deref(), Some(update));
+            assert_eq!(
+                message_with_flag(parts, SpecCommand::Create).as_deref(),
+                Some(create)
+            );
+            assert_eq!(
+                message_with_flag(parts, SpecCommand::Update).as_deref(),
+                Some(update)
+            );
         }
         for field in ["NameOrSo", "TaskTemplate.PluginSpec"] {
-            assert_eq!(message_with_flag((field, "x"), SpecCommand::Create), None, "{field}");
+            assert_eq!(
+                message_with_flag((field, "x"), SpecCommand::Create),
+                None,
+                "{field}"
+            );
         }
         let warnings = Warnings::new(vec![
-            Warning::for_field(WarningCode::NoEffect, "TaskTemplate.Placement.MaxReplicas", "no effect"),
+            Warning::for_field(
+                WarningCode::NoEffect,
+                "TaskTemplate.Placement.MaxReplicas",
+                "no effect",
+            ),
             Warning::new(WarningCode::Pending, "Name: x"),
         ]);
         let translated = translate_warnings(&warnings, SpecCommand::Create);
         assert!(translated.is_pending());
-        assert_eq!(translated.messages.unwrap(), ["--replicas-max-per-node: no effect", "Name: x"]);
+        assert_eq!(
+            translated.messages.unwrap(),
+            ["--replicas-max-per-node: no effect", "Name: x"]
+        );
     }
 
     #[test]
     fn invalid_value_is_usage_error_but_conflict_is_not() {
         let translate = |status: u16, code: ErrorCode, field: &str| {
-            translate_error(ApiError::rejected(status, ErrorBody::for_field(code, field, "x")), SpecCommand::Create)
+            translate_error(
+                ApiError::rejected(status, ErrorBody::for_field(code, field, "x")),
+                SpecCommand::Create,
+            )
         };
-        assert_eq!(translate(400, ErrorCode::InvalidArgument, "EndpointSpec.Ports[0].Protocol").code(), 2);
-        assert_eq!(translate(400, ErrorCode::PortInUse, "EndpointSpec.Ports").code(), 1);
-        assert_eq!(translate(400, ErrorCode::ReferenceNotFound, "TaskTemplate.ContainerSpec.Secrets").code(), 1);
-        assert_eq!(translate(400, ErrorCode::InvalidArgument, "SomethingElse").code(), 1);
-        assert_eq!(translate(503, ErrorCode::Unavailable, "Name").message(), "Name: x");
+        assert_eq!(
+            translate(
+                400,
+                ErrorCode::InvalidArgument,
+                "EndpointSpec.Ports[0].Protocol"
+            )
+            .code(),
+            2
+        );
+        assert_eq!(
+            translate(400, ErrorCode::PortInUse, "EndpointSpec.Ports").code(),
+            1
+        );
+        assert_eq!(
+            translate(
+                400,
+                ErrorCode::ReferenceNotFound,
+                "TaskTemplate.ContainerSpec.Secrets"
+            )
+            .code(),
+            1
+        );
+        assert_eq!(
+            translate(400, ErrorCode::InvalidArgument, "SomethingElse").code(),
+            1
+        );
+        assert_eq!(
+            translate(503, ErrorCode::Unavailable, "Name").message(),
+            "Name: x"
+        );
     }
 }

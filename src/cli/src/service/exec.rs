@@ -14,7 +14,9 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::Duration;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{
+    AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader,
+};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -78,7 +80,9 @@ struct ExecState {
 /// Runs `peer service exec`.
 pub async fn exec(args: &Exec, client: &Client) -> Result<(), CliError> {
     if args.tty && args.interactive && !io::stdin().is_terminal() {
-        return Err(CliError::usage("--tty: standard input is not a terminal").hint("use -i without -t"));
+        return Err(
+            CliError::usage("--tty: standard input is not a terminal").hint("use -i without -t")
+        );
     }
     let task = running::find(client, &args.target).await?;
     let body = json!({
@@ -87,16 +91,27 @@ pub async fn exec(args: &Exec, client: &Client) -> Result<(), CliError> {
     });
     let created: CreatedExec = client.post(&task.container_path("exec"), &body).await?;
     let path = format!("/exec/{}", percent_encode(&created.id));
-    let connection = client.upgrade(&format!("{path}/start"), &json!({ "Tty": args.tty })).await?;
+    let connection = client
+        .upgrade(&format!("{path}/start"), &json!({ "Tty": args.tty }))
+        .await?;
     let (output, input) = tokio::io::split(connection);
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::BrokenPipe => CliError::silent(),
-        _ => CliError::new(format!("the session with {} on {} failed: {error}", task.name, task.hostname)),
+        _ => CliError::new(format!(
+            "the session with {} on {} failed: {error}",
+            task.name, task.hostname
+        )),
     };
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let terminal = (args.tty && args.interactive).then(RawTerminal::enter).transpose().map_err(failed)?;
+    let terminal = (args.tty && args.interactive)
+        .then(RawTerminal::enter)
+        .transpose()
+        .map_err(failed)?;
     let background = async {
-        tokio::join!(send_input(args.interactive, input), follow_window_size(args.tty, client, &path));
+        tokio::join!(
+            send_input(args.interactive, input),
+            follow_window_size(args.tty, client, &path)
+        );
         std::future::pending::<()>().await;
     };
     let (mut stdout, mut stderr) = (io::stdout(), io::stderr());
@@ -115,13 +130,23 @@ pub async fn exec(args: &Exec, client: &Client) -> Result<(), CliError> {
 /// Returns the command's exit status as the result of this command.
 async fn exit_status(client: &Client, path: &str, task: &RunningTask) -> Result<(), CliError> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
-    let unknown =
-        |reason: &str| CliError::new(format!("the session with {} ended without an exit status: {reason}", task.name));
+    let unknown = |reason: &str| {
+        CliError::new(format!(
+            "the session with {} ended without an exit status: {reason}",
+            task.name
+        ))
+    };
     loop {
         let state = client.get(&format!("{path}/json")).await;
         match state.map_err(|error: ApiError| unknown(CliError::from(error).message()))? {
-            ExecState { running: false, exit_code: Some(0) } => return Ok(()),
-            ExecState { running: false, exit_code: Some(code) } => {
+            ExecState {
+                running: false,
+                exit_code: Some(0),
+            } => return Ok(()),
+            ExecState {
+                running: false,
+                exit_code: Some(code),
+            } => {
                 return Err(CliError::exit_status(u8::try_from(code).unwrap_or(u8::MAX)));
             }
             _ if Instant::now() >= deadline => return Err(unknown("the command is still running")),
@@ -196,8 +221,12 @@ async fn copy(from: &mut (impl AsyncBufRead + Unpin), to: &mut impl Write) -> io
 
 /// Keeps the size of the command's terminal equal to that of the local one.
 async fn follow_window_size(is_tty: bool, client: &Client, path: &str) {
-    let Some(Ok(mut resized)) = is_tty.then(|| signal(SignalKind::window_change())) else { return };
-    while let Ok(size) = termios::tcgetwinsize(io::stdout()).or_else(|_| termios::tcgetwinsize(io::stdin())) {
+    let Some(Ok(mut resized)) = is_tty.then(|| signal(SignalKind::window_change())) else {
+        return;
+    };
+    while let Ok(size) =
+        termios::tcgetwinsize(io::stdout()).or_else(|_| termios::tcgetwinsize(io::stdin()))
+    {
         let resize = format!("{path}/resize?h={}&w={}", size.ws_row, size.ws_col);
         for _ in 0..RESIZE_ATTEMPTS {
             if client.post_empty::<IgnoredAny>(&resize).await.is_ok() {
@@ -237,10 +266,21 @@ mod tests {
     async fn output_frames_are_separated_and_truncation_is_an_error() {
         let frames = b"\x01\0\0\0\0\0\0\x03h\xffi\x02\0\0\0\0\0\0\x02no";
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-        copy_output(BufReader::with_capacity(1, &frames[..]), false, &mut stdout, &mut stderr).await.unwrap();
+        copy_output(
+            BufReader::with_capacity(1, &frames[..]),
+            false,
+            &mut stdout,
+            &mut stderr,
+        )
+        .await
+        .unwrap();
         assert_eq!((&stdout[..], &stderr[..]), (&b"h\xffi"[..], &b"no"[..]));
         for length in [3, 10] {
-            assert!(copy_output(&frames[..length], false, &mut stdout, &mut stderr).await.is_err());
+            assert!(
+                copy_output(&frames[..length], false, &mut stdout, &mut stderr)
+                    .await
+                    .is_err()
+            );
         }
     }
 }

@@ -7,8 +7,8 @@ use super::values;
 use crate::error::CliError;
 use clap::{ArgAction, Args};
 use peer_api_types::{
-    ContainerSpec, Driver, FailureAction, HealthConfig, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec,
-    UpdateConfig, UpdateOrder, omit_empty,
+    ContainerSpec, Driver, FailureAction, HealthConfig, RestartCondition, RestartPolicy,
+    ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder, omit_empty,
 };
 use peer_compose::syntax::{ShellWords, apply_security_option, parse_capability};
 use peer_model::spec::{STOP_AFTER_DISCONNECT_LABEL, devices};
@@ -224,7 +224,10 @@ pub fn replicas_mut(spec: &mut ServiceSpec) -> Option<&mut Option<u64>> {
     let mode = spec.mode.as_mut()?;
     match &mut mode.replicated {
         Some(replicated) => Some(&mut replicated.replicas),
-        None => mode.replicated_job.as_mut().map(|job| &mut job.total_completions),
+        None => mode
+            .replicated_job
+            .as_mut()
+            .map(|job| &mut job.total_completions),
     }
 }
 
@@ -255,14 +258,21 @@ impl ServiceFlags {
 
     fn apply_mode(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         if self.replicas.is_some() {
-            let replicas = replicas_mut(spec)
-                .ok_or_else(|| CliError::usage("--replicas can only be used with replicated or replicated-job mode"))?;
+            let replicas = replicas_mut(spec).ok_or_else(|| {
+                CliError::usage(
+                    "--replicas can only be used with replicated or replicated-job mode",
+                )
+            })?;
             *replicas = self.replicas;
         }
         if self.max_concurrent.is_some() {
-            let job = spec.mode.as_mut().and_then(|mode| mode.replicated_job.as_mut());
-            let job =
-                job.ok_or_else(|| CliError::usage("--max-concurrent can only be used with replicated-job mode"))?;
+            let job = spec
+                .mode
+                .as_mut()
+                .and_then(|mode| mode.replicated_job.as_mut());
+            let job = job.ok_or_else(|| {
+                CliError::usage("--max-concurrent can only be used with replicated-job mode")
+            })?;
             job.max_concurrent = self.max_concurrent;
         }
         Ok(())
@@ -271,13 +281,26 @@ impl ServiceFlags {
     /// Stores the settings for which Docker's spec has no field in service labels.
     fn apply_labels(&self, spec: &mut ServiceSpec) {
         let labels = [
-            (devices::PRIVILEGED_LABEL, self.privileged.map(|on| if on { "true".to_owned() } else { String::new() })),
+            (
+                devices::PRIVILEGED_LABEL,
+                self.privileged
+                    .map(|on| if on { "true".to_owned() } else { String::new() }),
+            ),
             (
                 devices::SHM_SIZE_LABEL,
-                self.shm_size.map(|bytes| if bytes.0 == 0 { String::new() } else { bytes.0.to_string() }),
+                self.shm_size.map(|bytes| {
+                    if bytes.0 == 0 {
+                        String::new()
+                    } else {
+                        bytes.0.to_string()
+                    }
+                }),
             ),
             (devices::GPUS_LABEL, self.gpus.clone()),
-            (STOP_AFTER_DISCONNECT_LABEL, self.stop_after_disconnect.clone()),
+            (
+                STOP_AFTER_DISCONNECT_LABEL,
+                self.stop_after_disconnect.clone(),
+            ),
         ];
         for (key, value) in labels {
             if let Some(value) = value {
@@ -291,12 +314,18 @@ impl ServiceFlags {
         set_or_clear(&mut container.dir, self.workdir.clone());
         set_or_clear(&mut container.hostname, self.hostname.clone());
         set_or_clear(&mut container.stop_signal, self.stop_signal.clone());
-        set_or_clear(&mut container.command, self.entrypoint.clone().map(|words| words.0));
+        set_or_clear(
+            &mut container.command,
+            self.entrypoint.clone().map(|words| words.0),
+        );
         set_or_clear(&mut container.read_only, self.read_only);
         set_or_clear(&mut container.tty, self.tty);
         set_or_clear(&mut container.oom_score_adj, self.oom_score_adj);
         set(&mut container.init, self.init);
-        set(&mut container.stop_grace_period, nanos(self.stop_grace_period));
+        set(
+            &mut container.stop_grace_period,
+            nanos(self.stop_grace_period),
+        );
         self.apply_capabilities(container);
         self.apply_security_options(container)?;
         self.apply_healthcheck(container)
@@ -323,11 +352,19 @@ impl ServiceFlags {
             return;
         }
         let existing = |list: Option<Vec<String>>, flags: &[String]| -> BTreeSet<String> {
-            if flags.iter().any(|cap| cap == RESET) { BTreeSet::new() } else { list.into_iter().flatten().collect() }
+            if flags.iter().any(|cap| cap == RESET) {
+                BTreeSet::new()
+            } else {
+                list.into_iter().flatten().collect()
+            }
         };
         let mut add = existing(container.capability_add.take(), &self.cap_add);
         let mut drop = existing(container.capability_drop.take(), &self.cap_drop);
-        for cap in self.cap_drop.iter().filter(|cap| *cap != RESET && !self.cap_add.contains(cap)) {
+        for cap in self
+            .cap_drop
+            .iter()
+            .filter(|cap| *cap != RESET && !self.cap_add.contains(cap))
+        {
             if !add.remove(cap) {
                 drop.insert(cap.clone());
             }
@@ -338,23 +375,37 @@ impl ServiceFlags {
             }
         }
         let collapse_all = |caps: BTreeSet<String>| {
-            if caps.contains("ALL") { vec!["ALL".to_owned()] } else { caps.into_iter().collect() }
+            if caps.contains("ALL") {
+                vec!["ALL".to_owned()]
+            } else {
+                caps.into_iter().collect()
+            }
         };
         container.capability_add = omit_empty(collapse_all(add));
         container.capability_drop = omit_empty(collapse_all(drop));
     }
 
     fn apply_healthcheck(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
-        let durations =
-            [self.health_interval, self.health_timeout, self.health_start_period, self.health_start_interval];
-        let any_flag_set =
-            self.health_cmd.is_some() || self.health_retries.is_some() || durations.iter().any(Option::is_some);
+        let durations = [
+            self.health_interval,
+            self.health_timeout,
+            self.health_start_period,
+            self.health_start_interval,
+        ];
+        let any_flag_set = self.health_cmd.is_some()
+            || self.health_retries.is_some()
+            || durations.iter().any(Option::is_some);
         let disabled = Some(vec!["NONE".to_owned()]);
         if self.no_healthcheck == Some(true) {
             if any_flag_set {
-                return Err(CliError::usage("--no-healthcheck conflicts with the --health-* options"));
+                return Err(CliError::usage(
+                    "--no-healthcheck conflicts with the --health-* options",
+                ));
             }
-            container.healthcheck = Some(HealthConfig { test: disabled, ..Default::default() });
+            container.healthcheck = Some(HealthConfig {
+                test: disabled,
+                ..Default::default()
+            });
             return Ok(());
         }
         if !any_flag_set {
@@ -379,15 +430,32 @@ impl ServiceFlags {
 
     fn apply_resources(&self, task: &mut TaskSpec) {
         if self.limit_cpu.is_some() || self.limit_memory.is_some() || self.limit_pids.is_some() {
-            let limits = task.resources.get_or_insert_default().limits.get_or_insert_default();
+            let limits = task
+                .resources
+                .get_or_insert_default()
+                .limits
+                .get_or_insert_default();
             set_or_clear(&mut limits.nano_cpus, self.limit_cpu.map(|cpus| cpus.0));
-            set_or_clear(&mut limits.memory_bytes, self.limit_memory.map(|bytes| bytes.0));
+            set_or_clear(
+                &mut limits.memory_bytes,
+                self.limit_memory.map(|bytes| bytes.0),
+            );
             set_or_clear(&mut limits.pids, self.limit_pids);
         }
         if self.reserve_cpu.is_some() || self.reserve_memory.is_some() {
-            let reservations = task.resources.get_or_insert_default().reservations.get_or_insert_default();
-            set_or_clear(&mut reservations.nano_cpus, self.reserve_cpu.map(|cpus| cpus.0));
-            set_or_clear(&mut reservations.memory_bytes, self.reserve_memory.map(|bytes| bytes.0));
+            let reservations = task
+                .resources
+                .get_or_insert_default()
+                .reservations
+                .get_or_insert_default();
+            set_or_clear(
+                &mut reservations.nano_cpus,
+                self.reserve_cpu.map(|cpus| cpus.0),
+            );
+            set_or_clear(
+                &mut reservations.memory_bytes,
+                self.reserve_memory.map(|bytes| bytes.0),
+            );
         }
     }
 
@@ -405,7 +473,12 @@ impl ServiceFlags {
             max_attempts: Some(0),
             ..Default::default()
         });
-        set(&mut policy.condition, self.restart_condition.as_deref().map(RestartCondition::from));
+        set(
+            &mut policy.condition,
+            self.restart_condition
+                .as_deref()
+                .map(RestartCondition::from),
+        );
         set(&mut policy.max_attempts, self.restart_max_attempts);
         set(&mut policy.delay, nanos(self.restart_delay));
         set(&mut policy.window, nanos(self.restart_window));
@@ -419,7 +492,11 @@ impl ServiceFlags {
             Some("") => task.log_driver = None,
             Some(driver) => {
                 let options = omit_empty(self.log_opt.iter().cloned().collect());
-                task.log_driver = Some(Driver { name: Some(driver.to_owned()), options, ..Default::default() });
+                task.log_driver = Some(Driver {
+                    name: Some(driver.to_owned()),
+                    options,
+                    ..Default::default()
+                });
             }
         }
         Ok(())
@@ -475,16 +552,29 @@ impl RolloutFlags<'_> {
         set(&mut config.parallelism, self.parallelism);
         set_or_clear(&mut config.delay, nanos(self.delay));
         // In the API, zero means the default of five seconds. One nanosecond disables monitoring.
-        set(&mut config.monitor, nanos(self.monitor).map(|monitor| monitor.max(1)));
-        set(&mut config.max_failure_ratio, self.max_failure_ratio.and_then(ratio_as_number));
+        set(
+            &mut config.monitor,
+            nanos(self.monitor).map(|monitor| monitor.max(1)),
+        );
+        set(
+            &mut config.max_failure_ratio,
+            self.max_failure_ratio.and_then(ratio_as_number),
+        );
         set(&mut config.order, self.order.map(UpdateOrder::from));
-        set(&mut config.failure_action, self.failure_action.map(FailureAction::from));
+        set(
+            &mut config.failure_action,
+            self.failure_action.map(FailureAction::from),
+        );
     }
 }
 
 /// Converts a ratio from 0 to 1. Like Go, it writes whole numbers without a fraction.
 fn ratio_as_number(ratio: f64) -> Option<Number> {
-    if ratio == 0.0 || ratio == 1.0 { Some(u8::from(ratio == 1.0).into()) } else { Number::from_f64(ratio) }
+    if ratio == 0.0 || ratio == 1.0 {
+        Some(u8::from(ratio == 1.0).into())
+    } else {
+        Number::from_f64(ratio)
+    }
 }
 
 fn nanos(flag: Option<Nanos>) -> Option<u64> {

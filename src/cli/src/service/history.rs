@@ -30,13 +30,21 @@ pub struct History {
     list: ListArgs,
 }
 
-const HEADER: [&str; 7] = ["REVISION", "IMAGE", "REPLICAS", "CREATED", "AUTHOR", "CHANGES", "NOTE"];
-const FIELDS: [&str; 7] = ["Revision", "Image", "Replicas", "Created", "Author", "Changes", "Note"];
+const HEADER: [&str; 7] = [
+    "REVISION", "IMAGE", "REPLICAS", "CREATED", "AUTHOR", "CHANGES", "NOTE",
+];
+const FIELDS: [&str; 7] = [
+    "Revision", "Image", "Replicas", "Created", "Author", "Changes", "Note",
+];
 /// Width of the CHANGES column, enough for two constraints.
 const MAX_CHANGES_CHARS: usize = 50;
 
 /// Runs `peer service history`.
-pub async fn history(args: &History, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn history(
+    args: &History,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     args.list.reject_filters("revisions")?;
     let path = format!("/peer/services/{}/history", percent_encode(&args.service));
     let mut revisions: Vec<Revision> = client.get(&path).await?;
@@ -52,7 +60,9 @@ pub async fn history(args: &History, client: &Client, console: &mut Console) -> 
     };
     let replaced = revisions.iter().find(|revision| revision.replaced);
     let row = |(n, revision): (usize, &Revision)| {
-        let base = replaced.filter(|_| revision.current).or(revisions.get(n + 1));
+        let base = replaced
+            .filter(|_| revision.current)
+            .or(revisions.get(n + 1));
         row(revision, base, rollout, args.list.no_trunc, console.now())
     };
     let rows = revisions.iter().enumerate().map(row).collect();
@@ -74,31 +84,83 @@ fn rollout_note(state: &UpdateState) -> &'static str {
 
 /// Builds a revision's row. `base` is the revision that it was most likely derived from, if that
 /// one is retained.
-fn row(revision: &Revision, base: Option<&Revision>, rollout: &str, no_trunc: bool, now: Timestamp) -> Row {
+fn row(
+    revision: &Revision,
+    base: Option<&Revision>,
+    rollout: &str,
+    no_trunc: bool,
+    now: Timestamp,
+) -> Row {
     let (number_text, spec) = (revision.number.to_string(), &revision.spec);
-    let image = if no_trunc { spec.image().to_owned() } else { familiar_name(spec.image()) };
+    let image = if no_trunc {
+        spec.image().to_owned()
+    } else {
+        familiar_name(spec.image())
+    };
     let replicas = match spec.mode_kind() {
         Some(ModeKind::Global | ModeKind::GlobalJob) => "global".to_owned(),
-        _ => spec.replicas().or_else(|| spec.replicated_job()?.total_completions).unwrap_or(1).to_string(),
+        _ => spec
+            .replicas()
+            .or_else(|| spec.replicated_job()?.total_completions)
+            .unwrap_or(1)
+            .to_string(),
     };
-    let (current, rollout) = if revision.current { ("current", rollout) } else { ("", "") };
-    let rolled_back = if revision.rolled_back_from { "rolled back" } else { "" };
-    let fallback = if revision.fallback { "still serving" } else { "" };
+    let (current, rollout) = if revision.current {
+        ("current", rollout)
+    } else {
+        ("", "")
+    };
+    let rolled_back = if revision.rolled_back_from {
+        "rolled back"
+    } else {
+        ""
+    };
+    let fallback = if revision.fallback {
+        "still serving"
+    } else {
+        ""
+    };
     let release = revision.canary.as_ref().map(canary::outcome);
-    let rolled_back =
-        if revision.canary.as_ref().is_some_and(|status| status.state == "rolled_back") { "" } else { rolled_back };
-    let notes = [current, rollout, rolled_back, fallback, release.as_deref().unwrap_or_default()]
-        .into_iter()
-        .filter(|note| !note.is_empty());
+    let rolled_back = if revision
+        .canary
+        .as_ref()
+        .is_some_and(|status| status.state == "rolled_back")
+    {
+        ""
+    } else {
+        rolled_back
+    };
+    let notes = [
+        current,
+        rollout,
+        rolled_back,
+        fallback,
+        release.as_deref().unwrap_or_default(),
+    ]
+    .into_iter()
+    .filter(|note| !note.is_empty());
     let note = notes.collect::<Vec<_>>().join(", ");
-    let changes = base.map(|base| revision_summary::summarize(&base.spec, spec)).unwrap_or_default();
-    let changes = task_error::shorten(&changes, if no_trunc { usize::MAX } else { MAX_CHANGES_CHARS });
+    let changes = base
+        .map(|base| revision_summary::summarize(&base.spec, spec))
+        .unwrap_or_default();
+    let changes = task_error::shorten(
+        &changes,
+        if no_trunc {
+            usize::MAX
+        } else {
+            MAX_CHANGES_CHARS
+        },
+    );
     let created = units::format_ago(&revision.created_at, now);
     let author = match (&revision.client, &revision.source) {
         (client, source) if source.is_empty() => client.clone(),
         (client, source) => format!("{client} ({source})"),
     };
-    Row::new(number_text.clone(), &FIELDS, vec![number_text, image, replicas, created, author, changes, note])
+    Row::new(
+        number_text.clone(),
+        &FIELDS,
+        vec![number_text, image, replicas, created, author, changes, note],
+    )
 }
 
 #[cfg(test)]
@@ -112,27 +174,57 @@ mod tests {
         let agent = FakeAgent::start(|request| {
             if request.path == "/services/web" {
                 let paused = json!({ "State": "paused" });
-                return (200, json!({ "UpdateStatus": paused, "PeerPending": "pending: stored on 1 of 3 nodes" }));
+                return (
+                    200,
+                    json!({ "UpdateStatus": paused, "PeerPending": "pending: stored on 1 of 3 nodes" }),
+                );
             }
             let revision = |number: u64, image: &str, replicas: u64| {
                 json!({ "Number": number, "Current": number == 3, "Replaced": number == 1, "CreatedAt": "2026-11-22T20:35:30Z",
                     "Spec": { "Mode": { "Replicated": { "Replicas": replicas } }, "TaskTemplate": { "ContainerSpec": { "Image": image } } } })
             };
-            (200, json!([revision(1, "web:1", 6), revision(2, "web:2", 6), revision(3, "web:1", 8)]))
+            (
+                200,
+                json!([
+                    revision(1, "web:1", 6),
+                    revision(2, "web:2", 6),
+                    revision(3, "web:1", 8)
+                ]),
+            )
         });
         let (mut console, out, _) = console(false);
         console.set_now("2026-11-22T20:37:30Z");
         let format = "{{.Revision}}: {{.Changes}}; {{.Note}}".to_owned();
-        let list = ListArgs { filter: Vec::new(), format, quiet: false, no_trunc: false };
-        history(&History { service: "web".to_owned(), list }, &agent.client(), &mut console).await.unwrap();
-        assert_eq!(out.text(), "3: replicas 6->8; current, pending\n2: image; \n1: ; \n");
+        let list = ListArgs {
+            filter: Vec::new(),
+            format,
+            quiet: false,
+            no_trunc: false,
+        };
+        history(
+            &History {
+                service: "web".to_owned(),
+                list,
+            },
+            &agent.client(),
+            &mut console,
+        )
+        .await
+        .unwrap();
+        assert_eq!(
+            out.text(),
+            "3: replicas 6->8; current, pending\n2: image; \n1: ; \n"
+        );
     }
 
     #[tokio::test]
     async fn history_lists_newest_first_and_marks_current() {
         let agent = FakeAgent::start(|request| {
             if request.path == "/services/web" {
-                return (200, json!({ "UpdateStatus": { "State": "rollback_completed" } }));
+                return (
+                    200,
+                    json!({ "UpdateStatus": { "State": "rollback_completed" } }),
+                );
             }
             assert_eq!(request.path, "/peer/services/web/history");
             let revision = |number: u64, image: &str, current: bool| {
@@ -140,17 +232,35 @@ mod tests {
                     "Spec": { "Mode": { "Replicated": { "Replicas": 3 } }, "TaskTemplate": { "ContainerSpec": { "Image": image } } } })
             };
             let mut moved = revision(3, "web:2", false);
-            moved["Spec"]["TaskTemplate"]["Placement"] = json!({ "Constraints": ["node.labels.zone==east"] });
+            moved["Spec"]["TaskTemplate"]["Placement"] =
+                json!({ "Constraints": ["node.labels.zone==east"] });
             moved["RolledBackFrom"] = json!(true);
             let mut second = revision(2, "web:2", false);
             second["Fallback"] = json!(true);
             (second["Client"], second["Source"]) = (json!("ann"), json!("10.0.0.9:41"));
-            (200, json!([revision(1, "web:1@sha256:0", true), second, moved]))
+            (
+                200,
+                json!([revision(1, "web:1@sha256:0", true), second, moved]),
+            )
         });
         let (mut console, out, _) = console(false);
         console.set_now("2026-11-22T20:37:30Z");
-        let list = ListArgs { filter: Vec::new(), format: "table".to_owned(), quiet: false, no_trunc: false };
-        history(&History { service: "web".to_owned(), list }, &agent.client(), &mut console).await.unwrap();
+        let list = ListArgs {
+            filter: Vec::new(),
+            format: "table".to_owned(),
+            quiet: false,
+            no_trunc: false,
+        };
+        history(
+            &History {
+                service: "web".to_owned(),
+                list,
+            },
+            &agent.client(),
+            &mut console,
+        )
+        .await
+        .unwrap();
         assert_eq!(
             out.text(),
             "REVISION   IMAGE     REPLICAS   CREATED         AUTHOR              CHANGES                              NOTE\n\

@@ -10,8 +10,8 @@ use crate::units::format_ago;
 use clap::Args;
 use jiff::Timestamp;
 use peer_api_types::{
-    CanaryStatus, ContainerSpec, Driver, FileTarget, HealthConfig, ModeKind, Placement, ResourceRequirements, Service,
-    ServiceSpec, StringMap, UpdateConfig, UpdateState, UpdateStatus,
+    CanaryStatus, ContainerSpec, Driver, FileTarget, HealthConfig, ModeKind, Placement,
+    ResourceRequirements, Service, ServiceSpec, StringMap, UpdateConfig, UpdateState, UpdateStatus,
 };
 use peer_compose::syntax::mesh_options;
 use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
@@ -40,11 +40,21 @@ pub struct Inspect {
 }
 
 /// Runs `peer service inspect`. Missing services are reported after the others are printed.
-pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn inspect(
+    args: &Inspect,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let mut bodies = Vec::new();
     let mut errors = Vec::new();
     for service in &args.services {
-        match client.get_text(&with_query(&service_path(service), &[("insertDefaults", "true")])).await {
+        match client
+            .get_text(&with_query(
+                &service_path(service),
+                &[("insertDefaults", "true")],
+            ))
+            .await
+        {
             Ok(text) => bodies.push(text),
             Err(error) if error.is_not_found() => {
                 errors.push(no_such("service", service));
@@ -53,12 +63,22 @@ pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> 
         }
     }
     if !args.pretty {
-        print_objects(&bodies, InspectFormat::<Service>::from_flag(args.format.as_deref()), console)?;
+        print_objects(
+            &bodies,
+            InspectFormat::<Service>::from_flag(args.format.as_deref()),
+            console,
+        )?;
         return combine_errors(errors);
     }
-    let services = bodies.iter().map(|text| parse_response(text)).collect::<Result<Vec<Service>, _>>()?;
+    let services = bodies
+        .iter()
+        .map(|text| parse_response(text))
+        .collect::<Result<Vec<Service>, _>>()?;
     let mut networks = StringMap::new();
-    if services.iter().any(|service| !service.endpoint.virtual_ips.is_empty()) {
+    if services
+        .iter()
+        .any(|service| !service.endpoint.virtual_ips.is_empty())
+    {
         // The list fails while the engine is unreachable. The output then shows ids.
         networks = network_names(client).await.unwrap_or_default();
     }
@@ -91,7 +111,11 @@ impl PrettyWriter {
     }
 
     /// Writes the field. An absent value is written as zero, false or "".
-    fn field_or_default<T: std::fmt::Display + Default + Clone>(&mut self, label: &str, value: &Option<T>) {
+    fn field_or_default<T: std::fmt::Display + Default + Clone>(
+        &mut self,
+        label: &str,
+        value: &Option<T>,
+    ) {
         self.field(label, value.clone().unwrap_or_default());
     }
 
@@ -112,7 +136,10 @@ fn format_pretty(service: &Service, networks: &StringMap, now: Timestamp) -> Str
     out.field("ID:\t\t", &service.id);
     out.field("Name:\t\t", service.name());
     out.optional_field("Pending:\t", service.pending_reason().unwrap_or_default());
-    service.peer_port_conflicts.iter().for_each(|warning| out.field("Warning:\t", warning));
+    service
+        .peer_port_conflicts
+        .iter()
+        .for_each(|warning| out.field("Warning:\t", warning));
     write_map(&mut out, "Labels:", " ", "=", spec.labels.as_ref());
     write_mode(&mut out, spec);
     if let Some(status) = &service.update_status {
@@ -137,12 +164,22 @@ fn format_pretty(service: &Service, networks: &StringMap, now: Timestamp) -> Str
     if let Some(resources) = task.resources {
         write_resources(&mut out, resources);
     }
-    out.field_or_default("Endpoint Mode:\t", &spec.endpoint_spec.as_ref().and_then(|endpoint| endpoint.mode.clone()));
+    out.field_or_default(
+        "Endpoint Mode:\t",
+        &spec
+            .endpoint_spec
+            .as_ref()
+            .and_then(|endpoint| endpoint.mode.clone()),
+    );
     if !service.endpoint.virtual_ips.is_empty() {
         out.line("Virtual IPs:");
     }
     for ip in &service.endpoint.virtual_ips {
-        out.line(&format!(" {} = {}", networks.get(&ip.network_id).unwrap_or(&ip.network_id), ip.addr));
+        out.line(&format!(
+            " {} = {}",
+            networks.get(&ip.network_id).unwrap_or(&ip.network_id),
+            ip.addr
+        ));
     }
     write_ports(&mut out, service);
     if let Some(check) = &container.healthcheck {
@@ -157,8 +194,16 @@ fn entries<T>(field: &Option<Vec<T>>) -> &[T] {
     field.as_deref().unwrap_or_default()
 }
 
-fn write_map(out: &mut PrettyWriter, title: &str, indent: &str, separator: &str, map: Option<&StringMap>) {
-    let Some(map) = map.filter(|map| !map.is_empty()) else { return };
+fn write_map(
+    out: &mut PrettyWriter,
+    title: &str,
+    indent: &str,
+    separator: &str,
+    map: Option<&StringMap>,
+) {
+    let Some(map) = map.filter(|map| !map.is_empty()) else {
+        return;
+    };
     out.line(title);
     for (key, value) in map {
         if value.is_empty() {
@@ -192,8 +237,14 @@ fn write_mode(out: &mut PrettyWriter, spec: &ServiceSpec) {
             out.field(" Replicas:\t", spec.replicas().unwrap_or(1));
         }
     }
-    if let Some(after) = spec.label(STOP_AFTER_DISCONNECT_LABEL).filter(|after| !after.is_empty()) {
-        out.field(" At Most Once:\t", format!("stops after {after} without contact"));
+    if let Some(after) = spec
+        .label(STOP_AFTER_DISCONNECT_LABEL)
+        .filter(|after| !after.is_empty())
+    {
+        out.field(
+            " At Most Once:\t",
+            format!("stops after {after} without contact"),
+        );
     }
 }
 
@@ -213,14 +264,23 @@ fn write_update_status(out: &mut PrettyWriter, status: &UpdateStatus, now: Times
 }
 
 fn bracketed(texts: &[String]) -> String {
-    if texts.is_empty() { String::new() } else { format!("[{}]", texts.join(" ")) }
+    if texts.is_empty() {
+        String::new()
+    } else {
+        format!("[{}]", texts.join(" "))
+    }
 }
 
 fn write_placement(out: &mut PrettyWriter, placement: &Placement) {
     out.line("Placement:");
-    out.optional_field(" Constraints:\t", &bracketed(entries(&placement.constraints)));
+    out.optional_field(
+        " Constraints:\t",
+        &bracketed(entries(&placement.constraints)),
+    );
     let preferences = entries(&placement.preferences).iter();
-    let spread: Vec<String> = preferences.map(|preference| format!("spread={}", preference.descriptor())).collect();
+    let spread: Vec<String> = preferences
+        .map(|preference| format!("spread={}", preference.descriptor()))
+        .collect();
     out.optional_field(" Preferences:   ", &bracketed(&spread));
     if let Some(max @ 1..) = placement.max_replicas {
         out.field(" Max Replicas Per Node:   ", max);
@@ -238,12 +298,26 @@ fn write_rollout_config(out: &mut PrettyWriter, config: &UpdateConfig, kind: &st
     if let Some(monitor @ 1..) = config.monitor {
         out.field(" Monitoring Period: ", format_duration(monitor));
     }
-    out.field_or_default(" Max failure ratio: ", &config.max_failure_ratio.as_ref().and_then(|ratio| ratio.as_f64()));
-    out.field_or_default(&format!(" {:<18} ", format!("{kind} order:")), &config.order);
+    out.field_or_default(
+        " Max failure ratio: ",
+        &config
+            .max_failure_ratio
+            .as_ref()
+            .and_then(|ratio| ratio.as_f64()),
+    );
+    out.field_or_default(
+        &format!(" {:<18} ", format!("{kind} order:")),
+        &config.order,
+    );
 }
 
 fn write_container(out: &mut PrettyWriter, container: &ContainerSpec) {
-    let spaced = |texts: &[String]| texts.iter().map(|text| format!("{text} ")).collect::<String>();
+    let spaced = |texts: &[String]| {
+        texts
+            .iter()
+            .map(|text| format!("{text} "))
+            .collect::<String>()
+    };
     out.line("ContainerSpec:");
     out.field_or_default(" Image:\t\t", &container.image);
     out.optional_field(" Args:\t\t", &spaced(entries(&container.args)));
@@ -256,7 +330,10 @@ fn write_container(out: &mut PrettyWriter, container: &ContainerSpec) {
 }
 
 fn write_kernel_settings(out: &mut PrettyWriter, container: &ContainerSpec) {
-    let (add, drop) = (entries(&container.capability_add), entries(&container.capability_drop));
+    let (add, drop) = (
+        entries(&container.capability_add),
+        entries(&container.capability_drop),
+    );
     if !add.is_empty() || !drop.is_empty() {
         out.line("Capabilities:");
         out.optional_field(" Add: ", &add.join(", "));
@@ -265,7 +342,11 @@ fn write_kernel_settings(out: &mut PrettyWriter, container: &ContainerSpec) {
     write_map(out, "SysCtls:", " ", ": ", container.sysctls.as_ref());
     for ulimit in out.section("Ulimits:", &container.ulimits) {
         let name = ulimit.name.as_deref().unwrap_or_default();
-        out.line(&format!(" {name}: {}:{}", ulimit.soft.unwrap_or_default(), ulimit.hard.unwrap_or_default()));
+        out.line(&format!(
+            " {name}: {}:{}",
+            ulimit.soft.unwrap_or_default(),
+            ulimit.hard.unwrap_or_default()
+        ));
     }
 }
 
@@ -276,10 +357,14 @@ fn write_mounts(out: &mut PrettyWriter, container: &ContainerSpec) {
         out.field_or_default("  ReadOnly:\t", &mount.read_only);
         out.field_or_default("  Type:\t\t", &mount.kind);
     }
-    let write_file = |out: &mut PrettyWriter, file: &Option<FileTarget>, source: &Option<String>| {
-        out.field_or_default(" Target:\t", &file.as_ref().and_then(|file| file.name.as_deref()));
-        out.field_or_default("  Source:\t", source);
-    };
+    let write_file =
+        |out: &mut PrettyWriter, file: &Option<FileTarget>, source: &Option<String>| {
+            out.field_or_default(
+                " Target:\t",
+                &file.as_ref().and_then(|file| file.name.as_deref()),
+            );
+            out.field_or_default("  Source:\t", source);
+        };
     for config in out.section("Configs:", &container.configs) {
         write_file(out, &config.file, &config.name);
     }
@@ -297,10 +382,19 @@ fn write_log_driver(out: &mut PrettyWriter, driver: &Driver) {
 
 fn write_resources(out: &mut PrettyWriter, resources: ResourceRequirements) {
     out.line("Resources:");
-    let (reserved, limits) = (resources.reservations.unwrap_or_default(), resources.limits.unwrap_or_default());
+    let (reserved, limits) = (
+        resources.reservations.unwrap_or_default(),
+        resources.limits.unwrap_or_default(),
+    );
     for (title, amounts) in [
-        (" Reservations:", [reserved.nano_cpus, reserved.memory_bytes, None]),
-        (" Limits:", [limits.nano_cpus, limits.memory_bytes, limits.pids]),
+        (
+            " Reservations:",
+            [reserved.nano_cpus, reserved.memory_bytes, None],
+        ),
+        (
+            " Limits:",
+            [limits.nano_cpus, limits.memory_bytes, limits.pids],
+        ),
     ] {
         let [cpus, memory, pids] = amounts.map(Option::unwrap_or_default);
         if cpus > 0 || memory > 0 || pids > 0 {
@@ -362,23 +456,35 @@ mod tests {
     use serde_json::json;
 
     fn args(services: &[&str], pretty: bool) -> Inspect {
-        Inspect { services: services.iter().map(ToString::to_string).collect(), pretty, format: None }
+        Inspect {
+            services: services.iter().map(ToString::to_string).collect(),
+            pretty,
+            format: None,
+        }
     }
 
     #[tokio::test]
     async fn pretty_output_matches_docker_and_adds_virtual_ips() {
         let agent = FakeAgent::start(|request| {
             if request.path == "/networks" {
-                return (200, json!([{ "Id": "rr9aho3ynlwgd5yhkrw02yme0", "Name": "ingress" }]));
+                return (
+                    200,
+                    json!([{ "Id": "rr9aho3ynlwgd5yhkrw02yme0", "Name": "ingress" }]),
+                );
             }
             assert_eq!(request.path, "/services/greeters?insertDefaults=true");
             (200, fixtures::service_updated())
         });
         let (mut console, out, _) = console(false);
         console.set_now("2026-11-22T20:36:15.5Z");
-        inspect(&args(&["greeters"], true), &agent.client(), &mut console).await.unwrap();
+        inspect(&args(&["greeters"], true), &agent.client(), &mut console)
+            .await
+            .unwrap();
         let virtual_ips = "Virtual IPs:\n ingress = 10.0.0.7/24\nPorts:";
-        assert_eq!(out.text(), fixtures::SERVICE_PRETTY.replace("Ports:", virtual_ips));
+        assert_eq!(
+            out.text(),
+            fixtures::SERVICE_PRETTY.replace("Ports:", virtual_ips)
+        );
     }
 
     #[tokio::test]
@@ -386,7 +492,10 @@ mod tests {
         let agent = FakeAgent::start(|_| (200, json!({ "ID": "1", "Endpoint": {} })));
         let (mut console, out, _) = console(false);
         let format = Some("{{json .UpdateStatus}}".to_owned());
-        let args = Inspect { format, ..args(&["web"], false) };
+        let args = Inspect {
+            format,
+            ..args(&["web"], false)
+        };
         inspect(&args, &agent.client(), &mut console).await.unwrap();
         assert_eq!(out.text(), "null\n");
     }
@@ -398,8 +507,17 @@ mod tests {
             _ => (404, json!({ "message": "service missing not found" })),
         });
         let (mut console, out, _) = console(false);
-        let error = inspect(&args(&["missing", "web"], false), &agent.client(), &mut console).await.unwrap_err();
+        let error = inspect(
+            &args(&["missing", "web"], false),
+            &agent.client(),
+            &mut console,
+        )
+        .await
+        .unwrap_err();
         assert_eq!(out.text(), "[\n    {\n        \"ID\": \"1\"\n    }\n]\n");
-        assert_eq!((error.message(), error.code()), ("no such service: missing", 1));
+        assert_eq!(
+            (error.message(), error.code()),
+            ("no such service: missing", 1)
+        );
     }
 }

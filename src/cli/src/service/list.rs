@@ -46,7 +46,10 @@ pub async fn print_services(
     parameters.extend(filters.as_deref().map(|filters| ("filters", filters)));
     let mut services: Vec<Service> = client.get(&with_query("/services", &parameters)).await?;
     services.sort_by(|a, b| natural_cmp(a.name(), b.name()));
-    let rows = services.iter().map(|service| row(service, args.no_trunc)).collect();
+    let rows = services
+        .iter()
+        .map(|service| row(service, args.no_trunc))
+        .collect();
     listing::print_rows(args, &HEADER, rows, console)?;
     for service in &services {
         if let Some(reason) = service.pending_reason() {
@@ -62,7 +65,11 @@ pub async fn print_services(
 fn row(service: &Service, no_trunc: bool) -> Row {
     let id = short_id(&service.id, no_trunc);
     let image = service.spec.image();
-    let image = if no_trunc { image.to_owned() } else { familiar_name(image) };
+    let image = if no_trunc {
+        image.to_owned()
+    } else {
+        familiar_name(image)
+    };
     let cells = vec![
         id.clone(),
         service.name().to_owned(),
@@ -95,13 +102,21 @@ fn replicas_cell(service: &Service) -> String {
     let mut cell = format!("{}/{desired}", status.running_tasks);
     match spec.mode_kind() {
         Some(ModeKind::ReplicatedJob) => {
-            let total = spec.replicated_job().and_then(|job| job.total_completions).unwrap_or_default();
+            let total = spec
+                .replicated_job()
+                .and_then(|job| job.total_completions)
+                .unwrap_or_default();
             cell.push_str(&format!(" ({completed}/{total} completed)"));
         }
-        Some(ModeKind::GlobalJob) => cell.push_str(&format!(" ({completed}/{} completed)", desired + completed)),
+        Some(ModeKind::GlobalJob) => {
+            cell.push_str(&format!(" ({completed}/{} completed)", desired + completed))
+        }
         _ => {}
     }
-    let max = spec.placement().and_then(|placement| placement.max_replicas).unwrap_or_default();
+    let max = spec
+        .placement()
+        .and_then(|placement| placement.max_replicas)
+        .unwrap_or_default();
     if max > 0 && spec.mode_kind() == Some(ModeKind::Replicated) {
         cell.push_str(&format!(" (max {max} per node)"));
     }
@@ -134,10 +149,24 @@ impl PortRange {
     }
 
     fn format(&self) -> String {
-        let format_range =
-            |(first, last): (u64, u64)| if last > first { format!("{first}-{last}") } else { first.to_string() };
-        let options = if self.options.is_empty() { String::new() } else { format!(" [{}]", self.options) };
-        format!("*:{}->{}/{}{options}", format_range(self.published), format_range(self.target), self.protocol)
+        let format_range = |(first, last): (u64, u64)| {
+            if last > first {
+                format!("{first}-{last}")
+            } else {
+                first.to_string()
+            }
+        };
+        let options = if self.options.is_empty() {
+            String::new()
+        } else {
+            format!(" [{}]", self.options)
+        };
+        format!(
+            "*:{}->{}/{}{options}",
+            format_range(self.published),
+            format_range(self.target),
+            self.protocol
+        )
     }
 }
 
@@ -150,9 +179,14 @@ fn ports_cell(service: &Service) -> String {
     let mut ranges: Vec<PortRange> = Vec::new();
     for port in ports {
         let protocol = port.protocol_name().to_owned();
-        let options = mesh_options(&service.spec, port.published(), port.target()).unwrap_or_default().to_owned();
+        let options = mesh_options(&service.spec, port.published(), port.target())
+            .unwrap_or_default()
+            .to_owned();
         let (published, target) = (port.published().into(), port.target().into());
-        match ranges.last_mut().filter(|range| range.can_extend(published, target, &protocol, &options)) {
+        match ranges
+            .last_mut()
+            .filter(|range| range.can_extend(published, target, &protocol, &options))
+        {
             Some(range) => (range.published.1, range.target.1) = (published, target),
             None => ranges.push(PortRange {
                 protocol,
@@ -162,7 +196,11 @@ fn ports_cell(service: &Service) -> String {
             }),
         }
     }
-    ranges.iter().map(PortRange::format).collect::<Vec<_>>().join(", ")
+    ranges
+        .iter()
+        .map(PortRange::format)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -191,7 +229,10 @@ mod tests {
         assert_eq!(out, fixtures::SERVICE_LS_TWO);
         let (out, _) = run_ls(json!([fixtures::service_greeters()]), &[]).await;
         assert_eq!(out, fixtures::SERVICE_LS);
-        assert_eq!(run_ls(json!([]), &[]).await.0, "ID        NAME      MODE      REPLICAS   IMAGE     PORTS\n");
+        assert_eq!(
+            run_ls(json!([]), &[]).await.0,
+            "ID        NAME      MODE      REPLICAS   IMAGE     PORTS\n"
+        );
     }
 
     #[tokio::test]
@@ -217,19 +258,30 @@ mod tests {
         let services = || json!([fixtures::service_greeters()]);
         assert_eq!(run_ls(services(), &["-q"]).await.0, "6i7dqo2au2r1\n");
         let (out, _) = run_ls(services(), &["--format", "json"]).await;
-        assert_eq!(serde_json::from_str::<Value>(&out).unwrap()["Ports"], "*:9000->5000/tcp");
+        assert_eq!(
+            serde_json::from_str::<Value>(&out).unwrap()["Ports"],
+            "*:9000->5000/tcp"
+        );
     }
 
     #[test]
     fn consecutive_ports_are_merged() {
         let ports = |list: &[(u64, u64)]| {
             let port = |(published, target): &(u64, u64)| json!({ "Protocol": "tcp", "PublishedPort": published, "TargetPort": target, "PublishMode": "ingress" });
-            ports_cell(&from_json(json!({ "Endpoint": { "Ports": list.iter().map(port).collect::<Vec<_>>() } })))
+            ports_cell(&from_json(
+                json!({ "Endpoint": { "Ports": list.iter().map(port).collect::<Vec<_>>() } }),
+            ))
         };
         assert_eq!(ports(&[(80, 80), (81, 81)]), "*:80-81->80-81/tcp");
         assert_eq!(ports(&[(80, 80), (81, 80)]), "*:80-81->80/tcp");
-        assert_eq!(ports(&[(80, 80), (81, 81), (82, 80)]), "*:80-81->80-81/tcp, *:82->80/tcp");
-        assert_eq!(ports(&[(443, 8443), (80, 8080)]), "*:80->8080/tcp, *:443->8443/tcp");
+        assert_eq!(
+            ports(&[(80, 80), (81, 81), (82, 80)]),
+            "*:80-81->80-81/tcp, *:82->80/tcp"
+        );
+        assert_eq!(
+            ports(&[(443, 8443), (80, 8080)]),
+            "*:80->8080/tcp, *:443->8443/tcp"
+        );
         let http = json!({
             "Spec": { "Labels": { "peer.port.81": "protocol=http" } },
             "Endpoint": { "Ports": [
@@ -237,6 +289,9 @@ mod tests {
                 { "Protocol": "tcp", "PublishedPort": 81, "TargetPort": 81, "PublishMode": "ingress" },
             ] },
         });
-        assert_eq!(ports_cell(&from_json(http)), "*:80->80/tcp, *:81->81/tcp [protocol=http]");
+        assert_eq!(
+            ports_cell(&from_json(http)),
+            "*:80->80/tcp, *:81->81/tcp [protocol=http]"
+        );
     }
 }

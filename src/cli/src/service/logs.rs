@@ -64,12 +64,21 @@ fn parse_tail(text: &str) -> Result<String, ValueError> {
 /// Runs `peer service logs`.
 pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let resource_path = resolve_resource_path(&args.service, client).await?;
-    let mut formatter = LineFormatter { nodes: BTreeMap::new(), tasks: BTreeMap::new() };
+    let mut formatter = LineFormatter {
+        nodes: BTreeMap::new(),
+        tasks: BTreeMap::new(),
+    };
     if !args.no_resolve {
         let nodes: Vec<Node> = client.get("/nodes").await?;
-        formatter.nodes = nodes.into_iter().map(|node| (node.id, node.description.hostname)).collect();
+        formatter.nodes = nodes
+            .into_iter()
+            .map(|node| (node.id, node.description.hostname))
+            .collect();
     }
-    let since = args.since.map(|since| since.to_unix_seconds(console.now())).unwrap_or_default();
+    let since = args
+        .since
+        .map(|since| since.to_unix_seconds(console.now()))
+        .unwrap_or_default();
     let flag = |set: bool| if set { "1" } else { "0" };
     let mut parameters = vec![
         ("stdout", "1"),
@@ -82,7 +91,9 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
     if !since.is_empty() {
         parameters.push(("since", &since));
     }
-    let mut stream = client.stream(&with_query(&format!("{resource_path}/logs"), &parameters)).await?;
+    let mut stream = client
+        .stream(&with_query(&format!("{resource_path}/logs"), &parameters))
+        .await?;
     let mut frames = FrameDecoder::default();
     while let Some(bytes) = stream.next().await? {
         if !stream.is_multiplexed() {
@@ -93,8 +104,16 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
         frames.push(&bytes);
         while let Some((stderr, line)) = frames.next_frame() {
             let line = String::from_utf8_lossy(&line).into_owned();
-            let line = if args.raw { line } else { formatter.format(&line, args, client).await };
-            if stderr { console.print_to_err(&line) } else { console.print(&line)? }
+            let line = if args.raw {
+                line
+            } else {
+                formatter.format(&line, args, client).await
+            };
+            if stderr {
+                console.print_to_err(&line)
+            } else {
+                console.print(&line)?
+            }
         }
     }
     Ok(())
@@ -105,10 +124,15 @@ async fn resolve_resource_path(name: &str, client: &Client) -> Result<String, Cl
     match client.get::<Service>(&service_path(name)).await {
         Ok(service) => Ok(service_path(&service.id)),
         Err(error) if error.is_not_found() => {
-            match client.get::<Task>(&format!("/tasks/{}", percent_encode(name))).await {
+            match client
+                .get::<Task>(&format!("/tasks/{}", percent_encode(name)))
+                .await
+            {
                 Ok(task) => Ok(format!("/tasks/{}", percent_encode(&task.id))),
-                Err(error) if error.is_not_found() => Err(CliError::new(format!("no such task or service: {name}"))
-                    .hint("list services with: peer service ls")),
+                Err(error) if error.is_not_found() => {
+                    Err(CliError::new(format!("no such task or service: {name}"))
+                        .hint("list services with: peer service ls"))
+                }
                 Err(error) => Err(error.into()),
             }
         }
@@ -131,7 +155,9 @@ impl FrameDecoder {
     pub fn next_frame(&mut self) -> Option<(bool, Vec<u8>)> {
         let header: [u8; 8] = self.0.get(..8)?.try_into().ok()?;
         let [stream, _, _, _, a, b, c, d] = header;
-        let end = usize::try_from(u32::from_be_bytes([a, b, c, d])).ok()?.checked_add(8)?;
+        let end = usize::try_from(u32::from_be_bytes([a, b, c, d]))
+            .ok()?
+            .checked_add(8)?;
         let text = self.0.get(8..end)?.to_vec();
         self.0.drain(..end);
         Some((stream == 2, text))
@@ -155,15 +181,22 @@ impl LineFormatter {
         let pairs = details.split(',').filter_map(|pair| pair.split_once('='));
         let (swarm_details, other_details): (Vec<_>, Vec<_>) =
             pairs.partition(|(key, _)| key.starts_with("com.docker.swarm."));
-        let swarm_detail =
-            |suffix: &str| swarm_details.iter().find(|(key, _)| key.ends_with(suffix)).map_or("", |(_, value)| *value);
+        let swarm_detail = |suffix: &str| {
+            swarm_details
+                .iter()
+                .find(|(key, _)| key.ends_with(suffix))
+                .map_or("", |(_, value)| *value)
+        };
         let (task, node) = (swarm_detail("task.id"), swarm_detail("node.id"));
         if !self.tasks.contains_key(task) {
             let name = self.task_prefix(task, node, args, client).await;
             self.tasks.insert(task.to_owned(), name);
         }
         let name = self.tasks.get(task).map_or(task, String::as_str);
-        let other_details: Vec<String> = other_details.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let other_details: Vec<String> = other_details
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
         let details = if args.details && !other_details.is_empty() {
             format!("{} ", other_details.join(","))
         } else {
@@ -175,7 +208,10 @@ impl LineFormatter {
     async fn task_prefix(&self, id: &str, node: &str, args: &Logs, client: &Client) -> String {
         // The task may have been deleted after it logged the line. The prefix then uses only its
         // id.
-        let task = client.get::<Task>(&format!("/tasks/{}", percent_encode(id))).await.unwrap_or_default();
+        let task = client
+            .get::<Task>(&format!("/tasks/{}", percent_encode(id)))
+            .await
+            .unwrap_or_default();
         let service = &task.service_id;
         let service = match client.get::<Service>(&service_path(service)).await {
             Ok(object) if !args.no_resolve && !service.is_empty() => object.name().to_owned(),
@@ -185,12 +221,22 @@ impl LineFormatter {
             0 => node.to_owned(),
             slot => slot.to_string(),
         };
-        let mut name = if service.is_empty() { String::new() } else { format!("{service}.{slot}") };
+        let mut name = if service.is_empty() {
+            String::new()
+        } else {
+            format!("{service}.{slot}")
+        };
         if !args.no_task_ids || name.is_empty() {
             let dot = if name.is_empty() { "" } else { "." };
             name = format!("{name}{dot}{}", short_id(id, args.no_trunc));
         }
-        format!("{name}@{}", self.nodes.get(node).filter(|name| !name.is_empty()).map_or(node, String::as_str))
+        format!(
+            "{name}@{}",
+            self.nodes
+                .get(node)
+                .filter(|name| !name.is_empty())
+                .map_or(node, String::as_str)
+        )
     }
 }
 
@@ -207,7 +253,10 @@ mod tests {
             frames.push(&[*byte]);
             decoded.extend(frames.next_frame());
         }
-        assert_eq!(decoded, [(false, b"hi\n".to_vec()), (true, b"no!\n".to_vec())]);
+        assert_eq!(
+            decoded,
+            [(false, b"hi\n".to_vec()), (true, b"no!\n".to_vec())]
+        );
     }
 
     #[test]
@@ -215,9 +264,17 @@ mod tests {
         let now = "2026-11-22T20:26:09Z".parse().unwrap();
         let seconds = |text: &str| parse_since(text).map(|since| since.to_unix_seconds(now));
         assert_eq!(seconds("9s").unwrap(), "1795379160.000000000");
-        assert_eq!(seconds("2026-11-22T20:26:00Z").unwrap(), "1795379160.000000000");
+        assert_eq!(
+            seconds("2026-11-22T20:26:00Z").unwrap(),
+            "1795379160.000000000"
+        );
         assert_eq!(seconds("1795379160.5").unwrap(), "1795379160.500000000");
         assert!(seconds("yesterday").is_err());
-        assert!(parse_tail("few").unwrap_err().to_string().contains("whole number"));
+        assert!(
+            parse_tail("few")
+                .unwrap_err()
+                .to_string()
+                .contains("whole number")
+        );
     }
 }

@@ -37,7 +37,9 @@ use super::tasks;
 use clap::{Args, Subcommand};
 use error_paths::{SpecCommand, translate_error, translate_warnings};
 use flags::{CommandOptions, WaitArgs};
-use peer_api_types::{CreateResponse, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode};
+use peer_api_types::{
+    CreateResponse, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode,
+};
 
 /// Maximum number of attempts for an update that conflicts with concurrent writes. Each attempt
 /// reads the service again.
@@ -146,7 +148,11 @@ pub struct Rm {
 }
 
 /// Runs a `peer service` command.
-pub async fn run(command: ServiceCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn run(
+    command: ServiceCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match command {
         ServiceCommand::Create(args) => create(&args, client, console).await,
         ServiceCommand::Ls(args) => list::ls(&args, client, console).await,
@@ -155,7 +161,14 @@ pub async fn run(command: ServiceCommand, client: &Client, console: &mut Console
         ServiceCommand::Update(args) => update(&args, client, console).await,
         ServiceCommand::Scale(args) => scale(&args, client, console).await,
         ServiceCommand::Rollback(args) => {
-            roll_back(&args.service, args.to.as_deref(), args.wait_args, client, console).await
+            roll_back(
+                &args.service,
+                args.to.as_deref(),
+                args.wait_args,
+                client,
+                console,
+            )
+            .await
         }
         ServiceCommand::Promote(args) => canary::promote(&args, client, console).await,
         ServiceCommand::Abort(args) => canary::abort(&args, client, console).await,
@@ -168,19 +181,35 @@ pub async fn run(command: ServiceCommand, client: &Client, console: &mut Console
     }
 }
 
-async fn create(args: &create::Create, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn create(
+    args: &create::Create,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let options = &args.shared.options;
     let mut spec = args.to_spec()?;
     args.references.apply(&mut spec, client).await?;
     let image = resolve_image(&mut spec, options, client).await?;
-    let response = client.post_with_auth("/services/create", &spec, image.auth.as_deref()).await;
-    let CreateResponse { id, warnings } = response.map_err(|error| translate_error(error, SpecCommand::Create))?;
+    let response = client
+        .post_with_auth("/services/create", &spec, image.auth.as_deref())
+        .await;
+    let CreateResponse { id, warnings } =
+        response.map_err(|error| translate_error(error, SpecCommand::Create))?;
     image.print_warnings(console);
     let is_pending = console.print_warnings(&translate_warnings(&warnings, SpecCommand::Create));
     console.line(&id)?;
     // The response does not include a generated name, so use the id if no name was given.
     let display_name = spec.name.as_deref().unwrap_or(&id);
-    wait_unless_detached(&id, display_name, Operation::Deploy, options.wait_args, is_pending, client, console).await
+    wait_unless_detached(
+        &id,
+        display_name,
+        Operation::Deploy,
+        options.wait_args,
+        is_pending,
+        client,
+        console,
+    )
+    .await
 }
 
 /// The results of image resolution, apart from the digest that is written into the spec.
@@ -194,7 +223,9 @@ struct ImageResolution {
 
 impl ImageResolution {
     fn print_warnings(&self, console: &mut Console) {
-        self.warnings.iter().for_each(|warning| console.note(warning));
+        self.warnings
+            .iter()
+            .for_each(|warning| console.note(warning));
     }
 }
 
@@ -215,22 +246,37 @@ async fn resolve_image(
     };
     let mut warnings = Vec::new();
     if options.no_resolve_image != Some(true) {
-        warnings
-            .extend(image::pin_digest(client, spec, stored.as_deref()).await.err().map(|warning| warning.to_string()));
+        warnings.extend(
+            image::pin_digest(client, spec, stored.as_deref())
+                .await
+                .err()
+                .map(|warning| warning.to_string()),
+        );
     }
     if send_auth && stored.is_none() {
         let host = image::registry(&image);
-        warnings.push(format!("warning: --with-registry-auth: Docker's config.json has no credentials for {host}"));
+        warnings.push(format!(
+            "warning: --with-registry-auth: Docker's config.json has no credentials for {host}"
+        ));
     }
-    Ok(ImageResolution { auth: stored.filter(|_| send_auth), warnings })
+    Ok(ImageResolution {
+        auth: stored.filter(|_| send_auth),
+        warnings,
+    })
 }
 
-async fn update(args: &update::Update, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn update(
+    args: &update::Update,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let options = &args.shared.options;
     if args.rollback {
         let (service, spec) = fetch_and_edit(args, client).await?;
         if spec != service.spec {
-            return Err(CliError::usage("other flags may not be combined with --rollback"));
+            return Err(CliError::usage(
+                "other flags may not be combined with --rollback",
+            ));
         }
         return roll_back(&args.service, None, options.wait_args, client, console).await;
     }
@@ -254,32 +300,59 @@ async fn update(args: &update::Update, client: &Client, console: &mut Console) -
         if options.with_registry_auth != Some(true) {
             parameters.insert(0, ("registryAuthFrom", "spec"));
         }
-        let path = with_query(&format!("{}/update", service_path(&service.id)), &parameters);
+        let path = with_query(
+            &format!("{}/update", service_path(&service.id)),
+            &parameters,
+        );
         let body = if same_spec { &service.spec } else { &spec };
-        match client.post_with_auth::<UpdateResponse>(&path, body, image.auth.as_deref()).await {
+        match client
+            .post_with_auth::<UpdateResponse>(&path, body, image.auth.as_deref())
+            .await
+        {
             Ok(response) => break (service, response, same_spec && image.auth.is_none()),
-            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
+            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => {
+                attempt += 1
+            }
             Err(error) => return Err(translate_error(error, SpecCommand::Update)),
         }
     };
     image.print_warnings(console);
-    let is_pending = console.print_warnings(&translate_warnings(&response.warnings, SpecCommand::Update));
+    let is_pending =
+        console.print_warnings(&translate_warnings(&response.warnings, SpecCommand::Update));
     // Sending the same spec again retries an update that was paused or rolled back.
-    let is_retry = service.update_state().is_some_and(|state| state.is_paused() || state.is_rollback());
+    let is_retry = service
+        .update_state()
+        .is_some_and(|state| state.is_paused() || state.is_rollback());
     if unchanged && !is_retry {
-        console.note(&format!("nothing to change: {} already matches the given flags", args.service));
-        args.publish_rm_hints(&service.spec).iter().for_each(|hint| console.note(hint));
+        console.note(&format!(
+            "nothing to change: {} already matches the given flags",
+            args.service
+        ));
+        args.publish_rm_hints(&service.spec)
+            .iter()
+            .for_each(|hint| console.note(hint));
         if service.update_state() != Some(&UpdateState::Updating) {
             return Ok(());
         }
     }
     console.line(&args.service)?;
-    wait_unless_detached(&service.id, &args.service, Operation::Deploy, options.wait_args, is_pending, client, console)
-        .await
+    wait_unless_detached(
+        &service.id,
+        &args.service,
+        Operation::Deploy,
+        options.wait_args,
+        is_pending,
+        client,
+        console,
+    )
+    .await
 }
 
 /// Fetches the service. Returns it together with a copy of its spec that has the flags applied.
-async fn fetch_and_edit(args: &update::Update, client: &Client) -> Result<(Service, ServiceSpec), CliError> {
+async fn fetch_and_edit(
+    args: &update::Update,
+    client: &Client,
+) -> Result<(Service, ServiceSpec), CliError> {
     let service = fetch_service(&args.service, client).await?;
     let mut spec = service.spec.clone();
     args.apply(&mut spec)?;
@@ -290,7 +363,10 @@ async fn fetch_and_edit(args: &update::Update, client: &Client) -> Result<(Servi
 /// Copies the image and its supported platforms.
 fn copy_image(from: &ServiceSpec, to: &mut ServiceSpec) {
     to.container_mut().image = Some(from.image().to_owned());
-    if let Some(platforms) = from.placement().and_then(|placement| placement.platforms.clone()) {
+    if let Some(platforms) = from
+        .placement()
+        .and_then(|placement| placement.platforms.clone())
+    {
         to.task_mut().placement.get_or_insert_default().platforms = Some(platforms);
     }
 }
@@ -312,8 +388,16 @@ async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(
         }
     }
     for (service, (id, is_pending)) in scaled {
-        if let Err(error) =
-            wait_unless_detached(&id, service, Operation::Scale, args.wait_args, is_pending, client, console).await
+        if let Err(error) = wait_unless_detached(
+            &id,
+            service,
+            Operation::Scale,
+            args.wait_args,
+            is_pending,
+            client,
+            console,
+        )
+        .await
         {
             errors.push(error);
         }
@@ -334,18 +418,26 @@ async fn scale_one(
         let current = fetch_service(service, client).await?;
         let mut spec = current.spec.clone();
         let field = flags::replicas_mut(&mut spec).ok_or_else(|| {
-            CliError::new(format!("{service}: scale can only be used with replicated or replicated-job mode"))
+            CliError::new(format!(
+                "{service}: scale can only be used with replicated or replicated-job mode"
+            ))
         })?;
         *field = Some(replicas);
         let version = current.version.index.to_string();
-        let path = with_query(&format!("{}/update", service_path(&current.id)), &[("version", &version)]);
+        let path = with_query(
+            &format!("{}/update", service_path(&current.id)),
+            &[("version", &version)],
+        );
         match client.post::<UpdateResponse>(&path, &spec).await {
-            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
+            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => {
+                attempt += 1
+            }
             response => {
                 let is_pending = console.print_warnings(&response?.warnings);
                 // Scaling to the current number retries a paused update. Any other number leaves it
                 // paused.
-                let is_paused = current.update_state() == Some(&UpdateState::Paused) && current.spec != spec;
+                let is_paused =
+                    current.update_state() == Some(&UpdateState::Paused) && current.spec != spec;
                 if is_paused {
                     console.note(&format!(
                         "the update of {service} stays paused and the previous revision keeps running; retry it with: peer service update {service}"
@@ -370,7 +462,10 @@ async fn roll_back(
     let version = current.version.index.to_string();
     let mut parameters = vec![("version", version.as_str())];
     parameters.extend(to.map(|to| ("to", to)));
-    let path = with_query(&format!("/peer/services/{}/rollback", percent_encode(id)), &parameters);
+    let path = with_query(
+        &format!("/peer/services/{}/rollback", percent_encode(id)),
+        &parameters,
+    );
     let response: UpdateResponse = client.post_empty(&path).await.map_err(|error| {
         // If the revision is missing, the default hint to list services does not help.
         let revision_missing = to.is_some() && error.is_not_found();
@@ -378,7 +473,9 @@ async fn roll_back(
         if error.hint_text().is_some() && !revision_missing {
             error
         } else {
-            error.hint(format!("list the available revisions with: peer service history {service}"))
+            error.hint(format!(
+                "list the available revisions with: peer service history {service}"
+            ))
         }
     })?;
     if to.is_none() && current.update_state().is_some_and(UpdateState::is_rollback) {
@@ -389,13 +486,25 @@ async fn roll_back(
     }
     let is_pending = console.print_warnings(&response.warnings);
     console.line(service)?;
-    wait_unless_detached(id, service, Operation::Rollback, wait_args, is_pending, client, console).await
+    wait_unless_detached(
+        id,
+        service,
+        Operation::Rollback,
+        wait_args,
+        is_pending,
+        client,
+        console,
+    )
+    .await
 }
 
 async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for service in &args.services {
-        match client.delete::<UpdateResponse>(&service_path(service)).await {
+        match client
+            .delete::<UpdateResponse>(&service_path(service))
+            .await
+        {
             Ok(response) => {
                 console.print_warnings(&response.warnings);
                 console.line(service)?;
@@ -425,7 +534,13 @@ async fn wait_unless_detached(
     }
     let options = WaitOptions::new(wait_args.quiet == Some(true), wait_args.timeout);
     progress::wait(
-        &progress::WaitTarget { id, display_name, operation, options, poll_interval: progress::POLL_INTERVAL },
+        &progress::WaitTarget {
+            id,
+            display_name,
+            operation,
+            options,
+            poll_interval: progress::POLL_INTERVAL,
+        },
         client,
         console,
     )

@@ -25,7 +25,10 @@ pub enum MountError {
     #[error("invalid type {0:?}: expected bind, volume or tmpfs")]
     UnknownType(String),
     #[error("{options_of}-* fields cannot be used with type={kind}")]
-    OptionsOfOtherType { options_of: MountType, kind: MountType },
+    OptionsOfOtherType {
+        options_of: MountType,
+        kind: MountType,
+    },
     #[error("target is missing: expected the path inside the container")]
     MissingTarget,
     #[error("target {0:?} must be an absolute path")]
@@ -40,9 +43,14 @@ pub enum MountError {
 
 /// Parses the value of `--mount` or `--mount-add`. The default type is `volume`.
 pub fn parse(text: &str) -> Result<Mount, MountError> {
-    let mut mount = Mount { kind: Some(MountType::Volume), ..Default::default() };
+    let mut mount = Mount {
+        kind: Some(MountType::Volume),
+        ..Default::default()
+    };
     for field in split_fields(text)? {
-        let (key, value) = field.split_once('=').map_or((field.as_str(), None), |(key, value)| (key, Some(value)));
+        let (key, value) = field
+            .split_once('=')
+            .map_or((field.as_str(), None), |(key, value)| (key, Some(value)));
         apply_field(&mut mount, &key.trim().to_ascii_lowercase(), value)?;
     }
     validate(&mount)?;
@@ -60,7 +68,11 @@ pub fn target(mount: &Mount) -> &str {
 }
 
 fn apply_field(mount: &mut Mount, key: &str, value: Option<&str>) -> Result<(), MountError> {
-    let text = || value.map(str::to_owned).ok_or_else(|| MountError::MissingValue(key.to_owned()));
+    let text = || {
+        value
+            .map(str::to_owned)
+            .ok_or_else(|| MountError::MissingValue(key.to_owned()))
+    };
     let lowercase = || text().map(|text| text.to_ascii_lowercase());
     let pair = || {
         text().map(|text| match text.split_once('=') {
@@ -71,9 +83,19 @@ fn apply_field(mount: &mut Mount, key: &str, value: Option<&str>) -> Result<(), 
     // A boolean field without a value means true.
     let boolean = || {
         let parsed = value.map_or(Ok(true), parse_bool);
-        parsed.map(omit_empty).map_err(|reason| MountError::InvalidBool { field: key.to_owned(), reason })
+        parsed
+            .map(omit_empty)
+            .map_err(|reason| MountError::InvalidBool {
+                field: key.to_owned(),
+                reason,
+            })
     };
-    let Mount { bind_options: bind, volume_options: volume, tmpfs_options: tmpfs, .. } = mount;
+    let Mount {
+        bind_options: bind,
+        volume_options: volume,
+        tmpfs_options: tmpfs,
+        ..
+    } = mount;
     match key {
         "type" => mount.kind = Some(lowercase()?.as_str().into()),
         "source" | "src" => mount.source = omit_empty(text()?),
@@ -85,10 +107,23 @@ fn apply_field(mount: &mut Mount, key: &str, value: Option<&str>) -> Result<(), 
         "bind-create-src" => bind.get_or_insert_default().create_mountpoint = boolean()?,
         "volume-nocopy" => volume.get_or_insert_default().no_copy = boolean()?,
         "volume-subpath" => volume.get_or_insert_default().subpath = Some(text()?),
-        "volume-label" => volume.get_or_insert_default().labels.get_or_insert_default().extend([pair()?]),
-        "volume-driver" => volume.get_or_insert_default().driver_config.get_or_insert_default().name = Some(text()?),
+        "volume-label" => volume
+            .get_or_insert_default()
+            .labels
+            .get_or_insert_default()
+            .extend([pair()?]),
+        "volume-driver" => {
+            volume
+                .get_or_insert_default()
+                .driver_config
+                .get_or_insert_default()
+                .name = Some(text()?)
+        }
         "volume-opt" => {
-            let driver = volume.get_or_insert_default().driver_config.get_or_insert_default();
+            let driver = volume
+                .get_or_insert_default()
+                .driver_config
+                .get_or_insert_default();
             driver.options.get_or_insert_default().extend([pair()?]);
         }
         "tmpfs-size" => {
@@ -125,7 +160,9 @@ fn validate(mount: &Mount) -> Result<(), MountError> {
         _ if target.is_empty() => Err(MountError::MissingTarget),
         _ if is_relative(target) => Err(MountError::RelativeTarget(target.to_owned())),
         MountType::Bind if source.is_empty() => Err(MountError::MissingBindSource),
-        MountType::Bind if is_relative(source) => Err(MountError::RelativeBindSource(source.to_owned())),
+        MountType::Bind if is_relative(source) => {
+            Err(MountError::RelativeBindSource(source.to_owned()))
+        }
         MountType::Tmpfs if !source.is_empty() => Err(MountError::TmpfsWithSource),
         _ => Ok(()),
     }
@@ -137,7 +174,9 @@ mod tests {
     use serde_json::{Value, json};
 
     fn mount(text: &str) -> Result<Value, String> {
-        parse(text).map(|mount| json!(mount)).map_err(|error| error.to_string())
+        parse(text)
+            .map(|mount| json!(mount))
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -170,12 +209,19 @@ mod tests {
             ("source=data", "target is missing"),
             ("type=npipe,target=/x", "invalid type"),
             ("type=tmpfs,target=/x,volume-nocopy", "volume-*"),
-            ("target=/x,colour=red", "unknown field \"colour\": expected type, source, target"),
+            (
+                "target=/x,colour=red",
+                "unknown field \"colour\": expected type, source, target",
+            ),
             ("garbage", "for example type=bind,source=/srv,target=/data"),
             ("target=/x,readonly=perhaps", "readonly"),
             ("target", "expected target=VALUE"),
         ] {
-            assert!(mount(input).unwrap_err().contains(reason), "{input}: {:?}", mount(input));
+            assert!(
+                mount(input).unwrap_err().contains(reason),
+                "{input}: {:?}",
+                mount(input)
+            );
         }
     }
 }

@@ -7,7 +7,9 @@ use crate::error::{CliError, combine_errors};
 use crate::progress::{self, Operation, POLL_INTERVAL, WaitOptions, WaitTarget};
 use crate::table::format_table;
 use clap::Args;
-use peer_api_types::{RebalanceRequest, RebalanceResponse, Service, ServiceRebalance, Task, TaskState};
+use peer_api_types::{
+    RebalanceRequest, RebalanceResponse, Service, ServiceRebalance, Task, TaskState,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,7 +25,11 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct Rebalance {
     /// Name or ID of a service
-    #[arg(value_name = "SERVICE", required_unless_present = "all", conflicts_with = "all")]
+    #[arg(
+        value_name = "SERVICE",
+        required_unless_present = "all",
+        conflicts_with = "all"
+    )]
     services: Vec<String>,
     /// Rebalance all replicated services, and skip those that cannot be moved
     #[arg(long)]
@@ -39,42 +45,78 @@ pub struct Rebalance {
 }
 
 /// Runs `peer service rebalance`.
-pub async fn rebalance(args: &Rebalance, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let request = RebalanceRequest { services: args.services.clone(), all: args.all, dry_run: args.dry_run };
+pub async fn rebalance(
+    args: &Rebalance,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let request = RebalanceRequest {
+        services: args.services.clone(),
+        all: args.all,
+        dry_run: args.dry_run,
+    };
     let RebalanceResponse { services, warnings } = client.post("/peer/rebalance", &request).await?;
     let is_pending = console.print_warnings(&warnings);
     let mut errors = Vec::new();
-    for ServiceRebalance { name, moves, skipped, .. } in &services {
+    for ServiceRebalance {
+        name,
+        moves,
+        skipped,
+        ..
+    } in &services
+    {
         match skipped {
             Some(reason) if args.all => console.note(&format!("skipped {name}: {reason}")),
-            Some(reason) => errors.push(CliError::new(format!("cannot rebalance {name}: {reason}"))),
+            Some(reason) => {
+                errors.push(CliError::new(format!("cannot rebalance {name}: {reason}")))
+            }
             None if moves.is_empty() => console.note(&format!("{name} is already balanced")),
             None => {}
         }
     }
     print_moves(&services, &args.format, console)?;
     if !args.dry_run && args.wait_args.detach != Some(true) {
-        let options =
-            WaitOptions::new(args.wait_args.quiet == Some(true) || args.format == "json", args.wait_args.timeout);
+        let options = WaitOptions::new(
+            args.wait_args.quiet == Some(true) || args.format == "json",
+            args.wait_args.timeout,
+        );
         for service in services.iter().filter(|service| !service.moves.is_empty()) {
             match is_pending {
                 true => errors.push(CliError::pending(&service.name)),
-                false => errors.extend(wait_for_moves(service, options, client, console).await.err()),
+                false => errors.extend(
+                    wait_for_moves(service, options, client, console)
+                        .await
+                        .err(),
+                ),
             }
         }
     }
     combine_errors(errors)
 }
 
-fn print_moves(services: &[ServiceRebalance], format: &str, console: &mut Console) -> Result<(), CliError> {
+fn print_moves(
+    services: &[ServiceRebalance],
+    format: &str,
+    console: &mut Console,
+) -> Result<(), CliError> {
     if format == "json" {
-        return services.iter().try_for_each(|service| console.line(&serde_json::json!(service).to_string()));
+        return services
+            .iter()
+            .try_for_each(|service| console.line(&serde_json::json!(service).to_string()));
     }
     let mut rows = Vec::new();
     for ServiceRebalance { name, moves, .. } in services {
-        rows.extend(moves.iter().map(|m| vec![format!("{name}.{}", m.slot), m.from.clone(), m.to.clone()]));
+        rows.extend(
+            moves
+                .iter()
+                .map(|m| vec![format!("{name}.{}", m.slot), m.from.clone(), m.to.clone()]),
+        );
     }
-    if rows.is_empty() { Ok(()) } else { console.print(&format_table(&["TASK", "FROM", "TO"], &rows)) }
+    if rows.is_empty() {
+        Ok(())
+    } else {
+        console.print(&format_table(&["TASK", "FROM", "TO"], &rows))
+    }
 }
 
 /// Waits until the service has no remaining moves and has converged. Fails if a task stayed.
@@ -84,29 +126,53 @@ async fn wait_for_moves(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let ServiceRebalance { id, name, moves, .. } = service;
-    let failure = |message: String| CliError::new(message).hint(format!("see the tasks with: peer service ps {name}"));
+    let ServiceRebalance {
+        id, name, moves, ..
+    } = service;
+    let failure = |message: String| {
+        CliError::new(message).hint(format!("see the tasks with: peer service ps {name}"))
+    };
     let mut reported = 0;
-    while let Some(remaining) = client.get::<Service>(&service_path(id)).await?.peer_remaining_moves {
+    while let Some(remaining) = client
+        .get::<Service>(&service_path(id))
+        .await?
+        .peer_remaining_moves
+    {
         if options.has_timed_out() {
-            return Err(failure(format!("{name}: timed out with {remaining} moves left; the rebalancing continues")));
+            return Err(failure(format!(
+                "{name}: timed out with {remaining} moves left; the rebalancing continues"
+            )));
         }
         if std::mem::replace(&mut reported, remaining) != remaining && !options.quiet {
-            console.note(&format!("{name}: {} of {} tasks moved", moves.len().saturating_sub(remaining), moves.len()));
+            console.note(&format!(
+                "{name}: {} of {} tasks moved",
+                moves.len().saturating_sub(remaining),
+                moves.len()
+            ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     for task_move in moves {
-        match client.get::<Task>(&format!("/tasks/{}", task_move.task_id)).await {
+        match client
+            .get::<Task>(&format!("/tasks/{}", task_move.task_id))
+            .await
+        {
             Ok(task) if task.desired_state == TaskState::Running => {
                 let (slot, from, to) = (task_move.slot, &task_move.from, &task_move.to);
-                return Err(failure(format!("{name}.{slot} stays on {from}, because its move to {to} was cancelled")));
+                return Err(failure(format!(
+                    "{name}.{slot} stays on {from}, because its move to {to} was cancelled"
+                )));
             }
             Err(error) if !error.is_not_found() => return Err(error.into()),
             _ => {}
         }
     }
-    let target =
-        WaitTarget { id, display_name: name, operation: Operation::Unchanged, options, poll_interval: POLL_INTERVAL };
+    let target = WaitTarget {
+        id,
+        display_name: name,
+        operation: Operation::Unchanged,
+        options,
+        poll_interval: POLL_INTERVAL,
+    };
     progress::wait(&target, client, console).await
 }

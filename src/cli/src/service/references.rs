@@ -9,8 +9,8 @@ use crate::error::CliError;
 use crate::list::encode_filters;
 use clap::Args;
 use peer_api_types::{
-    ConfigReference, ContainerSpec, FileTarget, Network, NetworkAttachmentConfig, Object, Scope, SecretReference,
-    ServiceSpec, StringMap, omit_empty, percent_encode,
+    ConfigReference, ContainerSpec, FileTarget, Network, NetworkAttachmentConfig, Object, Scope,
+    SecretReference, ServiceSpec, StringMap, omit_empty, percent_encode,
 };
 use peer_compose::syntax::{UnclosedQuote, split_fields};
 use peer_model::spec::{BRIDGE_NETWORK, HOST_NETWORK};
@@ -62,8 +62,9 @@ impl FromStr for FileReferenceFlag {
             text.clone_into(&mut file.source);
         } else {
             for field in split_fields(text)? {
-                let (key, value) =
-                    field.split_once('=').ok_or_else(|| ReferenceFlagError::MissingValue(field.clone()))?;
+                let (key, value) = field
+                    .split_once('=')
+                    .ok_or_else(|| ReferenceFlagError::MissingValue(field.clone()))?;
                 match key.trim().to_ascii_lowercase().as_str() {
                     "source" | "src" => value.clone_into(&mut file.source),
                     "target" => value.clone_into(&mut file.target),
@@ -106,20 +107,27 @@ impl FromStr for NetworkFlag {
     type Err = ReferenceFlagError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut network = Self { name: String::new(), aliases: Vec::new(), driver_options: StringMap::new() };
+        let mut network = Self {
+            name: String::new(),
+            aliases: Vec::new(),
+            driver_options: StringMap::new(),
+        };
         if !text.contains(['=', ',']) {
             text.clone_into(&mut network.name);
         } else {
             for field in split_fields(text)? {
-                let (key, value) =
-                    field.split_once('=').ok_or_else(|| ReferenceFlagError::MissingValue(field.clone()))?;
+                let (key, value) = field
+                    .split_once('=')
+                    .ok_or_else(|| ReferenceFlagError::MissingValue(field.clone()))?;
                 match key.trim().to_ascii_lowercase().as_str() {
                     "name" => value.clone_into(&mut network.name),
                     "alias" => network.aliases.push(value.to_owned()),
                     "driver-opt" => {
                         let missing = || ReferenceFlagError::MissingValue(field.clone());
                         let (option, value) = value.split_once('=').ok_or_else(missing)?;
-                        network.driver_options.insert(option.trim().to_owned(), value.trim().to_owned());
+                        network
+                            .driver_options
+                            .insert(option.trim().to_owned(), value.trim().to_owned());
                     }
                     _ => return Err(ReferenceFlagError::UnknownNetworkField(key.to_owned())),
                 }
@@ -186,26 +194,39 @@ struct WindowsFlags {
 /// Parses `SCHEME://NAME` into the key of Docker's `CredentialSpec` and the name.
 fn parse_credential_spec(text: &str) -> Result<(&'static str, String), ReferenceFlagError> {
     let (scheme, name) = text.split_once("://").unwrap_or_default();
-    let key = ["File", "Registry", "Config"].into_iter().find(|key| key.to_lowercase() == scheme);
-    Ok((key.ok_or(ReferenceFlagError::CredentialSpec)?, name.to_owned()))
+    let key = ["File", "Registry", "Config"]
+        .into_iter()
+        .find(|key| key.to_lowercase() == scheme);
+    Ok((
+        key.ok_or(ReferenceFlagError::CredentialSpec)?,
+        name.to_owned(),
+    ))
 }
 
 impl WindowsFlags {
     async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
         let container = spec.container_mut();
         container.isolation = self.isolation.clone().or(container.isolation.take());
-        let Some((key, mut source)) = self.credential_spec.clone() else { return Ok(()) };
+        let Some((key, mut source)) = self.credential_spec.clone() else {
+            return Ok(());
+        };
         if key == "Config" {
             let id = resolve_object_id("config", &source, client).await?;
             let name = std::mem::replace(&mut source, id.clone());
             let runtime = Some(StringMap::new());
-            let config = ConfigReference { id: Some(id), name: Some(name), runtime, ..Default::default() };
+            let config = ConfigReference {
+                id: Some(id),
+                name: Some(name),
+                runtime,
+                ..Default::default()
+            };
             edit_list(&mut container.configs, |list| {
                 list.retain(|entry| entry.runtime.is_none());
                 list.push(config);
             });
         }
-        container.privileges.get_or_insert_default().credential_spec = Some([(key.to_owned(), source)].into());
+        container.privileges.get_or_insert_default().credential_spec =
+            Some([(key.to_owned(), source)].into());
         Ok(())
     }
 }
@@ -232,7 +253,12 @@ macro_rules! impl_file_reference {
             const NOUN: &str = $noun;
 
             fn new(id: String, name: String, file: FileTarget) -> Self {
-                Self { id: Some(id), name: Some(name), file: Some(file), ..Self::default() }
+                Self {
+                    id: Some(id),
+                    name: Some(name),
+                    file: Some(file),
+                    ..Self::default()
+                }
             }
 
             fn name(&self) -> &str {
@@ -268,8 +294,10 @@ impl ReferenceEdits {
     /// Resolves the names and updates the references in `spec`. Fails if a network or an added
     /// object does not exist, or if a network is local to one node.
     pub async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
-        edit_file_references::<SecretReference>(&self.secret_add, &self.secret_rm, spec, client).await?;
-        edit_file_references::<ConfigReference>(&self.config_add, &self.config_rm, spec, client).await?;
+        edit_file_references::<SecretReference>(&self.secret_add, &self.secret_rm, spec, client)
+            .await?;
+        edit_file_references::<ConfigReference>(&self.config_add, &self.config_rm, spec, client)
+            .await?;
         self.windows.apply(spec, client).await?;
         edit_networks(&self.network_add, &self.network_rm, spec, client).await
     }
@@ -287,14 +315,34 @@ async fn edit_file_references<R: FileReference>(
         return Ok(());
     }
     let mut added = Vec::with_capacity(add.len());
-    for FileReferenceFlag { source, target, uid, gid, mode } in add.iter().cloned() {
-        let file =
-            FileTarget { name: Some(target), uid: Some(uid), gid: Some(gid), mode: Some(mode), ..Default::default() };
-        added.push(R::new(resolve_object_id(R::NOUN, &source, client).await?, source, file));
+    for FileReferenceFlag {
+        source,
+        target,
+        uid,
+        gid,
+        mode,
+    } in add.iter().cloned()
+    {
+        let file = FileTarget {
+            name: Some(target),
+            uid: Some(uid),
+            gid: Some(gid),
+            mode: Some(mode),
+            ..Default::default()
+        };
+        added.push(R::new(
+            resolve_object_id(R::NOUN, &source, client).await?,
+            source,
+            file,
+        ));
     }
     edit_list(R::list(spec.container_mut()), |list| {
         list.retain(|entry| !rm.iter().any(|rm| rm == entry.name()));
-        list.retain(|entry| !added.iter().any(|new| new.name() == entry.name() && new.target() == entry.target()));
+        list.retain(|entry| {
+            !added
+                .iter()
+                .any(|new| new.name() == entry.name() && new.target() == entry.target())
+        });
         list.extend(added);
     });
     Ok(())
@@ -302,11 +350,18 @@ async fn edit_file_references<R: FileReference>(
 
 async fn resolve_object_id(noun: &str, name: &str, client: &Client) -> Result<String, CliError> {
     let filters = encode_filters(&[("name".to_owned(), name.to_owned())]).unwrap_or_default();
-    let objects: Vec<Object> = client.get(&with_query(&format!("/{noun}s"), &[("filters", &filters)])).await?;
+    let objects: Vec<Object> = client
+        .get(&with_query(&format!("/{noun}s"), &[("filters", &filters)]))
+        .await?;
     // The name filter also matches prefixes, so look for the exact name.
-    objects.into_iter().find(|object| object.name() == name).map(|object| object.id).ok_or_else(|| {
-        CliError::new(format!("no such {noun}: {name}")).hint(format!("create it with: peer {noun} create {name} FILE"))
-    })
+    objects
+        .into_iter()
+        .find(|object| object.name() == name)
+        .map(|object| object.id)
+        .ok_or_else(|| {
+            CliError::new(format!("no such {noun}: {name}"))
+                .hint(format!("create it with: peer {noun} create {name} FILE"))
+        })
 }
 
 async fn edit_networks(
@@ -333,7 +388,12 @@ async fn edit_networks(
     }
     crate::spec_diff::migrate_networks(spec);
     edit_list(&mut spec.task_mut().networks, |list| {
-        list.retain(|entry| !entry.target.as_ref().is_some_and(|target| removed.contains(target)));
+        list.retain(|entry| {
+            !entry
+                .target
+                .as_ref()
+                .is_some_and(|target| removed.contains(target))
+        });
         list.retain(|entry| !added.iter().any(|new| new.target == entry.target));
         list.extend(added);
     });
@@ -345,14 +405,19 @@ async fn resolve_network_id(name: &str, client: &Client) -> Result<String, CliEr
     if [HOST_NETWORK, BRIDGE_NETWORK].contains(&name) {
         return Ok(name.to_owned());
     }
-    match client.get::<Network>(&format!("/networks/{}", percent_encode(name))).await {
-        Ok(network) if network.scope == Scope::Local => {
-            Err(CliError::new(format!("network {name} is local to this node: a service needs a cluster-wide network"))
-                .hint("create one with: peer network create NAME"))
-        }
+    match client
+        .get::<Network>(&format!("/networks/{}", percent_encode(name)))
+        .await
+    {
+        Ok(network) if network.scope == Scope::Local => Err(CliError::new(format!(
+            "network {name} is local to this node: a service needs a cluster-wide network"
+        ))
+        .hint("create one with: peer network create NAME")),
         Ok(network) => Ok(network.id),
-        Err(error) if error.is_not_found() => Err(CliError::new(format!("no such network: {name}"))
-            .hint(format!("create it with: peer network create {name}"))),
+        Err(error) if error.is_not_found() => {
+            Err(CliError::new(format!("no such network: {name}"))
+                .hint(format!("create it with: peer network create {name}")))
+        }
         Err(error) => Err(error.into()),
     }
 }

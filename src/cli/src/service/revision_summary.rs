@@ -18,7 +18,11 @@ pub fn summarize(old: &ServiceSpec, new: &ServiceSpec) -> String {
             changes.push(change);
         }
     }
-    if changes.is_empty() { "none".to_owned() } else { changes.join(", ") }
+    if changes.is_empty() {
+        "none".to_owned()
+    } else {
+        changes.join(", ")
+    }
 }
 
 fn describe(difference: &Difference, old: &ServiceSpec, new: &ServiceSpec) -> String {
@@ -29,10 +33,16 @@ fn describe(difference: &Difference, old: &ServiceSpec, new: &ServiceSpec) -> St
         short_name(&difference.path)
     };
     match name.as_str() {
-        "image" if familiar_name(old.image()) == familiar_name(new.image()) => "image digest".to_owned(),
+        "image" if familiar_name(old.image()) == familiar_name(new.image()) => {
+            "image digest".to_owned()
+        }
         "replicas" | "max-concurrent" => {
             let count = |value: &Option<String>| value.clone().unwrap_or_else(|| "1".to_owned());
-            format!("{name} {}->{}", count(&difference.old), count(&difference.new))
+            format!(
+                "{name} {}->{}",
+                count(&difference.old),
+                count(&difference.new)
+            )
         }
         "constraint" => {
             let (before, after) = (constraints(old), constraints(new));
@@ -51,7 +61,9 @@ fn describe(difference: &Difference, old: &ServiceSpec, new: &ServiceSpec) -> St
 }
 
 fn constraints(spec: &ServiceSpec) -> &[String] {
-    spec.placement().and_then(|placement| placement.constraints.as_deref()).unwrap_or_default()
+    spec.placement()
+        .and_then(|placement| placement.constraints.as_deref())
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -79,7 +91,11 @@ mod tests {
         let container = "/TaskTemplate/ContainerSpec";
         for (pointer, value, expected) in [
             ("/TaskTemplate/ContainerSpec/Image", json!("web:2"), "image"),
-            ("/TaskTemplate/ContainerSpec/Image", json!("web:1@sha256:9"), "image digest"),
+            (
+                "/TaskTemplate/ContainerSpec/Image",
+                json!("web:1@sha256:9"),
+                "image digest",
+            ),
             ("/Mode/Replicated/Replicas", json!(5), "replicas 3->5"),
             ("/Mode/Replicated/Replicas", json!(0), "replicas 3->0"),
             (
@@ -92,15 +108,39 @@ mod tests {
                 json!(["node.labels.x==y"]),
                 "constraint +node.labels.x==y -node.role==worker",
             ),
-            ("/TaskTemplate/Placement/Constraints", json!([]), "constraint -node.role==worker"),
+            (
+                "/TaskTemplate/Placement/Constraints",
+                json!([]),
+                "constraint -node.role==worker",
+            ),
             ("/TaskTemplate/ForceUpdate", json!(1), "force"),
             ("/TaskTemplate/ContainerSpec/Env", json!(["A=2"]), "env"),
             ("/Labels", json!({ "tier": "back", "a.b": "c" }), "label"),
-            ("/Labels", json!({ "tier": "front", "peer.port.80": "protocol=http" }), "publish"),
-            ("/TaskTemplate/Resources/Limits", json!({ "NanoCPUs": 2, "MemoryBytes": 9 }), "limit-memory, limit-cpu"),
-            ("/EndpointSpec/Ports", json!([{ "TargetPort": 80, "PublishedPort": 81 }]), "publish"),
-            ("/UpdateConfig", json!({ "Parallelism": 2, "Order": "start-first" }), "update-order, update-parallelism"),
-            ("/TaskTemplate/ContainerSpec/Isolation", json!("process"), "isolation"),
+            (
+                "/Labels",
+                json!({ "tier": "front", "peer.port.80": "protocol=http" }),
+                "publish",
+            ),
+            (
+                "/TaskTemplate/Resources/Limits",
+                json!({ "NanoCPUs": 2, "MemoryBytes": 9 }),
+                "limit-memory, limit-cpu",
+            ),
+            (
+                "/EndpointSpec/Ports",
+                json!([{ "TargetPort": 80, "PublishedPort": 81 }]),
+                "publish",
+            ),
+            (
+                "/UpdateConfig",
+                json!({ "Parallelism": 2, "Order": "start-first" }),
+                "update-order, update-parallelism",
+            ),
+            (
+                "/TaskTemplate/ContainerSpec/Isolation",
+                json!("process"),
+                "isolation",
+            ),
             ("/Name", json!("web"), "none"),
         ] {
             assert_eq!(summary_after_setting(pointer, value), expected, "{pointer}");
@@ -108,6 +148,9 @@ mod tests {
         let mut both = spec();
         both.pointer_mut(container).unwrap()["Image"] = json!("web:2");
         both["Mode"]["Replicated"]["Replicas"] = json!(1);
-        assert_eq!(summarize(&from_json(spec()), &from_json(both)), "replicas 3->1, image");
+        assert_eq!(
+            summarize(&from_json(spec()), &from_json(both)),
+            "replicas 3->1, image"
+        );
     }
 }

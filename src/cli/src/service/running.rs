@@ -28,7 +28,11 @@ impl RunningTask {
 /// Returns the running tasks of these services, or of all services if `references` is empty. They are
 /// sorted by name, and a task that is being stopped comes after its successor.
 pub async fn list(client: &Client, references: &[String]) -> Result<Vec<RunningTask>, CliError> {
-    let mut services: Vec<Service> = if references.is_empty() { client.get("/services").await? } else { Vec::new() };
+    let mut services: Vec<Service> = if references.is_empty() {
+        client.get("/services").await?
+    } else {
+        Vec::new()
+    };
     let mut filters = Vec::new();
     for reference in references {
         let service: Service = client.get(&service_path(reference)).await?;
@@ -36,17 +40,37 @@ pub async fn list(client: &Client, references: &[String]) -> Result<Vec<RunningT
         services.push(service);
     }
     let filters = encode_filters(&filters).unwrap_or_default();
-    let mut tasks: Vec<Task> = client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
+    let mut tasks: Vec<Task> = client
+        .get(&with_query("/tasks", &[("filters", &filters)]))
+        .await?;
     tasks.retain(|task| matches!(task.status.state, TaskState::Starting | TaskState::Running));
     tasks.sort_by_key(|task| task.desired_state.rank());
     let nodes: Vec<Node> = client.get("/nodes").await?;
-    let hostnames: BTreeMap<&str, &str> = nodes.iter().map(|node| (node.id.as_str(), node.hostname())).collect();
-    let names: BTreeMap<&str, &str> = services.iter().map(|service| (service.id.as_str(), service.name())).collect();
+    let hostnames: BTreeMap<&str, &str> = nodes
+        .iter()
+        .map(|node| (node.id.as_str(), node.hostname()))
+        .collect();
+    let names: BTreeMap<&str, &str> = services
+        .iter()
+        .map(|service| (service.id.as_str(), service.name()))
+        .collect();
     let describe = |task: Task| {
-        let hostname = hostnames.get(task.node_id.as_str()).copied().unwrap_or(&task.node_id).to_owned();
-        let slot = task.slot.filter(|slot| *slot > 0).map_or_else(|| hostname.clone(), |slot| slot.to_string());
+        let hostname = hostnames
+            .get(task.node_id.as_str())
+            .copied()
+            .unwrap_or(&task.node_id)
+            .to_owned();
+        let slot = task
+            .slot
+            .filter(|slot| *slot > 0)
+            .map_or_else(|| hostname.clone(), |slot| slot.to_string());
         let name = format!("{}.{slot}", names.get(task.service_id.as_str())?);
-        Some(RunningTask { id: task.id, name, node_id: task.node_id, hostname })
+        Some(RunningTask {
+            id: task.id,
+            name,
+            node_id: task.node_id,
+            hostname,
+        })
     };
     let mut running: Vec<RunningTask> = tasks.into_iter().filter_map(describe).collect();
     running.sort_by(|a, b| natural_cmp(&a.name, &b.name));
@@ -58,15 +82,25 @@ pub async fn find(client: &Client, target: &str) -> Result<RunningTask, CliError
     // The names of services and nodes may contain dots. The longest name of a service wins.
     let mut service = target;
     while let Some((shorter, _)) = service.rsplit_once('.')
-        && client.get::<Service>(&service_path(service)).await.is_err_and(|error| error.is_not_found())
+        && client
+            .get::<Service>(&service_path(service))
+            .await
+            .is_err_and(|error| error.is_not_found())
     {
         service = shorter;
     }
     let slot = target.get(service.len() + 1..);
     let tasks = list(client, &[service.to_owned()]).await?;
     let by_slot = |task: &&RunningTask| task.name.rsplit('.').next() == slot;
-    let by_node = |task: &&RunningTask| slot.is_none_or(|node| node == task.hostname || node == task.node_id);
-    tasks.iter().find(by_slot).or_else(|| tasks.iter().find(by_node)).cloned().ok_or_else(|| {
-        CliError::new(format!("{target} has no running task")).hint(format!("see the tasks: peer service ps {service}"))
-    })
+    let by_node =
+        |task: &&RunningTask| slot.is_none_or(|node| node == task.hostname || node == task.node_id);
+    tasks
+        .iter()
+        .find(by_slot)
+        .or_else(|| tasks.iter().find(by_node))
+        .cloned()
+        .ok_or_else(|| {
+            CliError::new(format!("{target} has no running task"))
+                .hint(format!("see the tasks: peer service ps {service}"))
+        })
 }

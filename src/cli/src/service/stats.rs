@@ -18,8 +18,19 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// An engine takes one to two seconds for each request, because it compares two samples.
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
-const HEADER: [&str; 8] = ["NAME", "NODE", "CPU %", "MEM USAGE / LIMIT", "MEM %", "NET I/O", "BLOCK I/O", "PIDS"];
-const FIELDS: [&str; 8] = ["Name", "Node", "CPUPerc", "MemUsage", "MemPerc", "NetIO", "BlockIO", "PIDs"];
+const HEADER: [&str; 8] = [
+    "NAME",
+    "NODE",
+    "CPU %",
+    "MEM USAGE / LIMIT",
+    "MEM %",
+    "NET I/O",
+    "BLOCK I/O",
+    "PIDS",
+];
+const FIELDS: [&str; 8] = [
+    "Name", "Node", "CPUPerc", "MemUsage", "MemPerc", "NetIO", "BlockIO", "PIDs",
+];
 
 const EXAMPLES: &str = "\
 Examples:
@@ -39,7 +50,12 @@ pub struct Stats {
     no_stream: bool,
     /// Output format: table, json, a Go template (e.g. '{{.Name}}') or a table template (e.g. 'table
     /// {{.Name}}\t{{.CPUPerc}}')
-    #[arg(long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        default_value = "table",
+        hide_default_value = true
+    )]
     format: String,
 }
 
@@ -107,27 +123,61 @@ struct PidStats {
 impl Sample {
     /// Returns the cells after the name and the node. The formulas are those of `docker stats`.
     fn cells(&self) -> [String; 6] {
-        let Self { cpu_stats: cpu, precpu_stats: previous, memory_stats: memory, .. } = self;
+        let Self {
+            cpu_stats: cpu,
+            precpu_stats: previous,
+            memory_stats: memory,
+            ..
+        } = self;
         let percent = |part: u64, total: u64, scale: u32| {
-            format!("{:.2}%", if total == 0 { 0.0 } else { part as f64 / total as f64 * f64::from(scale) * 100.0 })
+            format!(
+                "{:.2}%",
+                if total == 0 {
+                    0.0
+                } else {
+                    part as f64 / total as f64 * f64::from(scale) * 100.0
+                }
+            )
         };
-        let pair = |first: u64, second: u64| format!("{} / {}", format_size(first), format_size(second));
-        let cpu_time = cpu.cpu_usage.total_usage.saturating_sub(previous.cpu_usage.total_usage);
+        let pair =
+            |first: u64, second: u64| format!("{} / {}", format_size(first), format_size(second));
+        let cpu_time = cpu
+            .cpu_usage
+            .total_usage
+            .saturating_sub(previous.cpu_usage.total_usage);
         // The page cache that the kernel can drop. Its name differs between cgroup v1 and v2.
-        let cache = memory.stats.get("total_inactive_file").or_else(|| memory.stats.get("inactive_file"));
+        let cache = memory
+            .stats
+            .get("total_inactive_file")
+            .or_else(|| memory.stats.get("inactive_file"));
         let used = memory.usage.saturating_sub(cache.copied().unwrap_or(0));
         let network = |bytes: fn(&NetworkStats) -> u64| {
-            self.networks.iter().flat_map(BTreeMap::values).map(bytes).fold(0, u64::saturating_add)
+            self.networks
+                .iter()
+                .flat_map(BTreeMap::values)
+                .map(bytes)
+                .fold(0, u64::saturating_add)
         };
         let block = |op: &str| {
             let counters = self.blkio_stats.io_service_bytes_recursive.iter().flatten();
-            counters.filter(|counter| counter.op.eq_ignore_ascii_case(op)).map(|c| c.value).fold(0, u64::saturating_add)
+            counters
+                .filter(|counter| counter.op.eq_ignore_ascii_case(op))
+                .map(|c| c.value)
+                .fold(0, u64::saturating_add)
         };
         [
-            percent(cpu_time, cpu.system_cpu_usage.saturating_sub(previous.system_cpu_usage), cpu.online_cpus),
+            percent(
+                cpu_time,
+                cpu.system_cpu_usage
+                    .saturating_sub(previous.system_cpu_usage),
+                cpu.online_cpus,
+            ),
             pair(used, memory.limit),
             percent(used, memory.limit, 1),
-            pair(network(|stats| stats.rx_bytes), network(|stats| stats.tx_bytes)),
+            pair(
+                network(|stats| stats.rx_bytes),
+                network(|stats| stats.tx_bytes),
+            ),
             pair(block("read"), block("write")),
             self.pids_stats.current.to_string(),
         ]
@@ -136,7 +186,12 @@ impl Sample {
 
 /// Runs `peer service stats`.
 pub async fn stats(args: &Stats, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let output = ListArgs { filter: Vec::new(), format: args.format.clone(), quiet: false, no_trunc: false };
+    let output = ListArgs {
+        filter: Vec::new(),
+        format: args.format.clone(),
+        quiet: false,
+        no_trunc: false,
+    };
     let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
     refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
     if console.is_terminal {
@@ -154,16 +209,27 @@ pub async fn stats(args: &Stats, client: &Client, console: &mut Console) -> Resu
             return combine_errors(errors);
         }
         for error in errors {
-            if redraws { console.warn(error.message()) } else { console.warn_once(error.message()) }
+            if redraws {
+                console.warn(error.message())
+            } else {
+                console.warn_once(error.message())
+            }
         }
     }
 }
 
 /// Returns one row for each task, and an error for each task whose row has no values.
-async fn measure(tasks: Vec<RunningTask>, client: &Client) -> Result<(Vec<Row>, Vec<CliError>), CliError> {
+async fn measure(
+    tasks: Vec<RunningTask>,
+    client: &Client,
+) -> Result<(Vec<Row>, Vec<CliError>), CliError> {
     let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
     let start = |task: &RunningTask| {
-        let (client, slots, path) = (client.clone(), slots.clone(), task.container_path("stats?stream=false"));
+        let (client, slots, path) = (
+            client.clone(),
+            slots.clone(),
+            task.container_path("stats?stream=false"),
+        );
         tokio::spawn(async move {
             let _slot = slots.acquire().await;
             client.get(&path).await
@@ -172,17 +238,27 @@ async fn measure(tasks: Vec<RunningTask>, client: &Client) -> Result<(Vec<Row>, 
     let requests: Vec<_> = tasks.iter().map(start).collect();
     let (mut rows, mut errors) = (Vec::new(), Vec::new());
     for (task, request) in tasks.into_iter().zip(requests) {
-        let sample: ApiResult<Sample> = request.await.map_err(|error| CliError::new(error.to_string()))?;
+        let sample: ApiResult<Sample> = request
+            .await
+            .map_err(|error| CliError::new(error.to_string()))?;
         let values = sample.map(|sample| sample.cells()).unwrap_or_else(|error| {
             let hint = match error.is_not_found() {
                 true => "the task has just ended, or this client lacks the admin role",
                 false => "check the task's node: peer node ls",
             };
-            errors.push(CliError::new(format!("{}: {}", task.name, CliError::from(error))).hint(hint));
+            errors.push(
+                CliError::new(format!("{}: {}", task.name, CliError::from(error))).hint(hint),
+            );
             std::array::from_fn(|_| "--".to_owned())
         });
-        let mut row =
-            Row::new(task.id.clone(), &FIELDS, [task.name, task.hostname].into_iter().chain(values).collect());
+        let mut row = Row::new(
+            task.id.clone(),
+            &FIELDS,
+            [task.name, task.hostname]
+                .into_iter()
+                .chain(values)
+                .collect(),
+        );
         row.fields.insert("ID".to_owned(), task.id.into());
         rows.push(row);
     }
@@ -196,8 +272,7 @@ mod tests {
 
     #[test]
     fn sample_is_converted_like_docker_stats() {
-        let cpu =
-            |used, all| json!({ "cpu_usage": { "total_usage": used }, "system_cpu_usage": all, "online_cpus": 4 });
+        let cpu = |used, all| json!({ "cpu_usage": { "total_usage": used }, "system_cpu_usage": all, "online_cpus": 4 });
         let sample = json!({
             "cpu_stats": cpu(400, 1800), "precpu_stats": cpu(100, 1000), "pids_stats": { "current": 7 },
             "memory_stats": { "usage": 3 << 20, "limit": 8 << 20, "stats": { "inactive_file": 1 << 20 } },
@@ -205,7 +280,17 @@ mod tests {
             "blkio_stats": { "io_service_bytes_recursive": [{ "op": "Read", "value": 5 }, { "op": "Total", "value": 5 }] },
         });
         let cells = serde_json::from_value::<Sample>(sample).unwrap().cells();
-        assert_eq!(cells, ["150.00%", "2MiB / 8MiB", "25.00%", "11B / 22B", "5B / 0B", "7"]);
+        assert_eq!(
+            cells,
+            [
+                "150.00%",
+                "2MiB / 8MiB",
+                "25.00%",
+                "11B / 22B",
+                "5B / 0B",
+                "7"
+            ]
+        );
         assert_eq!(Sample::default().cells()[0], "0.00%");
     }
 }

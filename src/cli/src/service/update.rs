@@ -8,10 +8,12 @@ use super::{mounts, values};
 use crate::error::CliError;
 use clap::Args;
 use peer_api_types::{
-    ContainerSpec, GenericResource, Mount, PlacementPreference, PortConfig, ServiceSpec, StringMap, TaskSpec, Ulimit,
-    omit_empty,
+    ContainerSpec, GenericResource, Mount, PlacementPreference, PortConfig, ServiceSpec, StringMap,
+    TaskSpec, Ulimit, omit_empty,
 };
-use peer_compose::syntax::{Port, Ports, ShellWords, options_label_of, parse_ulimit, remove_options};
+use peer_compose::syntax::{
+    Port, Ports, ShellWords, options_label_of, parse_ulimit, remove_options,
+};
 use peer_model::spec::devices::{self, Device};
 
 const EXAMPLES: &str = "\
@@ -189,7 +191,12 @@ impl Update {
     /// port.
     pub fn publish_rm_hints(&self, spec: &ServiceSpec) -> Vec<String> {
         let entries = spec.ports();
-        let given = self.lists.publish_rm.iter().flat_map(|ports| &ports.0).filter(|port| port.published == 0);
+        let given = self
+            .lists
+            .publish_rm
+            .iter()
+            .flat_map(|ports| &ports.0)
+            .filter(|port| port.published == 0);
         let unmatched = given.filter(|port| !entries.iter().any(|entry| port.matches(entry)));
         let hints = unmatched.filter_map(|port| {
             let target = entries.iter().find(|entry| entry.published() == port.target)?.target();
@@ -215,19 +222,30 @@ impl ListEdits {
         }
         let label = spec.label(devices::DEVICES_LABEL).unwrap_or_default();
         // No entry should fail to parse, because the API validated the label.
-        let mut devices: Vec<Device> = label.split(',').filter_map(|entry| entry.trim().parse().ok()).collect();
+        let mut devices: Vec<Device> = label
+            .split(',')
+            .filter_map(|entry| entry.trim().parse().ok())
+            .collect();
         devices.retain(|device| {
             let is_removed = |path: &String| *path == device.host || *path == device.container;
             let is_replaced = |new: &Device| new.container == device.container;
             !self.device_rm.iter().any(is_removed) && !self.device_add.iter().any(is_replaced)
         });
         devices.extend(self.device_add.iter().cloned());
-        set_label(spec, devices::DEVICES_LABEL, &devices::format_devices(&devices));
+        set_label(
+            spec,
+            devices::DEVICES_LABEL,
+            &devices::format_devices(&devices),
+        );
     }
 
     fn edit_container(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
         self.edit_env(container);
-        edit_optional_map(&mut container.labels, &self.container_label_add, &self.container_label_rm);
+        edit_optional_map(
+            &mut container.labels,
+            &self.container_label_add,
+            &self.container_label_rm,
+        );
         edit_optional_map(&mut container.sysctls, &self.sysctl_add, &self.sysctl_rm);
         self.edit_mounts(container)?;
         edit_sorted(&mut container.groups, &self.group_add, &self.group_rm);
@@ -242,7 +260,12 @@ impl ListEdits {
             return;
         }
         edit_list(&mut container.ulimits, |list| {
-            list.retain(|entry| !entry.name.as_ref().is_some_and(|name| self.ulimit_rm.contains(name)));
+            list.retain(|entry| {
+                !entry
+                    .name
+                    .as_ref()
+                    .is_some_and(|name| self.ulimit_rm.contains(name))
+            });
             list.retain(|entry| !self.ulimit_add.iter().any(|add| add.name == entry.name));
             list.extend(self.ulimit_add.iter().cloned());
             list.sort_by(|a, b| a.name.cmp(&b.name));
@@ -257,7 +280,10 @@ impl ListEdits {
         edit_list(&mut container.env, |env| {
             env.retain(|entry| !self.env_rm.iter().any(|rm| rm == env_name(entry)));
             for new in &self.env_add {
-                match env.iter_mut().find(|entry| env_name(entry) == env_name(new)) {
+                match env
+                    .iter_mut()
+                    .find(|entry| env_name(entry) == env_name(new))
+                {
                     Some(entry) => entry.clone_from(new),
                     None => env.push(new.clone()),
                 }
@@ -270,9 +296,16 @@ impl ListEdits {
             return Ok(());
         }
         for (n, mount) in self.mount_add.iter().enumerate() {
-            if self.mount_add.iter().take(n).any(|other| other.target == mount.target) {
+            if self
+                .mount_add
+                .iter()
+                .take(n)
+                .any(|other| other.target == mount.target)
+            {
                 let target = mounts::target(mount);
-                return Err(CliError::usage(format!("--mount-add: two mounts have the target {target}")));
+                return Err(CliError::usage(format!(
+                    "--mount-add: two mounts have the target {target}"
+                )));
             }
         }
         edit_list(&mut container.mounts, |list| {
@@ -280,7 +313,9 @@ impl ListEdits {
             list.retain(|entry| !self.mount_add.iter().any(|add| add.target == entry.target));
             list.extend(self.mount_add.iter().cloned());
             // This is the docker CLI's order.
-            list.sort_by(|a, b| (mounts::source(a), mounts::target(a)).cmp(&(mounts::source(b), mounts::target(b))));
+            list.sort_by(|a, b| {
+                (mounts::source(a), mounts::target(a)).cmp(&(mounts::source(b), mounts::target(b)))
+            });
         });
         Ok(())
     }
@@ -333,10 +368,22 @@ impl ListEdits {
             edit_sorted(constraints, &self.constraint_add, &self.constraint_rm);
         }
         if !self.placement_pref_add.is_empty() || !self.placement_pref_rm.is_empty() {
-            edit_list(&mut task.placement.get_or_insert_default().preferences, |list| {
-                list.retain(|entry| !self.placement_pref_rm.iter().any(|rm| rm == entry.descriptor()));
-                list.extend(self.placement_pref_add.iter().map(PlacementPreference::spread_over));
-            });
+            edit_list(
+                &mut task.placement.get_or_insert_default().preferences,
+                |list| {
+                    list.retain(|entry| {
+                        !self
+                            .placement_pref_rm
+                            .iter()
+                            .any(|rm| rm == entry.descriptor())
+                    });
+                    list.extend(
+                        self.placement_pref_add
+                            .iter()
+                            .map(PlacementPreference::spread_over),
+                    );
+                },
+            );
         }
     }
 
@@ -345,13 +392,30 @@ impl ListEdits {
             return;
         }
         let kind_of = |entry: &GenericResource| {
-            entry.discrete_resource_spec.as_ref().and_then(|spec| spec.kind.clone()).unwrap_or_default()
+            entry
+                .discrete_resource_spec
+                .as_ref()
+                .and_then(|spec| spec.kind.clone())
+                .unwrap_or_default()
         };
-        let reservations = task.resources.get_or_insert_default().reservations.get_or_insert_default();
+        let reservations = task
+            .resources
+            .get_or_insert_default()
+            .reservations
+            .get_or_insert_default();
         edit_list(&mut reservations.generic_resources, |list| {
             list.retain(|entry| !self.generic_resource_rm.contains(&kind_of(entry)));
-            list.retain(|entry| !self.generic_resource_add.iter().any(|(kind, _)| *kind == kind_of(entry)));
-            list.extend(self.generic_resource_add.iter().map(|(kind, count)| GenericResource::discrete(kind, *count)));
+            list.retain(|entry| {
+                !self
+                    .generic_resource_add
+                    .iter()
+                    .any(|(kind, _)| *kind == kind_of(entry))
+            });
+            list.extend(
+                self.generic_resource_add
+                    .iter()
+                    .map(|(kind, count)| GenericResource::discrete(kind, *count)),
+            );
             list.sort_by_key(kind_of);
         });
     }
@@ -361,27 +425,46 @@ impl ListEdits {
             return;
         }
         let added = || self.publish_add.iter().flat_map(|ports| &ports.0);
-        let is_removed =
-            |entry: &PortConfig| self.publish_rm.iter().flat_map(|ports| &ports.0).any(|port| port.matches(entry));
+        let is_removed = |entry: &PortConfig| {
+            self.publish_rm
+                .iter()
+                .flat_map(|ports| &ports.0)
+                .any(|port| port.matches(entry))
+        };
         let mut removed_labels = Vec::new();
-        edit_list(&mut spec.endpoint_spec.get_or_insert_default().ports, |list| {
-            removed_labels.extend(list.iter().filter(|entry| is_removed(entry)).map(options_label_of));
-            list.retain(|entry| !is_removed(entry));
-            for port in added().map(Port::to_config) {
-                if !list.contains(&port) {
-                    list.push(port);
+        edit_list(
+            &mut spec.endpoint_spec.get_or_insert_default().ports,
+            |list| {
+                removed_labels.extend(
+                    list.iter()
+                        .filter(|entry| is_removed(entry))
+                        .map(options_label_of),
+                );
+                list.retain(|entry| !is_removed(entry));
+                for port in added().map(Port::to_config) {
+                    if !list.contains(&port) {
+                        list.push(port);
+                    }
                 }
-            }
-            list.sort_by_cached_key(port_sort_key);
-        });
-        removed_labels.iter().for_each(|label| remove_options(spec, label));
+                list.sort_by_cached_key(port_sort_key);
+            },
+        );
+        removed_labels
+            .iter()
+            .for_each(|label| remove_options(spec, label));
         added().for_each(|port| port.store_options(spec));
     }
 }
 
 /// Returns the docker CLI's sort key for a port, so that both CLIs produce the same list.
 fn port_sort_key(port: &PortConfig) -> String {
-    format!("{}:{}/{}/{}", port.published(), port.target(), port.protocol_name(), port.mode_name())
+    format!(
+        "{}:{}/{}/{}",
+        port.published(),
+        port.target(),
+        port.protocol_name(),
+        port.mode_name()
+    )
 }
 
 fn edit_map(map: &mut StringMap, add: &[(String, String)], rm: &[String]) {

@@ -66,7 +66,11 @@ pub fn parse_count<N: std::str::FromStr>(text: &str) -> Result<N, ValueError> {
 /// Parses a revision number. Also accepts the id of the change that created the revision, because
 /// two revisions can have the same number.
 pub fn parse_revision(text: &str) -> Result<String, ValueError> {
-    if text.contains('-') { Ok(text.to_owned()) } else { parse_count::<u16>(text).map(|number| number.to_string()) }
+    if text.contains('-') {
+        Ok(text.to_owned())
+    } else {
+        parse_count::<u16>(text).map(|number| number.to_string())
+    }
 }
 
 /// Validates `--gpus`, and returns "" for `none`. Surrounding double quotes are removed, because
@@ -76,11 +80,14 @@ pub fn parse_gpus(text: &str) -> Result<String, peer_model::spec::devices::Hardw
     if ["", "none"].contains(&text) {
         return Ok(String::new());
     }
-    text.parse::<peer_model::spec::devices::Gpus>().map(|_| text.to_owned())
+    text.parse::<peer_model::spec::devices::Gpus>()
+        .map(|_| text.to_owned())
 }
 
 /// Validates `--stop-after-disconnect`, and returns "" for `none`.
-pub fn parse_stop_after_disconnect(text: &str) -> Result<String, peer_model::spec::StopAfterDisconnectError> {
+pub fn parse_stop_after_disconnect(
+    text: &str,
+) -> Result<String, peer_model::spec::StopAfterDisconnectError> {
     if ["", "none"].contains(&text) {
         return Ok(String::new());
     }
@@ -89,7 +96,9 @@ pub fn parse_stop_after_disconnect(text: &str) -> Result<String, peer_model::spe
 
 /// Parses a generic resource: `KIND=NUMBER`, for example `gpu=2`.
 pub fn parse_generic_resource(text: &str) -> Result<(String, u64), ValueError> {
-    let mut parsed = peer_model::generic_resources::parse(text).map_err(ValueError::GenericResource)?.into_iter();
+    let mut parsed = peer_model::generic_resources::parse(text)
+        .map_err(ValueError::GenericResource)?
+        .into_iter();
     match (parsed.next(), parsed.next()) {
         (Some(resource), None) => Ok(resource),
         _ => Err(ValueError::NotOneResource),
@@ -98,7 +107,13 @@ pub fn parse_generic_resource(text: &str) -> Result<(String, u64), ValueError> {
 
 /// Like [`parse_pair`], but the `=` is required.
 pub fn parse_pair_with_value(text: &str) -> Result<(String, String), ValueError> {
-    parse_pair(text).and_then(|pair| if text.contains('=') { Ok(pair) } else { Err(ValueError::Pair) })
+    parse_pair(text).and_then(|pair| {
+        if text.contains('=') {
+            Ok(pair)
+        } else {
+            Err(ValueError::Pair)
+        }
+    })
 }
 
 /// Parses `KEY=VALUE`. A `KEY` alone takes its value from the CLI's environment, if it is set
@@ -108,7 +123,10 @@ pub fn parse_env(text: &str) -> Result<String, ValueError> {
         Some(("", _)) => Err(ValueError::Env),
         Some(_) => Ok(text.to_owned()),
         None if text.is_empty() => Err(ValueError::Env),
-        None => Ok(std::env::var(text).map_or_else(|_| text.to_owned(), |value| format!("{text}={value}"))),
+        None => {
+            Ok(std::env::var(text)
+                .map_or_else(|_| text.to_owned(), |value| format!("{text}={value}")))
+        }
     }
 }
 
@@ -133,7 +151,11 @@ pub fn read_env_file(path: &Path) -> Result<Vec<String>, EnvFileError> {
         match line.contains('=') {
             true => variables.push(line.to_owned()),
             // Skip a variable that is not set in the CLI's environment.
-            false => variables.extend(std::env::var(line).ok().map(|value| format!("{line}={value}"))),
+            false => variables.extend(
+                std::env::var(line)
+                    .ok()
+                    .map(|value| format!("{line}={value}")),
+            ),
         }
     }
     Ok(variables)
@@ -141,8 +163,15 @@ pub fn read_env_file(path: &Path) -> Result<Vec<String>, EnvFileError> {
 
 /// Keeps only the last assignment of each variable, at its original position.
 pub fn dedup_env(variables: Vec<String>) -> Vec<String> {
-    let last: BTreeMap<&str, usize> = variables.iter().enumerate().map(|(n, env)| (env_name(env), n)).collect();
-    let kept = variables.iter().enumerate().filter(|(n, env)| last.get(env_name(env)) == Some(n));
+    let last: BTreeMap<&str, usize> = variables
+        .iter()
+        .enumerate()
+        .map(|(n, env)| (env_name(env), n))
+        .collect();
+    let kept = variables
+        .iter()
+        .enumerate()
+        .filter(|(n, env)| last.get(env_name(env)) == Some(n));
     kept.map(|(_, env)| env.clone()).collect()
 }
 
@@ -153,7 +182,9 @@ pub fn env_name(variable: &str) -> &str {
 
 /// Converts the flag syntax `host:ip` to Swarm's `IP host`.
 pub fn parse_host(text: &str) -> Result<String, ValueError> {
-    let (name, ip) = text.split_once([':', '=']).ok_or(ValueError::HostWithoutAddress)?;
+    let (name, ip) = text
+        .split_once([':', '='])
+        .ok_or(ValueError::HostWithoutAddress)?;
     let address = ip.trim_start_matches('[').trim_end_matches(']');
     if name.is_empty() || name.contains(char::is_whitespace) || address.parse::<IpAddr>().is_err() {
         return Err(ValueError::Host);
@@ -163,7 +194,10 @@ pub fn parse_host(text: &str) -> Result<String, ValueError> {
 
 /// Parses an IP address and returns its canonical form.
 pub fn parse_ip(text: &str) -> Result<String, ValueError> {
-    text.trim().parse::<IpAddr>().map(|ip| ip.to_string()).map_err(|_| ValueError::Ip)
+    text.trim()
+        .parse::<IpAddr>()
+        .map(|ip| ip.to_string())
+        .map_err(|_| ValueError::Ip)
 }
 
 /// Checks the syntax of a constraint such as `node.labels.zone==east`, so that a typo is a usage
@@ -171,7 +205,9 @@ pub fn parse_ip(text: &str) -> Result<String, ValueError> {
 pub fn parse_constraint(text: &str) -> Result<String, ValueError> {
     let parts = text.split_once("==").or_else(|| text.split_once("!="));
     match parts {
-        Some((key, value)) if !key.trim().is_empty() && !value.trim().is_empty() => Ok(text.to_owned()),
+        Some((key, value)) if !key.trim().is_empty() && !value.trim().is_empty() => {
+            Ok(text.to_owned())
+        }
         _ => Err(ValueError::Constraint),
     }
 }
@@ -180,20 +216,33 @@ pub fn parse_constraint(text: &str) -> Result<String, ValueError> {
 pub fn parse_spread(text: &str) -> Result<String, ValueError> {
     match text.split_once('=') {
         Some(("spread", attribute)) if !attribute.is_empty() => Ok(attribute.to_owned()),
-        Some((strategy, _)) if strategy != "spread" => Err(ValueError::UnknownStrategy(strategy.to_owned())),
+        Some((strategy, _)) if strategy != "spread" => {
+            Err(ValueError::UnknownStrategy(strategy.to_owned()))
+        }
         _ => Err(ValueError::Spread),
     }
 }
 
 /// Parses an argument of `service scale`: `SERVICE=N`.
 pub fn parse_scale(text: &str) -> Result<(String, u64), ValueError> {
-    let (service, count) = text.split_once('=').filter(|(service, _)| !service.is_empty()).ok_or(ValueError::Scale)?;
-    Ok((service.to_owned(), count.parse().map_err(|_| ValueError::ScaleCount(count.to_owned()))?))
+    let (service, count) = text
+        .split_once('=')
+        .filter(|(service, _)| !service.is_empty())
+        .ok_or(ValueError::Scale)?;
+    Ok((
+        service.to_owned(),
+        count
+            .parse()
+            .map_err(|_| ValueError::ScaleCount(count.to_owned()))?,
+    ))
 }
 
 /// Parses a failure ratio from 0 to 1.
 pub fn parse_ratio(text: &str) -> Result<f64, ValueError> {
-    text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio)).ok_or(ValueError::Ratio)
+    text.parse()
+        .ok()
+        .filter(|ratio| (0.0..=1.0).contains(ratio))
+        .ok_or(ValueError::Ratio)
 }
 
 #[cfg(test)]
@@ -202,8 +251,14 @@ mod tests {
 
     #[test]
     fn pairs_and_env_variables_are_parsed() {
-        assert_eq!(parse_pair("tier=front=1").unwrap(), ("tier".to_owned(), "front=1".to_owned()));
-        assert_eq!(parse_pair("ssd").unwrap(), ("ssd".to_owned(), String::new()));
+        assert_eq!(
+            parse_pair("tier=front=1").unwrap(),
+            ("tier".to_owned(), "front=1".to_owned())
+        );
+        assert_eq!(
+            parse_pair("ssd").unwrap(),
+            ("ssd".to_owned(), String::new())
+        );
         assert!(parse_pair("=x").is_err() && parse_pair_with_value("ssd").is_err());
         assert_eq!(parse_env("A=b=c").unwrap(), "A=b=c");
         assert_eq!(parse_env("PEER_TEST_NOT_SET").unwrap(), "PEER_TEST_NOT_SET");
@@ -216,28 +271,57 @@ mod tests {
     fn env_file_skips_comments_and_rejects_invalid_names() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("env");
-        std::fs::write(&file, "\u{feff}# comment\n\nA=1\n  B=two words \nPEER_TEST_NOT_SET\n").unwrap();
+        std::fs::write(
+            &file,
+            "\u{feff}# comment\n\nA=1\n  B=two words \nPEER_TEST_NOT_SET\n",
+        )
+        .unwrap();
         assert_eq!(read_env_file(&file).unwrap(), ["A=1", "B=two words "]);
         std::fs::write(&file, "A=1\nB C=2\n").unwrap();
         assert!(
-            read_env_file(&file).unwrap_err().to_string().ends_with("line 2: the variable name contains whitespace")
+            read_env_file(&file)
+                .unwrap_err()
+                .to_string()
+                .ends_with("line 2: the variable name contains whitespace")
         );
-        assert!(matches!(read_env_file(&dir.path().join("none")), Err(EnvFileError::Read(_))));
+        assert!(matches!(
+            read_env_file(&dir.path().join("none")),
+            Err(EnvFileError::Read(_))
+        ));
     }
 
     #[test]
     fn hosts_are_parsed() {
         assert_eq!(parse_host("db:10.0.0.9").unwrap(), "10.0.0.9 db");
         assert_eq!(parse_host("db:[fd00::1]").unwrap(), "fd00::1 db");
-        assert!(parse_host("db").is_err() && parse_host("db:name").is_err() && parse_host(":1.2.3.4").is_err());
+        assert!(
+            parse_host("db").is_err()
+                && parse_host("db:name").is_err()
+                && parse_host(":1.2.3.4").is_err()
+        );
     }
 
     #[test]
     fn placement_rules_and_ratios_are_validated() {
-        assert!(parse_constraint("node.role==worker").is_ok() && parse_constraint("node.labels.x != y").is_ok());
+        assert!(
+            parse_constraint("node.role==worker").is_ok()
+                && parse_constraint("node.labels.x != y").is_ok()
+        );
         assert!(parse_constraint("node.role=worker").is_err() && parse_constraint("==x").is_err());
-        assert_eq!(parse_spread("spread=node.labels.zone").unwrap(), "node.labels.zone");
-        assert!(parse_spread("binpack=x").unwrap_err().to_string().contains("only spread"));
-        assert!(parse_ratio("0.25").is_ok() && parse_ratio("1.5").is_err() && parse_ratio("NaN").is_err());
+        assert_eq!(
+            parse_spread("spread=node.labels.zone").unwrap(),
+            "node.labels.zone"
+        );
+        assert!(
+            parse_spread("binpack=x")
+                .unwrap_err()
+                .to_string()
+                .contains("only spread")
+        );
+        assert!(
+            parse_ratio("0.25").is_ok()
+                && parse_ratio("1.5").is_err()
+                && parse_ratio("NaN").is_err()
+        );
     }
 }

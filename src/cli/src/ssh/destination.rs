@@ -35,9 +35,17 @@ impl Destination {
 
     /// Returns the arguments of `ssh` that precede the remote command.
     pub fn ssh_args(&self) -> Vec<String> {
-        let user = self.user.iter().flat_map(|user| ["-l".to_owned(), user.clone()]);
-        let port = self.port.iter().flat_map(|port| ["-p".to_owned(), port.to_string()]);
-        user.chain(port).chain(["--".to_owned(), self.host.clone()]).collect()
+        let user = self
+            .user
+            .iter()
+            .flat_map(|user| ["-l".to_owned(), user.clone()]);
+        let port = self
+            .port
+            .iter()
+            .flat_map(|port| ["-p".to_owned(), port.to_string()]);
+        user.chain(port)
+            .chain(["--".to_owned(), self.host.clone()])
+            .collect()
     }
 }
 
@@ -46,7 +54,9 @@ impl std::str::FromStr for Destination {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.strip_prefix("ssh://").unwrap_or(text);
-        let (user, address) = text.rsplit_once('@').map_or((None, text), |(user, address)| (Some(user), address));
+        let (user, address) = text
+            .rsplit_once('@')
+            .map_or((None, text), |(user, address)| (Some(user), address));
         if user.is_some_and(|user| !is_name(user)) {
             return Err(DestinationError::User);
         }
@@ -54,25 +64,45 @@ impl std::str::FromStr for Destination {
             Some((host, port)) if host.ends_with(']') || !host.contains(':') => (host, Some(port)),
             _ => (address, None),
         };
-        let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+        let host = host
+            .strip_prefix('[')
+            .and_then(|host| host.strip_suffix(']'))
+            .unwrap_or(host);
         if !is_name(host) && host.parse::<Ipv6Addr>().is_err() {
             return Err(DestinationError::Host);
         }
-        let port = port.map(|port| port.parse().ok().filter(|port| *port > 0).ok_or(DestinationError::Port));
-        Ok(Self { user: user.map(str::to_owned), host: host.to_owned(), port: port.transpose()? })
+        let port = port.map(|port| {
+            port.parse()
+                .ok()
+                .filter(|port| *port > 0)
+                .ok_or(DestinationError::Port)
+        });
+        Ok(Self {
+            user: user.map(str::to_owned),
+            host: host.to_owned(),
+            port: port.transpose()?,
+        })
     }
 }
 
 impl std::fmt::Display for Destination {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.user.iter().try_for_each(|user| write!(f, "{user}@"))?;
-        if self.host.contains(':') { write!(f, "[{}]", self.host) } else { f.write_str(&self.host) }?;
+        if self.host.contains(':') {
+            write!(f, "[{}]", self.host)
+        } else {
+            f.write_str(&self.host)
+        }?;
         self.port.iter().try_for_each(|port| write!(f, ":{port}"))
     }
 }
 
 fn is_name(text: &str) -> bool {
-    !text.is_empty() && !text.starts_with('-') && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._@".contains(c))
+    !text.is_empty()
+        && !text.starts_with('-')
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-._@".contains(c))
 }
 
 #[cfg(test)]

@@ -26,17 +26,27 @@ pub struct DialStdioArgs {}
 /// Runs `peer dial-stdio`. Uses `sudo` if the user may not open the socket and needs no password.
 pub fn run(socket: &Path) -> Result<(), CliError> {
     match UnixStream::connect(socket) {
-        Ok(stream) => relay(stream).map_err(|error| CliError::new(format!("lost the connection: {error}"))),
-        Err(error) if error.kind() == ErrorKind::PermissionDenied && relay_as_root(socket) => Ok(()),
+        Ok(stream) => {
+            relay(stream).map_err(|error| CliError::new(format!("lost the connection: {error}")))
+        }
+        Err(error) if error.kind() == ErrorKind::PermissionDenied && relay_as_root(socket) => {
+            Ok(())
+        }
         Err(error) => Err(connect_error(socket, &error)),
     }
 }
 
 /// Runs this command again with `sudo`. Returns false if that fails.
 fn relay_as_root(socket: &Path) -> bool {
-    let Ok(program) = std::env::current_exe() else { return false };
+    let Ok(program) = std::env::current_exe() else {
+        return false;
+    };
     let mut sudo = Command::new("sudo");
-    sudo.arg("-n").arg(program).args(["dial-stdio", "-H"]).arg(socket).stderr(Stdio::null());
+    sudo.arg("-n")
+        .arg(program)
+        .args(["dial-stdio", "-H"])
+        .arg(socket)
+        .stderr(Stdio::null());
     !rustix::process::geteuid().is_root() && sudo.status().is_ok_and(|status| status.success())
 }
 

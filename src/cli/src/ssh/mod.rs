@@ -25,8 +25,12 @@ use tokio::process::{Child, Command};
 
 /// Options that override the user's configuration. They bound the wait for a host that does not
 /// respond, and turn off what is meant for interactive logins.
-const OPTIONS: [&str; 4] =
-    ["ConnectTimeout=15", "ServerAliveInterval=15", "ClearAllForwardings=yes", "RemoteCommand=none"];
+const OPTIONS: [&str; 4] = [
+    "ConnectTimeout=15",
+    "ServerAliveInterval=15",
+    "ClearAllForwardings=yes",
+    "RemoteCommand=none",
+];
 /// How long a login may take if it cannot prompt.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much output of `ssh` and of the remote shell's startup files is read.
@@ -51,19 +55,37 @@ pub struct Session {
 impl Session {
     /// Prepares a session without connecting.
     pub fn new(destination: Destination) -> Result<Self, CliError> {
-        let failed =
-            |error: io::Error| CliError::new(format!("cannot prepare an SSH connection to {destination}: {error}"));
+        let failed = |error: io::Error| {
+            CliError::new(format!(
+                "cannot prepare an SSH connection to {destination}: {error}"
+            ))
+        };
         // `ssh` expands `%` and `$` in the path of the socket.
         let is_usable = |dir: &str| dir.len() <= MAX_TEMP_DIR_BYTES && !dir.contains(['%', '$']);
         let parent = Some(std::env::temp_dir()).filter(|dir| dir.to_str().is_some_and(is_usable));
         let mut builder = tempfile::Builder::new();
-        builder.prefix("peer-").permissions(Permissions::from_mode(0o700));
-        let dir = builder.tempdir_in(parent.unwrap_or_else(|| "/tmp".into())).map_err(failed)?;
+        builder
+            .prefix("peer-")
+            .permissions(Permissions::from_mode(0o700));
+        let dir = builder
+            .tempdir_in(parent.unwrap_or_else(|| "/tmp".into()))
+            .map_err(failed)?;
         let mut cleanup = std::process::Command::new("/bin/sh");
-        cleanup.args(["-c", CLEANUP, "sh"]).arg(dir.path()).process_group(0);
-        let cleanup =
-            cleanup.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map_err(failed)?;
-        Ok(Self { destination, dir: dir.keep(), cleanup })
+        cleanup
+            .args(["-c", CLEANUP, "sh"])
+            .arg(dir.path())
+            .process_group(0);
+        let cleanup = cleanup
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .map_err(failed)?;
+        Ok(Self {
+            destination,
+            dir: dir.keep(),
+            cleanup,
+        })
     }
 
     /// Returns the host of this session.
@@ -74,23 +96,42 @@ impl Session {
     /// Opens the shared connection. `ssh` may prompt if the CLI is in the foreground of a terminal.
     pub async fn log_in(&self) -> Result<(), CliError> {
         let can_prompt = has_terminal();
-        let mut ssh = self.ssh(&["ControlMaster=yes", "ControlPersist=yes"], can_prompt, "true");
+        let mut ssh = self.ssh(
+            &["ControlMaster=yes", "ControlPersist=yes"],
+            can_prompt,
+            "true",
+        );
         // The connection's background process may keep stderr open, so it cannot be a pipe.
         let log = self.dir.join("log");
         if !(can_prompt && io::stderr().is_terminal()) {
             ssh.stderr(File::create(&log).map_err(|error| spawn_error(&error))?);
         }
-        let status = ssh.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status();
-        let timeout = if can_prompt { Duration::MAX } else { LOGIN_TIMEOUT };
+        let status = ssh
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .kill_on_drop(true)
+            .status();
+        let timeout = if can_prompt {
+            Duration::MAX
+        } else {
+            LOGIN_TIMEOUT
+        };
         let reason = match tokio::time::timeout(timeout, status).await {
             Ok(Ok(status)) if status.success() => return Ok(()),
-            Ok(Ok(status)) => last_line(&std::fs::read(&log).unwrap_or_default()).unwrap_or(format!("ssh: {status}")),
+            Ok(Ok(status)) => last_line(&std::fs::read(&log).unwrap_or_default())
+                .unwrap_or(format!("ssh: {status}")),
             Ok(Err(error)) => return Err(spawn_error(&error)),
             Err(_) => format!("no response within {} s", timeout.as_secs()),
         };
         let no_prompt = if can_prompt { "" } else { " without a prompt" };
-        Err(CliError::new(format!("cannot connect to {} over SSH: {reason}", self.destination))
-            .hint(format!("check that this command works{no_prompt}: ssh ssh://{} true", self.destination)))
+        Err(CliError::new(format!(
+            "cannot connect to {} over SSH: {reason}",
+            self.destination
+        ))
+        .hint(format!(
+            "check that this command works{no_prompt}: ssh ssh://{} true",
+            self.destination
+        )))
     }
 
     /// Returns a command that runs `line` in the remote user's shell. It never prompts. Without a
@@ -103,8 +144,13 @@ impl Session {
 
     fn ssh(&self, options: &[&str], can_prompt: bool, line: &str) -> Command {
         let mut ssh = Command::new("ssh");
-        ssh.args(["-T", "-a", "-x", "-S"]).arg(self.dir.join("socket"));
-        for option in OPTIONS.iter().chain(options).chain((!can_prompt).then_some(&"BatchMode=yes")) {
+        ssh.args(["-T", "-a", "-x", "-S"])
+            .arg(self.dir.join("socket"));
+        for option in OPTIONS
+            .iter()
+            .chain(options)
+            .chain((!can_prompt).then_some(&"BatchMode=yes"))
+        {
             ssh.args(["-o", option]);
         }
         ssh.args(self.destination.ssh_args()).arg(line);
@@ -132,10 +178,14 @@ impl SshAgent {
     /// Parses `address`, the part after `ssh://`. `source` names the flag or variable in errors.
     pub fn new(source: &str, address: &str) -> Result<Self, CliError> {
         let (host, path) = address.split_at(address.find('/').unwrap_or(address.len()));
-        let destination =
-            host.parse().map_err(|reason| CliError::usage(format!("{source}: invalid SSH address: {reason}")))?;
+        let destination = host.parse().map_err(|reason| {
+            CliError::usage(format!("{source}: invalid SSH address: {reason}"))
+        })?;
         let socket = (path.len() > 1).then(|| PathBuf::from(path));
-        Ok(Self { session: Arc::new(Session::new(destination)?), socket })
+        Ok(Self {
+            session: Arc::new(Session::new(destination)?),
+            socket,
+        })
     }
 
     /// Opens a connection to the agent. Either direction can be closed separately.
@@ -161,9 +211,14 @@ impl SshAgent {
     fn spawn_relay(&self) -> io::Result<(UnixStream, Child)> {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         let host = |socket: &Path| format!(" -H {}", quote(&socket.to_string_lossy()));
-        let line = format!("peer dial-stdio{}", self.socket.as_deref().map(host).unwrap_or_default());
+        let line = format!(
+            "peer dial-stdio{}",
+            self.socket.as_deref().map(host).unwrap_or_default()
+        );
         let mut ssh = self.session.command(&line);
-        ssh.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs)).stderr(Stdio::piped());
+        ssh.stdin(OwnedFd::from(theirs.try_clone()?))
+            .stdout(OwnedFd::from(theirs))
+            .stderr(Stdio::piped());
         ours.set_nonblocking(true)?;
         Ok((UnixStream::from_std(ours)?, ssh.spawn()?))
     }
@@ -172,13 +227,18 @@ impl SshAgent {
 /// Converts the output of a failed `peer dial-stdio`, or of `ssh` itself, to an error.
 fn relay_error(host: &Destination, code: Option<i32>, stderr: &[u8]) -> CliError {
     if code == Some(COMMAND_NOT_FOUND) {
-        return CliError::new(format!("peer is not installed on {host}"))
-            .hint(format!("to install it and create a cluster, run: peer node add --init {host}"));
+        return CliError::new(format!("peer is not installed on {host}")).hint(format!(
+            "to install it and create a cluster, run: peer node add --init {host}"
+        ));
     }
     let text = printable(stderr);
-    let field = |prefix: &str| text.lines().find_map(|line| line.strip_prefix(prefix).map(str::to_owned));
-    let reason =
-        field("error: ").or_else(|| last_line(stderr)).unwrap_or_else(|| "the connection was closed".to_owned());
+    let field = |prefix: &str| {
+        text.lines()
+            .find_map(|line| line.strip_prefix(prefix).map(str::to_owned))
+    };
+    let reason = field("error: ")
+        .or_else(|| last_line(stderr))
+        .unwrap_or_else(|| "the connection was closed".to_owned());
     CliError::new(format!("cannot connect to the agent on {host}: {reason}"))
         .hint("check the agent and its version on that host: systemctl status peer; peer --version")
 }
@@ -195,7 +255,9 @@ pub async fn read_stderr(child: &mut Child) -> Vec<u8> {
 
 /// Converts a host's output to text without the control characters that a terminal would interpret.
 pub fn printable(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).trim().replace(|c: char| c.is_control() && c != '\n', "")
+    String::from_utf8_lossy(bytes)
+        .trim()
+        .replace(|c: char| c.is_control() && c != '\n', "")
 }
 
 /// Returns the last line of a host's output, unless there is none.
@@ -209,12 +271,14 @@ pub fn quote(word: &str) -> String {
 }
 
 fn spawn_error(error: &io::Error) -> CliError {
-    CliError::new(format!("cannot run ssh: {error}")).hint("check that the OpenSSH client is installed")
+    CliError::new(format!("cannot run ssh: {error}"))
+        .hint("check that the OpenSSH client is installed")
 }
 
 /// Returns true if this process can read from its terminal. A background job would be stopped.
 fn has_terminal() -> bool {
-    File::open("/dev/tty").is_ok_and(|tty| rustix::termios::tcgetpgrp(&tty) == Ok(rustix::process::getpgrp()))
+    File::open("/dev/tty")
+        .is_ok_and(|tty| rustix::termios::tcgetpgrp(&tty) == Ok(rustix::process::getpgrp()))
 }
 
 #[cfg(test)]
@@ -224,7 +288,9 @@ mod tests {
     #[test]
     fn quoted_word_reaches_command_unchanged() {
         let word = "a b'; $(id) \"\\ `x`";
-        let output = std::process::Command::new("sh").args(["-c", &format!("printf %s {}", quote(word))]).output();
+        let output = std::process::Command::new("sh")
+            .args(["-c", &format!("printf %s {}", quote(word))])
+            .output();
         assert_eq!(output.unwrap().stdout, word.as_bytes());
     }
 
@@ -241,8 +307,18 @@ mod tests {
     #[test]
     fn relay_error_shows_remote_reason_without_escapes() {
         let host = "node1".parse().unwrap();
-        let error = relay_error(&host, Some(1), b"Welcome\nerror: no \x1bagent\nhint: start it\n");
-        assert_eq!(error.message(), "cannot connect to the agent on node1: no agent");
-        assert_eq!(relay_error(&host, Some(127), b"").message(), "peer is not installed on node1");
+        let error = relay_error(
+            &host,
+            Some(1),
+            b"Welcome\nerror: no \x1bagent\nhint: start it\n",
+        );
+        assert_eq!(
+            error.message(),
+            "cannot connect to the agent on node1: no agent"
+        );
+        assert_eq!(
+            relay_error(&host, Some(127), b"").message(),
+            "peer is not installed on node1"
+        );
     }
 }

@@ -22,16 +22,28 @@ pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Re
     let deployed = deployed_services(&args.compose.stack, client).await?;
     let networks = network_names(client).await?;
     let mut out = String::new();
-    for network in stack.networks.iter().filter(|network| network.create.is_some()) {
+    for network in stack
+        .networks
+        .iter()
+        .filter(|network| network.create.is_some())
+    {
         if !apply::network_exists(network, client, console).await? {
             let _ = writeln!(out, "+ network {}", network.name);
         }
     }
-    for (kind, objects) in [(FileKind::Secret, &stack.secrets), (FileKind::Config, &stack.configs)] {
+    for (kind, objects) in [
+        (FileKind::Secret, &stack.secrets),
+        (FileKind::Config, &stack.configs),
+    ] {
         for object in objects {
             if content_differs(kind, object, client, &mut out).await? {
                 let note = affected_services_note(kind, &object.name, &stack.services);
-                let _ = writeln!(out, "~ {} {}: content changed{note}", kind.noun(), object.name);
+                let _ = writeln!(
+                    out,
+                    "~ {} {}: content changed{note}",
+                    kind.noun(),
+                    object.name
+                );
             }
         }
     }
@@ -45,7 +57,9 @@ pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Re
         let changes = changes(&old, &without_versions(new), &networks);
         if !changes.is_empty() {
             let _ = writeln!(out, "~ service {}", service.name);
-            changes.iter().for_each(|change| out.push_str(&format!("    {change}\n")));
+            changes
+                .iter()
+                .for_each(|change| out.push_str(&format!("    {change}\n")));
         }
     }
     let desired: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
@@ -57,19 +71,46 @@ pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Re
         // Print to stderr, so that stdout is empty when nothing differs.
         console.note("no changes");
     }
-    if args.exit_code && !out.is_empty() { Err(CliError::silent()) } else { Ok(()) }
+    if args.exit_code && !out.is_empty() {
+        Err(CliError::silent())
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns a suffix that lists the services that use the secret or config, or an empty string.
-fn affected_services_note(kind: FileKind, name: &str, services: &[peer_compose::Service]) -> String {
+fn affected_services_note(
+    kind: FileKind,
+    name: &str,
+    services: &[peer_compose::Service],
+) -> String {
     let uses_object = |service: &&peer_compose::Service| {
-        service.spec.container().is_some_and(|container| match kind {
-            FileKind::Secret => container.secrets.iter().flatten().any(|entry| entry.name.as_deref() == Some(name)),
-            FileKind::Config => container.configs.iter().flatten().any(|entry| entry.name.as_deref() == Some(name)),
-        })
+        service
+            .spec
+            .container()
+            .is_some_and(|container| match kind {
+                FileKind::Secret => container
+                    .secrets
+                    .iter()
+                    .flatten()
+                    .any(|entry| entry.name.as_deref() == Some(name)),
+                FileKind::Config => container
+                    .configs
+                    .iter()
+                    .flatten()
+                    .any(|entry| entry.name.as_deref() == Some(name)),
+            })
     };
-    let names: Vec<&str> = services.iter().filter(uses_object).map(|service| &*service.name).collect();
-    if names.is_empty() { String::new() } else { format!("; replaces the tasks of {}", names.join(", ")) }
+    let names: Vec<&str> = services
+        .iter()
+        .filter(uses_object)
+        .map(|service| &*service.name)
+        .collect();
+    if names.is_empty() {
+        String::new()
+    } else {
+        format!("; replaces the tasks of {}", names.join(", "))
+    }
 }
 
 /// Returns true if an existing secret or config has different content. For a new one, appends a `+`
@@ -85,13 +126,19 @@ async fn content_differs(
     let existing = apply::latest_version(kind, &object.name, client).await?;
     let Some(content) = &object.content else {
         // An external object must exist. A deploy would fail too.
-        return existing.map(|_| false).ok_or_else(|| no_such(kind.noun(), &object.name));
+        return existing
+            .map(|_| false)
+            .ok_or_else(|| no_such(kind.noun(), &object.name));
     };
     let Some(existing) = existing else {
         let _ = writeln!(out, "+ {} {}", kind.noun(), object.name);
         return Ok(false);
     };
-    let old_driver = existing.spec.templating.and_then(|driver| driver.name).unwrap_or_default();
+    let old_driver = existing
+        .spec
+        .templating
+        .and_then(|driver| driver.name)
+        .unwrap_or_default();
     if old_driver != content.template_driver.as_deref().unwrap_or_default() {
         return Ok(true);
     }
@@ -103,7 +150,16 @@ async fn content_differs(
         return Ok(existing.spec.data.unwrap_or_default() != data);
     }
     let path = format!("/peer/secrets/{}/compare", percent_encode(&existing.id));
-    match client.post::<CompareResponse>(&path, &ObjectSpec { data: Some(data), ..ObjectSpec::default() }).await {
+    match client
+        .post::<CompareResponse>(
+            &path,
+            &ObjectSpec {
+                data: Some(data),
+                ..ObjectSpec::default()
+            },
+        )
+        .await
+    {
         Ok(response) => Ok(!response.same),
         Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error.into()),
@@ -113,8 +169,16 @@ async fn content_differs(
 /// Removes the ids and version suffixes of secrets and configs, which Compose files do not contain.
 fn without_versions(mut spec: ServiceSpec) -> ServiceSpec {
     let container = spec.container_mut();
-    let secrets = container.secrets.iter_mut().flatten().map(|entry| (&mut entry.id, &mut entry.name));
-    let configs = container.configs.iter_mut().flatten().map(|entry| (&mut entry.id, &mut entry.name));
+    let secrets = container
+        .secrets
+        .iter_mut()
+        .flatten()
+        .map(|entry| (&mut entry.id, &mut entry.name));
+    let configs = container
+        .configs
+        .iter_mut()
+        .flatten()
+        .map(|entry| (&mut entry.id, &mut entry.name));
     for (id, name) in secrets.chain(configs) {
         *id = None;
         if let Some(name) = name
@@ -137,13 +201,20 @@ fn ignore_digest(mut new: ServiceSpec, old: &ServiceSpec) -> ServiceSpec {
 }
 
 /// Returns one line for each value that differs between two service specs.
-pub fn changes(old: &ServiceSpec, new: &ServiceSpec, networks: &BTreeMap<String, String>) -> Vec<String> {
+pub fn changes(
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+    networks: &BTreeMap<String, String>,
+) -> Vec<String> {
     let line = |difference: Difference| match (difference.old, difference.new) {
         (old, None) => format!("{}: {} ->", difference.path, old.unwrap_or_default()),
         (None, Some(new)) => format!("{}: -> {new}", difference.path),
         (Some(old), Some(new)) => format!("{}: {old} -> {new}", difference.path),
     };
-    differences(old, new, networks).into_iter().map(line).collect()
+    differences(old, new, networks)
+        .into_iter()
+        .map(line)
+        .collect()
 }
 
 #[cfg(test)]
@@ -161,7 +232,14 @@ mod tests {
         let new = json!({ "Name": "a", "Mode": { "Global": {} },
             "TaskTemplate": { "Networks": [{ "Target": "st_front" }], "ContainerSpec": { "Image": "x:1", "Env": ["A=1"] } } });
         let old: ServiceSpec = from_json(old);
-        assert!(changes(&old, &ignore_digest(from_json(new.clone()), &old), &networks).is_empty());
+        assert!(
+            changes(
+                &old,
+                &ignore_digest(from_json(new.clone()), &old),
+                &networks
+            )
+            .is_empty()
+        );
         let mut changed = new.clone();
         changed["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["A=2"]);
         changed["Mode"] = json!({ "Replicated": { "Replicas": 0 } });
@@ -196,7 +274,10 @@ mod tests {
                 "Mounts": [{ "Type": "bind" }],
             } },
         });
-        assert_eq!(changes(&from_json(stored), &from_json(submitted), &BTreeMap::new()), [""; 0]);
+        assert_eq!(
+            changes(&from_json(stored), &from_json(submitted), &BTreeMap::new()),
+            [""; 0]
+        );
     }
 
     #[test]

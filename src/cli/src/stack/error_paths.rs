@@ -36,18 +36,42 @@ const COMPOSE_KEYS: [(&str, &str); 77] = [
     ("TaskTemplate.ContainerSpec.ReadOnly", "read_only"),
     ("TaskTemplate.ContainerSpec.Groups", "group_add[]"),
     ("TaskTemplate.ContainerSpec.StopSignal", "stop_signal"),
-    ("TaskTemplate.ContainerSpec.StopGracePeriod", "stop_grace_period"),
+    (
+        "TaskTemplate.ContainerSpec.StopGracePeriod",
+        "stop_grace_period",
+    ),
     ("TaskTemplate.ContainerSpec.Mounts", "volumes"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.Test", "healthcheck.test"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.Interval", "healthcheck.interval"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.Timeout", "healthcheck.timeout"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.Retries", "healthcheck.retries"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.StartPeriod", "healthcheck.start_period"),
-    ("TaskTemplate.ContainerSpec.Healthcheck.StartInterval", "healthcheck.start_interval"),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.Test",
+        "healthcheck.test",
+    ),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.Interval",
+        "healthcheck.interval",
+    ),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.Timeout",
+        "healthcheck.timeout",
+    ),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.Retries",
+        "healthcheck.retries",
+    ),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.StartPeriod",
+        "healthcheck.start_period",
+    ),
+    (
+        "TaskTemplate.ContainerSpec.Healthcheck.StartInterval",
+        "healthcheck.start_interval",
+    ),
     ("TaskTemplate.ContainerSpec.Healthcheck", "healthcheck"),
     ("TaskTemplate.ContainerSpec.HealthCheck", "healthcheck"),
     ("TaskTemplate.ContainerSpec.Hosts", "extra_hosts"),
-    ("TaskTemplate.ContainerSpec.DNSConfig.Search", "dns_search[]"),
+    (
+        "TaskTemplate.ContainerSpec.DNSConfig.Search",
+        "dns_search[]",
+    ),
     ("TaskTemplate.ContainerSpec.DNSConfig.Options", "dns_opt[]"),
     ("TaskTemplate.ContainerSpec.DNSConfig.Nameservers", "dns[]"),
     ("TaskTemplate.ContainerSpec.DNSConfig", "dns"),
@@ -59,34 +83,91 @@ const COMPOSE_KEYS: [(&str, &str); 77] = [
     ("TaskTemplate.ContainerSpec.CapabilityDrop", "cap_drop"),
     ("TaskTemplate.ContainerSpec.Privileges", "security_opt"),
     ("TaskTemplate.ContainerSpec.OomScoreAdj", "oom_score_adj"),
-    ("TaskTemplate.Resources.Limits.NanoCPUs", "deploy.resources.limits.cpus"),
-    ("TaskTemplate.Resources.Limits.MemoryBytes", "deploy.resources.limits.memory"),
-    ("TaskTemplate.Resources.Limits.Pids", "deploy.resources.limits.pids"),
-    ("TaskTemplate.Resources.Reservations.NanoCPUs", "deploy.resources.reservations.cpus"),
-    ("TaskTemplate.Resources.Reservations.MemoryBytes", "deploy.resources.reservations.memory"),
-    ("TaskTemplate.Resources.Reservations.GenericResources", "deploy.resources.reservations.generic_resources"),
-    ("TaskTemplate.RestartPolicy.Condition", "deploy.restart_policy.condition"),
-    ("TaskTemplate.RestartPolicy.Delay", "deploy.restart_policy.delay"),
-    ("TaskTemplate.RestartPolicy.MaxAttempts", "deploy.restart_policy.max_attempts"),
-    ("TaskTemplate.RestartPolicy.Window", "deploy.restart_policy.window"),
-    ("TaskTemplate.Placement.Constraints", "deploy.placement.constraints[]"),
-    ("TaskTemplate.Placement.Preferences", "deploy.placement.preferences[]"),
-    ("TaskTemplate.Placement.MaxReplicas", "deploy.placement.max_replicas_per_node"),
+    (
+        "TaskTemplate.Resources.Limits.NanoCPUs",
+        "deploy.resources.limits.cpus",
+    ),
+    (
+        "TaskTemplate.Resources.Limits.MemoryBytes",
+        "deploy.resources.limits.memory",
+    ),
+    (
+        "TaskTemplate.Resources.Limits.Pids",
+        "deploy.resources.limits.pids",
+    ),
+    (
+        "TaskTemplate.Resources.Reservations.NanoCPUs",
+        "deploy.resources.reservations.cpus",
+    ),
+    (
+        "TaskTemplate.Resources.Reservations.MemoryBytes",
+        "deploy.resources.reservations.memory",
+    ),
+    (
+        "TaskTemplate.Resources.Reservations.GenericResources",
+        "deploy.resources.reservations.generic_resources",
+    ),
+    (
+        "TaskTemplate.RestartPolicy.Condition",
+        "deploy.restart_policy.condition",
+    ),
+    (
+        "TaskTemplate.RestartPolicy.Delay",
+        "deploy.restart_policy.delay",
+    ),
+    (
+        "TaskTemplate.RestartPolicy.MaxAttempts",
+        "deploy.restart_policy.max_attempts",
+    ),
+    (
+        "TaskTemplate.RestartPolicy.Window",
+        "deploy.restart_policy.window",
+    ),
+    (
+        "TaskTemplate.Placement.Constraints",
+        "deploy.placement.constraints[]",
+    ),
+    (
+        "TaskTemplate.Placement.Preferences",
+        "deploy.placement.preferences[]",
+    ),
+    (
+        "TaskTemplate.Placement.MaxReplicas",
+        "deploy.placement.max_replicas_per_node",
+    ),
     ("TaskTemplate.LogDriver.Options", "logging.options"),
     ("TaskTemplate.LogDriver", "logging.driver"),
     ("TaskTemplate.Networks", "networks"),
     ("Networks", "networks"),
-    ("UpdateConfig.Parallelism", "deploy.update_config.parallelism"),
+    (
+        "UpdateConfig.Parallelism",
+        "deploy.update_config.parallelism",
+    ),
     ("UpdateConfig.Delay", "deploy.update_config.delay"),
-    ("UpdateConfig.FailureAction", "deploy.update_config.failure_action"),
+    (
+        "UpdateConfig.FailureAction",
+        "deploy.update_config.failure_action",
+    ),
     ("UpdateConfig.Monitor", "deploy.update_config.monitor"),
-    ("UpdateConfig.MaxFailureRatio", "deploy.update_config.max_failure_ratio"),
+    (
+        "UpdateConfig.MaxFailureRatio",
+        "deploy.update_config.max_failure_ratio",
+    ),
     ("UpdateConfig.Order", "deploy.update_config.order"),
-    ("RollbackConfig.Parallelism", "deploy.rollback_config.parallelism"),
+    (
+        "RollbackConfig.Parallelism",
+        "deploy.rollback_config.parallelism",
+    ),
     ("RollbackConfig.Delay", "deploy.rollback_config.delay"),
-    ("RollbackConfig.FailureAction", "deploy.rollback_config.failure_action"),
+    (
+        "RollbackConfig.FailureAction",
+        "deploy.rollback_config.failure_action",
+    ),
     ("RollbackConfig.Monitor", "deploy.rollback_config.monitor"),
-    ("RollbackConfig.MaxFailureRatio", "deploy.rollback_config.max_failure_ratio"),
+    (
+        "RollbackConfig.MaxFailureRatio",
+        "deploy.rollback_config.max_failure_ratio",
+    ),
     ("RollbackConfig.Order", "deploy.rollback_config.order"),
     ("EndpointSpec.Ports", "ports"),
     ("EndpointSpec.Mode", "deploy.endpoint_mode"),
@@ -126,8 +207,17 @@ fn long_syntax_key(part: &str, subpath: &str) -> String {
 
 /// Converts an API error about a service, using Compose keys where possible.
 pub fn service_error(error: ApiError, service: &str) -> CliError {
-    let ApiError::Rejected { status: 400 | 500 | 501, body } = &error else { return error.into() };
-    match body.field_and_reason().and_then(|parts| message_with_key(parts, service)) {
+    let ApiError::Rejected {
+        status: 400 | 500 | 501,
+        body,
+    } = &error
+    else {
+        return error.into();
+    };
+    match body
+        .field_and_reason()
+        .and_then(|parts| message_with_key(parts, service))
+    {
         Some(message) => CliError::new(message),
         None => error.into(),
     }
@@ -136,7 +226,13 @@ pub fn service_error(error: ApiError, service: &str) -> CliError {
 /// Converts an API error about a network, secret or config. `key_path` is its key, such as
 /// `networks.front`.
 pub fn resource_error(error: ApiError, key_path: &str) -> CliError {
-    let ApiError::Rejected { status: 400 | 501, body } = &error else { return error.into() };
+    let ApiError::Rejected {
+        status: 400 | 501,
+        body,
+    } = &error
+    else {
+        return error.into();
+    };
     match body.field_and_reason() {
         Some(("Driver", reason)) => CliError::new(format!("{key_path}.driver: {reason}")),
         _ => CliError::new(format!("{key_path}: {}", body.message)),
@@ -147,7 +243,9 @@ pub fn resource_error(error: ApiError, key_path: &str) -> CliError {
 /// without a quorum.
 pub fn print_warnings(warnings: &Warnings, service: &str, console: &mut Console) -> bool {
     for warning in warnings.to_vec() {
-        let translated = warning.field_and_reason().and_then(|parts| message_with_key(parts, service));
+        let translated = warning
+            .field_and_reason()
+            .and_then(|parts| message_with_key(parts, service));
         console.warn(&translated.unwrap_or(warning.message));
     }
     warnings.is_pending()
@@ -156,7 +254,10 @@ pub fn print_warnings(warnings: &Warnings, service: &str, console: &mut Console)
 /// Prints the warnings about a new network. A warning that the agent repeats for every network is
 /// printed once.
 pub fn print_network_warnings(response: &NetworkCreateResponse, console: &mut Console) {
-    response.peer_warnings.iter().for_each(|warning| console.warn_once(&warning.message));
+    response
+        .peer_warnings
+        .iter()
+        .for_each(|warning| console.warn_once(&warning.message));
 }
 
 #[cfg(test)]
@@ -176,10 +277,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("c.yml");
         for (n, (path, key)) in COMPOSE_KEYS.iter().enumerate() {
-            let parts = key.trim_end_matches("[]").split('.').filter(|part| !part.is_empty());
-            let inner = parts.rev().fold(Value::Null, |inner, part| json!({ part: inner }));
+            let parts = key
+                .trim_end_matches("[]")
+                .split('.')
+                .filter(|part| !part.is_empty());
+            let inner = parts
+                .rev()
+                .fold(Value::Null, |inner, part| json!({ part: inner }));
             let mut service = json!({ "image": "x" });
-            service.as_object_mut().unwrap().extend(inner.as_object().cloned().unwrap_or_default());
+            service
+                .as_object_mut()
+                .unwrap()
+                .extend(inner.as_object().cloned().unwrap_or_default());
             if *key == "image" {
                 service["image"] = json!("x");
             }
@@ -194,9 +303,10 @@ mod tests {
                 env_files: &[],
             };
             load(&options).unwrap_or_else(|error| panic!("{key}: {error}"));
-            let shadowed_by = COMPOSE_KEYS[..n]
-                .iter()
-                .find(|(prefix, _)| path.strip_prefix(prefix).is_some_and(|r| r.starts_with('.')));
+            let shadowed_by = COMPOSE_KEYS[..n].iter().find(|(prefix, _)| {
+                path.strip_prefix(prefix)
+                    .is_some_and(|r| r.starts_with('.'))
+            });
             assert_eq!(shadowed_by, None, "{path} is shadowed by an earlier entry");
         }
     }
@@ -204,24 +314,55 @@ mod tests {
     #[test]
     fn every_field_that_has_a_flag_has_a_key() {
         for path in crate::service::fields_with_flags() {
-            assert!(translate_message(&format!("{path}: no"), "web").is_some(), "{path}");
+            assert!(
+                translate_message(&format!("{path}: no"), "web").is_some(),
+                "{path}"
+            );
         }
     }
 
     #[test]
     fn api_paths_are_translated_to_compose_keys() {
         for (message, translated) in [
-            ("TaskTemplate.Placement.Constraints[0]: unknown", "services.web.deploy.placement.constraints[0]: unknown"),
-            ("TaskTemplate.ContainerSpec.Image: \"A\" is none", "services.web.image: \"A\" is none"),
-            ("EndpointSpec.Ports[1].TargetPort: want 1", "services.web.ports: target: want 1"),
-            ("EndpointSpec.Ports: port '80' is taken", "services.web.ports: port '80' is taken"),
-            ("TaskTemplate.ContainerSpec.Secrets[1].File.Name: no", "services.web.secrets: target: no"),
-            ("TaskTemplate.ContainerSpec.Mounts[0].Source: no", "services.web.volumes: source: no"),
-            ("Name: \"st_a b\" is no name", "services.web: \"st_a b\" is no name"),
+            (
+                "TaskTemplate.Placement.Constraints[0]: unknown",
+                "services.web.deploy.placement.constraints[0]: unknown",
+            ),
+            (
+                "TaskTemplate.ContainerSpec.Image: \"A\" is none",
+                "services.web.image: \"A\" is none",
+            ),
+            (
+                "EndpointSpec.Ports[1].TargetPort: want 1",
+                "services.web.ports: target: want 1",
+            ),
+            (
+                "EndpointSpec.Ports: port '80' is taken",
+                "services.web.ports: port '80' is taken",
+            ),
+            (
+                "TaskTemplate.ContainerSpec.Secrets[1].File.Name: no",
+                "services.web.secrets: target: no",
+            ),
+            (
+                "TaskTemplate.ContainerSpec.Mounts[0].Source: no",
+                "services.web.volumes: source: no",
+            ),
+            (
+                "Name: \"st_a b\" is no name",
+                "services.web: \"st_a b\" is no name",
+            ),
         ] {
-            assert_eq!(translate_message(message, "web").as_deref(), Some(translated));
+            assert_eq!(
+                translate_message(message, "web").as_deref(),
+                Some(translated)
+            );
         }
-        for message in ["NameOrSo: x", "a majority is away", "TaskTemplate.PluginSpec: not supported"] {
+        for message in [
+            "NameOrSo: x",
+            "a majority is away",
+            "TaskTemplate.PluginSpec: not supported",
+        ] {
             assert_eq!(translate_message(message, "web"), None, "{message}");
         }
         let rejection = |status: u16, message: &str| {
@@ -232,21 +373,33 @@ mod tests {
             };
             ApiError::rejected(status, body)
         };
-        assert_eq!(service_error(rejection(400, "Mode: no"), "web").message(), "services.web.deploy.mode: no");
-        assert_eq!(service_error(rejection(503, "Mode: no"), "web").message(), "Mode: no");
+        assert_eq!(
+            service_error(rejection(400, "Mode: no"), "web").message(),
+            "services.web.deploy.mode: no"
+        );
+        assert_eq!(
+            service_error(rejection(503, "Mode: no"), "web").message(),
+            "Mode: no"
+        );
         let driver = rejection(501, "Driver: \"x\" networks are not supported");
         assert_eq!(
             resource_error(driver, "networks.front").message(),
             "networks.front.driver: \"x\" networks are not supported"
         );
-        assert_eq!(resource_error(rejection(400, "too large"), "secrets.s").message(), "secrets.s: too large");
+        assert_eq!(
+            resource_error(rejection(400, "too large"), "secrets.s").message(),
+            "secrets.s: too large"
+        );
     }
 
     #[test]
     fn warning_about_every_network_is_printed_once() {
         let (mut console, _, err) = console(false);
         let response = NetworkCreateResponse {
-            peer_warnings: vec![Warning::new(WarningCode::NetworksAreLocal, "unavailable on node1")],
+            peer_warnings: vec![Warning::new(
+                WarningCode::NetworksAreLocal,
+                "unavailable on node1",
+            )],
             ..NetworkCreateResponse::default()
         };
         print_network_warnings(&response, &mut console);
@@ -257,8 +410,16 @@ mod tests {
     #[test]
     fn service_warnings_name_compose_keys() {
         let (mut console, _, err) = console(false);
-        let ignored = Warning::for_field(WarningCode::NoEffect, "TaskTemplate.Placement.MaxReplicas", "has no effect");
-        assert!(!print_warnings(&Warnings::new(vec![ignored]), "web", &mut console));
+        let ignored = Warning::for_field(
+            WarningCode::NoEffect,
+            "TaskTemplate.Placement.MaxReplicas",
+            "has no effect",
+        );
+        assert!(!print_warnings(
+            &Warnings::new(vec![ignored]),
+            "web",
+            &mut console
+        ));
         let pending = Warnings::new(vec![Warning::new(WarningCode::Pending, "pending: x")]);
         assert!(print_warnings(&pending, "web", &mut console));
         assert_eq!(

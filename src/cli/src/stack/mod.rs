@@ -19,7 +19,8 @@ use super::table::natural_cmp;
 use super::tasks;
 use clap::{Args, Subcommand, ValueEnum};
 use peer_api_types::{
-    EmptyResponse, Network, Object, ResourceKind, Service, ServiceSpec, UpdateResponse, percent_encode,
+    EmptyResponse, Network, Object, ResourceKind, Service, ServiceSpec, UpdateResponse,
+    percent_encode,
 };
 use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
 use peer_model::units::Nanos;
@@ -52,10 +53,15 @@ pub enum StackCommand {
     )]
     Diff(DiffArgs),
     /// List stacks
-    #[command(visible_alias = "list", after_help = "Examples:\n  peer stack ls\n  peer stack ls --format '{{.Name}}'")]
+    #[command(
+        visible_alias = "list",
+        after_help = "Examples:\n  peer stack ls\n  peer stack ls --format '{{.Name}}'"
+    )]
     Ls(LsArgs),
     /// List the tasks in a stack
-    #[command(after_help = "Examples:\n  peer stack ps shop\n  peer stack ps --filter desired-state=running shop")]
+    #[command(
+        after_help = "Examples:\n  peer stack ps shop\n  peer stack ps --filter desired-state=running shop"
+    )]
     Ps(PsArgs),
     /// List the services in a stack
     #[command(after_help = "Examples:\n  peer stack services shop\n  peer stack services -q shop")]
@@ -196,11 +202,15 @@ pub struct RmArgs {
 
 /// The name of a stack is too long or has invalid characters.
 #[derive(Debug, thiserror::Error)]
-#[error("expected at most 61 letters, digits, hyphens, underscores and dots, starting with a letter or digit")]
+#[error(
+    "expected at most 61 letters, digits, hyphens, underscores and dots, starting with a letter or digit"
+)]
 struct InvalidStackName;
 
 fn parse_stack_name(text: &str) -> Result<String, InvalidStackName> {
-    let valid_chars = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    let valid_chars = text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     if valid_chars && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.len() <= 61 {
         return Ok(text.to_owned());
     }
@@ -208,7 +218,11 @@ fn parse_stack_name(text: &str) -> Result<String, InvalidStackName> {
 }
 
 /// Runs a `peer stack` subcommand.
-pub async fn run(command: &StackCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn run(
+    command: &StackCommand,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     match command {
         StackCommand::Deploy(args) => deploy(args, client, console).await,
         StackCommand::Diff(args) => diff::diff(args, client, console).await,
@@ -222,10 +236,20 @@ pub async fn run(command: &StackCommand, client: &Client, console: &mut Console)
 
 impl ComposeArgs {
     fn load(&self, console: &mut Console) -> Result<Stack, CliError> {
-        let default_names = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+        let default_names = [
+            "compose.yaml",
+            "compose.yml",
+            "docker-compose.yaml",
+            "docker-compose.yml",
+        ];
         let mut files = self.files.clone();
         if files.is_empty() {
-            files.extend(default_names.iter().map(PathBuf::from).find(|file| file.is_file()));
+            files.extend(
+                default_names
+                    .iter()
+                    .map(PathBuf::from)
+                    .find(|file| file.is_file()),
+            );
         }
         if files.is_empty() {
             return Err(CliError::usage(
@@ -238,19 +262,28 @@ impl ComposeArgs {
             stack: &self.stack,
             profiles: &self.profile,
             environment: std::env::vars_os()
-                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+                .filter_map(|(name, value)| {
+                    Some((name.into_string().ok()?, value.into_string().ok()?))
+                })
                 .collect(),
             env_files: &self.env_file,
         };
         let stack = peer_compose::load(&options)?;
-        stack.warnings.iter().for_each(|warning| console.warn(warning));
+        stack
+            .warnings
+            .iter()
+            .for_each(|warning| console.warn(warning));
         Ok(stack)
     }
 }
 
 impl From<LoadError> for CliError {
     fn from(error: LoadError) -> Self {
-        let errors = error.errors().iter().map(|error| Self::new(error.to_string())).collect();
+        let errors = error
+            .errors()
+            .iter()
+            .map(|error| Self::new(error.to_string()))
+            .collect();
         let combined = combine_errors(errors).err().unwrap_or_else(Self::silent);
         match error.hint() {
             Some(hint) => combined.hint(hint),
@@ -261,7 +294,13 @@ impl From<LoadError> for CliError {
 
 /// Adds one filter to an API path.
 fn with_filter(path: &str, key: &str, value: &str) -> String {
-    with_query(path, &[("filters", &list::encode_filters(&[(key, value)]).unwrap_or_default())])
+    with_query(
+        path,
+        &[(
+            "filters",
+            &list::encode_filters(&[(key, value)]).unwrap_or_default(),
+        )],
+    )
 }
 
 /// Adds a filter for the objects of one stack to an API path.
@@ -270,9 +309,15 @@ fn with_stack_filter(path: &str, stack: &str) -> String {
 }
 
 /// Returns the stack's deployed services by name.
-async fn deployed_services(stack: &str, client: &Client) -> Result<BTreeMap<String, Service>, CliError> {
+async fn deployed_services(
+    stack: &str,
+    client: &Client,
+) -> Result<BTreeMap<String, Service>, CliError> {
     let services: Vec<Service> = client.get(&with_stack_filter("/services", stack)).await?;
-    Ok(services.into_iter().map(|service| (service.name().to_owned(), service)).collect())
+    Ok(services
+        .into_iter()
+        .map(|service| (service.name().to_owned(), service))
+        .collect())
 }
 
 async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -295,7 +340,9 @@ async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Re
             );
             return Err(failure.hint(hint));
         }
-        Ok(services) => rollback::revert_deploy(&services, Some(now), Some(wait_options), client, console).await,
+        Ok(services) => {
+            rollback::revert_deploy(&services, Some(now), Some(wait_options), client, console).await
+        }
         Err(error) => Err(error),
     };
     match rollback_result {
@@ -319,28 +366,63 @@ async fn apply_stack(
     let objects = apply::ensure_resources(stack, client, console).await?;
     // Prune last, so that a failed deploy does not remove any service. The exception is a service
     // whose published port is needed by another service: it is removed first.
-    let desired_names: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
-    let obsolete = old_services.iter().filter(|(name, _)| args.prune && !desired_names.contains(name));
-    let desired_ports: BTreeSet<(&str, u16)> =
-        stack.services.iter().flat_map(|service| published_ports(&service.spec)).collect();
-    let (prune_first, prune_last): (Vec<_>, Vec<_>) = obsolete
-        .partition(|(_, service)| published_ports(&service.spec).iter().any(|port| desired_ports.contains(port)));
+    let desired_names: BTreeSet<&String> =
+        stack.services.iter().map(|service| &service.name).collect();
+    let obsolete = old_services
+        .iter()
+        .filter(|(name, _)| args.prune && !desired_names.contains(name));
+    let desired_ports: BTreeSet<(&str, u16)> = stack
+        .services
+        .iter()
+        .flat_map(|service| published_ports(&service.spec))
+        .collect();
+    let (prune_first, prune_last): (Vec<_>, Vec<_>) = obsolete.partition(|(_, service)| {
+        published_ports(&service.spec)
+            .iter()
+            .any(|port| desired_ports.contains(port))
+    });
     prune(&prune_first, client, console).await?;
     let stamp = now.to_string();
     let mut deployed: Vec<apply::DeployedService> = Vec::new();
     let mut converged_count = 0;
     for service in deploy_order(&stack.services, &old_services) {
-        let has_unconverged_dependency =
-            deployed[converged_count..].iter().any(|previous| service.depends_on.contains(&previous.short_name));
+        let has_unconverged_dependency = deployed[converged_count..]
+            .iter()
+            .any(|previous| service.depends_on.contains(&previous.short_name));
         if has_unconverged_dependency && !args.detach {
-            wait(&deployed[converged_count..], Operation::Deploy, wait_options, client, console).await?;
+            wait(
+                &deployed[converged_count..],
+                Operation::Deploy,
+                wait_options,
+                client,
+                console,
+            )
+            .await?;
             converged_count = deployed.len();
         }
         let old = old_services.get(&service.name);
-        deployed.push(apply::deploy_service(service, old, &objects, &stamp, &args.compose, client, console).await?);
+        deployed.push(
+            apply::deploy_service(
+                service,
+                old,
+                &objects,
+                &stamp,
+                &args.compose,
+                client,
+                console,
+            )
+            .await?,
+        );
     }
     if !args.detach {
-        wait(&deployed[converged_count..], Operation::Deploy, wait_options, client, console).await?;
+        wait(
+            &deployed[converged_count..],
+            Operation::Deploy,
+            wait_options,
+            client,
+            console,
+        )
+        .await?;
     }
     prune(&prune_last, client, console).await
 }
@@ -356,13 +438,20 @@ fn deploy_order<'a>(
     while !remaining.is_empty() {
         let is_unblocked = |service: &&peer_compose::Service| {
             let desired_ports = published_ports(&service.spec);
-            let holds_desired_port =
-                |old: &Service| published_ports(&old.spec).iter().any(|port| desired_ports.contains(port));
+            let holds_desired_port = |old: &Service| {
+                published_ports(&old.spec)
+                    .iter()
+                    .any(|port| desired_ports.contains(port))
+            };
             let must_precede = |other: &peer_compose::Service| {
                 service.depends_on.contains(&other.short_name)
-                    || old_services.get(&other.name).is_some_and(holds_desired_port)
+                    || old_services
+                        .get(&other.name)
+                        .is_some_and(holds_desired_port)
             };
-            !remaining.iter().any(|other| other.name != service.name && must_precede(other))
+            !remaining
+                .iter()
+                .any(|other| other.name != service.name && must_precede(other))
         };
         // Services that swap ports have no valid order. Take the first one; the agent then reports
         // the conflict.
@@ -371,7 +460,11 @@ fn deploy_order<'a>(
     ordered
 }
 
-async fn prune(services: &[(&String, &Service)], client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn prune(
+    services: &[(&String, &Service)],
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     for (name, service) in services {
         console.line(&format!("Removing service {name}"))?;
         let response: UpdateResponse = client.delete(&service_path(&service.id)).await?;
@@ -399,7 +492,11 @@ async fn wait(
     let committed = services.iter().filter(|service| !service.pending);
     let targets: Vec<WaitTarget<'_>> = committed
         .map(|service| {
-            let operation = if service.changed { operation } else { Operation::Unchanged };
+            let operation = if service.changed {
+                operation
+            } else {
+                Operation::Unchanged
+            };
             WaitTarget {
                 id: &service.id,
                 display_name: &service.name,
@@ -410,28 +507,50 @@ async fn wait(
         })
         .collect();
     let wait_error = progress::wait_all(&targets, client, console).await.err();
-    let pending = services.iter().filter(|service| service.pending).map(|service| CliError::pending(&service.name));
+    let pending = services
+        .iter()
+        .filter(|service| service.pending)
+        .map(|service| CliError::pending(&service.name));
     combine_errors(wait_error.into_iter().chain(pending).collect())
 }
 
 async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     if let Some((key, _)) = args.list.filter.iter().find(|(key, _)| key != "name") {
-        return Err(CliError::usage(format!("--filter {key}: stacks can only be filtered by name, such as name=web")));
+        return Err(CliError::usage(format!(
+            "--filter {key}: stacks can only be filtered by name, such as name=web"
+        )));
     }
     let names: Vec<&String> = args.list.filter.iter().map(|(_, name)| name).collect();
-    let services: Vec<Service> = client.get(&with_filter("/services", "label", NAMESPACE_LABEL)).await?;
+    let services: Vec<Service> = client
+        .get(&with_filter("/services", "label", NAMESPACE_LABEL))
+        .await?;
     let mut stacks: BTreeMap<&str, usize> = BTreeMap::new();
     for service in &services {
-        *stacks.entry(service.spec.label(NAMESPACE_LABEL).unwrap_or_default()).or_default() += 1;
+        *stacks
+            .entry(service.spec.label(NAMESPACE_LABEL).unwrap_or_default())
+            .or_default() += 1;
     }
     // Names match by prefix, as in `service ls`.
-    let matches_filter = |stack: &str| names.is_empty() || names.iter().any(|name| stack.starts_with(name.as_str()));
-    let mut stacks: Vec<(&str, usize)> = stacks.into_iter().filter(|(stack, _)| matches_filter(stack)).collect();
+    let matches_filter =
+        |stack: &str| names.is_empty() || names.iter().any(|name| stack.starts_with(name.as_str()));
+    let mut stacks: Vec<(&str, usize)> = stacks
+        .into_iter()
+        .filter(|(stack, _)| matches_filter(stack))
+        .collect();
     stacks.sort_by(|(a, _), (b, _)| natural_cmp(a, b));
     let row = |(name, count): (&str, usize)| {
-        Row::new(name.to_owned(), &["Name", "Services"], vec![name.to_owned(), count.to_string()])
+        Row::new(
+            name.to_owned(),
+            &["Name", "Services"],
+            vec![name.to_owned(), count.to_string()],
+        )
     };
-    list::print_rows(&args.list, &["NAME", "SERVICES"], stacks.into_iter().map(row).collect(), console)
+    list::print_rows(
+        &args.list,
+        &["NAME", "SERVICES"],
+        stacks.into_iter().map(row).collect(),
+        console,
+    )
 }
 
 fn no_such_stack(stack: &str) -> CliError {
@@ -443,15 +562,25 @@ async fn ps(args: &PsArgs, client: &Client, console: &mut Console) -> Result<(),
     if services.is_empty() {
         return Err(no_such_stack(&args.stack));
     }
-    let ids: Vec<String> = services.values().map(|service| service.id.clone()).collect();
+    let ids: Vec<String> = services
+        .values()
+        .map(|service| service.id.clone())
+        .collect();
     tasks::print_tasks(&args.tasks, "service", &ids, client, console).await
 }
 
-async fn services(args: &ServicesArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn services(
+    args: &ServicesArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     if deployed_services(&args.stack, client).await?.is_empty() {
         return Err(no_such_stack(&args.stack));
     }
-    let stack_filter = [("label".to_owned(), format!("{NAMESPACE_LABEL}={}", args.stack))];
+    let stack_filter = [(
+        "label".to_owned(),
+        format!("{NAMESPACE_LABEL}={}", args.stack),
+    )];
     service::list::print_services(&args.list, &stack_filter, client, console).await
 }
 
@@ -459,11 +588,19 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
     let mut errors = Vec::new();
     for stack in &args.stacks {
         let mut found = false;
-        for kind in [ResourceKind::Service, ResourceKind::Secret, ResourceKind::Config, ResourceKind::Network] {
+        for kind in [
+            ResourceKind::Service,
+            ResourceKind::Secret,
+            ResourceKind::Config,
+            ResourceKind::Network,
+        ] {
             for (id, name) in ids_and_names(&kind, stack, client).await? {
                 found = true;
                 console.line(&format!("Removing {kind} {name}"))?;
-                if let Err(error) = client.delete::<EmptyResponse>(&format!("/{kind}s/{}", percent_encode(&id))).await {
+                if let Err(error) = client
+                    .delete::<EmptyResponse>(&format!("/{kind}s/{}", percent_encode(&id)))
+                    .await
+                {
                     errors.push(CliError::from(error));
                 }
             }
@@ -476,20 +613,33 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
 }
 
 /// Returns the id and name of each of the stack's services, networks, secrets or configs.
-async fn ids_and_names(kind: &ResourceKind, stack: &str, client: &Client) -> Result<Vec<(String, String)>, CliError> {
+async fn ids_and_names(
+    kind: &ResourceKind,
+    stack: &str,
+    client: &Client,
+) -> Result<Vec<(String, String)>, CliError> {
     let path = with_stack_filter(&format!("/{kind}s"), stack);
     Ok(match kind {
         ResourceKind::Service => {
             let services: Vec<Service> = client.get(&path).await?;
-            services.iter().map(|service| (service.id.clone(), service.name().to_owned())).collect()
+            services
+                .iter()
+                .map(|service| (service.id.clone(), service.name().to_owned()))
+                .collect()
         }
         ResourceKind::Network => {
             let networks: Vec<Network> = client.get(&path).await?;
-            networks.into_iter().map(|network| (network.id, network.name)).collect()
+            networks
+                .into_iter()
+                .map(|network| (network.id, network.name))
+                .collect()
         }
         _ => {
             let objects: Vec<Object> = client.get(&path).await?;
-            objects.iter().map(|object| (object.id.clone(), object.name().to_owned())).collect()
+            objects
+                .iter()
+                .map(|object| (object.id.clone(), object.name().to_owned()))
+                .collect()
         }
     })
 }
@@ -518,7 +668,10 @@ mod tests {
             error.message(),
             "services.a.colour: unknown key\nerror: services.a.imagge: unknown key; did you mean image?"
         );
-        assert_eq!(error.hint_text(), Some("correct them, remove them, or prefix them with x-"));
+        assert_eq!(
+            error.hint_text(),
+            Some("correct them, remove them, or prefix them with x-")
+        );
     }
 
     #[test]
@@ -529,16 +682,32 @@ mod tests {
             spec: ports(port),
             depends_on: dependencies.iter().map(|name| (*name).to_owned()).collect(),
         };
-        let old_services = BTreeMap::from(
-            [("web", 80), ("zoo", 81)]
-                .map(|(name, port)| (name.to_owned(), Service { spec: ports(port), ..Service::default() })),
-        );
+        let old_services = BTreeMap::from([("web", 80), ("zoo", 81)].map(|(name, port)| {
+            (
+                name.to_owned(),
+                Service {
+                    spec: ports(port),
+                    ..Service::default()
+                },
+            )
+        }));
         let order = |services: &[peer_compose::Service]| -> Vec<String> {
-            deploy_order(services, &old_services).into_iter().map(|service| service.name.clone()).collect()
+            deploy_order(services, &old_services)
+                .into_iter()
+                .map(|service| service.name.clone())
+                .collect()
         };
-        let moved = [service("edge", 80, &[]), service("web", 81, &[]), service("zoo", 82, &[])];
+        let moved = [
+            service("edge", 80, &[]),
+            service("web", 81, &[]),
+            service("zoo", 82, &[]),
+        ];
         assert_eq!(order(&moved), ["zoo", "web", "edge"]);
-        let ports_unchanged = [service("a", 1, &[]), service("b", 2, &["a"]), service("web", 80, &["b"])];
+        let ports_unchanged = [
+            service("a", 1, &[]),
+            service("b", 2, &["a"]),
+            service("web", 80, &["b"]),
+        ];
         assert_eq!(order(&ports_unchanged), ["a", "b", "web"]);
         let swapped = [service("web", 81, &[]), service("zoo", 80, &[])];
         assert_eq!(order(&swapped), ["web", "zoo"]);

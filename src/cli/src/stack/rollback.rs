@@ -18,7 +18,10 @@ fn deploy_stamp(spec: &ServiceSpec) -> Option<Timestamp> {
 
 /// Returns the deploy timestamps of the service's current and previous specs.
 fn deploy_stamps(service: &Service) -> [Option<Timestamp>; 2] {
-    [deploy_stamp(&service.spec), service.rollback_spec().and_then(deploy_stamp)]
+    [
+        deploy_stamp(&service.spec),
+        service.rollback_spec().and_then(deploy_stamp),
+    ]
 }
 
 /// The state of a service relative to one deploy.
@@ -35,7 +38,8 @@ enum DeployState {
 fn deploy_state(service: &Service, deploy: Option<Timestamp>) -> DeployState {
     let [current, previous] = deploy_stamps(service);
     // Without timestamps, only the update status shows that the service was rolled back.
-    let rolled_back = deploy.is_none() && service.update_state().is_some_and(UpdateState::is_rollback);
+    let rolled_back =
+        deploy.is_none() && service.update_state().is_some_and(UpdateState::is_rollback);
     match () {
         () if current == deploy && !rolled_back => DeployState::AsDeployed,
         () if rolled_back || previous == deploy => DeployState::RolledBack,
@@ -44,14 +48,25 @@ fn deploy_state(service: &Service, deploy: Option<Timestamp>) -> DeployState {
 }
 
 /// Runs `peer stack rollback`, which reverts the deploy with the newest timestamp.
-pub async fn roll_back(args: &RollbackArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn roll_back(
+    args: &RollbackArgs,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
     let services = deployed_services(&args.stack, client).await?;
     if services.is_empty() {
         return Err(no_such_stack(&args.stack));
     }
     let latest = services.values().flat_map(deploy_stamps).max().flatten();
     let wait_options = WaitOptions::new(args.quiet, args.timeout);
-    revert_deploy(&services, latest, (!args.detach).then_some(wait_options), client, console).await
+    revert_deploy(
+        &services,
+        latest,
+        (!args.detach).then_some(wait_options),
+        client,
+        console,
+    )
+    .await
 }
 
 /// Rolls back the services that `deploy` changed, and no others. Waits for them to converge if
@@ -82,8 +97,10 @@ pub async fn revert_deploy(
             DeployState::AsDeployed => {}
         }
         let version = service.version.index.to_string();
-        let path =
-            with_query(&format!("/peer/services/{}/rollback", percent_encode(&service.id)), &[("version", &version)]);
+        let path = with_query(
+            &format!("/peer/services/{}/rollback", percent_encode(&service.id)),
+            &[("version", &version)],
+        );
         match client.post_empty::<UpdateResponse>(&path).await {
             Ok(response) => {
                 let pending = console.print_warnings(&response.warnings);
@@ -100,7 +117,17 @@ pub async fn revert_deploy(
         }
     }
     if let Some(wait_options) = wait {
-        errors.extend(super::wait(&reverted, Operation::Rollback, wait_options, client, console).await.err());
+        errors.extend(
+            super::wait(
+                &reverted,
+                Operation::Rollback,
+                wait_options,
+                client,
+                console,
+            )
+            .await
+            .err(),
+        );
     }
     combine_errors(errors)
 }
@@ -120,19 +147,42 @@ mod tests {
         // The timestamps have different lengths, so they must be compared as times rather than as
         // strings.
         let (first, latest) = ("2026-11-26T20:00:00.12Z", "2026-11-26T20:00:00.5Z");
-        let case = |current: Option<&str>, previous: Option<&str>, state: &str, deploy: Option<&str>| {
+        let case = |current: Option<&str>,
+                    previous: Option<&str>,
+                    state: &str,
+                    deploy: Option<&str>| {
             let service = json!({ "Spec": spec_with_stamp(current), "PreviousSpec": spec_with_stamp(previous), "UpdateStatus": { "State": state } });
-            deploy_state(&from_json(service), deploy.map(|deploy| deploy.parse().unwrap()))
+            deploy_state(
+                &from_json(service),
+                deploy.map(|deploy| deploy.parse().unwrap()),
+            )
         };
-        assert_eq!(case(Some(latest), Some(first), "completed", Some(latest)), DeployState::AsDeployed);
+        assert_eq!(
+            case(Some(latest), Some(first), "completed", Some(latest)),
+            DeployState::AsDeployed
+        );
         assert_eq!(
             case(Some(latest), Some(first), "rolled back twice", Some(latest)),
             DeployState::AsDeployed,
             "forward again"
         );
-        assert_eq!(case(Some(first), Some(latest), "rollback_completed", Some(latest)), DeployState::RolledBack);
-        assert_eq!(case(Some(first), None, "", Some(latest)), DeployState::Untouched);
+        assert_eq!(
+            case(
+                Some(first),
+                Some(latest),
+                "rollback_completed",
+                Some(latest)
+            ),
+            DeployState::RolledBack
+        );
+        assert_eq!(
+            case(Some(first), None, "", Some(latest)),
+            DeployState::Untouched
+        );
         assert_eq!(case(None, None, "completed", None), DeployState::AsDeployed);
-        assert_eq!(case(None, None, "rollback_started", None), DeployState::RolledBack);
+        assert_eq!(
+            case(None, None, "rollback_started", None),
+            DeployState::RolledBack
+        );
     }
 }

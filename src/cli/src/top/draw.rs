@@ -17,7 +17,8 @@ const COLUMN_GAP: u16 = 2;
 const MAX_COLUMN_WIDTH: u16 = 40;
 /// Minimum width of the last column.
 const MIN_LAST_COLUMN_WIDTH: u16 = 4;
-const KEY_HELP: &str = " q quit   Tab section   Enter full screen   Esc back   ↑ ↓ PgUp PgDn scroll";
+const KEY_HELP: &str =
+    " q quit   Tab section   Enter full screen   Esc back   ↑ ↓ PgUp PgDn scroll";
 
 /// A navigation action triggered by a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,13 +101,30 @@ pub fn draw(frame: &mut Frame, view: &ClusterView, state: &mut UiState, now: Tim
     let (heading, warnings) = view.heading();
     let sections = view.sections(now);
     let header_height = u16::try_from(1 + warnings.len().min(3)).unwrap_or(4);
-    let areas = Layout::vertical([Constraint::Length(header_height), Constraint::Min(0), Constraint::Length(1)]);
+    let areas = Layout::vertical([
+        Constraint::Length(header_height),
+        Constraint::Min(0),
+        Constraint::Length(1),
+    ]);
     let [top, middle, bottom] = areas.areas(frame.area());
-    let mut lines = vec![Line::from(Span::styled(format!(" {heading}"), Style::new().add_modifier(Modifier::BOLD)))];
+    let mut lines = vec![Line::from(Span::styled(
+        format!(" {heading}"),
+        Style::new().add_modifier(Modifier::BOLD),
+    ))];
     let warning_style = state.style(RowHealth::Failed).add_modifier(Modifier::BOLD);
-    lines.extend(warnings.iter().map(|warning| Line::from(Span::styled(format!(" ! {warning}"), warning_style))));
+    lines.extend(
+        warnings
+            .iter()
+            .map(|warning| Line::from(Span::styled(format!(" ! {warning}"), warning_style))),
+    );
     frame.render_widget(Paragraph::new(lines), top);
-    frame.render_widget(Paragraph::new(Span::styled(KEY_HELP, Style::new().add_modifier(Modifier::REVERSED))), bottom);
+    frame.render_widget(
+        Paragraph::new(Span::styled(
+            KEY_HELP,
+            Style::new().add_modifier(Modifier::REVERSED),
+        )),
+        bottom,
+    );
     if state.full_screen {
         if let Some(section) = sections.get(state.selected) {
             draw_section(frame, section, middle, state.selected, state);
@@ -127,13 +145,27 @@ fn split(sections: &[Section], selected: usize, area: Rect) -> Vec<Rect> {
     // Three extra lines: the title, the header and a blank separator.
     let mut heights: Vec<u16> = sections
         .iter()
-        .map(|section| u16::try_from(section.rows.len().max(1)).unwrap_or(u16::MAX).saturating_add(3))
+        .map(|section| {
+            u16::try_from(section.rows.len().max(1))
+                .unwrap_or(u16::MAX)
+                .saturating_add(3)
+        })
         .collect();
     let total = |heights: &[u16]| heights.iter().map(|height| u32::from(*height)).sum::<u32>();
     while total(&heights) > u32::from(area.height) {
-        let can_shrink =
-            |(index, height): &(usize, &mut u16)| **height > if *index == selected { area.height / 2 } else { 1 };
-        let tallest = heights.iter_mut().enumerate().filter(can_shrink).max_by_key(|(_, height)| **height);
+        let can_shrink = |(index, height): &(usize, &mut u16)| {
+            **height
+                > if *index == selected {
+                    area.height / 2
+                } else {
+                    1
+                }
+        };
+        let tallest = heights
+            .iter_mut()
+            .enumerate()
+            .filter(can_shrink)
+            .max_by_key(|(_, height)| **height);
         match tallest {
             Some((_, height)) => *height -= 1,
             None => match heights.iter_mut().max().filter(|height| **height > 0) {
@@ -146,21 +178,41 @@ fn split(sections: &[Section], selected: usize, area: Rect) -> Vec<Rect> {
     heights
         .into_iter()
         .map(|height| {
-            let rect = Rect { x: area.x, y, width: area.width, height };
+            let rect = Rect {
+                x: area.x,
+                y,
+                width: area.width,
+                height,
+            };
             y += height;
             rect
         })
         .collect()
 }
 
-fn draw_section(frame: &mut Frame, section: &Section, area: Rect, index: usize, state: &mut UiState) {
+fn draw_section(
+    frame: &mut Frame,
+    section: &Section,
+    area: Rect,
+    index: usize,
+    state: &mut UiState,
+) {
     if area.height == 0 {
         return;
     }
     let selected = index == state.selected;
-    let visible_rows = usize::from(area.height.saturating_sub(if state.full_screen { 2 } else { 3 }));
+    let visible_rows =
+        usize::from(
+            area.height
+                .saturating_sub(if state.full_screen { 2 } else { 3 }),
+        );
     let max_offset = section.rows.len().saturating_sub(visible_rows);
-    let first_row = state.scroll_offsets.get(index).copied().unwrap_or_default().min(max_offset);
+    let first_row = state
+        .scroll_offsets
+        .get(index)
+        .copied()
+        .unwrap_or_default()
+        .min(max_offset);
     if let Some(offset) = state.scroll_offsets.get_mut(index) {
         *offset = first_row;
     }
@@ -181,27 +233,42 @@ fn draw_section(frame: &mut Frame, section: &Section, area: Rect, index: usize, 
             section.rows.len()
         ),
     };
-    let weight = if selected { Modifier::BOLD | Modifier::UNDERLINED } else { Modifier::BOLD };
+    let weight = if selected {
+        Modifier::BOLD | Modifier::UNDERLINED
+    } else {
+        Modifier::BOLD
+    };
     let block = Block::new().title(Span::styled(title, Style::new().add_modifier(weight)));
     if visible_rows == 0 && !section.rows.is_empty() {
         frame.render_widget(block, area);
         return;
     }
     if section.rows.is_empty() {
-        let text = Span::styled(format!("  {}", section.empty_text), Style::new().add_modifier(Modifier::DIM));
+        let text = Span::styled(
+            format!("  {}", section.empty_text),
+            Style::new().add_modifier(Modifier::DIM),
+        );
         frame.render_widget(Paragraph::new(text).block(block), area);
         return;
     }
     let columns = columns(section, area.width);
     let cells = |texts: &mut dyn Iterator<Item = String>| {
-        let indented = texts.enumerate().map(|(n, text)| Cell::from(if n == 0 { format!("  {text}") } else { text }));
+        let indented = texts
+            .enumerate()
+            .map(|(n, text)| Cell::from(if n == 0 { format!("  {text}") } else { text }));
         TableRow::new(indented.collect::<Vec<_>>())
     };
     let rows = rows_in_view.map(|row| {
-        let mut texts = columns.iter().map(|(column, _)| row.cells.get(*column).cloned().unwrap_or_default());
+        let mut texts = columns
+            .iter()
+            .map(|(column, _)| row.cells.get(*column).cloned().unwrap_or_default());
         cells(&mut texts).style(state.style(row.health))
     });
-    let header = cells(&mut columns.iter().map(|(column, _)| section.header[*column].to_owned()));
+    let header = cells(
+        &mut columns
+            .iter()
+            .map(|(column, _)| section.header[*column].to_owned()),
+    );
     let widths = columns.iter().map(|(_, width)| *width);
     let table = Table::new(rows, widths)
         .header(header.style(Style::new().add_modifier(Modifier::DIM)))
@@ -215,14 +282,30 @@ fn draw_section(frame: &mut Frame, section: &Section, area: Rect, index: usize, 
 fn columns(section: &Section, available_width: u16) -> Vec<(usize, Constraint)> {
     let width = |(column, name): (usize, &&str)| {
         let cell = |row: &Row| row.cells.get(column).map_or(0, |cell| cell.chars().count());
-        let widest = section.rows.iter().map(cell).chain([name.chars().count()]).max().unwrap_or(0);
+        let widest = section
+            .rows
+            .iter()
+            .map(cell)
+            .chain([name.chars().count()])
+            .max()
+            .unwrap_or(0);
         let indent = if column == 0 { 2 } else { 0 };
-        (column, u16::try_from(widest + indent).unwrap_or(MAX_COLUMN_WIDTH).min(MAX_COLUMN_WIDTH))
+        (
+            column,
+            u16::try_from(widest + indent)
+                .unwrap_or(MAX_COLUMN_WIDTH)
+                .min(MAX_COLUMN_WIDTH),
+        )
     };
     let mut columns: Vec<(usize, u16)> = section.header.iter().enumerate().map(width).collect();
     for optional_column in section.optional_columns {
         // The last column may be truncated, because other commands show its full text.
-        let all_but_last = columns.iter().rev().skip(1).map(|(_, width)| u32::from(width + COLUMN_GAP)).sum::<u32>();
+        let all_but_last = columns
+            .iter()
+            .rev()
+            .skip(1)
+            .map(|(_, width)| u32::from(width + COLUMN_GAP))
+            .sum::<u32>();
         if all_but_last + u32::from(MIN_LAST_COLUMN_WIDTH) <= u32::from(available_width) {
             break;
         }
@@ -232,7 +315,14 @@ fn columns(section: &Section, available_width: u16) -> Vec<(usize, Constraint)> 
     let columns = columns.into_iter().enumerate();
     columns
         .map(|(n, (column, width))| {
-            (column, if n == last { Constraint::Min(MIN_LAST_COLUMN_WIDTH) } else { Constraint::Length(width) })
+            (
+                column,
+                if n == last {
+                    Constraint::Min(MIN_LAST_COLUMN_WIDTH)
+                } else {
+                    Constraint::Length(width)
+                },
+            )
         })
         .collect()
 }

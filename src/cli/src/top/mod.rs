@@ -55,7 +55,8 @@ pub async fn top(args: &TopArgs, client: &Client, console: &mut Console) -> Resu
         return console.print(&view.to_plain_text(console.now()));
     }
     if !console.is_terminal {
-        return Err(CliError::new("standard output is not a terminal").hint("for plain text, use: peer top --once"));
+        return Err(CliError::new("standard output is not a terminal")
+            .hint("for plain text, use: peer top --once"));
     }
     // Fetch before entering raw mode, so that a connection error is printed normally.
     let view = fetch_view(client).await?;
@@ -71,19 +72,33 @@ async fn fetch_view(client: &Client) -> Result<ClusterView, CliError> {
     let services = client.get("/services?status=true").await?;
     let tasks = client.get("/tasks").await?;
     let up_to_date = r#"{"_up-to-date":{"true":true}}"#;
-    let up_to_date: Vec<Task> = client.get(&with_query("/tasks", &[("filters", up_to_date)])).await?;
-    Ok(ClusterView::new(status, nodes, services, tasks, &up_to_date))
+    let up_to_date: Vec<Task> = client
+        .get(&with_query("/tasks", &[("filters", up_to_date)]))
+        .await?;
+    Ok(ClusterView::new(
+        status,
+        nodes,
+        services,
+        tasks,
+        &up_to_date,
+    ))
 }
 
 async fn open_event_stream(client: &Client, since: i64) -> Result<JsonLines, CliError> {
     let since = since.to_string();
-    let parameters = [("filters", r#"{"scope":{"swarm":true}}"#), ("since", since.as_str())];
+    let parameters = [
+        ("filters", r#"{"scope":{"swarm":true}}"#),
+        ("since", since.as_str()),
+    ];
     JsonLines::open(client, &with_query("/events", &parameters)).await
 }
 
 /// Fetches the current state. If `since` is set, also tries to open the event stream from that Unix
 /// time.
-async fn refresh(client: &Client, since: Option<i64>) -> Result<(ClusterView, Option<JsonLines>), CliError> {
+async fn refresh(
+    client: &Client,
+    since: Option<i64>,
+) -> Result<(ClusterView, Option<JsonLines>), CliError> {
     let view = fetch_view(client).await?;
     let events = match since {
         Some(since) => open_event_stream(client, since).await.ok(),
@@ -92,8 +107,14 @@ async fn refresh(client: &Client, since: Option<i64>) -> Result<(ClusterView, Op
     Ok((view, events))
 }
 
-async fn watch(client: &Client, console: &Console, screen: &mut Screen, mut view: ClusterView) -> Result<(), CliError> {
-    let signal_error = |error: std::io::Error| CliError::new(format!("cannot listen for signals: {error}"));
+async fn watch(
+    client: &Client,
+    console: &Console,
+    screen: &mut Screen,
+    mut view: ClusterView,
+) -> Result<(), CliError> {
+    let signal_error =
+        |error: std::io::Error| CliError::new(format!("cannot listen for signals: {error}"));
     let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
     let mut sighup = signal(SignalKind::hangup()).map_err(signal_error)?;
     let mut sigint = signal(SignalKind::interrupt()).map_err(signal_error)?;

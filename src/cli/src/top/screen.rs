@@ -39,7 +39,11 @@ impl Screen {
         let terminal = ratatui::try_init().map_err(draw_error)?;
         let (sender, inputs) = mpsc::channel(16);
         std::thread::spawn(move || read_inputs(&sender));
-        Ok(Self { terminal: Some(terminal), inputs, colours: colours_enabled() })
+        Ok(Self {
+            terminal: Some(terminal),
+            inputs,
+            colours: colours_enabled(),
+        })
     }
 
     /// Waits for the next input. Returns `None` if the terminal was closed.
@@ -48,10 +52,20 @@ impl Screen {
     }
 
     /// Draws one frame. Does nothing after [`Screen::restore`].
-    pub fn draw(&mut self, view: &ClusterView, state: &mut UiState, now: Timestamp) -> Result<(), CliError> {
-        let Some(terminal) = &mut self.terminal else { return Ok(()) };
+    pub fn draw(
+        &mut self,
+        view: &ClusterView,
+        state: &mut UiState,
+        now: Timestamp,
+    ) -> Result<(), CliError> {
+        let Some(terminal) = &mut self.terminal else {
+            return Ok(());
+        };
         *state = std::mem::take(state).with_colours(self.colours);
-        terminal.draw(|frame| draw::draw(frame, view, state, now)).map(|_| ()).map_err(draw_error)
+        terminal
+            .draw(|frame| draw::draw(frame, view, state, now))
+            .map(|_| ())
+            .map_err(draw_error)
     }
 
     /// Restores the terminal. Further calls do nothing.
@@ -78,7 +92,8 @@ fn draw_error(error: std::io::Error) -> CliError {
 
 fn read_inputs(inputs: &mpsc::Sender<Input>) {
     while !inputs.is_closed() {
-        let read = event::poll(POLL_INTERVAL).and_then(|available| available.then(event::read).transpose());
+        let read = event::poll(POLL_INTERVAL)
+            .and_then(|available| available.then(event::read).transpose());
         let input = match read {
             Ok(None) => continue,
             Ok(Some(Event::Key(key))) if key.kind != KeyEventKind::Release => map_key(key),
@@ -98,7 +113,9 @@ fn read_inputs(inputs: &mpsc::Sender<Input>) {
 fn map_key(key: KeyEvent) -> Option<Input> {
     let action = match key.code {
         // In raw mode, Ctrl-C arrives as a key press instead of a signal.
-        KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return Some(Input::Quit),
+        KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => {
+            return Some(Input::Quit);
+        }
         KeyCode::Char('q') => return Some(Input::Quit),
         KeyCode::Tab | KeyCode::Right => Action::Next,
         KeyCode::BackTab | KeyCode::Left => Action::Previous,
@@ -128,22 +145,53 @@ mod tests {
     fn panic_restores_terminal_and_message_is_visible() {
         if std::env::var_os(CHILD_ENV).is_some() {
             let mut screen = Screen::enter().unwrap();
-            let view = ClusterView::new(ClusterStatus::default(), Vec::new(), Vec::new(), Vec::new(), &[]);
-            screen.draw(&view, &mut UiState::default(), Timestamp::UNIX_EPOCH).unwrap();
+            let view = ClusterView::new(
+                ClusterStatus::default(),
+                Vec::new(),
+                Vec::new(),
+                Vec::new(),
+                &[],
+            );
+            screen
+                .draw(&view, &mut UiState::default(), Timestamp::UNIX_EPOCH)
+                .unwrap();
             panic!("test panic in raw mode");
         }
-        Command::new("tmux").arg("-V").output().expect("this test needs `tmux` in PATH");
+        Command::new("tmux")
+            .arg("-V")
+            .output()
+            .expect("this test needs `tmux` in PATH");
         let dir = tempfile::tempdir().unwrap();
         let tmux = |args: &[&str]| {
             let mut command = Command::new("tmux");
-            let output =
-                command.args(["-u", "-S"]).arg(dir.path().join("tmux")).args(args).env("TERM", "xterm").output();
+            let output = command
+                .args(["-u", "-S"])
+                .arg(dir.path().join("tmux"))
+                .args(args)
+                .env("TERM", "xterm")
+                .output();
             let output = output.unwrap();
-            assert!(output.status.success(), "tmux {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+            assert!(
+                output.status.success(),
+                "tmux {args:?}: {}",
+                String::from_utf8_lossy(&output.stderr)
+            );
             String::from_utf8(output.stdout).unwrap()
         };
         let working_dir = dir.path().display().to_string();
-        tmux(&["-f", "/dev/null", "new-session", "-c", &working_dir, "-d", "-x", "150", "-y", "30", "env PS1='$ ' sh"]);
+        tmux(&[
+            "-f",
+            "/dev/null",
+            "new-session",
+            "-c",
+            &working_dir,
+            "-d",
+            "-x",
+            "150",
+            "-y",
+            "30",
+            "env PS1='$ ' sh",
+        ]);
         let test_name = "top::screen::tests::panic_restores_terminal_and_message_is_visible";
         let program = std::env::current_exe().unwrap().display().to_string();
         let line = format!(
@@ -154,13 +202,23 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(60);
         let mut text = String::new();
         while !text.lines().any(|line| line == "same") {
-            assert!(Instant::now() < deadline, "the terminal settings were not restored; the screen shows:\n{text}");
+            assert!(
+                Instant::now() < deadline,
+                "the terminal settings were not restored; the screen shows:\n{text}"
+            );
             std::thread::sleep(Duration::from_millis(50));
             text = tmux(&["capture-pane", "-p"]);
         }
         let flags = tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]);
         tmux(&["kill-server"]);
-        assert_eq!(flags.trim(), "0 1", "the main screen and the cursor must be restored");
-        assert!(text.contains("test panic in raw mode") && text.contains("1 failed"), "{text}");
+        assert_eq!(
+            flags.trim(),
+            "0 1",
+            "the main screen and the cursor must be restored"
+        );
+        assert!(
+            text.contains("test panic in raw mode") && text.contains("1 failed"),
+            "{text}"
+        );
     }
 }

@@ -57,13 +57,17 @@ pub enum PortError {
     #[error("invalid port {0:?}: expected a number from 1 to 65535")]
     InvalidPort(String),
     /// The short form includes an address.
-    #[error("publishing on a specific address is not supported: the port is published on every node")]
+    #[error(
+        "publishing on a specific address is not supported: the port is published on every node"
+    )]
     AddressNotSupported,
     /// A range ends before it starts.
     #[error("invalid range {0:?}: the first port is greater than the last")]
     ReversedRange(String),
     /// The published range and the target range can't be paired.
-    #[error("the port ranges differ in size: {published} published ports and {target} target ports")]
+    #[error(
+        "the port ranges differ in size: {published} published ports and {target} target ports"
+    )]
     RangeSizesDiffer {
         /// The size of the published range.
         published: usize,
@@ -109,14 +113,20 @@ fn parse_long_form(text: &str) -> Result<Port, PortError> {
     let mut port = Port::ingress(0, 0, Protocol::Tcp);
     let (mut options, mut target) = (Vec::new(), None);
     for field in split_fields(text)? {
-        let (key, value) = field.split_once('=').ok_or_else(|| PortError::MissingValue(field.clone()))?;
+        let (key, value) = field
+            .split_once('=')
+            .ok_or_else(|| PortError::MissingValue(field.clone()))?;
         let value = value.trim().to_ascii_lowercase();
         match key.trim().to_ascii_lowercase().as_str() {
             "target" => target = Some(parse_port_field("target", &value, 1)?),
             "published" => port.published = parse_port_field("published", &value, 0)?,
-            "protocol" if ["http", "h2c"].contains(&value.as_str()) => options.push(format!("protocol={value}")),
+            "protocol" if ["http", "h2c"].contains(&value.as_str()) => {
+                options.push(format!("protocol={value}"))
+            }
             "protocol" => port.protocol = parse_protocol(&value)?,
-            key @ ("sticky" | "prefer" | "proxy-protocol" | "preview") => options.push(format!("{key}={value}")),
+            key @ ("sticky" | "prefer" | "proxy-protocol" | "preview") => {
+                options.push(format!("{key}={value}"))
+            }
             "mode" => match PublishMode::from(value.as_str()) {
                 PublishMode::Other(mode) => return Err(PortError::InvalidMode(mode)),
                 mode => (port.mode, port.mode_given) = (mode, true),
@@ -140,13 +150,20 @@ fn parse_short_form(text: &str) -> Result<Vec<Port>, PortError> {
     let protocol = parse_protocol(&protocol.to_ascii_lowercase())?;
     let port = |published, target| Port::ingress(published, target, protocol.clone());
     let (published, target) = match numbers.split(':').collect::<Vec<_>>().as_slice() {
-        [target] | ["", target] => return Ok(parse_range(target)?.map(|target| port(0, target)).collect()),
+        [target] | ["", target] => {
+            return Ok(parse_range(target)?.map(|target| port(0, target)).collect());
+        }
         [published, target] => (parse_range(published)?, parse_range(target)?),
         _ => return Err(PortError::AddressNotSupported),
     };
     match (published.len(), target.len()) {
-        (a, b) if a == b => Ok(published.zip(target).map(|(published, target)| port(published, target)).collect()),
-        (_, 1) => Ok(published.map(|published| port(published, *target.start())).collect()),
+        (a, b) if a == b => Ok(published
+            .zip(target)
+            .map(|(published, target)| port(published, target))
+            .collect()),
+        (_, 1) => Ok(published
+            .map(|published| port(published, *target.start()))
+            .collect()),
         (published, target) => Err(PortError::RangeSizesDiffer { published, target }),
     }
 }
@@ -160,13 +177,20 @@ fn parse_protocol(text: &str) -> Result<Protocol, PortError> {
 
 fn parse_port_field(field: &'static str, text: &str, min: u16) -> Result<u16, PortError> {
     let number = text.parse().ok().filter(|port| *port >= min);
-    number.ok_or_else(|| PortError::InvalidPortField { field, text: text.to_owned(), min })
+    number.ok_or_else(|| PortError::InvalidPortField {
+        field,
+        text: text.to_owned(),
+        min,
+    })
 }
 
 fn parse_range(text: &str) -> Result<RangeInclusive<u16>, PortError> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let number = |text: &str| {
-        text.parse().ok().filter(|port: &u16| *port > 0).ok_or_else(|| PortError::InvalidPort(text.to_owned()))
+        text.parse()
+            .ok()
+            .filter(|port: &u16| *port > 0)
+            .ok_or_else(|| PortError::InvalidPort(text.to_owned()))
     };
     let (first, last) = (number(first)?, number(last)?);
     if first > last {
@@ -178,7 +202,14 @@ fn parse_range(text: &str) -> Result<RangeInclusive<u16>, PortError> {
 impl Port {
     fn ingress(published: u16, target: u16, protocol: Protocol) -> Self {
         let (mode, options) = (PublishMode::Ingress, PortOptions::default());
-        Self { target, published, protocol, mode, mode_given: false, options }
+        Self {
+            target,
+            published,
+            protocol,
+            mode,
+            mode_given: false,
+            options,
+        }
     }
 
     /// Returns the port as an entry of a spec.
@@ -211,8 +242,14 @@ impl Port {
     /// target and the protocol must match. The mode and the published port must match if they were
     /// specified.
     pub fn matches(&self, entry: &PortConfig) -> bool {
-        let protocol = entry.protocol.as_ref().filter(|protocol| !protocol.as_str().is_empty());
-        let mode = entry.publish_mode.as_ref().filter(|mode| !mode.as_str().is_empty());
+        let protocol = entry
+            .protocol
+            .as_ref()
+            .filter(|protocol| !protocol.as_str().is_empty());
+        let mode = entry
+            .publish_mode
+            .as_ref()
+            .filter(|mode| !mode.as_str().is_empty());
         entry.target_port == Some(self.target)
             && *protocol.unwrap_or(&Protocol::Tcp) == self.protocol
             && (!self.mode_given || *mode.unwrap_or(&PublishMode::Ingress) == self.mode)
@@ -236,7 +273,9 @@ pub fn options_label_of(entry: &PortConfig) -> String {
 /// automatically assigned port, the label is keyed by the target port.
 pub fn mesh_options(spec: &ServiceSpec, published: u16, target: u16) -> Option<&str> {
     let label = |published| spec.label(&PortOptions::label_key(published, target));
-    label(published).or_else(|| label(0)).filter(|text| !text.is_empty())
+    label(published)
+        .or_else(|| label(0))
+        .filter(|text| !text.is_empty())
 }
 
 #[cfg(test)]
@@ -245,8 +284,13 @@ mod tests {
     use serde_json::json;
 
     fn ports(text: &str) -> Result<Vec<(u16, u16, Protocol, PublishMode)>, PortError> {
-        text.parse()
-            .map(|ports: Ports| ports.0.into_iter().map(|p| (p.published, p.target, p.protocol, p.mode)).collect())
+        text.parse().map(|ports: Ports| {
+            ports
+                .0
+                .into_iter()
+                .map(|p| (p.published, p.target, p.protocol, p.mode))
+                .collect()
+        })
     }
 
     fn ingress(published: u16, target: u16, protocol: &str) -> (u16, u16, Protocol, PublishMode) {
@@ -258,9 +302,25 @@ mod tests {
         assert_eq!(ports("9000:5000").unwrap(), [ingress(9000, 5000, "tcp")]);
         assert_eq!(ports("53:53/udp").unwrap(), [ingress(53, 53, "udp")]);
         assert_eq!(ports("5000").unwrap(), [ingress(0, 5000, "tcp")]);
-        assert_eq!(ports("8080-8081:80-81").unwrap(), [ingress(8080, 80, "tcp"), ingress(8081, 81, "tcp")]);
-        assert_eq!(ports("8080-8081:80").unwrap(), [ingress(8080, 80, "tcp"), ingress(8081, 80, "tcp")]);
-        for input in ["", "0:80", "80:0", "70000:80", "a:b", "80/icmp", "127.0.0.1:80:80", "80-81:90-99", "81-80:1"] {
+        assert_eq!(
+            ports("8080-8081:80-81").unwrap(),
+            [ingress(8080, 80, "tcp"), ingress(8081, 81, "tcp")]
+        );
+        assert_eq!(
+            ports("8080-8081:80").unwrap(),
+            [ingress(8080, 80, "tcp"), ingress(8081, 80, "tcp")]
+        );
+        for input in [
+            "",
+            "0:80",
+            "80:0",
+            "70000:80",
+            "a:b",
+            "80/icmp",
+            "127.0.0.1:80:80",
+            "80-81:90-99",
+            "81-80:1",
+        ] {
             assert!(ports(input).is_err(), "{input}");
         }
     }
@@ -268,9 +328,17 @@ mod tests {
     #[test]
     fn long_form_is_parsed() {
         let host = (9002, 5000, Protocol::Tcp, PublishMode::Host);
-        assert_eq!(ports("mode=host,published=9002,target=5000,protocol=tcp").unwrap(), [host]);
+        assert_eq!(
+            ports("mode=host,published=9002,target=5000,protocol=tcp").unwrap(),
+            [host]
+        );
         assert_eq!(ports("target=80").unwrap(), [ingress(0, 80, "tcp")]);
-        for input in ["published=80", "target=80,mode=mesh", "target=80,colour=red", "target=x"] {
+        for input in [
+            "published=80",
+            "target=80,mode=mesh",
+            "target=80,colour=red",
+            "target=x",
+        ] {
             assert!(ports(input).is_err(), "{input}");
         }
     }
@@ -279,26 +347,43 @@ mod tests {
     fn mesh_options_are_stored_in_label() {
         let port = |text: &str| text.parse::<Ports>().map(|ports| ports.0[0].clone());
         let http = port("published=80,target=8080,protocol=http,prefer=local").unwrap();
-        assert_eq!((http.protocol.as_str(), http.options_label().as_str()), ("tcp", "peer.port.80"));
+        assert_eq!(
+            (http.protocol.as_str(), http.options_label().as_str()),
+            ("tcp", "peer.port.80")
+        );
         let mut spec = ServiceSpec::default();
         http.store_options(&mut spec);
-        port("target=9,sticky=source").unwrap().store_options(&mut spec);
+        port("target=9,sticky=source")
+            .unwrap()
+            .store_options(&mut spec);
         let labels = json!({ "peer.port.80": "protocol=http,prefer=local", "peer.port.target.9": "sticky=source" });
         assert_eq!(json!(spec.labels), labels);
-        assert_eq!(mesh_options(&spec, 80, 8080), Some("protocol=http,prefer=local"));
+        assert_eq!(
+            mesh_options(&spec, 80, 8080),
+            Some("protocol=http,prefer=local")
+        );
         assert_eq!(mesh_options(&spec, 30_000, 9), Some("sticky=source"));
         assert_eq!(mesh_options(&spec, 81, 8080), None);
         port("80:8080").unwrap().store_options(&mut spec);
         assert_eq!(spec.labels.unwrap().len(), 1);
         for (input, expected) in [
             ("target=80,sticky=cookie", "source or none"),
-            ("target=80,protocol=http,proxy-protocol=v1", "X-Forwarded-For"),
+            (
+                "target=80,protocol=http,proxy-protocol=v1",
+                "X-Forwarded-For",
+            ),
             ("target=53,protocol=udp,proxy-protocol=v2", "protocol=udp"),
             ("published=80,target=0", "from 1 to 65535"),
             ("published=80", "target is missing"),
-            ("published=80,target=80,mode=host,protocol=http", "host mode"),
+            (
+                "published=80,target=80,mode=host,protocol=http",
+                "host mode",
+            ),
         ] {
-            assert!(port(input).unwrap_err().to_string().contains(expected), "{input}");
+            assert!(
+                port(input).unwrap_err().to_string().contains(expected),
+                "{input}"
+            );
         }
     }
 
@@ -308,6 +393,8 @@ mod tests {
         let entry: PortConfig = serde_json::from_value(entry).unwrap();
         let removes = |text: &str| text.parse::<Ports>().unwrap().0[0].matches(&entry);
         assert!(removes("5000") && removes("9002:5000") && removes("target=5000,mode=host"));
-        assert!(!removes("5000/udp") && !removes("9000:5000") && !removes("target=5000,mode=ingress"));
+        assert!(
+            !removes("5000/udp") && !removes("9000:5000") && !removes("target=5000,mode=ingress")
+        );
     }
 }

@@ -33,7 +33,10 @@ pub enum UlimitError {
 /// Parses a ulimit such as `nofile=1024:2048` or `core=unlimited`. The result has all its fields
 /// set, and its name is in lower case.
 pub fn parse_ulimit(text: &str) -> Result<Ulimit, UlimitError> {
-    let (name, limits) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or(UlimitError::Malformed)?;
+    let (name, limits) = text
+        .split_once('=')
+        .filter(|(name, _)| !name.is_empty())
+        .ok_or(UlimitError::Malformed)?;
     let limit = |text: &str| match text {
         "unlimited" => Ok(-1),
         _ => text.parse::<i64>().map_err(|_| UlimitError::Malformed),
@@ -43,7 +46,12 @@ pub fn parse_ulimit(text: &str) -> Result<Ulimit, UlimitError> {
     if hard != -1 && (soft == -1 || soft > hard) {
         return Err(UlimitError::SoftExceedsHard);
     }
-    Ok(Ulimit { name: Some(name.to_ascii_lowercase()), soft: Some(soft), hard: Some(hard), ..Ulimit::default() })
+    Ok(Ulimit {
+        name: Some(name.to_ascii_lowercase()),
+        soft: Some(soft),
+        hard: Some(hard),
+        ..Ulimit::default()
+    })
 }
 
 #[cfg(test)]
@@ -54,8 +62,14 @@ mod tests {
     #[test]
     fn ulimits_are_parsed() {
         let ulimit = |text: &str| parse_ulimit(text).map(|ulimit| json!(ulimit));
-        assert_eq!(ulimit("nofile=1024:2048"), Ok(json!({ "Name": "nofile", "Hard": 2048, "Soft": 1024 })));
-        assert_eq!(ulimit("core=unlimited"), Ok(json!({ "Name": "core", "Hard": -1, "Soft": -1 })));
+        assert_eq!(
+            ulimit("nofile=1024:2048"),
+            Ok(json!({ "Name": "nofile", "Hard": 2048, "Soft": 1024 }))
+        );
+        assert_eq!(
+            ulimit("core=unlimited"),
+            Ok(json!({ "Name": "core", "Hard": -1, "Soft": -1 }))
+        );
         assert_eq!(ulimit("nofile=3:2"), Err(UlimitError::SoftExceedsHard));
         assert_eq!(ulimit("nofile"), Err(UlimitError::Malformed));
     }

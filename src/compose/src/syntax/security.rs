@@ -41,22 +41,34 @@ pub fn apply_security_option(
 ) -> Result<(), SecurityOptionError> {
     let unknown = || SecurityOptionError::Unknown(text.to_owned());
     // Compose files often use the older separator, a colon.
-    let (key, value) = text.split_once(['=', ':']).map_or((text, None), |(key, value)| (key, Some(value)));
+    let (key, value) = text
+        .split_once(['=', ':'])
+        .map_or((text, None), |(key, value)| (key, Some(value)));
     match (key, value) {
         ("no-new-privileges", value) => {
-            privileges.no_new_privileges = omit_empty(value.map_or(Ok(true), parse_bool).map_err(|_| unknown())?);
+            privileges.no_new_privileges =
+                omit_empty(value.map_or(Ok(true), parse_bool).map_err(|_| unknown())?);
         }
         (_, None | Some("")) => return Err(unknown()),
         ("seccomp", Some("default")) => privileges.seccomp = None,
         ("seccomp", Some("unconfined")) => privileges.seccomp = Some(seccomp("unconfined", None)),
-        ("seccomp", Some(file)) => privileges.seccomp = Some(seccomp("custom", Some(read_profile(&resolve(file))?))),
+        ("seccomp", Some(file)) => {
+            privileges.seccomp = Some(seccomp("custom", Some(read_profile(&resolve(file))?)))
+        }
         ("apparmor", Some("default" | "docker-default")) => privileges.app_armor = None,
         ("apparmor", Some("unconfined")) => {
-            privileges.app_armor = Some(AppArmorOptions { mode: Some("disabled".to_owned()), ..Default::default() });
+            privileges.app_armor = Some(AppArmorOptions {
+                mode: Some("disabled".to_owned()),
+                ..Default::default()
+            });
         }
-        ("apparmor", Some(name)) => return Err(SecurityOptionError::NamedAppArmorProfile(name.to_owned())),
+        ("apparmor", Some(name)) => {
+            return Err(SecurityOptionError::NamedAppArmorProfile(name.to_owned()));
+        }
         ("label", Some("default")) => privileges.selinux_context = None,
-        ("label", Some("disable")) => privileges.selinux_context.get_or_insert_default().disable = Some(true),
+        ("label", Some("disable")) => {
+            privileges.selinux_context.get_or_insert_default().disable = Some(true)
+        }
         ("label", Some(label)) => {
             let (part, value) = label.split_once(':').ok_or_else(unknown)?;
             let context = privileges.selinux_context.get_or_insert_default();
@@ -77,7 +89,11 @@ pub fn apply_security_option(
 }
 
 fn seccomp(mode: &str, profile: Option<String>) -> SeccompOptions {
-    SeccompOptions { mode: Some(mode.to_owned()), profile, ..Default::default() }
+    SeccompOptions {
+        mode: Some(mode.to_owned()),
+        profile,
+        ..Default::default()
+    }
 }
 
 /// Returns the profile in `file` as compact JSON in base64.

@@ -76,8 +76,14 @@ mod tests {
 
     #[test]
     fn quoted_fields_keep_their_commas() {
-        assert_eq!(split_fields("type=tmpfs,target=/run").unwrap(), ["type=tmpfs", "target=/run"]);
-        assert_eq!(split_fields(r#"a,"b=1,2","say ""hi""""#).unwrap(), ["a", "b=1,2", "say \"hi\""]);
+        assert_eq!(
+            split_fields("type=tmpfs,target=/run").unwrap(),
+            ["type=tmpfs", "target=/run"]
+        );
+        assert_eq!(
+            split_fields(r#"a,"b=1,2","say ""hi""""#).unwrap(),
+            ["a", "b=1,2", "say \"hi\""]
+        );
         assert!(split_fields("\"a").is_err());
     }
 

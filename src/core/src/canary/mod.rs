@@ -22,5 +22,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the service's release while it is in its steps.
 fn active_canary(service: ServiceId, store: &Store) -> Option<&Canary> {
-    store.service(service).and(store.rollout(service))?.active_canary()
+    store
+        .service(service)
+        .and(store.rollout(service))?
+        .active_canary()
 }

@@ -24,12 +24,24 @@ impl TrafficReporter {
     }
 
     /// Adds the traffic that tasks have served since the last call.
-    pub fn record(&mut self, increments: &[(TaskId, TrafficCounts)], cluster: &ClusterState, now: MonoTime) {
+    pub fn record(
+        &mut self,
+        increments: &[(TaskId, TrafficCounts)],
+        cluster: &ClusterState,
+        now: MonoTime,
+    ) {
         for (task, increment) in increments {
-            let Some(task) = cluster.store.task(*task) else { continue };
-            let Some(canary) = active_canary(task.service, &cluster.store) else { continue };
+            let Some(task) = cluster.store.task(*task) else {
+                continue;
+            };
+            let Some(canary) = active_canary(task.service, &cluster.store) else {
+                continue;
+            };
             // The failure of a node says nothing about the revision that ran on it.
-            if task.node.is_none_or(|node| cluster.members.liveness(node) != Liveness::Alive) {
+            if task
+                .node
+                .is_none_or(|node| cluster.members.liveness(node) != Liveness::Alive)
+            {
                 continue;
             }
             let is_canary = canary.has_slot(task.slot);
@@ -50,23 +62,42 @@ impl TrafficReporter {
                 *release = new();
             }
             let counts = release.counts.entry(canary.percent).or_default();
-            if is_canary { &mut counts.canary } else { &mut counts.stable }.add(increment);
+            if is_canary {
+                &mut counts.canary
+            } else {
+                &mut counts.stable
+            }
+            .add(increment);
             self.send_at.get_or_insert(now);
         }
     }
 
     /// Returns the messages that are due, each with its recipient.
-    pub fn poll_messages(&mut self, cluster: &ClusterState, now: MonoTime) -> Vec<(NodeId, Message)> {
+    pub fn poll_messages(
+        &mut self,
+        cluster: &ClusterState,
+        now: MonoTime,
+    ) -> Vec<(NodeId, Message)> {
         if self.send_at.is_none_or(|at| now < at) {
             return Vec::new();
         }
         self.releases.retain(|service, release| {
-            active_canary(*service, &cluster.store).is_some_and(|canary| canary.id == release.canary)
+            active_canary(*service, &cluster.store)
+                .is_some_and(|canary| canary.id == release.canary)
         });
         self.send_at = (!self.releases.is_empty()).then_some(now + INTERVAL);
-        let Some((leader, _)) = cluster.leader(now) else { return Vec::new() };
-        let message =
-            |release: &TrafficReport| Message::CanaryTraffic(TrafficReport { sent_us: now.0, ..release.clone() });
-        self.releases.values().map(|release| (leader, message(release))).collect()
+        let Some((leader, _)) = cluster.leader(now) else {
+            return Vec::new();
+        };
+        let message = |release: &TrafficReport| {
+            Message::CanaryTraffic(TrafficReport {
+                sent_us: now.0,
+                ..release.clone()
+            })
+        };
+        self.releases
+            .values()
+            .map(|release| (leader, message(release)))
+            .collect()
     }
 }

@@ -20,7 +20,10 @@ pub struct Sampler {
 impl Sampler {
     /// Starts the first interval.
     pub fn new(now: MonoTime) -> Self {
-        Self { since: now, counts: SplitCounts::default() }
+        Self {
+            since: now,
+            counts: SplitCounts::default(),
+        }
     }
 
     /// Adds traffic to the current interval.
@@ -41,8 +44,16 @@ impl Sampler {
         let is_empty = |sample: &Sample| sample.stable.total == 0 && sample.canary.total == 0;
         let interval_ms = u32::try_from(now.mono.since(since).as_millis()).unwrap_or(u32::MAX);
         // The clock of the previous leader may have been ahead.
-        let at = samples.last().map_or(now.wall, |last| now.wall.max(last.at));
-        let sample = Sample { at, interval_ms, percent, stable, canary };
+        let at = samples
+            .last()
+            .map_or(now.wall, |last| now.wall.max(last.at));
+        let sample = Sample {
+            at,
+            interval_ms,
+            percent,
+            stable,
+            canary,
+        };
         if !is_empty(&sample) || samples.last().is_some_and(|last| !is_empty(last)) {
             samples.push(sample);
         }
@@ -62,7 +73,12 @@ impl Sampler {
 
 fn summarize(counts: &TrafficCounts) -> TrafficSummary {
     let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-    let quantile_us = |quantile| counts.latency.quantile_ms(quantile).map(|ms| (ms * 1_000.0) as u32);
+    let quantile_us = |quantile| {
+        counts
+            .latency
+            .quantile_ms(quantile)
+            .map(|ms| (ms * 1_000.0) as u32)
+    };
     TrafficSummary {
         total: narrow(counts.total()),
         failed: narrow(counts.failed()),
@@ -75,17 +91,24 @@ fn summarize(counts: &TrafficCounts) -> TrafficSummary {
 fn merge_shortest_pair(samples: &mut Vec<Sample>) {
     let cost = |index: &usize| {
         let (first, second) = (&samples[*index], &samples[index + 1]);
-        (first.percent != second.percent, first.interval_ms.saturating_add(second.interval_ms))
+        (
+            first.percent != second.percent,
+            first.interval_ms.saturating_add(second.interval_ms),
+        )
     };
     let index = (0..samples.len() / 2).min_by_key(cost).unwrap_or(0);
     let (first, second) = (samples.remove(index), &mut samples[index]);
     second.interval_ms = second.interval_ms.saturating_add(first.interval_ms);
-    (second.stable, second.canary) = (merge(first.stable, second.stable), merge(first.canary, second.canary));
+    (second.stable, second.canary) = (
+        merge(first.stable, second.stable),
+        merge(first.canary, second.canary),
+    );
 }
 
 /// Merges two summaries. A quantile becomes the weighted mean of both, which is an approximation.
 fn merge(first: TrafficSummary, second: TrafficSummary) -> TrafficSummary {
-    let weight = f64::from(first.total) / (f64::from(first.total) + f64::from(second.total)).max(1.0);
+    let weight =
+        f64::from(first.total) / (f64::from(first.total) + f64::from(second.total)).max(1.0);
     let mean = |first: Option<u32>, second: Option<u32>| match (first, second) {
         (Some(first), Some(second)) => {
             Some((f64::from(first) * weight + f64::from(second) * (1.0 - weight)).round() as u32)
@@ -107,21 +130,52 @@ mod tests {
 
     #[test]
     fn long_step_is_sampled_more_rarely_and_keeps_its_totals() {
-        let (mut sampler, mut samples, mut times) = (Sampler::new(MonoTime(0)), Vec::new(), Vec::new());
-        let stable = TrafficCounts { requests: 9, errors: 1, ..TrafficCounts::default() };
+        let (mut sampler, mut samples, mut times) =
+            (Sampler::new(MonoTime(0)), Vec::new(), Vec::new());
+        let stable = TrafficCounts {
+            requests: 9,
+            errors: 1,
+            ..TrafficCounts::default()
+        };
         for second in 1..=7_200 {
-            let now = Now { mono: MonoTime(second * 1_000_000), wall: WallTime(second * 1_000) };
-            sampler.record(&SplitCounts { stable, ..SplitCounts::default() });
+            let now = Now {
+                mono: MonoTime(second * 1_000_000),
+                wall: WallTime(second * 1_000),
+            };
+            sampler.record(&SplitCounts {
+                stable,
+                ..SplitCounts::default()
+            });
             if sampler.is_due(Duration::from_secs(second), now.mono) {
                 sampler.finish(if second <= 60 { 10 } else { 50 }, &mut samples, now);
                 times.push(second);
             }
         }
         let last = times[times.len() - 1];
-        assert_eq!((&times[..3], last - times[times.len() - 2]), (&[2, 4, 6][..], 60));
+        assert_eq!(
+            (&times[..3], last - times[times.len() - 2]),
+            (&[2, 4, 6][..], 60)
+        );
         assert_eq!(samples.len(), MAX_SAMPLES);
-        assert!(samples.iter().all(|sample| sample.stable.total * 1_000 == 9 * sample.interval_ms));
-        assert_eq!(samples.iter().map(|sample| u64::from(sample.stable.failed)).sum::<u64>(), last);
-        assert_eq!(samples.iter().filter(|s| s.percent == 10).map(|s| s.interval_ms).sum::<u32>(), 60_000);
+        assert!(
+            samples
+                .iter()
+                .all(|sample| sample.stable.total * 1_000 == 9 * sample.interval_ms)
+        );
+        assert_eq!(
+            samples
+                .iter()
+                .map(|sample| u64::from(sample.stable.failed))
+                .sum::<u64>(),
+            last
+        );
+        assert_eq!(
+            samples
+                .iter()
+                .filter(|s| s.percent == 10)
+                .map(|s| s.interval_ms)
+                .sum::<u32>(),
+            60_000
+        );
     }
 }

@@ -33,13 +33,34 @@ struct Conflict {
 
 impl Conflicts {
     /// Reports that `write` has lost. `record` is any version of the affected object.
-    pub fn report(&mut self, record: &Record, write: WriteId, store: &Store, outbox: &mut Outbox, now: MonoTime) {
+    pub fn report(
+        &mut self,
+        record: &Record,
+        write: WriteId,
+        store: &Store,
+        outbox: &mut Outbox,
+        now: MonoTime,
+    ) {
         let object = describe(record, store);
-        outbox.notice(Notice::WriteConflict { index: write.hlc, message: message(&object, write) });
-        self.by_key.retain(|_, conflict| now.since(conflict.reported_at) < RETENTION);
-        let is_latest = self.by_key.get(&record.key).map_or(self.by_key.len() < MAX_CONFLICTS, |old| old.write < write);
+        outbox.notice(Notice::WriteConflict {
+            index: write.hlc,
+            message: message(&object, write),
+        });
+        self.by_key
+            .retain(|_, conflict| now.since(conflict.reported_at) < RETENTION);
+        let is_latest = self
+            .by_key
+            .get(&record.key)
+            .map_or(self.by_key.len() < MAX_CONFLICTS, |old| old.write < write);
         if is_latest {
-            self.by_key.insert(record.key.clone(), Conflict { write, object, reported_at: now });
+            self.by_key.insert(
+                record.key.clone(),
+                Conflict {
+                    write,
+                    object,
+                    reported_at: now,
+                },
+            );
         }
     }
 
@@ -49,19 +70,33 @@ impl Conflicts {
     /// Only a committed version is final. The leader may have confirmed this node's write before it
     /// received the proposal that replaced the write here.
     pub fn record_changed(&mut self, record: &Record, outbox: &mut Outbox) {
-        let Some(Conflict { write, object, .. }) = self.by_key.get(&record.key) else { return };
+        let Some(Conflict { write, object, .. }) = self.by_key.get(&record.key) else {
+            return;
+        };
         if record.lineage.includes(*write) {
-            outbox.warn(format!("the conflict is resolved: the pending change to {object} was applied after all"));
+            outbox.warn(format!(
+                "the conflict is resolved: the pending change to {object} was applied after all"
+            ));
         }
-        if record.lineage.writes().iter().any(|other| other.author == write.author && other.hlc >= write.hlc) {
+        if record
+            .lineage
+            .writes()
+            .iter()
+            .any(|other| other.author == write.author && other.hlc >= write.hlc)
+        {
             self.by_key.remove(&record.key);
         }
     }
 
     /// Returns a message for the operator about each recent conflict.
     pub fn messages(&self, now: MonoTime) -> Vec<String> {
-        let recent = self.by_key.values().filter(|conflict| now.since(conflict.reported_at) < RETENTION);
-        recent.map(|conflict| message(&conflict.object, conflict.write)).collect()
+        let recent = self
+            .by_key
+            .values()
+            .filter(|conflict| now.since(conflict.reported_at) < RETENTION);
+        recent
+            .map(|conflict| message(&conflict.object, conflict.write))
+            .collect()
     }
 }
 
@@ -74,12 +109,21 @@ fn message(object: &str, write: WriteId) -> String {
 
 /// Names the object of a record. A tombstone has no name, so other records are used too.
 pub fn describe(record: &Record, store: &Store) -> String {
-    match (&record.key, record.value.as_ref().or_else(|| store.get(&record.key))) {
+    match (
+        &record.key,
+        record.value.as_ref().or_else(|| store.get(&record.key)),
+    ) {
         (_, Some(Value::Service(service))) => format!("service {}", service.name),
         (_, Some(Value::Object(object))) => format!("{} {}", object.kind.as_str(), object.name),
         (Key::Service(id), _) => {
-            let spec = store.revisions(*id).last().and_then(|revision| spec::parse(&revision.spec_json).ok());
-            format!("service {}", spec.map_or_else(|| id.to_string(), |spec| spec.name))
+            let spec = store
+                .revisions(*id)
+                .last()
+                .and_then(|revision| spec::parse(&revision.spec_json).ok());
+            format!(
+                "service {}",
+                spec.map_or_else(|| id.to_string(), |spec| spec.name)
+            )
         }
         (Key::Object(kind, id), _) => format!("{} {id}", kind.as_str()),
         (Key::SwarmSettings, _) => "the cluster's settings".to_owned(),
@@ -95,11 +139,15 @@ pub fn describe(record: &Record, store: &Store) -> String {
         (Key::Rebalance(id), _) => {
             format!(
                 "the rebalancing of service {}",
-                store.service(*id).map_or_else(|| id.to_string(), |s| s.name.clone())
+                store
+                    .service(*id)
+                    .map_or_else(|| id.to_string(), |s| s.name.clone())
             )
         }
         (Key::CanaryCommand(id), _) => {
-            let name = store.service(*id).map_or_else(|| id.to_string(), |service| service.name.clone());
+            let name = store
+                .service(*id)
+                .map_or_else(|| id.to_string(), |service| service.name.clone());
             format!("the canary release of service {name}")
         }
         (Key::ApiClient(name), _) => format!("the certificates of client {name}"),

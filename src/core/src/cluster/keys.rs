@@ -32,7 +32,12 @@ impl ClusterKeys {
     /// Creates the state of a node that has not read any grant yet.
     pub fn new(me: NodeId, secrets: &NodeSecrets) -> Self {
         let rng = ChaCha20Rng::from_seed(secrets.entropy);
-        Self { me, encryption_key: secrets.encryption_key, rng, keyring: Keyring::default() }
+        Self {
+            me,
+            encryption_key: secrets.encryption_key,
+            rng,
+            keyring: Keyring::default(),
+        }
     }
 
     /// Returns the keys that this node has.
@@ -44,8 +49,13 @@ impl ClusterKeys {
     pub fn found(&mut self, store: &mut Store, now: Now) {
         let key = self.create(1, &BTreeMap::new(), BTreeSet::new());
         self.keyring.set_current(Some(key.id));
-        let token = self.new_metrics_token().ok().map(|token| (Key::MetricsToken, Some(Value::MetricsToken(token))));
-        let changes = [(Key::ClusterKey(key.id), Some(Value::ClusterKey(key)))].into_iter().chain(token);
+        let token = self
+            .new_metrics_token()
+            .ok()
+            .map(|token| (Key::MetricsToken, Some(Value::MetricsToken(token))));
+        let changes = [(Key::ClusterKey(key.id), Some(Value::ClusterKey(key)))]
+            .into_iter()
+            .chain(token);
         store.write(changes.collect(), Term::ZERO, now);
     }
 
@@ -60,9 +70,18 @@ impl ClusterKeys {
         let secret = ClusterSecret::new(self.rng.random());
         let mut recipients = recipients.clone();
         recipients.insert(self.me, encryption_public_key(&self.encryption_key));
-        let grants = recipients.iter().filter_map(|(node, key)| Some((*node, secret.grant(key, &mut self.rng)?)));
+        let grants = recipients
+            .iter()
+            .filter_map(|(node, key)| Some((*node, secret.grant(key, &mut self.rng)?)));
         let (older_ids, older_keys) = (self.keyring.ids(), self.keyring.export(&secret));
-        let key = ClusterKey { id: secret.id(), generation, grants: grants.collect(), excluded, older_ids, older_keys };
+        let key = ClusterKey {
+            id: secret.id(),
+            generation,
+            grants: grants.collect(),
+            excluded,
+            older_ids,
+            older_keys,
+        };
         self.keyring.insert(secret);
         key
     }
@@ -71,11 +90,18 @@ impl ClusterKeys {
     pub fn new_metrics_token(&mut self) -> Result<MetricsToken, RequestError> {
         let token = metrics_token::new(self.rng.random());
         let hash = metrics_token::hash(&token);
-        Ok(MetricsToken { hash, token: self.seal(MetricsToken::SEAL_CONTEXT, token.as_bytes())? })
+        Ok(MetricsToken {
+            hash,
+            token: self.seal(MetricsToken::SEAL_CONTEXT, token.as_bytes())?,
+        })
     }
 
     /// Seals a value under the current key, even if a rotation is due.
-    pub(super) fn seal(&mut self, context: &[u8], plaintext: &[u8]) -> Result<Sealed, RequestError> {
+    pub(super) fn seal(
+        &mut self,
+        context: &[u8],
+        plaintext: &[u8],
+    ) -> Result<Sealed, RequestError> {
         Ok(self.keyring.seal(context, plaintext, self.rng.random())?)
     }
 
@@ -102,11 +128,17 @@ impl ClusterKeys {
                 self.keyring.insert(secret);
             }
             // A missing key is reported when a value needs it.
-            if key.older_ids.iter().any(|id| self.keyring.get(*id).is_none()) && !is_injected(Bug::IgnoresOlderKeys) {
+            if key
+                .older_ids
+                .iter()
+                .any(|id| self.keyring.get(*id).is_none())
+                && !is_injected(Bug::IgnoresOlderKeys)
+            {
                 _ = self.keyring.import(&key.older_keys);
             }
         }
-        self.keyring.set_current(current_key(store).map(|key| key.id));
+        self.keyring
+            .set_current(current_key(store).map(|key| key.id));
     }
 }
 
@@ -121,16 +153,31 @@ pub fn current_key(store: &Store) -> Option<&ClusterKey> {
 
 /// Returns the lowest generation that operators accept for the current key.
 pub fn requested_generation(store: &Store) -> u64 {
-    if let Some(Value::KeyRotation(generation)) = store.get(&Key::KeyRotation) { *generation } else { 1 }
+    if let Some(Value::KeyRotation(generation)) = store.get(&Key::KeyRotation) {
+        *generation
+    } else {
+        1
+    }
 }
 
 /// Returns the nodes that have a grant of `key`.
 pub fn grantees<'a>(key: &'a ClusterKey, store: &'a Store) -> impl Iterator<Item = NodeId> + 'a {
-    key.grants.keys().copied().chain(store.key_grants().filter(|(id, _)| *id == key.id).map(|(_, node)| node))
+    key.grants.keys().copied().chain(
+        store
+            .key_grants()
+            .filter(|(id, _)| *id == key.id)
+            .map(|(_, node)| node),
+    )
 }
 
 fn find_grant<'a>(key: &'a ClusterKey, node: NodeId, store: &'a Store) -> Option<&'a KeyGrant> {
-    let later_grant = || if let Value::KeyGrant(g) = store.get(&Key::KeyGrant(key.id, node))? { Some(g) } else { None };
+    let later_grant = || {
+        if let Value::KeyGrant(g) = store.get(&Key::KeyGrant(key.id, node))? {
+            Some(g)
+        } else {
+            None
+        }
+    };
     key.grants.get(&node).or_else(later_grant)
 }
 
@@ -138,7 +185,9 @@ impl ClusterState {
     /// Returns true if the current key must be replaced, because an operator has requested that, or
     /// because a node that may have the key was removed or demoted.
     pub fn is_key_rotation_due(&self) -> bool {
-        let Some(key) = current_key(&self.store) else { return true };
+        let Some(key) = current_key(&self.store) else {
+            return true;
+        };
         key.generation < requested_generation(&self.store)
             || grantees(key, &self.store).any(|node| !self.is_full_member(node)) && !is_injected(Bug::NoRotationAfterDemotion)
             // A node can have received a grant whose record was lost together with a leader.
@@ -152,27 +201,45 @@ impl ClusterState {
 
     /// Returns the removed full nodes whose admissions have not been collected.
     pub fn removed_full_nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.members.removed().filter(|node| self.store.admission(*node).is_some_and(|a| a.role == Role::Full))
+        self.members.removed().filter(|node| {
+            self.store
+                .admission(*node)
+                .is_some_and(|a| a.role == Role::Full)
+        })
     }
 
     /// Returns the encryption key of a node that may get grants: a member whose admission as a full
     /// node the leader has confirmed.
     pub fn grant_recipient(&self, node: NodeId) -> Option<PublicKey> {
         let is_confirmed = !self.store.record(&Key::Admission(node))?.is_proposal();
-        let admission = self.store.admission(node).filter(|_| is_confirmed && self.is_full_member(node))?;
+        let admission = self
+            .store
+            .admission(node)
+            .filter(|_| is_confirmed && self.is_full_member(node))?;
         Some(admission.keys.encryption)
     }
 
     /// Writes a grant of the key `id` for each of `nodes` that may get one and has none. Returns
     /// true if it wrote records.
     pub fn grant_key(&mut self, id: KeyId, nodes: &[NodeId], now: Now) -> bool {
-        let Some((key, secret)) = self.store.cluster_key(id).zip(self.keys.keyring.get(id)) else { return false };
-        let needs_grant =
-            |node: &&NodeId| !key.excluded.contains(node) && find_grant(key, **node, &self.store).is_none();
-        let recipients: Vec<_> =
-            nodes.iter().filter(needs_grant).filter_map(|node| Some((*node, self.grant_recipient(*node)?))).collect();
+        let Some((key, secret)) = self.store.cluster_key(id).zip(self.keys.keyring.get(id)) else {
+            return false;
+        };
+        let needs_grant = |node: &&NodeId| {
+            !key.excluded.contains(node) && find_grant(key, **node, &self.store).is_none()
+        };
+        let recipients: Vec<_> = nodes
+            .iter()
+            .filter(needs_grant)
+            .filter_map(|node| Some((*node, self.grant_recipient(*node)?)))
+            .collect();
         let grant = |(node, recipient): (NodeId, PublicKey)| {
-            Some((Key::KeyGrant(id, node), Some(Value::KeyGrant(secret.grant(&recipient, &mut self.keys.rng)?))))
+            Some((
+                Key::KeyGrant(id, node),
+                Some(Value::KeyGrant(
+                    secret.grant(&recipient, &mut self.keys.rng)?,
+                )),
+            ))
         };
         let changes = recipients.into_iter().filter_map(grant).collect();
         !self.store.write(changes, Term::ZERO, now).is_empty()
@@ -181,19 +248,28 @@ impl ClusterState {
     /// Grants this node's keys to a leader that lacks them. Ignores a request from any other node,
     /// because only the leader is certain to know of every demotion.
     pub fn handle_key_grant_request(&mut self, from: NodeId, now: Now) {
-        if self.leader(now.mono).is_some_and(|(leader, _)| leader == from) {
+        if self
+            .leader(now.mono)
+            .is_some_and(|(leader, _)| leader == from)
+        {
             let ids: Vec<KeyId> = self.store.cluster_keys().map(|key| key.id).collect();
-            ids.into_iter().for_each(|id| _ = self.grant_key(id, &[from], now));
+            ids.into_iter()
+                .for_each(|id| _ = self.grant_key(id, &[from], now));
         }
     }
 
     /// Checks that new values can be sealed under a key that no former full node has.
     pub fn check_can_seal(&self) -> Result<(), RequestError> {
-        let has_key = current_key(&self.store).is_some_and(|key| self.keys.keyring.get(key.id).is_some());
+        let has_key =
+            current_key(&self.store).is_some_and(|key| self.keys.keyring.get(key.id).is_some());
         if !has_key {
             return Err(peer_crypto::SealError::NoKey.into());
         }
-        if self.is_key_rotation_due() { Err(RequestError::KeyRotationDue) } else { Ok(()) }
+        if self.is_key_rotation_due() {
+            Err(RequestError::KeyRotationDue)
+        } else {
+            Ok(())
+        }
     }
 
     /// Seals a value under the current key. Opening it needs the same `context`.

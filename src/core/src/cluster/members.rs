@@ -78,7 +78,8 @@ impl Members {
 
     /// Returns the other full nodes that are alive or suspect, sorted by id.
     pub fn reachable_full_nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.reachable().filter(|node| !self.detector.is_worker(*node))
+        self.reachable()
+            .filter(|node| !self.detector.is_worker(*node))
     }
 
     /// Returns this node's id.
@@ -88,7 +89,11 @@ impl Members {
 
     /// Returns a member's last known address.
     pub fn address(&self, node: NodeId) -> Option<SocketAddr> {
-        if node == self.me { Some(self.addr) } else { self.detector.member(node).map(|m| m.addr) }
+        if node == self.me {
+            Some(self.addr)
+        } else {
+            self.detector.member(node).map(|m| m.addr)
+        }
     }
 
     /// Changes this node's address and announces it.
@@ -104,7 +109,9 @@ impl Members {
 
     /// Returns the other members that are alive or suspect, sorted by id.
     pub fn reachable(&self) -> impl Iterator<Item = NodeId> {
-        self.others().filter(|m| m.liveness <= Liveness::Suspect).map(|m| m.node)
+        self.others()
+            .filter(|m| m.liveness <= Liveness::Suspect)
+            .map(|m| m.node)
     }
 
     /// Returns this node and the other members that have not been removed.
@@ -117,7 +124,9 @@ impl Members {
         if node == self.me {
             Liveness::Alive
         } else {
-            self.detector.member(node).map_or(Liveness::Down, |m| m.liveness)
+            self.detector
+                .member(node)
+                .map_or(Liveness::Down, |m| m.liveness)
         }
     }
 
@@ -134,7 +143,12 @@ impl Members {
 
     /// Returns true if a majority of the voters is alive or suspect.
     pub fn has_quorum(&self, voter_set: &VoterSet) -> bool {
-        voter_set.is_majority(voter_set.voters.iter().filter(|voter| self.is_reachable(**voter)))
+        voter_set.is_majority(
+            voter_set
+                .voters
+                .iter()
+                .filter(|voter| self.is_reachable(**voter)),
+        )
     }
 
     /// Returns how often this node has suspected another member.
@@ -192,24 +206,47 @@ impl Members {
     pub fn ban_removed(&mut self, store: &Store, outbox: &mut Outbox) {
         if !self.not_yet_banned.is_empty() {
             let nodes = std::mem::take(&mut self.not_yet_banned).into_iter();
-            outbox.push(Effect::Ban(nodes.map(|node| (node, self.removal_record(node, store))).collect()));
+            outbox.push(Effect::Ban(
+                nodes
+                    .map(|node| (node, self.removal_record(node, store)))
+                    .collect(),
+            ));
         }
     }
 
     /// Returns the encoded removal record of each other node that was removed.
     pub fn removal_records(&self, store: &Store) -> BTreeMap<NodeId, Vec<u8>> {
-        self.removed().map(|node| (node, self.removal_record(node, store))).collect()
+        self.removed()
+            .map(|node| (node, self.removal_record(node, store)))
+            .collect()
     }
 
     /// Returns the encoded removal record of a node, or an equivalent if it has been collected.
     fn removal_record(&self, node: NodeId, store: &Store) -> Vec<u8> {
         let key = Key::NodeSpec(node);
-        if let Some(record) = store.record(&key).filter(|record| record.value.is_some() && record.is_final()) {
+        if let Some(record) = store
+            .record(&key)
+            .filter(|record| record.value.is_some() && record.is_final())
+        {
             return codec::encode(record);
         }
-        let value = Some(Value::NodeSpec(NodeSpec { removed: true, ..NodeSpec::new(node) }));
-        let stamp = Stamp { term: Term::ZERO, hlc: Hlc(0), author: self.me };
-        codec::encode(&Record { key, value, stamp, seq: 0, extension: None, lineage: Lineage::default() })
+        let value = Some(Value::NodeSpec(NodeSpec {
+            removed: true,
+            ..NodeSpec::new(node)
+        }));
+        let stamp = Stamp {
+            term: Term::ZERO,
+            hlc: Hlc(0),
+            author: self.me,
+        };
+        codec::encode(&Record {
+            key,
+            value,
+            stamp,
+            seq: 0,
+            extension: None,
+            lineage: Lineage::default(),
+        })
     }
 
     /// Records that a member has stored the removal record that this node also has.
@@ -226,40 +263,75 @@ impl Members {
     /// member's address is unknown.
     pub fn send(&self, to: NodeId, message: &Message, outbox: &mut Outbox) {
         // These messages are repeated periodically, so a lost message is harmless.
-        let datagram = matches!(message, Message::CompareHash { .. } | Message::HashMatch { .. });
+        let datagram = matches!(
+            message,
+            Message::CompareHash { .. } | Message::HashMatch { .. }
+        );
         self.send_bytes(to, datagram, codec::encode(message), outbox);
     }
 
     /// Sends a lease message to a member or to this node. Renewals are repeated, so they are sent
     /// as datagrams.
-    pub fn send_lease(&self, to: NodeId, message: LeaseMessage, outbox: &mut Outbox, now: MonoTime) {
+    pub fn send_lease(
+        &self,
+        to: NodeId,
+        message: LeaseMessage,
+        outbox: &mut Outbox,
+        now: MonoTime,
+    ) {
         use LeaseMessage::{Accepted, Propose, Renew, Renewed};
-        let is_renewal = matches!(message, Propose { .. } | Accepted { .. } | Renew { .. } | Renewed { .. });
+        let is_renewal = matches!(
+            message,
+            Propose { .. } | Accepted { .. } | Renew { .. } | Renewed { .. }
+        );
         let Some(addr) = self.address(to) else { return };
         let output = if to == self.me {
             GatedOutput::Loopback(message)
         } else {
             let bytes = codec::encode(&Message::Lease(message));
-            GatedOutput::Effect(Effect::Send { to, addr, datagram: is_renewal, bytes })
+            GatedOutput::Effect(Effect::Send {
+                to,
+                addr,
+                datagram: is_renewal,
+                bytes,
+            })
         };
-        if is_renewal { outbox.push_renewal(output, now) } else { outbox.enqueue(output) }
+        if is_renewal {
+            outbox.push_renewal(output, now)
+        } else {
+            outbox.enqueue(output)
+        }
     }
 
     /// Like [`Members::send`], for a message that is already encoded.
     pub fn send_bytes(&self, to: NodeId, datagram: bool, bytes: Vec<u8>, outbox: &mut Outbox) {
         if let Some(addr) = self.address(to) {
-            outbox.push(Effect::Send { to, addr, datagram, bytes });
+            outbox.push(Effect::Send {
+                to,
+                addr,
+                datagram,
+                bytes,
+            });
         }
     }
 
     /// Queues a message of the failure detector. The message waits only while the generation number
     /// is not durable, so that a slow disk does not make this node appear down.
     pub fn send_gossip(&self, effect: Effect, outbox: &mut Outbox) {
-        if outbox.is_durable(self.generation_persist) { outbox.push_now(effect) } else { outbox.push(effect) }
+        if outbox.is_durable(self.generation_persist) {
+            outbox.push_now(effect)
+        } else {
+            outbox.push(effect)
+        }
     }
 
     /// Persists a new generation number, atomically with `other_writes`.
-    pub fn persist_generation(&mut self, generation: u64, other_writes: Writes, outbox: &mut Outbox) {
+    pub fn persist_generation(
+        &mut self,
+        generation: u64,
+        other_writes: Writes,
+        outbox: &mut Outbox,
+    ) {
         let mut writes = vec![disk::put(disk::GENERATION, &generation)];
         writes.extend(other_writes);
         self.generation_persist = outbox.persist(writes);

@@ -65,15 +65,25 @@ impl ClusterState {
 
     /// Returns true if the node has a record and has not been removed.
     pub fn is_member(&self, node: NodeId) -> bool {
-        let keys = [Key::Admission(node), Key::NodeDescription(node), Key::NodeSpec(node)];
+        let keys = [
+            Key::Admission(node),
+            Key::NodeDescription(node),
+            Key::NodeSpec(node),
+        ];
         keys.iter().any(|key| self.store.get(key).is_some()) && !self.members.is_removed(node)
     }
 
     /// Returns a node's role. Another node whose admission has not arrived counts as a full node,
     /// because the transport gives no link to an unlisted worker.
     pub fn role(&self, node: NodeId) -> Role {
-        let fallback = if node == self.me() { self.initial_role } else { Role::Full };
-        self.store.admission(node).map_or(fallback, |admission| admission.role)
+        let fallback = if node == self.me() {
+            self.initial_role
+        } else {
+            Role::Full
+        };
+        self.store
+            .admission(node)
+            .map_or(fallback, |admission| admission.role)
     }
 
     /// Returns true if the node has the worker role.
@@ -90,7 +100,9 @@ impl ClusterState {
     pub fn full_nodes(&self) -> BTreeSet<NodeId> {
         let admitted = self.store.admissions().map(|admission| admission.node);
         let nodes = admitted.chain(self.members.ids());
-        nodes.filter(|node| !self.members.is_removed(*node) && !self.is_worker(*node)).collect()
+        nodes
+            .filter(|node| !self.members.is_removed(*node) && !self.is_worker(*node))
+            .collect()
     }
 
     /// Passes a node's role to the failure detector, the lease and the store. Returns true if the
@@ -114,7 +126,8 @@ impl ClusterState {
     /// not count.
     pub fn is_quorum(&self, condition: impl Fn(NodeId) -> bool) -> bool {
         let voter_set = self.lease.voter_set();
-        let counts = |voter: &&NodeId| !self.members.detector.is_worker(**voter) && condition(**voter);
+        let counts =
+            |voter: &&NodeId| !self.members.detector.is_worker(**voter) && condition(**voter);
         voter_set.is_majority(voter_set.voters.iter().filter(counts))
     }
 
@@ -127,11 +140,16 @@ impl ClusterState {
     /// granted the lease, or else the leader that wrote the voter set record.
     pub fn leader(&self, now: MonoTime) -> Option<(NodeId, Term)> {
         let recorded = || match self.store.record(&Key::VoterSet) {
-            Some(record) if record.stamp.term != Term::ZERO => Some((record.stamp.term.node, record.stamp.term)),
+            Some(record) if record.stamp.term != Term::ZERO => {
+                Some((record.stamp.term.node, record.stamp.term))
+            }
             _ => None,
         };
-        let leader =
-            self.lease.leader(now).or_else(recorded).filter(|(node, _)| !self.members.detector.is_worker(*node))?;
+        let leader = self
+            .lease
+            .leader(now)
+            .or_else(recorded)
+            .filter(|(node, _)| !self.members.detector.is_worker(*node))?;
         if leader.0 == self.me() {
             return self.lease.held_term(now).map(|term| (self.me(), term));
         }
@@ -143,10 +161,14 @@ impl ClusterState {
     /// node as removed has stored the removal record. If this node wrote that record, the record
     /// was this node's last write, so the rejection acts as an acknowledgement.
     pub fn is_stored_on(&self, node: NodeId, seq: u64) -> bool {
-        let removal =
-            || self.store.record(&Key::NodeSpec(self.me())).filter(|_| self.store.node_spec(self.me()).removed);
+        let removal = || {
+            self.store
+                .record(&Key::NodeSpec(self.me()))
+                .filter(|_| self.store.node_spec(self.me()).removed)
+        };
         let is_covered = |removal: &Record| removal.stamp.author == self.me() && removal.seq <= seq;
-        let acked_by_rejection = self.members.was_rejected_by(node) && removal().is_some_and(is_covered);
+        let acked_by_rejection =
+            self.members.was_rejected_by(node) && removal().is_some_and(is_covered);
         acked_by_rejection || self.store.peer_has_writes(node, self.me(), seq)
     }
 
@@ -158,18 +180,34 @@ impl ClusterState {
     /// Returns a node's addresses on the ingress network, or `None` if it cannot use that network.
     pub fn ingress_of(&self, node: NodeId) -> Option<Ingress> {
         let id = ObjectId::ingress(self.id);
-        let (network, subnet) = (self.store.description(node)?.network.available()?, self.store.subnet(id)?.prefix);
+        let (network, subnet) = (
+            self.store.description(node)?.network.available()?,
+            self.store.subnet(id)?.prefix,
+        );
         let block = (*self.store.node_blocks(node)?.blocks.get(&id)?)?;
-        (subnet.contains(&block) && network.overlapping_route(subnet).is_none()).then(|| Ingress::new(subnet, block))
+        (subnet.contains(&block) && network.overlapping_route(subnet).is_none())
+            .then(|| Ingress::new(subnet, block))
     }
 
     /// Returns the records that the address allocator reads.
     pub fn allocator_input(&self) -> AllocatorInput<'_> {
         let node_input = |id: NodeId| {
-            let description = self.store.description(id).filter(|_| !self.members.is_removed(id))?;
+            let description = self
+                .store
+                .description(id)
+                .filter(|_| !self.members.is_removed(id))?;
             let (hostname, address) = (description.hostname.as_str(), description.addr.ip());
-            let (network, attachments) = (description.network.available(), self.store.attachments(id));
-            Some((id, NodeInput { hostname, address, network, attachments }))
+            let (network, attachments) =
+                (description.network.available(), self.store.attachments(id));
+            Some((
+                id,
+                NodeInput {
+                    hostname,
+                    address,
+                    network,
+                    attachments,
+                },
+            ))
         };
         let (mut blocks, mut virtual_ips) = (BTreeMap::new(), BTreeMap::new());
         for value in self.store.address_values() {
@@ -186,9 +224,22 @@ impl ClusterState {
                 .custom_ingress()
                 .and_then(|ingress| NetworkSpec::parse(&ingress.spec_json).ok()?.subnet),
             settings: self.store.network_settings(),
-            networks: self.store.objects(ObjectKind::Network).filter(|o| !is_node_local(&o.spec_json)).collect(),
-            subnets: self.store.subnets().map(|subnet| (subnet.network, subnet)).collect(),
-            nodes: self.store.nodes().into_iter().filter_map(node_input).collect(),
+            networks: self
+                .store
+                .objects(ObjectKind::Network)
+                .filter(|o| !is_node_local(&o.spec_json))
+                .collect(),
+            subnets: self
+                .store
+                .subnets()
+                .map(|subnet| (subnet.network, subnet))
+                .collect(),
+            nodes: self
+                .store
+                .nodes()
+                .into_iter()
+                .filter_map(node_input)
+                .collect(),
             blocks,
             virtual_ips,
         }
@@ -217,8 +268,11 @@ impl ClusterState {
     /// `from` must be a full node. Trusting it is no extra risk, because it could write that record.
     pub fn accept_removal_record(&mut self, from: NodeId, bytes: &[u8]) -> bool {
         let me = self.me();
-        let Ok(record) = codec::decode::<Record>(bytes, MAX_MESSAGE_BYTES) else { return false };
-        let removes_me = matches!(&record.value, Some(Value::NodeSpec(spec)) if spec.id == me && spec.removed);
+        let Ok(record) = codec::decode::<Record>(bytes, MAX_MESSAGE_BYTES) else {
+            return false;
+        };
+        let removes_me =
+            matches!(&record.value, Some(Value::NodeSpec(spec)) if spec.id == me && spec.removed);
         if !removes_me || record.key != Key::NodeSpec(me) || self.members.is_removed(from) {
             return false;
         }
@@ -235,16 +289,25 @@ impl ClusterState {
     /// The survivor is the full node with the lowest id that is not down. After a restart, that
     /// includes the members that have not responded yet.
     pub fn inherit_voter_set(&mut self, outbox: &mut Outbox, now: MonoTime) {
-        if !self.members.is_restored() || self.is_worker(self.me()) || self.members.is_removed(self.me()) {
+        if !self.members.is_restored()
+            || self.is_worker(self.me())
+            || self.members.is_removed(self.me())
+        {
             return;
         }
         // A later voter set may have arrived together with the removal.
         self.learn_voter_set(now);
         let voters = &self.lease.voter_set().voters;
-        if voters.is_empty() || !voters.iter().all(|v| self.members.is_removed(*v) || self.is_worker(*v)) {
+        if voters.is_empty()
+            || !voters
+                .iter()
+                .all(|v| self.members.is_removed(*v) || self.is_worker(*v))
+        {
             return;
         }
-        let precedes_me = |node: NodeId| node < self.me() && self.members.is_present(node) && !self.is_worker(node);
+        let precedes_me = |node: NodeId| {
+            node < self.me() && self.members.is_present(node) && !self.is_worker(node)
+        };
         if !self.members.ids().any(precedes_me) {
             outbox.warn("all voters were removed or demoted: this node forms a new voter set");
             self.lease.replace_removed_voters(now);
@@ -254,23 +317,35 @@ impl ClusterState {
     /// Updates the set of members whose lease messages serve as heartbeats, so that they need not
     /// be probed.
     pub fn update_heartbeat_peers(&mut self, now: MonoTime) {
-        self.members.detector.set_heartbeat_peers(self.heartbeat_peers(now), now);
+        self.members
+            .detector
+            .set_heartbeat_peers(self.heartbeat_peers(now), now);
     }
 
     /// Returns the members that this node exchanges lease renewals with: all other voters if this
     /// node is the leader, or the leader if this node is another voter.
     fn heartbeat_peers(&self, now: MonoTime) -> HeartbeatPeers {
         let voters = &self.lease.voter_set().voters;
-        let Some((leader, _)) = self.leader(now) else { return HeartbeatPeers::default() };
+        let Some((leader, _)) = self.leader(now) else {
+            return HeartbeatPeers::default();
+        };
         if !voters.contains(&self.me()) || !voters.contains(&leader) {
             return HeartbeatPeers::default();
         }
         let nodes = if leader == self.me() {
-            voters.iter().copied().filter(|voter| *voter != self.me()).collect()
+            voters
+                .iter()
+                .copied()
+                .filter(|voter| *voter != self.me())
+                .collect()
         } else {
             vec![leader]
         };
         let covers_all_members = self.members.reachable().all(|node| voters.contains(&node));
-        HeartbeatPeers { nodes, interval: self.lease.renew_interval(), covers_all_members }
+        HeartbeatPeers {
+            nodes,
+            interval: self.lease.renew_interval(),
+            covers_all_members,
+        }
     }
 }

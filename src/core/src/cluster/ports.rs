@@ -13,7 +13,11 @@ use std::collections::BTreeSet;
 
 impl SpecCache {
     /// Returns the ports of the service's effective revision. See [`SpecCache::ports_of`].
-    pub fn effective_ports<'a>(&self, service: &'a Service, store: &Store) -> Cow<'a, [PublishedPort]> {
+    pub fn effective_ports<'a>(
+        &self,
+        service: &'a Service,
+        store: &Store,
+    ) -> Cow<'a, [PublishedPort]> {
         self.ports_of(service, store.effective_revision(service))
     }
 
@@ -22,12 +26,21 @@ impl SpecCache {
     ///
     /// A dynamic port takes one of the service's numbers. If none is left, the port is omitted,
     /// because only a request can assign a free number.
-    pub fn ports_of<'a>(&self, service: &'a Service, revision: RevisionId) -> Cow<'a, [PublishedPort]> {
+    pub fn ports_of<'a>(
+        &self,
+        service: &'a Service,
+        revision: RevisionId,
+    ) -> Cow<'a, [PublishedPort]> {
         let current = self.get(service.current).map(|spec| &spec.ports);
-        let restored = self.get(revision).filter(|spec| revision != service.current && Some(&spec.ports) != current);
-        let Some(mut ports) = restored.map(|spec| spec.ports.clone()) else { return Cow::Borrowed(&service.ports) };
+        let restored = self
+            .get(revision)
+            .filter(|spec| revision != service.current && Some(&spec.ports) != current);
+        let Some(mut ports) = restored.map(|spec| spec.ports.clone()) else {
+            return Cow::Borrowed(&service.ports);
+        };
         let number = |port: &PublishedPort| (port.protocol, port.published);
-        let lacks_number = |port: &PublishedPort| port.mode == PublishMode::Ingress && port.published == 0;
+        let lacks_number =
+            |port: &PublishedPort| port.mode == PublishMode::Ingress && port.published == 0;
         let fixed: BTreeSet<_> = current.into_iter().flatten().map(number).collect();
         let mut used: BTreeSet<_> = ports.iter().map(number).collect();
         // The update has kept the port, given it a fixed number, or changed its target.
@@ -39,7 +52,11 @@ impl SpecCache {
                         && fixed.contains(&number(old)) == is_fixed
                         && !used.contains(&number(old))
                 };
-                port.published = service.ports.iter().find(fits).map_or(0, |old| old.published);
+                port.published = service
+                    .ports
+                    .iter()
+                    .find(fits)
+                    .map_or(0, |old| old.published);
                 used.insert(number(port));
             }
         }

@@ -88,25 +88,48 @@ pub trait StoreExt {
 
 impl StoreExt for Store {
     fn admission(&self, node: NodeId) -> Option<&Admission> {
-        if let Value::Admission(admission) = self.get(&Key::Admission(node))? { Some(admission) } else { None }
+        if let Value::Admission(admission) = self.get(&Key::Admission(node))? {
+            Some(admission)
+        } else {
+            None
+        }
     }
 
     fn roster_entry(&self, node: NodeId) -> Option<RosterEntry> {
         let admission = self.admission(node)?;
-        let key = self.description(node).map_or(admission.keys.signing, |description| description.signing_key);
-        Some(RosterEntry { key, role: admission.role })
+        let key = self
+            .description(node)
+            .map_or(admission.keys.signing, |description| {
+                description.signing_key
+            });
+        Some(RosterEntry {
+            key,
+            role: admission.role,
+        })
     }
 
     fn join_token(&self, id: TokenId) -> Option<&JoinToken> {
-        if let Value::JoinToken(token) = self.get(&Key::JoinToken(id))? { Some(token) } else { None }
+        if let Value::JoinToken(token) = self.get(&Key::JoinToken(id))? {
+            Some(token)
+        } else {
+            None
+        }
     }
 
     fn cluster_settings(&self) -> Option<&ClusterSettings> {
-        if let Value::Cluster(settings) = self.get(&Key::Cluster)? { Some(settings) } else { None }
+        if let Value::Cluster(settings) = self.get(&Key::Cluster)? {
+            Some(settings)
+        } else {
+            None
+        }
     }
 
     fn node_name(&self, node: NodeId) -> &str {
-        if let Some(Value::NodeName(name)) = self.get(&Key::NodeName(node)) { name } else { "" }
+        if let Some(Value::NodeName(name)) = self.get(&Key::NodeName(node)) {
+            name
+        } else {
+            ""
+        }
     }
 
     fn swarm_index(&self) -> Hlc {
@@ -117,11 +140,18 @@ impl StoreExt for Store {
     }
 
     fn custom_ingress(&self) -> Option<&Object> {
-        if let Value::IngressNetwork(network) = self.get(&Key::IngressNetwork)? { network.as_ref() } else { None }
+        if let Value::IngressNetwork(network) = self.get(&Key::IngressNetwork)? {
+            network.as_ref()
+        } else {
+            None
+        }
     }
 
     fn is_ingress_removed(&self) -> bool {
-        matches!(self.get(&Key::IngressNetwork), Some(Value::IngressNetwork(None)))
+        matches!(
+            self.get(&Key::IngressNetwork),
+            Some(Value::IngressNetwork(None))
+        )
     }
 
     fn moves(&self, service: ServiceId) -> Option<&Moves> {
@@ -147,25 +177,47 @@ impl StoreExt for Store {
     }
 
     fn subnet(&self, network: ObjectId) -> Option<&Subnet> {
-        if let Value::Subnet(subnet) = self.get(&Key::Subnet(network))? { Some(subnet) } else { None }
+        if let Value::Subnet(subnet) = self.get(&Key::Subnet(network))? {
+            Some(subnet)
+        } else {
+            None
+        }
     }
 
     fn virtual_ips(&self, service: ServiceId) -> Option<&VirtualIps> {
-        if let Value::VirtualIps(virtual_ips) = self.get(&Key::VirtualIps(service))? { Some(virtual_ips) } else { None }
+        if let Value::VirtualIps(virtual_ips) = self.get(&Key::VirtualIps(service))? {
+            Some(virtual_ips)
+        } else {
+            None
+        }
     }
 
     fn node_blocks(&self, node: NodeId) -> Option<&NodeBlocks> {
-        if let Value::NodeBlocks(node_blocks) = self.get(&Key::NodeBlocks(node))? { Some(node_blocks) } else { None }
+        if let Value::NodeBlocks(node_blocks) = self.get(&Key::NodeBlocks(node))? {
+            Some(node_blocks)
+        } else {
+            None
+        }
     }
 
     fn attachments(&self, node: NodeId) -> Option<&Attachments> {
-        if let Value::Attachments(attachments) = self.get(&Key::Attachments(node))? { Some(attachments) } else { None }
+        if let Value::Attachments(attachments) = self.get(&Key::Attachments(node))? {
+            Some(attachments)
+        } else {
+            None
+        }
     }
 
     fn node_spec(&self, node: NodeId) -> NodeSpec {
-        match self.record(&Key::NodeSpec(node)).map(|record| &record.value) {
+        match self
+            .record(&Key::NodeSpec(node))
+            .map(|record| &record.value)
+        {
             Some(Some(Value::NodeSpec(node_spec))) => node_spec.clone(),
-            Some(None) => NodeSpec { removed: true, ..NodeSpec::new(node) },
+            Some(None) => NodeSpec {
+                removed: true,
+                ..NodeSpec::new(node)
+            },
             _ => NodeSpec::new(node),
         }
     }
@@ -178,7 +230,9 @@ impl StoreExt for Store {
     }
 
     fn hostname(&self, node: NodeId) -> String {
-        let known = self.description(node).filter(|description| !description.hostname.is_empty());
+        let known = self
+            .description(node)
+            .filter(|description| !description.hostname.is_empty());
         let unknown = || match self.get(&Key::FormerNode(node)) {
             Some(Value::FormerNode(former)) => format!("former {}", former.hostname),
             _ => node.to_string(),
@@ -198,20 +252,36 @@ impl StoreExt for Store {
         let target = rollout.map(|r| r.target(service.rolled_back));
         // Another node may have deleted the rollback target. See `pause_if_rollback_target_missing`
         // in `peer-orchestrator`.
-        target.filter(|target| self.revision(service.id, *target).is_some()).unwrap_or(service.current)
+        target
+            .filter(|target| self.revision(service.id, *target).is_some())
+            .unwrap_or(service.current)
     }
 
     fn public_service_id(&self, task: &Task) -> PublicId {
         // A live task can run a revision of a concurrent creation that lost.
-        let owns = |service: &&Service| task.desired.is_live() || !service.is_revision_of_predecessor(task.revision);
-        let of_revision = || Some(self.revision(task.service, task.revision)?.service_public_id);
-        let known = self.service(task.service).filter(owns).map(Service::public_id).or_else(of_revision);
+        let owns = |service: &&Service| {
+            task.desired.is_live() || !service.is_revision_of_predecessor(task.revision)
+        };
+        let of_revision = || {
+            Some(
+                self.revision(task.service, task.revision)?
+                    .service_public_id,
+            )
+        };
+        let known = self
+            .service(task.service)
+            .filter(owns)
+            .map(Service::public_id)
+            .or_else(of_revision);
         known.unwrap_or_else(|| task.service.public(WallTime(0)))
     }
 
     fn lease_acquired_at(&self, term: Term) -> Option<WallTime> {
-        let record = self.record(&Key::VoterSet).filter(|record| record.stamp.term == term)?;
-        let is_first = matches!(&record.value, Some(Value::VoterSet(voter_set)) if voter_set.id.version == 0);
+        let record = self
+            .record(&Key::VoterSet)
+            .filter(|record| record.stamp.term == term)?;
+        let is_first =
+            matches!(&record.value, Some(Value::VoterSet(voter_set)) if voter_set.id.version == 0);
         is_first.then(|| record.stamp.hlc.wall())
     }
 }

@@ -27,9 +27,12 @@ impl RosterPublisher {
     /// new members and refuses replaced keys. This node's entry follows the bans, because it makes
     /// the transport of a new node accept endorsements.
     pub fn publish(&mut self, cluster: &ClusterState, outbox: &mut Outbox) {
-        let changed = std::mem::take(&mut self.changed).into_iter().filter(|node| !cluster.members.is_removed(*node));
-        let mut entries: BTreeMap<_, _> =
-            changed.filter_map(|node| Some((node, cluster.store.roster_entry(node)?))).collect();
+        let changed = std::mem::take(&mut self.changed)
+            .into_iter()
+            .filter(|node| !cluster.members.is_removed(*node));
+        let mut entries: BTreeMap<_, _> = changed
+            .filter_map(|node| Some((node, cluster.store.roster_entry(node)?)))
+            .collect();
         if let Some(own) = entries.remove_entry(&cluster.me()) {
             outbox.push(Effect::Roster([own].into()));
         }

@@ -85,21 +85,40 @@ pub struct RevisionSealer<'a> {
 
 impl RevisionSealer<'_> {
     /// Returns the stored form of a spec whose environment is `env`, and that environment.
-    pub fn seal_spec(&self, spec_json: String, env: &[String]) -> Result<(String, Option<Sealed>), RequestError> {
+    pub fn seal_spec(
+        &self,
+        spec_json: String,
+        env: &[String],
+    ) -> Result<(String, Option<Sealed>), RequestError> {
         if env.is_empty() {
             return Ok((spec_json, None));
         }
         if spec::has_env_placeholder(env) {
             let reason = "the spec was read from a node without the cluster key: read it again from a full node";
-            return Err(RequestError::invalid_field("TaskTemplate.ContainerSpec.Env", reason));
+            return Err(RequestError::invalid_field(
+                "TaskTemplate.ContainerSpec.Env",
+                reason,
+            ));
         }
-        let sealed = self.seal(&env_context(self.service), &spec::env_json(env), |revision| &revision.env)?;
-        Ok((spec::with_env_placeholder(&spec_json, env, data_key_id(&sealed.0)?), Some(sealed)))
+        let sealed = self.seal(
+            &env_context(self.service),
+            &spec::env_json(env),
+            |revision| &revision.env,
+        )?;
+        Ok((
+            spec::with_env_placeholder(&spec_json, env, data_key_id(&sealed.0)?),
+            Some(sealed),
+        ))
     }
 
     /// Seals registry credentials.
     pub fn seal_auth(&self, auth: Option<String>) -> Result<Option<Sealed>, RequestError> {
-        auth.map(|auth| self.seal(&auth_context(self.service), &auth, |revision| &revision.registry_auth)).transpose()
+        auth.map(|auth| {
+            self.seal(&auth_context(self.service), &auth, |revision| {
+                &revision.registry_auth
+            })
+        })
+        .transpose()
     }
 
     fn seal(
@@ -111,14 +130,23 @@ impl RevisionSealer<'_> {
         // A removed service of the same name may have had the same value before a rotation.
         let service = self.store.service(self.service);
         let own = self.store.revisions(self.service);
-        let own = own.filter(|revision| service.is_some_and(|s| !s.is_revision_of_predecessor(revision.id)));
+        let own = own
+            .filter(|revision| service.is_some_and(|s| !s.is_revision_of_predecessor(revision.id)));
         // After concurrent writes, there can be two candidates. The running tasks have the current one.
         let current = service.and_then(|service| self.store.revision(service.id, service.current));
         let is_same = |sealed: &&Sealed| {
             sealed.0.len() == text.len() + Sealed::OVERHEAD
-                && self.keyring.open(context, sealed).is_ok_and(|plaintext| plaintext == text.as_bytes())
+                && self
+                    .keyring
+                    .open(context, sealed)
+                    .is_ok_and(|plaintext| plaintext == text.as_bytes())
         };
-        if let Some(sealed) = current.into_iter().chain(own).filter_map(|r| field(r).as_ref()).find(is_same) {
+        if let Some(sealed) = current
+            .into_iter()
+            .chain(own)
+            .filter_map(|r| field(r).as_ref())
+            .find(is_same)
+        {
             return Ok(sealed.clone());
         }
         self.can_seal.clone()?;
@@ -147,8 +175,13 @@ impl ClusterKeys {
             let env = spec::parse(&revision.spec_json)?.task.container.env;
             if !env.is_empty() {
                 let text = spec::env_json(&env);
-                let sealed = self.keyring().seal(&env_context(revision.service), text.as_bytes(), NO_RANDOMNESS)?;
-                revision.spec_json = spec::with_env_placeholder(&revision.spec_json, &env, data_key_id(&sealed.0)?);
+                let sealed = self.keyring().seal(
+                    &env_context(revision.service),
+                    text.as_bytes(),
+                    NO_RANDOMNESS,
+                )?;
+                revision.spec_json =
+                    spec::with_env_placeholder(&revision.spec_json, &env, data_key_id(&sealed.0)?);
                 revision.env = Some(sealed);
             }
         }
@@ -162,9 +195,16 @@ impl ClusterKeys {
 /// Returns the context and the bytes of a value's sealed field, other than an environment.
 fn sealed_field(value: &mut Value) -> Option<(Vec<u8>, &mut Vec<u8>)> {
     match value {
-        Value::Object(Object { kind, id, data, .. }) if !data.is_empty() => Some((object_context(*kind, *id), data)),
-        Value::Revision(revision) => Some((auth_context(revision.service), &mut revision.registry_auth.as_mut()?.0)),
-        Value::MetricsToken(token) => Some((MetricsToken::SEAL_CONTEXT.to_vec(), &mut token.token.0)),
+        Value::Object(Object { kind, id, data, .. }) if !data.is_empty() => {
+            Some((object_context(*kind, *id), data))
+        }
+        Value::Revision(revision) => Some((
+            auth_context(revision.service),
+            &mut revision.registry_auth.as_mut()?.0,
+        )),
+        Value::MetricsToken(token) => {
+            Some((MetricsToken::SEAL_CONTEXT.to_vec(), &mut token.token.0))
+        }
         Value::UnlockKey(Some(key)) => Some((crate::autolock::SEAL_CONTEXT.to_vec(), &mut key.0)),
         Value::ApiCa(ca) => Some((ApiCa::SEAL_CONTEXT.to_vec(), &mut ca.key.0)),
         _ => None,
@@ -172,14 +212,37 @@ fn sealed_field(value: &mut Value) -> Option<(Vec<u8>, &mut Vec<u8>)> {
 }
 
 /// Returns the sealed values that a task needs, each with its context.
-pub fn values_of_task<'a>(task: &Task, store: &'a Store, specs: &SpecCache) -> Vec<(Vec<u8>, &'a [u8])> {
-    let Some((revision, spec)) = store.revision(task.service, task.revision).zip(specs.get(task.revision)) else {
+pub fn values_of_task<'a>(
+    task: &Task,
+    store: &'a Store,
+    specs: &SpecCache,
+) -> Vec<(Vec<u8>, &'a [u8])> {
+    let Some((revision, spec)) = store
+        .revision(task.service, task.revision)
+        .zip(specs.get(task.revision))
+    else {
         return Vec::new();
     };
-    let objects = spec.task.container.files.iter().filter_map(|file| store.object(file.kind, file.id.object()));
-    let files = objects.map(|object| (object_context(object.kind, object.id), object.data.as_slice()));
-    let env = revision.env.as_ref().map(|env| (env_context(task.service), env.as_ref()));
-    let auth = revision.registry_auth.as_ref().map(|auth| (auth_context(task.service), auth.as_ref()));
+    let objects = spec
+        .task
+        .container
+        .files
+        .iter()
+        .filter_map(|file| store.object(file.kind, file.id.object()));
+    let files = objects.map(|object| {
+        (
+            object_context(object.kind, object.id),
+            object.data.as_slice(),
+        )
+    });
+    let env = revision
+        .env
+        .as_ref()
+        .map(|env| (env_context(task.service), env.as_ref()));
+    let auth = revision
+        .registry_auth
+        .as_ref()
+        .map(|auth| (auth_context(task.service), auth.as_ref()));
     files.chain(env).chain(auth).collect()
 }
 
@@ -188,15 +251,25 @@ impl ClusterState {
     /// be running. Only this node's own records decide that.
     pub fn data_keys_for(&self, node: NodeId, tasks: &[TaskId]) -> Vec<DataKey> {
         let is_entitled = |task: &&Task| {
-            let is_from_leader = self.store.record(&Key::Task(task.id)).is_some_and(|r| r.stamp.term != Term::ZERO);
+            let is_from_leader = self
+                .store
+                .record(&Key::Task(task.id))
+                .is_some_and(|r| r.stamp.term != Term::ZERO);
             let is_assigned = task.node == Some(node) || is_injected(Bug::SendsAnyDataKey);
             is_from_leader && !task.is_provisional && is_assigned && task.desired.is_live()
         };
         let (mut keys, mut revisions) = (BTreeMap::new(), BTreeSet::new());
-        for task in tasks.iter().take(MAX_REQUESTED_TASKS).filter_map(|id| self.store.task(*id)).filter(is_entitled) {
+        for task in tasks
+            .iter()
+            .take(MAX_REQUESTED_TASKS)
+            .filter_map(|id| self.store.task(*id))
+            .filter(is_entitled)
+        {
             if keys.len() < MAX_RESPONSE_KEYS && revisions.insert(task.revision) {
                 let values = values_of_task(task, &self.store, &self.specs).into_iter();
-                let found = values.filter_map(|(context, sealed)| self.keys.keyring().data_key(&context, sealed).ok());
+                let found = values.filter_map(|(context, sealed)| {
+                    self.keys.keyring().data_key(&context, sealed).ok()
+                });
                 keys.extend(found.map(|key| (key.id, key)));
             }
         }

@@ -33,28 +33,55 @@ impl SpecCache {
     ///
     /// Specs are validated before they are written, so an invalid spec comes from a newer version
     /// or a malicious node. The service of such a spec is left unchanged.
-    pub fn revision_changed(&mut self, service: ServiceId, id: RevisionId, store: &Store, outbox: &mut Outbox) {
-        let Some(revision) = store.revision(service, id) else { return self.deleted.push((service, id)) };
+    pub fn revision_changed(
+        &mut self,
+        service: ServiceId,
+        id: RevisionId,
+        store: &Store,
+        outbox: &mut Outbox,
+    ) {
+        let Some(revision) = store.revision(service, id) else {
+            return self.deleted.push((service, id));
+        };
         if let Entry::Vacant(entry) = self.specs.entry(id) {
             match spec::parse(&revision.spec_json) {
                 Ok(spec) => _ = entry.insert(Arc::new(spec)),
-                Err(error) => outbox.warn(format!("cannot parse a revision of service {service}: {error}")),
+                Err(error) => outbox.warn(format!(
+                    "cannot parse a revision of service {service}: {error}"
+                )),
             }
         }
     }
 
     /// Returns the name of a task's service. Once the service is removed, only the spec has it.
-    pub fn service_name<'a>(&'a self, service: ServiceId, revision: RevisionId, store: &'a Store) -> Option<&'a str> {
-        store.service(service).map(|service| service.name.as_str()).or_else(|| Some(&self.get(revision)?.name))
+    pub fn service_name<'a>(
+        &'a self,
+        service: ServiceId,
+        revision: RevisionId,
+        store: &'a Store,
+    ) -> Option<&'a str> {
+        store
+            .service(service)
+            .map(|service| service.name.as_str())
+            .or_else(|| Some(&self.get(revision)?.name))
     }
 
     /// Returns the volumes that a task claims. See [`ServiceSpec::volume_claims`].
     pub fn claims(&self, task: &Task, store: &Store) -> Vec<VolumeClaim> {
-        let Some(spec) = self.get(task.revision).filter(|spec| !spec.task.container.mounts.is_empty()) else {
+        let Some(spec) = self
+            .get(task.revision)
+            .filter(|spec| !spec.task.container.mounts.is_empty())
+        else {
             return Vec::new();
         };
-        let current = store.service(task.service).and_then(|service| self.get(store.effective_revision(service)));
-        spec.volume_claims(current.unwrap_or(spec), store.public_service_id(task), task.slot)
+        let current = store
+            .service(task.service)
+            .and_then(|service| self.get(store.effective_revision(service)));
+        spec.volume_claims(
+            current.unwrap_or(spec),
+            store.public_service_id(task),
+            task.slot,
+        )
     }
 
     /// Drops the specs whose revisions were deleted. The specs of a removed service stay until its

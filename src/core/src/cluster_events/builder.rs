@@ -15,7 +15,12 @@ pub struct EventBuilder {
 impl EventBuilder {
     /// Starts an event without attributes.
     pub fn new(kind: ClusterEventKind, action: &'static str, id: impl ToString) -> Self {
-        Self { kind, action, id: id.to_string(), attributes: BTreeMap::new() }
+        Self {
+            kind,
+            action,
+            id: id.to_string(),
+            attributes: BTreeMap::new(),
+        }
     }
 
     /// Adds an attribute, unless its value is empty.
@@ -46,7 +51,18 @@ impl EventBuilder {
 
     /// Completes the event with the time at which it was observed.
     pub fn build(self, at: WallTime) -> ClusterEvent {
-        let Self { kind, action, id, attributes } = self;
-        ClusterEvent { at, kind, action, id, attributes }
+        let Self {
+            kind,
+            action,
+            id,
+            attributes,
+        } = self;
+        ClusterEvent {
+            at,
+            kind,
+            action,
+            id,
+            attributes,
+        }
     }
 }

@@ -93,11 +93,17 @@ struct TaskSnapshot {
 impl EventRecorder {
     /// Creates a recorder that treats all existing records as changed.
     pub fn new(cluster: &ClusterState, now: Now) -> Self {
-        let started_at =
-            cluster.store.record(&Key::NodeDescription(cluster.me())).map_or(Hlc(u64::MAX), |record| record.stamp.hlc);
+        let started_at = cluster
+            .store
+            .record(&Key::NodeDescription(cluster.me()))
+            .map_or(Hlc(u64::MAX), |record| record.stamp.hlc);
         Self {
             started_at,
-            changed_keys: cluster.store.records().map(|record| record.key.clone()).collect(),
+            changed_keys: cluster
+                .store
+                .records()
+                .map(|record| record.key.clone())
+                .collect(),
             changed_nodes: BTreeSet::new(),
             nodes: BTreeMap::new(),
             services: BTreeMap::new(),
@@ -105,10 +111,16 @@ impl EventRecorder {
             canary_outcomes: ReportedOutcomes::default(),
             tasks: BTreeMap::new(),
             objects: BTreeMap::new(),
-            boot_term: cluster.store.record(&Key::VoterSet).map_or(Term::ZERO, |record| record.stamp.term),
+            boot_term: cluster
+                .store
+                .record(&Key::VoterSet)
+                .map_or(Term::ZERO, |record| record.stamp.term),
             leader_known: false,
             leader: None,
-            leader_since: StartTime { at: now.wall, is_exact: false },
+            leader_since: StartTime {
+                at: now.wall,
+                is_exact: false,
+            },
             voters: cluster.lease.voter_set().voters.clone(),
         }
     }
@@ -125,7 +137,9 @@ impl EventRecorder {
 
     /// Returns since when the last reported leader has held the lease, if its term is `term`.
     pub fn leader_since(&self, term: Term) -> Option<StartTime> {
-        self.leader.is_some_and(|(_, leader_term)| leader_term == term).then_some(self.leader_since)
+        self.leader
+            .is_some_and(|(_, leader_term)| leader_term == term)
+            .then_some(self.leader_since)
     }
 
     /// Returns the events since the last call, oldest first.
@@ -140,18 +154,25 @@ impl EventRecorder {
         // to objects that were already reported. A rollout advances, pauses or ends because of its
         // tasks, so rollout events come last.
         let is_reported_first = |key: &Key| match key {
-            Key::Rollout(id) => cluster
-                .store
-                .rollout(*id)
-                .is_some_and(|rollout| self.rollouts.get(id).is_none_or(|old| old.started != rollout.started)),
+            Key::Rollout(id) => cluster.store.rollout(*id).is_some_and(|rollout| {
+                self.rollouts
+                    .get(id)
+                    .is_none_or(|old| old.started != rollout.started)
+            }),
             _ => true,
         };
-        let (first, later): (Vec<Key>, Vec<Key>) = changed_keys.into_iter().partition(is_reported_first);
+        let (first, later): (Vec<Key>, Vec<Key>) =
+            changed_keys.into_iter().partition(is_reported_first);
         let mut events = Vec::new();
         for key in first.into_iter().chain(later) {
-            let is_new = cluster.store.record(&key).is_none_or(|record| record.latest_timestamp() > self.started_at);
+            let is_new = cluster
+                .store
+                .record(&key)
+                .is_none_or(|record| record.latest_timestamp() > self.started_at);
             let mut of_key = match key {
-                Key::NodeDescription(id) | Key::NodeSpec(id) | Key::Admission(id) => self.node_events(cluster, id),
+                Key::NodeDescription(id) | Key::NodeSpec(id) | Key::Admission(id) => {
+                    self.node_events(cluster, id)
+                }
                 Key::DiskPressure(id) => self.node_events(cluster, id),
                 Key::Service(id) | Key::Revision(id, _) => self.service_events(cluster, id),
                 Key::Rollout(id) => self.rollout_events(cluster, id),
@@ -160,16 +181,27 @@ impl EventRecorder {
                 Key::CanaryReport(service, id) => self.canary_outcomes.events(cluster, service, id),
                 Key::PushedImage(_) | Key::CanaryCommand(_) => Vec::new(),
                 Key::ApiClient(name) => client_events(cluster, &name),
-                Key::KeyRotation | Key::CurrentKey | Key::ClusterKey(_) | Key::KeyGrant(..) => Vec::new(),
-                Key::ApiCa | Key::JoinToken(_) => Vec::new(),
-                Key::VoterSet | Key::Cluster | Key::TaskHistoryLimit | Key::NetworkSettings | Key::MetricsToken => {
+                Key::KeyRotation | Key::CurrentKey | Key::ClusterKey(_) | Key::KeyGrant(..) => {
                     Vec::new()
                 }
-                Key::Subnet(_) | Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => Vec::new(),
+                Key::ApiCa | Key::JoinToken(_) => Vec::new(),
+                Key::VoterSet
+                | Key::Cluster
+                | Key::TaskHistoryLimit
+                | Key::NetworkSettings
+                | Key::MetricsToken => Vec::new(),
+                Key::Subnet(_) | Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => {
+                    Vec::new()
+                }
                 Key::Audit(_) | Key::FormerNode(_) => Vec::new(),
                 Key::UnlockKey | Key::MinProtocol(_) => Vec::new(),
-                Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy | Key::Unknown(_) => Vec::new(),
-                Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork | Key::RemovedNodes(_) => Vec::new(),
+                Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy | Key::Unknown(_) => {
+                    Vec::new()
+                }
+                Key::SwarmSettings
+                | Key::NodeName(_)
+                | Key::IngressNetwork
+                | Key::RemovedNodes(_) => Vec::new(),
             };
             if is_new {
                 events.append(&mut of_key);
@@ -180,29 +212,40 @@ impl EventRecorder {
         }
         events.append(&mut self.lease_events(cluster, leader, now));
         let excess = events.len().saturating_sub(MAX_EVENTS);
-        events.into_iter().skip(excess).map(|event| event.build(now.wall)).collect()
+        events
+            .into_iter()
+            .skip(excess)
+            .map(|event| event.build(now.wall))
+            .collect()
     }
 
     fn node_events(&mut self, cluster: &ClusterState, id: NodeId) -> Vec<EventBuilder> {
         let node_spec = cluster.store.node_spec(id);
         let is_removed = cluster.members.is_removed(id) || node_spec.removed;
         let Some(description) = cluster.store.description(id).filter(|_| !is_removed) else {
-            let removal =
-                |old: NodeSnapshot| EventBuilder::new(ClusterEventKind::Node, "remove", id).with("name", old.name);
+            let removal = |old: NodeSnapshot| {
+                EventBuilder::new(ClusterEventKind::Node, "remove", id).with("name", old.name)
+            };
             return self.nodes.remove(&id).map(removal).into_iter().collect();
         };
         let state = Some(node_state(cluster, description));
         let current = |state| NodeSnapshot {
             name: description.hostname.clone(),
             availability: node_spec.availability,
-            role: if cluster.is_worker(id) { "worker" } else { "manager" },
+            role: if cluster.is_worker(id) {
+                "worker"
+            } else {
+                "manager"
+            },
             state,
             has_disk_pressure: cluster.disk_pressure(id).is_some(),
             labels: node_spec.labels.clone(),
         };
         // After this agent starts, existing nodes first appear as down or unknown. Their first
         // change to a known state is not an event.
-        let known_state = |state: Option<&'static str>| state.filter(|state| !matches!(*state, "down" | "unknown"));
+        let known_state = |state: Option<&'static str>| {
+            state.filter(|state| !matches!(*state, "down" | "unknown"))
+        };
         // A restarted agent that has not yet queried its engine produces no event either.
         let engine_unknown = description.engine == EngineState::Unknown;
         let state = match self.nodes.get(&id).and_then(|old| old.state) {
@@ -211,17 +254,35 @@ impl EventRecorder {
         };
         let Some(old) = self.nodes.get(&id).cloned() else {
             self.nodes.insert(id, current(known_state(state)));
-            return vec![EventBuilder::new(ClusterEventKind::Node, "create", id).with("name", &description.hostname)];
+            return vec![
+                EventBuilder::new(ClusterEventKind::Node, "create", id)
+                    .with("name", &description.hostname),
+            ];
         };
-        let current = current(if old.state.is_none() { known_state(state) } else { state });
-        let old = NodeSnapshot { state: old.state.or(current.state), ..old };
+        let current = current(if old.state.is_none() {
+            known_state(state)
+        } else {
+            state
+        });
+        let old = NodeSnapshot {
+            state: old.state.or(current.state),
+            ..old
+        };
         let event = (current != old).then(|| {
             EventBuilder::new(ClusterEventKind::Node, "update", id)
                 .with("name", &description.hostname)
-                .with_change(AVAILABILITY, Some(old.availability.as_str()), Some(current.availability.as_str()))
+                .with_change(
+                    AVAILABILITY,
+                    Some(old.availability.as_str()),
+                    Some(current.availability.as_str()),
+                )
                 .with_change(ROLE, Some(old.role), Some(current.role))
                 .with_change(STATE, old.state, current.state)
-                .with_change(DISK_PRESSURE, Some(old.has_disk_pressure), Some(current.has_disk_pressure))
+                .with_change(
+                    DISK_PRESSURE,
+                    Some(old.has_disk_pressure),
+                    Some(current.has_disk_pressure),
+                )
         });
         self.nodes.insert(id, current);
         event.into_iter().collect()
@@ -236,7 +297,9 @@ impl EventRecorder {
             return self.services.remove(&id).map(removal).into_iter().collect();
         };
         // If the revision has not arrived yet, its arrival triggers this function again.
-        let Some(spec) = cluster.specs.get(service.current) else { return Vec::new() };
+        let Some(spec) = cluster.specs.get(service.current) else {
+            return Vec::new();
+        };
         let replicas = match spec.mode {
             Mode::Replicated(count) => Some(count),
             Mode::ReplicatedJob { total, .. } => Some(total),
@@ -265,11 +328,11 @@ impl EventRecorder {
             Some(old) if is_update => old,
             removed => return removed.map(removal).into_iter().chain([event]).collect(),
         };
-        vec![event.with_change(REPLICAS, old.replicas, current.replicas).with_change(
-            IMAGE,
-            Some(old.image),
-            Some(current.image),
-        )]
+        vec![
+            event
+                .with_change(REPLICAS, old.replicas, current.replicas)
+                .with_change(IMAGE, Some(old.image), Some(current.image)),
+        ]
     }
 
     /// Returns Docker's service `update` event and the more detailed `rollout` events.
@@ -279,13 +342,22 @@ impl EventRecorder {
             return Vec::new();
         };
         let old = self.rollouts.insert(id, rollout.clone());
-        let Some(service) = cluster.store.service(id) else { return Vec::new() };
+        let Some(service) = cluster.store.service(id) else {
+            return Vec::new();
+        };
         let (id, name) = (service.public_id(), &service.name);
         // Only a finished rollout has a duration.
-        let seconds = rollout.completed.map(|end| end.since(rollout.started).as_secs_f64());
+        let seconds = rollout
+            .completed
+            .map(|end| end.since(rollout.started).as_secs_f64());
         let rollout_event = |action| {
             EventBuilder::new(ClusterEventKind::Rollout, action, id)
-                .with("seconds", seconds.map(|seconds| format!("{seconds:.3}")).unwrap_or_default())
+                .with(
+                    "seconds",
+                    seconds
+                        .map(|seconds| format!("{seconds:.3}"))
+                        .unwrap_or_default(),
+                )
                 .with("name", name)
                 .with("change", change_id(rollout.to))
                 .with("message", &rollout.message)
@@ -294,25 +366,37 @@ impl EventRecorder {
         };
         // The failure that triggers a rollback is not in the rollback's own failure set, so the
         // change of state must count as a failure.
-        let has_new_failure =
-            old.as_ref().filter(|old| old.to == rollout.to).map_or(!rollout.failed.is_empty(), |old| {
+        let has_new_failure = old.as_ref().filter(|old| old.to == rollout.to).map_or(
+            !rollout.failed.is_empty(),
+            |old| {
                 let rollback_started = rollout.state.is_rollback() && !old.state.is_rollback();
                 // A verdict or an abort rolls a canary release back although no task has failed.
-                let is_due_to_task = old.active_canary().is_none() || rollout.failed_task().is_some();
+                let is_due_to_task =
+                    old.active_canary().is_none() || rollout.failed_task().is_some();
                 (rollback_started && is_due_to_task) || old.failed.len() < rollout.failed.len()
-            });
-        let failures: Vec<EventBuilder> = has_new_failure.then(|| rollout_event("failure")).into_iter().collect();
+            },
+        );
+        let failures: Vec<EventBuilder> = has_new_failure
+            .then(|| rollout_event("failure"))
+            .into_iter()
+            .collect();
         let step = canary::step_event(cluster, old.as_ref(), rollout);
-        let mut events =
-            match old {
-                Some(old) if old.to == rollout.to && old.state == rollout.state => failures,
-                old => {
-                    let update = EventBuilder::new(ClusterEventKind::Service, "update", id)
-                        .with("name", name)
-                        .with_change(UPDATE, old.map(|old| old.state.as_str()), Some(rollout.state.as_str()));
-                    failures.into_iter().chain([update, rollout_event(rollout.state.as_str())]).collect()
-                }
-            };
+        let mut events = match old {
+            Some(old) if old.to == rollout.to && old.state == rollout.state => failures,
+            old => {
+                let update = EventBuilder::new(ClusterEventKind::Service, "update", id)
+                    .with("name", name)
+                    .with_change(
+                        UPDATE,
+                        old.map(|old| old.state.as_str()),
+                        Some(rollout.state.as_str()),
+                    );
+                failures
+                    .into_iter()
+                    .chain([update, rollout_event(rollout.state.as_str())])
+                    .collect()
+            }
+        };
         events.extend(step);
         events
     }
@@ -320,7 +404,10 @@ impl EventRecorder {
     fn task_events(&mut self, cluster: &ClusterState, id: TaskId) -> Vec<EventBuilder> {
         let Some(task) = cluster.store.task(id) else {
             let removed = self.tasks.remove(&id);
-            return removed.map(|old| task_event(cluster, "remove", id, &old)).into_iter().collect();
+            return removed
+                .map(|old| task_event(cluster, "remove", id, &old))
+                .into_iter()
+                .collect();
         };
         let status = cluster.store.status(id);
         let current = TaskSnapshot {
@@ -329,8 +416,16 @@ impl EventRecorder {
             service_public_id: self
                 .tasks
                 .get(&id)
-                .filter(|_| cluster.store.revision(task.service, task.revision).is_none())
-                .map_or_else(|| cluster.store.public_service_id(task), |old| old.service_public_id),
+                .filter(|_| {
+                    cluster
+                        .store
+                        .revision(task.service, task.revision)
+                        .is_none()
+                })
+                .map_or_else(
+                    || cluster.store.public_service_id(task),
+                    |old| old.service_public_id,
+                ),
             revision: task.revision,
             slot: task.slot,
             node: task.node,
@@ -342,42 +437,82 @@ impl EventRecorder {
         if old.as_ref() == Some(&current) {
             return Vec::new();
         }
-        let event = task_event(cluster, if old.is_some() { "update" } else { "create" }, id, &current);
+        let event = task_event(
+            cluster,
+            if old.is_some() { "update" } else { "create" },
+            id,
+            &current,
+        );
         let mut event = event
-            .with_change(DESIRED, old.as_ref().map(|old| old.desired.as_str()), Some(current.desired.as_str()))
-            .with_change(STATE, old.as_ref().map(|old| old.phase.as_str()), Some(current.phase.as_str()))
+            .with_change(
+                DESIRED,
+                old.as_ref().map(|old| old.desired.as_str()),
+                Some(current.desired.as_str()),
+            )
+            .with_change(
+                STATE,
+                old.as_ref().map(|old| old.phase.as_str()),
+                Some(current.phase.as_str()),
+            )
             .with("message", &task.message);
         if let Some(status) = status {
             event = event.with("error", &status.error);
-            if let Some(code) = status.exit_code.filter(|_| status.phase >= TaskPhase::Complete) {
+            if let Some(code) = status
+                .exit_code
+                .filter(|_| status.phase >= TaskPhase::Complete)
+            {
                 event = event.with("exitCode", code);
             }
         }
         vec![event]
     }
 
-    fn object_events(&mut self, cluster: &ClusterState, kind: ObjectKind, id: ObjectId) -> Vec<EventBuilder> {
+    fn object_events(
+        &mut self,
+        cluster: &ClusterState,
+        kind: ObjectKind,
+        id: ObjectId,
+    ) -> Vec<EventBuilder> {
         let event = |action, (id, name, _): &(PublicId, String, Hlc)| {
             EventBuilder::new(kind.into(), action, id).with("name", name)
         };
         let Some(object) = cluster.store.object(kind, id) else {
-            return self.objects.remove(&(kind, id)).map(|old| event("remove", &old)).into_iter().collect();
+            return self
+                .objects
+                .remove(&(kind, id))
+                .map(|old| event("remove", &old))
+                .into_iter()
+                .collect();
         };
-        let index = cluster.store.index(&Key::Object(kind, id)).unwrap_or_default();
+        let index = cluster
+            .store
+            .index(&Key::Object(kind, id))
+            .unwrap_or_default();
         let current = (object.public_id(), object.name.clone(), index);
         match self.objects.insert((kind, id), current.clone()) {
             None => vec![event("create", &current)],
-            Some(old) if old.0 != current.0 => vec![event("remove", &old), event("create", &current)],
+            Some(old) if old.0 != current.0 => {
+                vec![event("remove", &old), event("create", &current)]
+            }
             Some(old) if old != current => vec![event("update", &current)],
             Some(_) => Vec::new(),
         }
     }
 
-    fn lease_events(&mut self, cluster: &ClusterState, leader: Option<(NodeId, Term)>, now: Now) -> Vec<EventBuilder> {
+    fn lease_events(
+        &mut self,
+        cluster: &ClusterState,
+        leader: Option<(NodeId, Term)>,
+        now: Now,
+    ) -> Vec<EventBuilder> {
         let mut events = Vec::new();
         let voter_set = cluster.lease.voter_set();
         if voter_set.voters != self.voters {
-            let names: Vec<String> = voter_set.voters.iter().map(|voter| hostname_or_empty(cluster, *voter)).collect();
+            let names: Vec<String> = voter_set
+                .voters
+                .iter()
+                .map(|voter| hostname_or_empty(cluster, *voter))
+                .collect();
             self.voters.clone_from(&voter_set.voters);
             events.push(
                 EventBuilder::new(ClusterEventKind::Lease, "reconfigure", cluster.id)
@@ -389,13 +524,20 @@ impl EventRecorder {
             return events;
         }
         let mut is_new = true;
-        if let Some((_, term)) = leader.filter(|(node, _)| !self.leader_known && *node != cluster.me()) {
+        if let Some((_, term)) =
+            leader.filter(|(node, _)| !self.leader_known && *node != cluster.me())
+        {
             // The voter set record shows whether the lease was acquired after this generation
             // started. Report nothing until that record arrives.
-            let Some(record) = cluster.store.record(&Key::VoterSet).filter(|record| record.stamp.term == term) else {
+            let Some(record) = cluster
+                .store
+                .record(&Key::VoterSet)
+                .filter(|record| record.stamp.term == term)
+            else {
                 return events;
             };
-            is_new = cluster.store.lease_acquired_at(term).is_some() && record.stamp.hlc > self.started_at;
+            is_new = cluster.store.lease_acquired_at(term).is_some()
+                && record.stamp.hlc > self.started_at;
             self.leader_known = term != self.boot_term;
         }
         match (self.leader.take(), leader) {
@@ -412,29 +554,56 @@ impl EventRecorder {
             ),
             (None, None) => {}
         }
-        (self.leader, self.leader_since) = (leader, StartTime { at: now.wall, is_exact: is_new });
+        (self.leader, self.leader_since) = (
+            leader,
+            StartTime {
+                at: now.wall,
+                is_exact: is_new,
+            },
+        );
         events
     }
 }
 
 fn hostname_or_empty(cluster: &ClusterState, id: NodeId) -> String {
-    cluster.store.description(id).map(|description| description.hostname.clone()).unwrap_or_default()
+    cluster
+        .store
+        .description(id)
+        .map(|description| description.hostname.clone())
+        .unwrap_or_default()
 }
 
 /// Returns the node's state as Docker's API names it.
 fn node_state(cluster: &ClusterState, description: &NodeDescription) -> &'static str {
-    match (cluster.members.liveness(description.id), &description.engine) {
+    match (
+        cluster.members.liveness(description.id),
+        &description.engine,
+    ) {
         (Liveness::Down, _) => "down",
         (Liveness::Away, _) => "disconnected",
         (Liveness::Alive | Liveness::Suspect, EngineState::Ready) => "ready",
-        (Liveness::Alive | Liveness::Suspect, EngineState::Unknown | EngineState::Unreachable(_)) => "unknown",
+        (
+            Liveness::Alive | Liveness::Suspect,
+            EngineState::Unknown | EngineState::Unreachable(_),
+        ) => "unknown",
     }
 }
 
-fn task_event(cluster: &ClusterState, action: &'static str, id: TaskId, task: &TaskSnapshot) -> EventBuilder {
+fn task_event(
+    cluster: &ClusterState,
+    action: &'static str,
+    id: TaskId,
+    task: &TaskSnapshot,
+) -> EventBuilder {
     let spec = cluster.specs.get(task.revision);
-    let service = cluster.specs.service_name(task.service, task.revision, &cluster.store).unwrap_or_default();
-    let node = task.node.map(|node| hostname_or_empty(cluster, node)).unwrap_or_default();
+    let service = cluster
+        .specs
+        .service_name(task.service, task.revision, &cluster.store)
+        .unwrap_or_default();
+    let node = task
+        .node
+        .map(|node| hostname_or_empty(cluster, node))
+        .unwrap_or_default();
     let name = match task.slot {
         Slot::Replica(slot) => format!("{service}.{slot}"),
         Slot::Node(_) => format!("{service}.{node}"),
@@ -443,9 +612,16 @@ fn task_event(cluster: &ClusterState, action: &'static str, id: TaskId, task: &T
         .with("name", name)
         .with("com.docker.swarm.service.id", task.service_public_id)
         .with("com.docker.swarm.service.name", service)
-        .with("com.docker.swarm.node.id", task.node.map(|node| node.to_string()).unwrap_or_default())
+        .with(
+            "com.docker.swarm.node.id",
+            task.node.map(|node| node.to_string()).unwrap_or_default(),
+        )
         .with("node.name", node)
-        .with("image", spec.map(|spec| spec.task.container.image.clone()).unwrap_or_default())
+        .with(
+            "image",
+            spec.map(|spec| spec.task.container.image.clone())
+                .unwrap_or_default(),
+        )
         .with("attempt", task.attempt)
         .with("change", change_id(task.revision))
 }
@@ -453,8 +629,17 @@ fn task_event(cluster: &ClusterState, action: &'static str, id: TaskId, task: &T
 /// Returns the event for the latest change of an API client's certificates.
 fn client_events(cluster: &ClusterState, name: &str) -> Vec<EventBuilder> {
     // The leader's confirmation changes the record again. Only that version is reported.
-    let is_confirmed = cluster.store.record(&Key::ApiClient(name.to_owned())).is_some_and(|r| r.is_confirmed());
-    let Some(client) = cluster.store.api_client(name).filter(|_| is_confirmed) else { return Vec::new() };
-    let action = if client.certificates.is_empty() { "revoke" } else { "issue" };
+    let is_confirmed = cluster
+        .store
+        .record(&Key::ApiClient(name.to_owned()))
+        .is_some_and(|r| r.is_confirmed());
+    let Some(client) = cluster.store.api_client(name).filter(|_| is_confirmed) else {
+        return Vec::new();
+    };
+    let action = if client.certificates.is_empty() {
+        "revoke"
+    } else {
+        "issue"
+    };
     vec![EventBuilder::new(ClusterEventKind::Client, action, name).with("name", name)]
 }

@@ -25,7 +25,12 @@ pub struct ChangeTracker {
 impl ChangeTracker {
     /// Creates the tracker of a generation that starts at the given time.
     pub fn new(started: WallTime) -> Self {
-        Self { started, count: 0, recent_tasks: VecDeque::new(), recorder: None }
+        Self {
+            started,
+            count: 0,
+            recent_tasks: VecDeque::new(),
+            recorder: None,
+        }
     }
 
     /// Returns when this generation started.
@@ -41,9 +46,13 @@ impl ChangeTracker {
     /// Counts a change of a record.
     pub fn record_changed(&mut self, key: &Key) {
         self.count += 1;
-        let Some(recorder) = &mut self.recorder else { return };
+        let Some(recorder) = &mut self.recorder else {
+            return;
+        };
         recorder.mark_key_changed(key);
-        let (Key::Task(task) | Key::TaskStatus(task)) = key else { return self.recent_tasks.clear() };
+        let (Key::Task(task) | Key::TaskStatus(task)) = key else {
+            return self.recent_tasks.clear();
+        };
         if self.recent_tasks.len() == MAX_RECENT_TASKS {
             self.recent_tasks.pop_front();
         }
@@ -53,7 +62,12 @@ impl ChangeTracker {
     /// Returns the tasks that have changed since the count was `count`, if nothing else has.
     pub fn tasks_changed_since(&self, count: u64) -> Option<BTreeSet<TaskId>> {
         let changes = usize::try_from(self.count.checked_sub(count)?).ok()?;
-        Some(self.recent_tasks.range(self.recent_tasks.len().checked_sub(changes)?..).copied().collect())
+        Some(
+            self.recent_tasks
+                .range(self.recent_tasks.len().checked_sub(changes)?..)
+                .copied()
+                .collect(),
+        )
     }
 
     /// Counts a change of a node's liveness.
@@ -80,8 +94,15 @@ impl ChangeTracker {
 
     /// Returns the events since the last call, with the timestamp `now`. `cluster` is the state as
     /// of `observed_at`.
-    pub fn take_events(&mut self, cluster: &ClusterState, observed_at: MonoTime, now: Now) -> Vec<ClusterEvent> {
-        let Some(recorder) = &mut self.recorder else { return Vec::new() };
+    pub fn take_events(
+        &mut self,
+        cluster: &ClusterState,
+        observed_at: MonoTime,
+        now: Now,
+    ) -> Vec<ClusterEvent> {
+        let Some(recorder) = &mut self.recorder else {
+            return Vec::new();
+        };
         recorder.take_events(cluster, cluster.leader(observed_at), now)
     }
 

@@ -20,7 +20,10 @@ pub struct ClockJumpDetector {
 impl ClockJumpDetector {
     /// Starts measuring at `now`.
     pub fn new(now: Now) -> Self {
-        Self { last: now, stable_since: now.mono }
+        Self {
+            last: now,
+            stable_since: now.mono,
+        }
     }
 
     /// Returns how long the wall clock has run without a jump in either direction, at most since
@@ -46,11 +49,22 @@ mod tests {
             wall: WallTime(secs * 1_000 + ahead_ms),
         };
         let mut detector = ClockJumpDetector::new(at(0, 0));
-        assert_eq!(detector.stable_for(at(10, 400)), Duration::from_secs(10), "a small drift is not a jump");
+        assert_eq!(
+            detector.stable_for(at(10, 400)),
+            Duration::from_secs(10),
+            "a small drift is not a jump"
+        );
         let day = 86_400_000;
         assert_eq!(detector.stable_for(at(20, day)), Duration::ZERO);
-        assert_eq!(detector.stable_for(at(30, day + 9)), Duration::from_secs(10));
-        assert_eq!(detector.stable_for(at(40, 0)), Duration::ZERO, "a jump back to the correct time also counts");
+        assert_eq!(
+            detector.stable_for(at(30, day + 9)),
+            Duration::from_secs(10)
+        );
+        assert_eq!(
+            detector.stable_for(at(40, 0)),
+            Duration::ZERO,
+            "a jump back to the correct time also counts"
+        );
         assert_eq!(detector.stable_for(at(900, 0)), Duration::from_secs(860));
     }
 }

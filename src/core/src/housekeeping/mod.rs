@@ -52,8 +52,20 @@ impl Housekeeping {
     }
 
     /// Persists the member table if it has changed, collects garbage and schedules the next run.
-    pub fn run(&mut self, cluster: &mut ClusterState, rng: &mut ChaCha8Rng, outbox: &mut Outbox, now: Now) {
-        let ClusterState { store, specs, members, lease, .. } = cluster;
+    pub fn run(
+        &mut self,
+        cluster: &mut ClusterState,
+        rng: &mut ChaCha8Rng,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        let ClusterState {
+            store,
+            specs,
+            members,
+            lease,
+            ..
+        } = cluster;
         specs.prune(store);
         self.next_run = now.mono + INTERVAL;
         let table = codec::encode(&members.detector.snapshot());
@@ -63,12 +75,23 @@ impl Housekeeping {
         }
         store.set_voters(lease.voter_set().voters.clone());
         if self.clock_jumps.stable_for(now) >= MIN_CLOCK_STABILITY.min(self.tombstone_retention) {
-            let nodes: Vec<NodeId> = store.nodes().into_iter().filter(|n| !members.is_removed(*n)).collect();
+            let nodes: Vec<NodeId> = store
+                .nodes()
+                .into_iter()
+                .filter(|n| !members.is_removed(*n))
+                .collect();
             store.collect_tombstones(&nodes, self.tombstone_retention, now);
             // An expired tombstone needs the acknowledgement of every member, but regular
             // anti-entropy reaches only the neighbors.
-            let horizon = WallTime(now.wall.0.saturating_sub(self.tombstone_retention.as_millis() as u64));
-            if let Some(node) = store.members_delaying_collection(members.reachable(), horizon).choose(rng) {
+            let horizon = WallTime(
+                now.wall
+                    .0
+                    .saturating_sub(self.tombstone_retention.as_millis() as u64),
+            );
+            if let Some(node) = store
+                .members_delaying_collection(members.reachable(), horizon)
+                .choose(rng)
+            {
                 store.start_anti_entropy(*node);
             }
         }

@@ -43,7 +43,9 @@ impl OrphanTracker {
                 self.first_seen.insert(task, since);
                 continue;
             }
-            outbox.warn(format!("stopping the containers of task {task}: it has no task record"));
+            outbox.warn(format!(
+                "stopping the containers of task {task}: it has no task record"
+            ));
             worker.remove_task(task, now);
         }
     }

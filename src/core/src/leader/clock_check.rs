@@ -35,11 +35,22 @@ impl ClockCheck {
     /// Creates the detector for a term that starts at `now`.
     pub fn new(store: &Store, now: MonoTime) -> Self {
         let (rejected_count, own_seq) = (store.rejected_count(), store.own_seq());
-        Self { next_check: now + INTERVAL, rejected_count, own_seq, comparisons: BTreeMap::new() }
+        Self {
+            next_check: now + INTERVAL,
+            rejected_count,
+            own_seq,
+            comparisons: BTreeMap::new(),
+        }
     }
 
     /// Records the time on a voter's clock.
-    pub fn handle_response(&mut self, from: NodeId, wall: WallTime, cluster: &ClusterState, now: Now) {
+    pub fn handle_response(
+        &mut self,
+        from: NodeId,
+        wall: WallTime,
+        cluster: &ClusterState,
+        now: Now,
+    ) {
         if !cluster.lease.voter_set().voters.contains(&from) {
             return;
         }
@@ -56,21 +67,31 @@ impl ClockCheck {
     /// Returns true if most of the voters that responded disagree with this node's clock. In a tie
     /// the clock that is ahead counts as wrong, because all nodes accept the other one's records.
     /// Requests the voters' times if there is a symptom.
-    pub fn is_clock_wrong(&mut self, cluster: &ClusterState, outbox: &mut Outbox, now: MonoTime) -> bool {
+    pub fn is_clock_wrong(
+        &mut self,
+        cluster: &ClusterState,
+        outbox: &mut Outbox,
+        now: MonoTime,
+    ) -> bool {
         if now < self.next_check {
             return false;
         }
         self.next_check = now + INTERVAL;
         let (me, store, voter_set) = (cluster.me(), &cluster.store, cluster.lease.voter_set());
         let comparisons = std::mem::take(&mut self.comparisons);
-        let count = |wanted: Ordering| comparisons.values().filter(|comparison| **comparison == wanted).count();
+        let count = |wanted: Ordering| {
+            comparisons
+                .values()
+                .filter(|comparison| **comparison == wanted)
+                .count()
+        };
         let agreeing = count(Ordering::Equal) + 1;
         if count(Ordering::Greater) >= agreeing || count(Ordering::Less) > agreeing {
             return true;
         }
         let seq = std::mem::replace(&mut self.own_seq, store.own_seq());
-        let has_rejected =
-            std::mem::replace(&mut self.rejected_count, store.rejected_count()) != store.rejected_count();
+        let has_rejected = std::mem::replace(&mut self.rejected_count, store.rejected_count())
+            != store.rejected_count();
         if has_rejected || !cluster.is_on_majority(me, seq) {
             for voter in voter_set.voters.iter().filter(|voter| **voter != me) {
                 cluster.members.send(*voter, &Message::ClockRequest, outbox);

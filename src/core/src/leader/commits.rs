@@ -54,7 +54,10 @@ impl Commits {
         let (mut inherited, mut lagging) = (BTreeSet::new(), BTreeSet::new());
         self.requests.retain(|(node, key, after), received_at| {
             let is_open = now.mono.since(*received_at) < REQUEST_LIFETIME;
-            let Some(record) = store.record(key).filter(|r| r.is_confirmed() && r.stamp > *after) else {
+            let Some(record) = store
+                .record(key)
+                .filter(|r| r.is_confirmed() && r.stamp > *after)
+            else {
                 return is_open;
             };
             // As in Raft, a majority proves nothing for a version from an earlier term: a version
@@ -65,17 +68,30 @@ impl Commits {
             }
             let has_record = |voter: &&NodeId| store.peer_has_writes(**voter, me, record.seq);
             if !cluster.is_on_majority(me, record.seq) {
-                lagging.extend(voter_set.voters.iter().filter(|voter| !has_record(voter)).copied());
+                lagging.extend(
+                    voter_set
+                        .voters
+                        .iter()
+                        .filter(|voter| !has_record(voter))
+                        .copied(),
+                );
                 return is_open;
             }
             let (lineage, is_deleted) = (record.lineage.clone(), record.value.is_none());
-            let version = CommittedVersion { key: key.clone(), stamp: record.stamp, lineage, is_deleted };
+            let version = CommittedVersion {
+                key: key.clone(),
+                stamp: record.stamp,
+                lineage,
+                is_deleted,
+            };
             responses.push((*node, Message::Committed(version)));
             false
         });
         if std::mem::take(&mut self.is_overdue) && self.next_repair <= now.mono {
             self.next_repair = now.mono + REPAIR_INTERVAL;
-            lagging.into_iter().for_each(|voter| cluster.store.start_anti_entropy(voter));
+            lagging
+                .into_iter()
+                .for_each(|voter| cluster.store.start_anti_entropy(voter));
         }
         cluster.store.confirm(inherited, term, now)
     }

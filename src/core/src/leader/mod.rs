@@ -73,7 +73,11 @@ pub struct Step {
 impl Leader {
     /// Creates the role of a node that does not lead yet. The durations are from [`crate::io::Timing`].
     pub fn new(rebalance_delay: Duration, tombstone_retention: Duration) -> Self {
-        Self { rebalance_delay, tombstone_retention, state: None }
+        Self {
+            rebalance_delay,
+            tombstone_retention,
+            state: None,
+        }
     }
 
     /// Starts the leader's work after this node has acquired the lease.
@@ -88,12 +92,22 @@ impl Leader {
     ) {
         outbox.notice(Notice::LeaseAcquired { term: term.round });
         if is_injected(Bug::NewLeaderResetsFailures) {
-            let active = store.rollouts().filter(|r| r.state.is_active() && !r.failed.is_empty());
-            let reset = active.map(|r| Rollout { failed: BTreeSet::new(), ..r.clone() });
-            let reset = reset.map(|r| (Key::Rollout(r.service), Some(Value::Rollout(r)))).collect();
+            let active = store
+                .rollouts()
+                .filter(|r| r.state.is_active() && !r.failed.is_empty());
+            let reset = active.map(|r| Rollout {
+                failed: BTreeSet::new(),
+                ..r.clone()
+            });
+            let reset = reset
+                .map(|r| (Key::Rollout(r.service), Some(Value::Rollout(r))))
+                .collect();
             store.write(reset, term, now);
         }
-        let down = members.detector.members().filter(|member| member.liveness == Liveness::Down);
+        let down = members
+            .detector
+            .members()
+            .filter(|member| member.liveness == Liveness::Down);
         let down = down.map(|member| (member.node, member.since)).collect();
 
         self.state = Some(Box::new(LeaderState {
@@ -124,12 +138,16 @@ impl Leader {
 
     /// Returns true if this node is the leader and has caught up with a majority of the voters.
     pub fn is_ready(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| state.voter_sync.is_caught_up())
+        self.state
+            .as_ref()
+            .is_some_and(|state| state.voter_sync.is_caught_up())
     }
 
     /// Returns true if a plan is due, or waits only for the end of the cooldown.
     pub fn has_pending_plan(&self, now: MonoTime) -> bool {
-        self.state.as_ref().is_some_and(|state| state.planner.is_pending(now))
+        self.state
+            .as_ref()
+            .is_some_and(|state| state.planner.is_pending(now))
     }
 
     /// Returns when [`Leader::step`] must next run.
@@ -138,16 +156,30 @@ impl Leader {
         // The leader does not plan until it has caught up.
         let work = earlier_deadline(state.planner.deadline(), state.key_rotation.deadline());
         let work = earlier_deadline(work, state.canaries.deadline());
-        earlier_deadline(state.voter_sync.deadline().or(work), state.permit_issuer.deadline())
+        earlier_deadline(
+            state.voter_sync.deadline().or(work),
+            state.permit_issuer.deadline(),
+        )
     }
 
     /// Runs one step of the leader's work. Writes decisions to the store, and allows the lease to
     /// change the voter set when that is safe.
-    pub fn step(&mut self, cluster: &mut ClusterState, rng: &mut ChaCha8Rng, outbox: &mut Outbox, now: Now) -> Step {
+    pub fn step(
+        &mut self,
+        cluster: &mut ClusterState,
+        rng: &mut ChaCha8Rng,
+        outbox: &mut Outbox,
+        now: Now,
+    ) -> Step {
         // If the lease is not valid at this instant, make no decisions. A later `Output::Lost` from
         // the lease stops the leader.
-        let state = self.state.as_deref_mut().filter(|state| cluster.lease.held_term(now.mono) == Some(state.term));
-        let Some(state) = state else { return Step::default() };
+        let state = self
+            .state
+            .as_deref_mut()
+            .filter(|state| cluster.lease.held_term(now.mono) == Some(state.term));
+        let Some(state) = state else {
+            return Step::default();
+        };
         let LeaderState {
             term,
             voter_sync,
@@ -166,14 +198,25 @@ impl Leader {
                 "giving up the lease: this node's clock or timestamps differ from those of the other voters by more than a day: correct the clock",
             );
             cluster.lease.resign(now.mono);
-            return Step { progressed: true, responses: Vec::new() };
+            return Step {
+                progressed: true,
+                responses: Vec::new(),
+            };
         }
-        if !voter_sync.catch_up(cluster.me(), cluster.lease.voter_set(), &mut cluster.store, now.mono) {
+        if !voter_sync.catch_up(
+            cluster.me(),
+            cluster.lease.voter_set(),
+            &mut cluster.store,
+            now.mono,
+        ) {
             return Step::default();
         }
         // The next plan must already use the inherited labels and availability.
         if std::mem::take(has_new_nodes) && former_nodes::pass_on_settings(cluster, now) {
-            return Step { progressed: true, responses: Vec::new() };
+            return Step {
+                progressed: true,
+                responses: Vec::new(),
+            };
         }
         let mut responses = Vec::new();
         let confirmed = commits.step(*term, cluster, &mut responses, now);
@@ -181,11 +224,15 @@ impl Leader {
         for (service, assessment) in canaries.step(*term, cluster, outbox, now) {
             planner.set_assessment(service, assessment);
         }
-        let mut planned = planner.is_due(now.mono) && planner.plan(cluster, commits, rng, outbox, now);
+        let mut planned =
+            planner.is_due(now.mono) && planner.plan(cluster, commits, rng, outbox, now);
         planned |= garbage.step(*term, cluster, now);
         planned |= key_rotation.step(*term, cluster, outbox, now);
         responses.extend(permit_issuer.respond(planner.permits(), cluster, now));
-        Step { progressed: confirmed || planned || voter_change_unblocked || !responses.is_empty(), responses }
+        Step {
+            progressed: confirmed || planned || voter_change_unblocked || !responses.is_empty(),
+            responses,
+        }
     }
 
     /// Schedules the work that depends on a record.
@@ -213,9 +260,13 @@ impl Leader {
     /// catching up or a plan is already due.
     pub fn dry_run_plan(&self, cluster: &ClusterState, now: Now) -> Vec<String> {
         let held_term = cluster.lease.held_term(now.mono);
-        let state =
-            self.state.as_ref().filter(|state| held_term == Some(state.term) && state.voter_sync.is_caught_up());
-        state.map(|state| state.planner.dry_run(cluster, now)).unwrap_or_default()
+        let state = self
+            .state
+            .as_ref()
+            .filter(|state| held_term == Some(state.term) && state.voter_sync.is_caught_up());
+        state
+            .map(|state| state.planner.dry_run(cluster, now))
+            .unwrap_or_default()
     }
 
     /// Records that a member's complete response to the delta request `nonce` has been merged.
@@ -236,7 +287,10 @@ impl Leader {
 
     /// Returns the voters that the next change of the voter set is waiting for.
     pub fn lagging_voters(&self, cluster: &ClusterState) -> Vec<NodeId> {
-        self.state.as_ref().map(|state| state.voter_sync.lagging_voters(cluster)).unwrap_or_default()
+        self.state
+            .as_ref()
+            .map(|state| state.voter_sync.lagging_voters(cluster))
+            .unwrap_or_default()
     }
 
     /// Records that a member's machine is up but its agent is not running.
@@ -263,25 +317,42 @@ impl Leader {
         cluster: &ClusterState,
         now: Now,
     ) -> Option<Message> {
-        let LeaderState { term, commits, clock_check, planner, permit_issuer, .. } = self.state.as_deref_mut()?;
+        let LeaderState {
+            term,
+            commits,
+            clock_check,
+            planner,
+            permit_issuer,
+            ..
+        } = self.state.as_deref_mut()?;
         match message {
-            Message::CommitRequest { key, after } => commits.handle_request(from, key, after, now.mono),
+            Message::CommitRequest { key, after } => {
+                commits.handle_request(from, key, after, now.mono)
+            }
             Message::Committed(version) => planner.handle_committed(&version),
-            Message::ClockResponse { wall } => clock_check.handle_response(from, wall, cluster, now),
-            Message::RequestPermits { number, leadership_id, requests }
-                if cluster.lease.held_term(now.mono) == Some(*term) =>
-            {
+            Message::ClockResponse { wall } => {
+                clock_check.handle_response(from, wall, cluster, now)
+            }
+            Message::RequestPermits {
+                number,
+                leadership_id,
+                requests,
+            } if cluster.lease.held_term(now.mono) == Some(*term) => {
                 if leadership_id != permit_issuer.leadership_id() {
                     return Some(permit_issuer.response(number, Vec::new()));
                 }
                 let is_first = !planner.permits().has_report(from);
-                let mut changed = planner.permits().record_requests(from, number, requests, now.mono)?;
+                let mut changed = planner
+                    .permits()
+                    .record_requests(from, number, requests, now.mono)?;
                 if is_first {
                     // The report also shows that the node's other tasks are not running.
                     changed.extend(cluster.store.tasks_on(from).map(|task| task.id));
                 }
                 permit_issuer.recheck();
-                changed.into_iter().for_each(|task| planner.record_changed(&Key::TaskStatus(task)));
+                changed
+                    .into_iter()
+                    .for_each(|task| planner.record_changed(&Key::TaskStatus(task)));
             }
             _ => {}
         }

@@ -42,7 +42,11 @@ enum PermitDecision {
 impl PermitIssuer {
     /// Creates the state for a new period of leadership. `leadership_id` must be random and not 0.
     pub fn new(leadership_id: u64) -> Self {
-        Self { leadership_id, due: false, recheck_at: None }
+        Self {
+            leadership_id,
+            due: false,
+            recheck_at: None,
+        }
     }
 
     /// Returns the id that requests must carry.
@@ -62,11 +66,20 @@ impl PermitIssuer {
 
     /// Returns the response to request `number` that grants permits for `tasks`.
     pub fn response(&self, number: u64, tasks: Vec<TaskId>) -> Message {
-        Message::GrantPermits { number, leadership_id: self.leadership_id, tasks }
+        Message::GrantPermits {
+            number,
+            leadership_id: self.leadership_id,
+            tasks,
+        }
     }
 
     /// Returns the responses to new permit requests, and to open requests that can now be granted.
-    pub fn respond(&mut self, permits: &mut PermitTable, cluster: &ClusterState, now: Now) -> Vec<(NodeId, Message)> {
+    pub fn respond(
+        &mut self,
+        permits: &mut PermitTable,
+        cluster: &ClusterState,
+        now: Now,
+    ) -> Vec<(NodeId, Message)> {
         if !self.due && self.recheck_at.is_none_or(|at| at > now.mono) {
             return Vec::new();
         }
@@ -77,7 +90,9 @@ impl PermitIssuer {
             for request in requests {
                 match decide(node, &request, permits, cluster, now) {
                     PermitDecision::Grant => granted.push(request.task),
-                    PermitDecision::Defer(at) => self.recheck_at = earlier_deadline(self.recheck_at, at),
+                    PermitDecision::Defer(at) => {
+                        self.recheck_at = earlier_deadline(self.recheck_at, at)
+                    }
                     PermitDecision::Deny => permits.deny(node, request.task),
                 }
             }
@@ -96,7 +111,11 @@ fn decide(
     cluster: &ClusterState,
     now: Now,
 ) -> PermitDecision {
-    let Some(task) = cluster.store.task(request.task).filter(|t| t.node == Some(node)) else {
+    let Some(task) = cluster
+        .store
+        .task(request.task)
+        .filter(|t| t.node == Some(node))
+    else {
         return PermitDecision::Deny;
     };
     match task.desired {
@@ -109,24 +128,48 @@ fn decide(
         permits.grant(node, task.id, []);
         return PermitDecision::Grant;
     }
-    let Some(own_spec) = cluster.specs.get(task.revision) else { return PermitDecision::Defer(None) };
-    let others: Vec<&Task> = cluster.store.tasks_in(task.service, task.slot).filter(|t| t.id != task.id).collect();
+    let Some(own_spec) = cluster.specs.get(task.revision) else {
+        return PermitDecision::Defer(None);
+    };
+    let others: Vec<&Task> = cluster
+        .store
+        .tasks_in(task.service, task.slot)
+        .filter(|t| t.id != task.id)
+        .collect();
     // If another task's spec is no longer available, assume that it equals this task's spec.
-    let spec = |other: &Task| cluster.specs.get(other.revision).unwrap_or(own_spec).clone();
-    let maybe_running: Vec<(TaskId, MonoTime)> =
-        others.iter().filter_map(|t| Some((t.id, permits.may_run_until(t, &spec(t), now.mono)?))).collect();
+    let spec = |other: &Task| {
+        cluster
+            .specs
+            .get(other.revision)
+            .unwrap_or(own_spec)
+            .clone()
+    };
+    let maybe_running: Vec<(TaskId, MonoTime)> = others
+        .iter()
+        .filter_map(|t| Some((t.id, permits.may_run_until(t, &spec(t), now.mono)?)))
+        .collect();
     // While this task's permit is valid, no earlier leader can have granted a permit to another
     // task of the slot. Only this leader's own grants need to be checked.
-    let is_exclusive = request.permit_valid && !maybe_running.iter().any(|(other, _)| permits.is_granted(*other));
+    let is_exclusive = request.permit_valid
+        && !maybe_running
+            .iter()
+            .any(|(other, _)| permits.is_granted(*other));
     if !is_exclusive {
         if let Some(until) = maybe_running.iter().map(|(_, until)| *until).max() {
             return PermitDecision::Defer(Some(until));
         }
-        if others.iter().any(|t| may_run_unfenced(t, &spec(t), cluster)) {
+        if others
+            .iter()
+            .any(|t| may_run_unfenced(t, &spec(t), cluster))
+        {
             return PermitDecision::Defer(Some(now.mono + UNFENCED_RECHECK_INTERVAL));
         }
         // Every later leader must see the task's record.
-        if !cluster.store.record(&Key::Task(task.id)).is_some_and(|r| cluster.is_on_majority(r.stamp.author, r.seq)) {
+        if !cluster
+            .store
+            .record(&Key::Task(task.id))
+            .is_some_and(|r| cluster.is_on_majority(r.stamp.author, r.seq))
+        {
             return PermitDecision::Defer(Some(now.mono + REPLICATION_DELAY));
         }
     }
@@ -140,6 +183,8 @@ fn decide(
 fn may_run_unfenced(task: &Task, spec: &ServiceSpec, cluster: &ClusterState) -> bool {
     spec.task.container.stop_after_disconnect.is_none()
         && task.desired != DesiredState::Ready
-        && task.node.is_some_and(|node| cluster.members.is_present(node))
+        && task
+            .node
+            .is_some_and(|node| cluster.members.is_present(node))
         && !cluster.store.status_of(task).is_some_and(|s| s.has_ended())
 }

@@ -54,7 +54,12 @@ pub struct Planner {
 
 impl Planner {
     /// Creates a planner whose first plan is due.
-    pub fn new(term: Term, orchestrator: Orchestrator, allocator: Allocator, rebalance_delay: Duration) -> Self {
+    pub fn new(
+        term: Term,
+        orchestrator: Orchestrator,
+        allocator: Allocator,
+        rebalance_delay: Duration,
+    ) -> Self {
         Self {
             orchestrator,
             allocator,
@@ -84,7 +89,8 @@ impl Planner {
     /// Replaces the result of a service's canary analysis, and schedules a plan of that service.
     pub fn set_assessment(&mut self, service: ServiceId, assessment: Option<StepAssessment>) {
         self.assessments.remove(&service);
-        self.assessments.extend(assessment.map(|assessment| (service, assessment)));
+        self.assessments
+            .extend(assessment.map(|assessment| (service, assessment)));
         self.orchestrator.service_changed(service);
         self.schedule();
     }
@@ -114,20 +120,28 @@ impl Planner {
         match key {
             Key::Task(id) | Key::TaskStatus(id) => {
                 self.orchestrator.task_changed(*id);
-                self.changed_records.iter_mut().for_each(|changed| _ = changed.tasks.insert(*id));
+                self.changed_records
+                    .iter_mut()
+                    .for_each(|changed| _ = changed.tasks.insert(*id));
             }
             Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _) => {
                 self.orchestrator.service_changed(*id);
-                self.changed_records.iter_mut().for_each(|changed| _ = changed.services.insert(*id));
+                self.changed_records
+                    .iter_mut()
+                    .for_each(|changed| _ = changed.services.insert(*id));
             }
-            Key::VirtualIps(id) => self.changed_records.iter_mut().for_each(|changed| _ = changed.services.insert(*id)),
+            Key::VirtualIps(id) => self
+                .changed_records
+                .iter_mut()
+                .for_each(|changed| _ = changed.services.insert(*id)),
             Key::Rebalance(service) => self.orchestrator.moves_changed(*service),
             Key::CanaryCommand(service) => self.orchestrator.service_changed(*service),
             Key::DiskPressure(_) => self.cluster_changed(),
             Key::Volume(name) => self.orchestrator.volume_changed(name),
-            Key::NodeDescription(_) | Key::NodeSpec(_) | Key::Admission(_) | Key::TaskHistoryLimit => {
-                self.cluster_changed()
-            }
+            Key::NodeDescription(_)
+            | Key::NodeSpec(_)
+            | Key::Admission(_)
+            | Key::TaskHistoryLimit => self.cluster_changed(),
             Key::Object(ObjectKind::Network, _)
             | Key::Cluster
             | Key::NetworkSettings
@@ -169,7 +183,10 @@ impl Planner {
 
     /// Schedules a plan for the end of the cooldown.
     fn schedule(&mut self) {
-        self.plan_at = Some(self.plan_at.map_or(self.cooldown_until, |at| at.min(self.cooldown_until)));
+        self.plan_at = Some(
+            self.plan_at
+                .map_or(self.cooldown_until, |at| at.min(self.cooldown_until)),
+        );
     }
 
     /// Runs a plan, writes its changes and schedules the next one. Requests the commitment of the
@@ -187,17 +204,31 @@ impl Planner {
         let shortages = self.allocator.shortages().clone();
         let mut orchestrator = std::mem::take(&mut self.orchestrator);
         let mut new_id = || TaskId::from_u128(rng.random());
-        let mut plan = orchestrator.reconcile(&self.reconcile_input(cluster, &nodes), now, &mut new_id);
+        let mut plan =
+            orchestrator.reconcile(&self.reconcile_input(cluster, &nodes), now, &mut new_id);
         (self.orchestrator, self.nodes) = (orchestrator, Some(nodes));
 
-        let pause = if plan.changes.is_empty() { Duration::ZERO } else { COOLDOWN };
-        self.cooldown_until =
-            now.mono + pause + COOLDOWN_PER_TASK * u32::try_from(plan.visited_tasks).unwrap_or(u32::MAX);
+        let pause = if plan.changes.is_empty() {
+            Duration::ZERO
+        } else {
+            COOLDOWN
+        };
+        self.cooldown_until = now.mono
+            + pause
+            + COOLDOWN_PER_TASK * u32::try_from(plan.visited_tasks).unwrap_or(u32::MAX);
         let timer = earlier_deadline(plan.wake_at, Some(self.orchestrator.next_rebalance_check()));
         self.plan_at = timer.map(|at| at.max(self.cooldown_until).max(now.mono + COOLDOWN));
-        let changed_records = self.changed_records.replace(ChangedRecords::default()).filter(|_| !plan.is_resync);
-        let mut changes =
-            addresses::allocate(&mut self.allocator, cluster, changed_records, &mut plan.changes, now.wall);
+        let changed_records = self
+            .changed_records
+            .replace(ChangedRecords::default())
+            .filter(|_| !plan.is_resync);
+        let mut changes = addresses::allocate(
+            &mut self.allocator,
+            cluster,
+            changed_records,
+            &mut plan.changes,
+            now.wall,
+        );
         if *self.allocator.shortages() != shortages {
             self.cluster_changed();
         }
@@ -208,7 +239,10 @@ impl Planner {
             match change {
                 Change::PutTask(task) => {
                     debug_assert!(
-                        cluster.store.task(task.id).is_none_or(|old| invariants::task_moves_forward(old, &task)),
+                        cluster
+                            .store
+                            .task(task.id)
+                            .is_none_or(|old| invariants::task_moves_forward(old, &task)),
                         "task state regressed from {:?} to {task:?}",
                         cluster.store.task(task.id)
                     );
@@ -231,9 +265,10 @@ impl Planner {
                     changes.push((Key::Rollout(rollout.service), Some(Value::Rollout(rollout))));
                 }
                 Change::RemoveRollout(service) => changes.push((Key::Rollout(service), None)),
-                Change::PutVolume(binding) => {
-                    proposals.push((Key::Volume(binding.name.clone()), Some(Value::Volume(binding))))
-                }
+                Change::PutVolume(binding) => proposals.push((
+                    Key::Volume(binding.name.clone()),
+                    Some(Value::Volume(binding)),
+                )),
                 Change::PutRebalance(rebalance) => {
                     let (service, moves) = (rebalance.service, rebalance.moves.len());
                     if moves > 0 && cluster.store.moves(service).is_none_or(Moves::is_empty) {
@@ -243,9 +278,18 @@ impl Planner {
                 }
             }
         }
-        let any_version = Stamp { term: Term::ZERO, hlc: Hlc(0), author: cluster.me() };
+        let any_version = Stamp {
+            term: Term::ZERO,
+            hlc: Hlc(0),
+            author: cluster.me(),
+        };
         for name in &plan.awaited_volumes {
-            commits.handle_request(cluster.me(), Key::Volume(name.clone()), any_version, now.mono);
+            commits.handle_request(
+                cluster.me(),
+                Key::Volume(name.clone()),
+                any_version,
+                now.mono,
+            );
         }
         let seq = cluster.store.own_seq();
         cluster.store.propose(proposals, now);
@@ -262,17 +306,27 @@ impl Planner {
         let (store, shortages) = (&cluster.store, self.allocator.shortages());
         let stamp = move |key: Key| store.record(&key).map(|record| record.stamp);
         ReconcileInput {
-            is_inherited: Box::new(move |id| stamp(Key::Task(id)).is_some_and(|stamp| stamp.term < self.term)),
+            is_inherited: Box::new(move |id| {
+                stamp(Key::Task(id)).is_some_and(|stamp| stamp.term < self.term)
+            }),
             is_binding_committed: Box::new(move |name| {
                 self.committed_volumes.get(name).copied() == stamp(Key::Volume(name.to_owned()))
             }),
             address_shortage: Box::new(move |spec: &ServiceSpec| {
                 let resolver = Resolver::new(cluster.id, store);
-                let mut networks = spec.task.container.networks.iter().filter(|_| !shortages.is_empty());
+                let mut networks = spec
+                    .task
+                    .container
+                    .networks
+                    .iter()
+                    .filter(|_| !shortages.is_empty());
                 networks.find_map(|network| shortages.get(&resolver.network_id(network)).cloned())
             }),
             assessment: Box::new(move |service, canary| {
-                self.assessments.get(&service).and_then(|assessment| assessment.of(canary)).unwrap_or_default()
+                self.assessments
+                    .get(&service)
+                    .and_then(|assessment| assessment.of(canary))
+                    .unwrap_or_default()
             }),
             rebalance_delay: self.rebalance_delay,
             ..planning::reconcile_input(cluster, nodes)
@@ -292,20 +346,47 @@ impl Planner {
             next -= 1;
             TaskId::from_u128(next)
         };
-        let mut plan = orchestrator.reconcile(&self.reconcile_input(cluster, &nodes), now, &mut new_id);
-        let writes = addresses::allocate(&mut self.allocator.clone(), cluster, None, &mut plan.changes, now.wall);
+        let mut plan =
+            orchestrator.reconcile(&self.reconcile_input(cluster, &nodes), now, &mut new_id);
+        let writes = addresses::allocate(
+            &mut self.allocator.clone(),
+            cluster,
+            None,
+            &mut plan.changes,
+            now.wall,
+        );
         let changes = plan.changes.iter().map(|change| format!("{change:?}"));
-        changes.chain(writes.iter().map(|write| format!("{write:?}"))).collect()
+        changes
+            .chain(writes.iter().map(|write| format!("{write:?}")))
+            .collect()
     }
 }
 
 fn log_rollout_state(rollout: &Rollout, store: &Store, outbox: &mut Outbox) {
-    if store.rollout(rollout.service).is_none_or(|old| old.state != rollout.state) {
-        let (service, state, message) = (rollout.service, rollout.state.as_str(), rollout.message.clone());
-        outbox.notice(Notice::RolloutState { service, state, message });
+    if store
+        .rollout(rollout.service)
+        .is_none_or(|old| old.state != rollout.state)
+    {
+        let (service, state, message) = (
+            rollout.service,
+            rollout.state.as_str(),
+            rollout.message.clone(),
+        );
+        outbox.notice(Notice::RolloutState {
+            service,
+            state,
+            message,
+        });
     }
-    if rollout.newly_running_step(store.rollout(rollout.service)).is_some() {
+    if rollout
+        .newly_running_step(store.rollout(rollout.service))
+        .is_some()
+    {
         let (service, message) = (rollout.service, rollout.message.clone());
-        outbox.notice(Notice::RolloutState { service, state: STEP_ACTION, message });
+        outbox.notice(Notice::RolloutState {
+            service,
+            state: STEP_ACTION,
+            message,
+        });
     }
 }

@@ -33,7 +33,12 @@ pub struct VoterSync {
 impl VoterSync {
     /// Starts catching up at `now`. `nonce` must be random.
     pub fn new(nonce: u64, now: MonoTime) -> Self {
-        Self { nonce, caught_up_with: BTreeSet::new(), catch_up_at: Some(now), baseline: None }
+        Self {
+            nonce,
+            caught_up_with: BTreeSet::new(),
+            catch_up_at: Some(now),
+            baseline: None,
+        }
     }
 
     /// Returns true once the leader has the records of a majority of the voters.
@@ -54,8 +59,16 @@ impl VoterSync {
     }
 
     /// Requests all records from the voters. Returns true once a majority has responded in full.
-    pub fn catch_up(&mut self, me: NodeId, voter_set: &VoterSet, store: &mut Store, now: MonoTime) -> bool {
-        let Some(catch_up_at) = self.catch_up_at else { return true };
+    pub fn catch_up(
+        &mut self,
+        me: NodeId,
+        voter_set: &VoterSet,
+        store: &mut Store,
+        now: MonoTime,
+    ) -> bool {
+        let Some(catch_up_at) = self.catch_up_at else {
+            return true;
+        };
         if voter_set.is_majority(self.caught_up_with.iter().chain([&me])) {
             self.catch_up_at = None;
             self.reset_baseline(store);
@@ -87,14 +100,20 @@ impl VoterSync {
     /// change was waiting for the baseline.
     pub fn check_baseline(&mut self, cluster: &mut ClusterState, now: MonoTime) -> bool {
         let store = &cluster.store;
-        let Some(baseline) = &mut self.baseline else { return false };
+        let Some(baseline) = &mut self.baseline else {
+            return false;
+        };
         // A log whose records have all been superseded disappears from every version vector.
         // Require the current vector instead, which covers the newer records.
         let current = store.version_vector();
         if baseline.keys().any(|log| !current.contains_key(log)) {
             baseline.clone_from(current);
         }
-        if !cluster.is_quorum(|voter| baseline.iter().all(|(log, number)| store.peer_has(voter, *log, *number))) {
+        if !cluster.is_quorum(|voter| {
+            baseline
+                .iter()
+                .all(|(log, number)| store.peer_has(voter, *log, *number))
+        }) {
             return false;
         }
         self.baseline = None;
@@ -103,8 +122,21 @@ impl VoterSync {
 
     /// Returns the voters that have not yet confirmed the baseline.
     pub fn lagging_voters(&self, cluster: &ClusterState) -> Vec<NodeId> {
-        let Some(baseline) = &self.baseline else { return Vec::new() };
-        let is_lagging = |v: &NodeId| baseline.iter().any(|(log, number)| !cluster.store.peer_has(*v, *log, *number));
-        cluster.lease.voter_set().voters.iter().copied().filter(|v| *v != cluster.me() && is_lagging(v)).collect()
+        let Some(baseline) = &self.baseline else {
+            return Vec::new();
+        };
+        let is_lagging = |v: &NodeId| {
+            baseline
+                .iter()
+                .any(|(log, number)| !cluster.store.peer_has(*v, *log, *number))
+        };
+        cluster
+            .lease
+            .voter_set()
+            .voters
+            .iter()
+            .copied()
+            .filter(|v| *v != cluster.me() && is_lagging(v))
+            .collect()
     }
 }

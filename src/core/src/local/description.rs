@@ -25,7 +25,9 @@ pub struct LocalDescription {
 impl LocalDescription {
     /// Describes a new generation, which has not yet reached its engine.
     pub fn new(boot: &Boot, store: &Store, now: Now) -> Self {
-        let joined = store.description(boot.node).map_or(now.wall, |description| description.joined);
+        let joined = store
+            .description(boot.node)
+            .map_or(now.wall, |description| description.joined);
         let description = NodeDescription {
             id: boot.node,
             hostname: boot.hostname.clone(),
@@ -46,7 +48,10 @@ impl LocalDescription {
             signing_key: boot.signing_key,
         };
 
-        Self { description, attachments: None }
+        Self {
+            description,
+            attachments: None,
+        }
     }
 
     /// Returns the description, which may be newer than its record.
@@ -123,10 +128,20 @@ impl LocalDescription {
 
     /// Writes the node's standalone containers to the store if their record differs.
     pub fn write_attachments(&self, store: &mut Store, now: Now) {
-        let (me, Some(attachments)) = (self.description.id, &self.attachments) else { return };
-        let attachments = Some(attachments).filter(|attachments| **attachments != Attachments::default());
+        let (me, Some(attachments)) = (self.description.id, &self.attachments) else {
+            return;
+        };
+        let attachments =
+            Some(attachments).filter(|attachments| **attachments != Attachments::default());
         if store.attachments(me) != attachments {
-            store.write(vec![(Key::Attachments(me), attachments.cloned().map(Value::Attachments))], Term::ZERO, now);
+            store.write(
+                vec![(
+                    Key::Attachments(me),
+                    attachments.cloned().map(Value::Attachments),
+                )],
+                Term::ZERO,
+                now,
+            );
         }
     }
 
@@ -144,18 +159,42 @@ impl LocalDescription {
         self.write(store, now);
     }
 
-    fn log_blocked_ports(&self, ports: &BTreeMap<u16, String>, store: &Store, specs: &SpecCache, outbox: &mut Outbox) {
+    fn log_blocked_ports(
+        &self,
+        ports: &BTreeMap<u16, String>,
+        store: &Store,
+        specs: &SpecCache,
+        outbox: &mut Outbox,
+    ) {
         let describe_published = |port: u16| {
-            let publishes = |s: &&Service| specs.effective_ports(s, store).iter().any(|p| p.published == port);
-            store.services().find(publishes).map(|service| format!("port {port} of service {}", service.name))
+            let publishes = |s: &&Service| {
+                specs
+                    .effective_ports(s, store)
+                    .iter()
+                    .any(|p| p.published == port)
+            };
+            store
+                .services()
+                .find(publishes)
+                .map(|service| format!("port {port} of service {}", service.name))
         };
-        let describe = |port: u16| describe_published(port).unwrap_or_else(|| format!("port {port}"));
+        let describe =
+            |port: u16| describe_published(port).unwrap_or_else(|| format!("port {port}"));
         let old = &self.description.blocked_ports;
-        let blocked = ports.iter().filter(|(port, reason)| old.get(*port) != Some(*reason));
-        let blocked =
-            blocked.map(|(port, reason)| format!("{} cannot be opened on this node: {reason}", describe(*port)));
+        let blocked = ports
+            .iter()
+            .filter(|(port, reason)| old.get(*port) != Some(*reason));
+        let blocked = blocked.map(|(port, reason)| {
+            format!(
+                "{} cannot be opened on this node: {reason}",
+                describe(*port)
+            )
+        });
         // A port also leaves the list when it is no longer published. Do not report it as open.
-        let open = old.keys().filter(|port| !ports.contains_key(*port)).filter_map(|port| describe_published(*port));
+        let open = old
+            .keys()
+            .filter(|port| !ports.contains_key(*port))
+            .filter_map(|port| describe_published(*port));
         let open = open.map(|port| format!("{port} is open now"));
         blocked.chain(open).for_each(|text| outbox.warn(text));
     }

@@ -53,7 +53,12 @@ impl PermitClient {
 
     /// Returns the leader and a request to send to it, if a request is due or the request's
     /// contents have changed.
-    pub fn poll_request(&mut self, cluster: &ClusterState, worker: &mut Worker, now: Now) -> Option<(NodeId, Message)> {
+    pub fn poll_request(
+        &mut self,
+        cluster: &ClusterState,
+        worker: &mut Worker,
+        now: Now,
+    ) -> Option<(NodeId, Message)> {
         let Some(disconnect_timeout) = worker.disconnect_timeout() else {
             self.next_request_at = None;
             return None;
@@ -79,7 +84,10 @@ impl PermitClient {
         }
         let requests = worker.permit_requests(now.mono);
         let summary = |requests: &[PermitRequest]| {
-            requests.iter().map(|request| (request.task, request.may_be_running)).collect::<Vec<_>>()
+            requests
+                .iter()
+                .map(|request| (request.task, request.may_be_running))
+                .collect::<Vec<_>>()
         };
         if !due && summary(&requests) == summary(&self.last_request) {
             return None;
@@ -88,7 +96,9 @@ impl PermitClient {
         let number = self.number;
         let old_floors = std::mem::take(&mut self.floors);
         let floor = |request: &PermitRequest| {
-            let old_floor = old_floors.get(&request.task).filter(|_| request.may_be_running);
+            let old_floor = old_floors
+                .get(&request.task)
+                .filter(|_| request.may_be_running);
             (request.task, old_floor.copied().unwrap_or(number))
         };
         self.floors = requests.iter().map(floor).collect();
@@ -98,8 +108,16 @@ impl PermitClient {
         }
         self.last_request.clone_from(&requests);
         self.has_response = false;
-        self.next_request_at = Some(now.mono + RETRY_INTERVAL.min(disconnect_timeout / REQUESTS_PER_TIMEOUT));
-        Some((leader, Message::RequestPermits { number, leadership_id: self.leadership_id, requests }))
+        self.next_request_at =
+            Some(now.mono + RETRY_INTERVAL.min(disconnect_timeout / REQUESTS_PER_TIMEOUT));
+        Some((
+            leader,
+            Message::RequestPermits {
+                number,
+                leadership_id: self.leadership_id,
+                requests,
+            },
+        ))
     }
 
     /// Passes the permits of a leader's response to the worker, and persists them.
@@ -111,7 +129,11 @@ impl PermitClient {
         outbox: &mut Outbox,
         now: Now,
     ) {
-        let PermitGrant { number, leadership_id, tasks } = grant;
+        let PermitGrant {
+            number,
+            leadership_id,
+            tasks,
+        } = grant;
         let is_from_leader = self.leader.is_some_and(|(leader, _)| leader == from);
         if is_from_leader && self.leadership_id != leadership_id {
             // The leader has reported its leadership id. Repeat the request with that id.
@@ -119,18 +141,28 @@ impl PermitClient {
             self.next_request_at = Some(now.mono);
             return;
         }
-        let Some(sent_at) = self.sent.iter().find(|(sent_number, _)| *sent_number == number).map(|(_, at)| *at) else {
+        let Some(sent_at) = self
+            .sent
+            .iter()
+            .find(|(sent_number, _)| *sent_number == number)
+            .map(|(_, at)| *at)
+        else {
             return;
         };
-        let granted: Vec<TaskId> =
-            tasks.iter().copied().filter(|t| self.floors.get(t).is_some_and(|floor| number >= *floor)).collect();
+        let granted: Vec<TaskId> = tasks
+            .iter()
+            .copied()
+            .filter(|t| self.floors.get(t).is_some_and(|floor| number >= *floor))
+            .collect();
         for task in &granted {
             worker.handle_permit(*task, sent_at, now);
         }
         if number == self.number && !self.has_response {
             self.has_response = true;
-            let all_granted =
-                self.last_request.iter().all(|request| request.may_be_running || granted.contains(&request.task));
+            let all_granted = self
+                .last_request
+                .iter()
+                .all(|request| request.may_be_running || granted.contains(&request.task));
             // A node that has reported an empty list sends nothing more until the list or the
             // leader changes.
             self.next_request_at = match worker.disconnect_timeout() {
@@ -142,8 +174,11 @@ impl PermitClient {
             };
         }
         if !granted.is_empty() {
-            let permits: BTreeMap<TaskId, u64> =
-                worker.permit_expiries().into_iter().map(|(t, at)| (t, at.0)).collect();
+            let permits: BTreeMap<TaskId, u64> = worker
+                .permit_expiries()
+                .into_iter()
+                .map(|(t, at)| (t, at.0))
+                .collect();
             outbox.persist(vec![disk::put(disk::PERMITS, &permits)]);
         }
     }

@@ -24,7 +24,9 @@ impl ServedPortsIndex {
             self.by_service.update(old, false);
         }
         let task = store.task(id).filter(|task| task.desired.is_live());
-        if let Some(new) = task.and_then(|task| Some((task.service, ServedPorts::of(store.status_of(task)?)?))) {
+        if let Some(new) =
+            task.and_then(|task| Some((task.service, ServedPorts::of(store.status_of(task)?)?)))
+        {
             self.by_service.update(new.clone(), true);
             self.by_task.insert(id, new);
         }
@@ -32,16 +34,26 @@ impl ServedPortsIndex {
 
     /// Returns the ports that decide whether `task` is ready. `ports` are its service's ports.
     pub fn readiness(&self, task: &Task, ports: &[PublishedPort], store: &Store) -> ReadinessPorts {
-        if !task.desired.is_live() || store.status_of(task).is_some_and(|s| s.phase == TaskPhase::Running) {
+        if !task.desired.is_live()
+            || store
+                .status_of(task)
+                .is_some_and(|s| s.phase == TaskPhase::Running)
+        {
             return ReadinessPorts::new(ports, std::iter::empty());
         }
         let own = self.by_task.get(&task.id);
-        let all = self.by_service.counts_from((task.service, ServedPorts::All));
+        let all = self
+            .by_service
+            .counts_from((task.service, ServedPorts::All));
         let all = all.take_while(|((service, _), _)| *service == task.service);
-        let others = all.filter(|(entry, count)| *count > 1 || own != Some(*entry)).map(|((_, served), _)| served);
+        let others = all
+            .filter(|(entry, count)| *count > 1 || own != Some(*entry))
+            .map(|((_, served), _)| served);
         // A replaced task that is stopping needs no protection, so it counts only if it had no open
         // port.
-        let replaced = task.replaces.and_then(|id| ServedPorts::of(store.status_of(store.task(id)?)?));
+        let replaced = task
+            .replaces
+            .and_then(|id| ServedPorts::of(store.status_of(store.task(id)?)?));
         let replaced = replaced.filter(|served| *served == ServedPorts::Open(BTreeSet::new()));
         ReadinessPorts::new(ports, others.chain(&replaced))
     }

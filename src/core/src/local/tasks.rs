@@ -79,7 +79,12 @@ impl LocalTasks {
     /// for them.
     pub fn end_sync_wait(&mut self, store: &Store, specs: &SpecCache, now: Now) {
         self.sync_deadline = None;
-        self.changed.extend(store.tasks_on(self.me).filter(|task| task.desired.is_live()).map(|task| task.id));
+        self.changed.extend(
+            store
+                .tasks_on(self.me)
+                .filter(|task| task.desired.is_live())
+                .map(|task| task.id),
+        );
         self.assign_changed(store, specs, now);
     }
 
@@ -106,10 +111,14 @@ impl LocalTasks {
                 self.served_ports.task_changed(id, store);
                 self.restore_status(id, store);
             }
-            Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _) if let Some(service) = store.service(id) => {
+            Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _)
+                if let Some(service) = store.service(id) =>
+            {
                 // The ports and the claimed volumes depend on the effective revision, which a rollback changes.
                 let effective = store.effective_revision(service);
-                if self.effective_revisions.insert(id, effective) != Some(effective) || *key != Key::Rollout(id) {
+                if self.effective_revisions.insert(id, effective) != Some(effective)
+                    || *key != Key::Rollout(id)
+                {
                     self.mark_dependents(&Key::Service(id));
                     self.mark_dependents(key);
                 }
@@ -122,13 +131,20 @@ impl LocalTasks {
 
     fn mark_dependents(&mut self, key: &Key) {
         let from_key = self.dependents.range((key.clone(), TaskId::from_u128(0))..);
-        self.changed.extend(from_key.take_while(|(input, _)| input == key).map(|(_, task)| task));
+        self.changed.extend(
+            from_key
+                .take_while(|(input, _)| input == key)
+                .map(|(_, task)| task),
+        );
     }
 
     /// Updates the marked tasks. Call it after [`LocalTasks::record_changed`] has seen all changes.
     pub fn assign_changed(&mut self, store: &Store, specs: &SpecCache, now: Now) {
         let mut assigned = BTreeSet::new();
-        for id in std::mem::take(&mut self.changed).into_iter().filter(|id| assigned.insert(*id)) {
+        for id in std::mem::take(&mut self.changed)
+            .into_iter()
+            .filter(|id| assigned.insert(*id))
+        {
             self.assign(id, store, specs, now);
         }
     }
@@ -137,7 +153,8 @@ impl LocalTasks {
         for key in self.inputs.remove(&id).unwrap_or_default() {
             self.dependents.remove(&(key, id));
         }
-        self.dependents.extend(keys.iter().map(|key| (key.clone(), id)));
+        self.dependents
+            .extend(keys.iter().map(|key| (key.clone(), id)));
         if !keys.is_empty() {
             self.inputs.insert(id, keys);
         }
@@ -149,13 +166,27 @@ impl LocalTasks {
         if self.sync_deadline.is_some() {
             return Some("waiting for current records from another node".to_owned());
         }
-        volumes.iter().filter_map(|name| store.volume(name)).find_map(|binding| {
-            let is_elsewhere = binding.node != self.me && !is_injected(Bug::IgnoresVolumeBinding);
-            match binding.hold {
-                Some(hold) => Some(format!("volume {} is being {}", binding.name, hold.purpose.participle())),
-                None => is_elsewhere.then(|| format!("volume {} is on {}", binding.name, store.hostname(binding.node))),
-            }
-        })
+        volumes
+            .iter()
+            .filter_map(|name| store.volume(name))
+            .find_map(|binding| {
+                let is_elsewhere =
+                    binding.node != self.me && !is_injected(Bug::IgnoresVolumeBinding);
+                match binding.hold {
+                    Some(hold) => Some(format!(
+                        "volume {} is being {}",
+                        binding.name,
+                        hold.purpose.participle()
+                    )),
+                    None => is_elsewhere.then(|| {
+                        format!(
+                            "volume {} is on {}",
+                            binding.name,
+                            store.hostname(binding.node)
+                        )
+                    }),
+                }
+            })
     }
 
     /// Passes a task to the worker if it is assigned to this node. Otherwise removes it from the
@@ -173,36 +204,60 @@ impl LocalTasks {
         };
         let task = task.clone();
         let spec = specs.get(task.revision).cloned();
-        let service_name = specs.service_name(task.service, task.revision, store).unwrap_or_default().to_owned();
-        let published = store.service(task.service).map(|s| specs.effective_ports(s, store));
+        let service_name = specs
+            .service_name(task.service, task.revision, store)
+            .unwrap_or_default()
+            .to_owned();
+        let published = store
+            .service(task.service)
+            .map(|s| specs.effective_ports(s, store));
         let published = published.as_deref();
-        let ingress = published.unwrap_or_default().iter().any(|p| p.mode == PublishMode::Ingress);
+        let ingress = published
+            .unwrap_or_default()
+            .iter()
+            .any(|p| p.mode == PublishMode::Ingress);
         // The task's record can arrive before the service's.
-        let ports = published.or(spec.as_ref().map(|spec| spec.ports.as_slice())).unwrap_or_default();
+        let ports = published
+            .or(spec.as_ref().map(|spec| spec.ports.as_slice()))
+            .unwrap_or_default();
         let readiness = self.served_ports.readiness(&task, ports, store);
         let stored_status = store.status(id).filter(|s| s.node == self.me).cloned();
         // A stopping task no longer needs its secrets, configs and networks.
         let live_spec = spec.as_ref().filter(|_| task.desired.is_live());
         let resolver = Resolver::new(self.cluster, store);
         let references = live_spec.map(|spec| resolver.resolve(&task, spec, &service_name));
-        let mut inputs = live_spec.map(|spec| resolver.inputs(spec, self.me)).unwrap_or_default();
+        let mut inputs = live_spec
+            .map(|spec| resolver.inputs(spec, self.me))
+            .unwrap_or_default();
         // Withhold the spec until all referenced records have arrived, so that the task waits.
         let spec = spec.filter(|_| references != Some(None));
         let (mut files, networks) = references.flatten().unwrap_or_default();
         // Without its keys, the task keeps the stored spec, which is enough to adopt a container.
         let live_spec = spec.as_ref().filter(|_| task.desired.is_live());
-        let (spec, auth, create_blocked) = match live_spec.map(|s| self.keys.open_task(&task, s, &mut files, store)) {
-            Some(Ok((opened, auth))) => (Some(opened), auth, None),
-            Some(Err(error)) => (spec, None, Some(waiting_reason(error))),
-            None => (spec, None, None),
-        };
-        self.keys.set_waiting(id, create_blocked.is_some(), now.mono);
-        let volumes: Vec<String> = specs.claims(&task, store).into_iter().map(|claim| claim.name).collect();
+        let (spec, auth, create_blocked) =
+            match live_spec.map(|s| self.keys.open_task(&task, s, &mut files, store)) {
+                Some(Ok((opened, auth))) => (Some(opened), auth, None),
+                Some(Err(error)) => (spec, None, Some(waiting_reason(error))),
+                None => (spec, None, None),
+            };
+        self.keys
+            .set_waiting(id, create_blocked.is_some(), now.mono);
+        let volumes: Vec<String> = specs
+            .claims(&task, store)
+            .into_iter()
+            .map(|claim| claim.name)
+            .collect();
         let start_blocked = self.start_blocker(&volumes, store);
         let needs_revision = spec.is_none() || create_blocked.is_some();
         inputs.extend(needs_revision.then_some(Key::Revision(task.service, task.revision)));
         if task.desired.is_live() {
-            inputs.extend(volumes.iter().cloned().map(Key::Volume).chain([Key::Service(task.service)]));
+            inputs.extend(
+                volumes
+                    .iter()
+                    .cloned()
+                    .map(Key::Volume)
+                    .chain([Key::Service(task.service)]),
+            );
         }
         self.set_inputs(id, inputs);
         let assignment = Assignment {
@@ -243,7 +298,10 @@ impl LocalTasks {
     fn restore_status(&mut self, id: TaskId, store: &Store) {
         if !is_injected(Bug::DeletedStatusNotRewritten)
             && store.task(id).is_some_and(|t| t.node == Some(self.me))
-            && let Some(status) = self.worker.status(id).filter(|status| store.status(id) != Some(status))
+            && let Some(status) = self
+                .worker
+                .status(id)
+                .filter(|status| store.status(id) != Some(status))
         {
             self.queue_status(status.clone());
         }
@@ -258,8 +316,14 @@ impl LocalTasks {
                 continue;
             }
             // Changes of other fields, such as timestamps, are not worth logging.
-            if before.is_none_or(|b| (b.attempt, b.phase, &b.error) != (status.attempt, status.phase, &status.error)) {
-                outbox.notice(Notice::TaskStatus { task, phase: status.phase.as_str(), error: status.error.clone() });
+            if before.is_none_or(|b| {
+                (b.attempt, b.phase, &b.error) != (status.attempt, status.phase, &status.error)
+            }) {
+                outbox.notice(Notice::TaskStatus {
+                    task,
+                    phase: status.phase.as_str(),
+                    error: status.error.clone(),
+                });
             }
             changes.push((Key::TaskStatus(task), Some(Value::TaskStatus(status))));
         }

@@ -43,22 +43,55 @@ pub fn allocate(
             other => changes.push(other),
         }
     }
-    let updated = changed_records.and_then(|ChangedRecords { tasks: mut ids, mut services }| {
-        ids.extend(services.iter().flat_map(|service| store.tasks_of(*service)).map(|task| task.id));
-        let mut tasks = planned_tasks(ids.iter().filter_map(|id| store.task(*id)), &changed, cluster);
-        services.extend(tasks.iter().map(|planned| planned.task.service));
-        let removed = changed.iter().filter(|(_, task)| task.is_none()).map(|(id, _)| *id);
-        let changes = Changes {
-            services: services.iter().map(|service| (*service, store.virtual_ips(*service))).collect(),
-            deleted_tasks: ids.into_iter().filter(|id| store.task(*id).is_none()).chain(removed).collect(),
-        };
-        let needs = services.iter().filter_map(|id| Some((*id, needs_of(store.service(*id)?, cluster)))).collect();
-        Some((allocator.update(&changes, &needs, &mut tasks, now)?, tasks))
-    });
+    let updated = changed_records.and_then(
+        |ChangedRecords {
+             tasks: mut ids,
+             mut services,
+         }| {
+            ids.extend(
+                services
+                    .iter()
+                    .flat_map(|service| store.tasks_of(*service))
+                    .map(|task| task.id),
+            );
+            let mut tasks = planned_tasks(
+                ids.iter().filter_map(|id| store.task(*id)),
+                &changed,
+                cluster,
+            );
+            services.extend(tasks.iter().map(|planned| planned.task.service));
+            let removed = changed
+                .iter()
+                .filter(|(_, task)| task.is_none())
+                .map(|(id, _)| *id);
+            let changes = Changes {
+                services: services
+                    .iter()
+                    .map(|service| (*service, store.virtual_ips(*service)))
+                    .collect(),
+                deleted_tasks: ids
+                    .into_iter()
+                    .filter(|id| store.task(*id).is_none())
+                    .chain(removed)
+                    .collect(),
+            };
+            let needs = services
+                .iter()
+                .filter_map(|id| Some((*id, needs_of(store.service(*id)?, cluster))))
+                .collect();
+            Some((allocator.update(&changes, &needs, &mut tasks, now)?, tasks))
+        },
+    );
     let (writes, tasks) = updated.unwrap_or_else(|| {
         let mut tasks = planned_tasks(store.tasks(), &changed, cluster);
-        let needs = store.services().map(|service| (service.id, needs_of(service, cluster))).collect();
-        (allocator.allocate(&cluster.allocator_input(), &needs, &mut tasks, now), tasks)
+        let needs = store
+            .services()
+            .map(|service| (service.id, needs_of(service, cluster)))
+            .collect();
+        (
+            allocator.allocate(&cluster.allocator_input(), &needs, &mut tasks, now),
+            tasks,
+        )
     });
     for PlannedTask { task, .. } in tasks {
         // The allocator may have undone the orchestrator's only change.
@@ -77,13 +110,23 @@ fn planned_tasks<'a>(
     changed: &BTreeMap<TaskId, Option<Task>>,
     cluster: &ClusterState,
 ) -> Vec<PlannedTask<'a>> {
-    let unchanged = stored.filter(|task| !changed.contains_key(&task.id)).map(Cow::Borrowed);
+    let unchanged = stored
+        .filter(|task| !changed.contains_key(&task.id))
+        .map(Cow::Borrowed);
     let written = changed.values().flatten().cloned().map(Cow::Owned);
-    unchanged.chain(written).map(|task| planned_task(task, cluster)).collect()
+    unchanged
+        .chain(written)
+        .map(|task| planned_task(task, cluster))
+        .collect()
 }
 
 fn planned_task<'a>(task: Cow<'a, Task>, cluster: &ClusterState) -> PlannedTask<'a> {
-    let was_unassigned = || cluster.store.task(task.id).is_none_or(|old| old.node.is_none());
+    let was_unassigned = || {
+        cluster
+            .store
+            .task(task.id)
+            .is_none_or(|old| old.node.is_none())
+    };
     let is_new = matches!(task, Cow::Owned(_)) && task.node.is_some() && was_unassigned();
     PlannedTask {
         is_finished: task.is_finished(cluster.store.status_of(&task)),
@@ -94,7 +137,8 @@ fn planned_task<'a>(task: Cow<'a, Task>, cluster: &ClusterState) -> PlannedTask<
 
 fn networks_of(revision: RevisionId, cluster: &ClusterState) -> Vec<ObjectId> {
     let spec = cluster.specs.get(revision);
-    spec.map(|spec| Resolver::new(cluster.id, &cluster.store).overlay_ids(spec)).unwrap_or_default()
+    spec.map(|spec| Resolver::new(cluster.id, &cluster.store).overlay_ids(spec))
+        .unwrap_or_default()
 }
 
 fn needs_of(service: &Service, cluster: &ClusterState) -> Option<ServiceNeeds> {
@@ -103,6 +147,10 @@ fn needs_of(service: &Service, cluster: &ClusterState) -> Option<ServiceNeeds> {
     Some(ServiceNeeds {
         networks: networks_of(revision, cluster),
         needs_virtual_ips: spec.endpoint_mode == EndpointMode::Vip,
-        publishes: cluster.specs.ports_of(service, revision).iter().any(peer_routing::is_routed),
+        publishes: cluster
+            .specs
+            .ports_of(service, revision)
+            .iter()
+            .any(peer_routing::is_routed),
     })
 }

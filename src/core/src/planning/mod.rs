@@ -28,13 +28,26 @@ pub fn node_infos(cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
         let liveness = cluster.members.liveness(id);
         let role = cluster.has_workers().then(|| cluster.role(id));
         let has_disk_pressure = cluster.disk_pressure(id).is_some();
-        Some((id, NodeInfo { id, description, spec: cluster.store.node_spec(id), liveness, role, has_disk_pressure }))
+        Some((
+            id,
+            NodeInfo {
+                id,
+                description,
+                spec: cluster.store.node_spec(id),
+                liveness,
+                role,
+                has_disk_pressure,
+            },
+        ))
     };
     cluster.store.nodes().into_iter().filter_map(info).collect()
 }
 
 /// Returns the orchestrator's input, without the parts that only a leader knows.
-pub fn reconcile_input<'a>(cluster: &'a ClusterState, nodes: &'a BTreeMap<NodeId, NodeInfo>) -> ReconcileInput<'a> {
+pub fn reconcile_input<'a>(
+    cluster: &'a ClusterState,
+    nodes: &'a BTreeMap<NodeId, NodeInfo>,
+) -> ReconcileInput<'a> {
     ReconcileInput {
         records: cluster,
         specs: cluster.specs.all(),

@@ -44,7 +44,10 @@ impl ProvisionalReplicas {
         now: Now,
     ) -> bool {
         let me = cluster.me();
-        if cluster.leader(now.mono).is_some() || cluster.members.is_removed(me) || cluster.is_worker(me) {
+        if cluster.leader(now.mono).is_some()
+            || cluster.members.is_removed(me)
+            || cluster.is_worker(me)
+        {
             *self = Self::default();
             return false;
         }
@@ -56,14 +59,25 @@ impl ProvisionalReplicas {
             return false;
         }
         let (nodes, mut new_id) = (node_infos(cluster), || TaskId::from_u128(rng.random()));
-        let tasks = peer_orchestrator::provisional_tasks(&reconcile_input(cluster, &nodes), me, now.wall, &mut new_id);
+        let tasks = peer_orchestrator::provisional_tasks(
+            &reconcile_input(cluster, &nodes),
+            me,
+            now.wall,
+            &mut new_id,
+        );
         if tasks.is_empty() {
             return false;
         }
         // The allocator starts at a random address, so a clash with another partition is unlikely.
         // The next leader repairs it. The allocator's other results are for a leader to write.
         let mut changes = tasks.into_iter().map(Change::PutTask).collect();
-        addresses::allocate(&mut Allocator::new(rng.random()), cluster, None, &mut changes, now.wall);
+        addresses::allocate(
+            &mut Allocator::new(rng.random()),
+            cluster,
+            None,
+            &mut changes,
+            now.wall,
+        );
         let mut writes = Vec::new();
         for change in changes {
             if let Change::PutTask(task) = change

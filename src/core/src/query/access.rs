@@ -17,8 +17,17 @@ impl<'a> Query<'a> {
     /// Returns the API's CA with its key. Returns `None` on a worker, and until the CA and the
     /// cluster key have arrived.
     pub fn api_ca(&self) -> Option<UnsealedApiCa> {
-        let ApiCa { cert_pem, cross_signed_pem, key } = self.cluster.store.api_ca()?.clone();
-        let key_pem = String::from_utf8(self.keyring().open(ApiCa::SEAL_CONTEXT, &key).ok()?).ok()?;
-        Some(UnsealedApiCa { cert_pem, cross_signed_pem, key_pem })
+        let ApiCa {
+            cert_pem,
+            cross_signed_pem,
+            key,
+        } = self.cluster.store.api_ca()?.clone();
+        let key_pem =
+            String::from_utf8(self.keyring().open(ApiCa::SEAL_CONTEXT, &key).ok()?).ok()?;
+        Some(UnsealedApiCa {
+            cert_pem,
+            cross_signed_pem,
+            key_pem,
+        })
     }
 }

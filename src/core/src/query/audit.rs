@@ -12,7 +12,12 @@ impl Query<'_> {
     pub fn audit_log(&self, since: WallTime) -> Vec<AuditEntry> {
         let store = &self.cluster.store;
         let recent = store.audit_entries().filter(|entry| entry.time >= since);
-        recent.map(|entry| AuditEntry { outcome: outcome_of(entry, store), ..entry.clone() }).collect()
+        recent
+            .map(|entry| AuditEntry {
+                outcome: outcome_of(entry, store),
+                ..entry.clone()
+            })
+            .collect()
     }
 
     /// Returns everything that operators have defined, in plaintext.

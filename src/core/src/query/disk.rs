@@ -19,10 +19,18 @@ impl Query<'_> {
     pub fn images_in_use(&self) -> BTreeSet<String> {
         let ClusterState { store, specs, .. } = self.cluster;
         let is_kept = |(service, revision): &(ServiceId, RevisionId)| {
-            store.service(*service).is_some_and(|service| !service.is_revision_of_predecessor(*revision))
+            store
+                .service(*service)
+                .is_some_and(|service| !service.is_revision_of_predecessor(*revision))
         };
-        let of_revisions = store.all_revisions().filter(is_kept).filter_map(|(_, revision)| specs.get(revision));
+        let of_revisions = store
+            .all_revisions()
+            .filter(is_kept)
+            .filter_map(|(_, revision)| specs.get(revision));
         let pushed = store.pushed_images().map(|image| image.current_reference());
-        of_revisions.map(|spec| spec.task.container.image.clone()).chain(pushed).collect()
+        of_revisions
+            .map(|spec| spec.task.container.image.clone())
+            .chain(pushed)
+            .collect()
     }
 }

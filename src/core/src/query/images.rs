@@ -18,7 +18,11 @@ impl Query<'_> {
     /// Returns the pushed version that an image reference refers to.
     pub fn pushed_version(&self, image: &str) -> Option<ImageVersion> {
         let image = ImageRef::parse(image);
-        self.cluster.store.pushed_images().find_map(|pushed| pushed.version_of(image)).cloned()
+        self.cluster
+            .store
+            .pushed_images()
+            .find_map(|pushed| pushed.version_of(image))
+            .cloned()
     }
 
     /// Returns the sorted names of the services that should run a version of `image`.
@@ -41,16 +45,41 @@ impl Query<'_> {
     pub fn nodes_that_ran_image(&self, image: &str) -> BTreeSet<NodeId> {
         let store = &self.cluster.store;
         let has_pulled = |task: &&Task| {
-            store.status_of(task).is_some_and(|s| s.phase > TaskPhase::Preparing && s.phase != TaskPhase::Rejected)
+            store
+                .status_of(task)
+                .is_some_and(|s| s.phase > TaskPhase::Preparing && s.phase != TaskPhase::Rejected)
         };
-        let tasks = store.tasks().filter(|task| self.task_uses_image(task, image));
-        tasks.filter(has_pulled).filter_map(|task| task.node).collect()
+        let tasks = store
+            .tasks()
+            .filter(|task| self.task_uses_image(task, image));
+        tasks
+            .filter(has_pulled)
+            .filter_map(|task| task.node)
+            .collect()
     }
 
     fn task_uses_image(&self, task: &Task, image: &str) -> bool {
-        let Some(spec) = self.cluster.specs.get(task.revision) else { return false };
-        let (used, pinned) = (ImageRef::parse(&spec.task.container.image), ImageRef::parse(image));
-        let pushed_id = || Some(self.cluster.store.pushed_images().find_map(|p| p.version_of(used))?.id.as_str());
-        used.name == pinned.name && used.digest.or_else(pushed_id).is_some_and(|digest| Some(digest) == pinned.digest)
+        let Some(spec) = self.cluster.specs.get(task.revision) else {
+            return false;
+        };
+        let (used, pinned) = (
+            ImageRef::parse(&spec.task.container.image),
+            ImageRef::parse(image),
+        );
+        let pushed_id = || {
+            Some(
+                self.cluster
+                    .store
+                    .pushed_images()
+                    .find_map(|p| p.version_of(used))?
+                    .id
+                    .as_str(),
+            )
+        };
+        used.name == pinned.name
+            && used
+                .digest
+                .or_else(pushed_id)
+                .is_some_and(|digest| Some(digest) == pinned.digest)
     }
 }

@@ -28,12 +28,17 @@ impl Query<'_> {
 
     /// Returns the record of the metrics token, if it has arrived.
     fn metrics_token_record(&self) -> Option<&MetricsToken> {
-        if let Value::MetricsToken(token) = self.cluster.store.get(&Key::MetricsToken)? { Some(token) } else { None }
+        if let Value::MetricsToken(token) = self.cluster.store.get(&Key::MetricsToken)? {
+            Some(token)
+        } else {
+            None
+        }
     }
 
     /// Returns true if `token` is the metrics token. This also works on a worker.
     pub fn is_metrics_token(&self, token: &str) -> bool {
-        self.metrics_token_record().is_some_and(|record| record.hash == peer_crypto::metrics_token::hash(token))
+        self.metrics_token_record()
+            .is_some_and(|record| record.hash == peer_crypto::metrics_token::hash(token))
     }
 
     /// Returns the metrics token.
@@ -41,13 +46,21 @@ impl Query<'_> {
     /// # Errors
     /// Fails on a worker, and on a node that has just joined.
     pub fn metrics_token(&self) -> Result<String, RequestError> {
-        let record = self.metrics_token_record().ok_or(RequestError::SettingsMissing)?;
-        Ok(sealing::into_text(self.cluster.keys.keyring().open(MetricsToken::SEAL_CONTEXT, &record.token)?)?)
+        let record = self
+            .metrics_token_record()
+            .ok_or(RequestError::SettingsMissing)?;
+        Ok(sealing::into_text(
+            self.cluster
+                .keys
+                .keyring()
+                .open(MetricsToken::SEAL_CONTEXT, &record.token)?,
+        )?)
     }
 
     /// Returns a revision's spec with its environment. Without the key, the spec keeps its
     /// placeholder, which the core refuses in an update.
     pub(super) fn spec_json(&self, revision: &Revision) -> String {
-        sealing::open_spec(revision, self.cluster.keys.keyring()).unwrap_or_else(|_| revision.spec_json.clone())
+        sealing::open_spec(revision, self.cluster.keys.keyring())
+            .unwrap_or_else(|_| revision.spec_json.clone())
     }
 }

@@ -18,7 +18,11 @@ impl Query<'_> {
 
     /// Returns a warning while the cluster has workers, but too few full nodes to tolerate a failure.
     pub fn role_warning(&self) -> Option<String> {
-        let full_nodes = match self.cluster.has_workers().then(|| self.cluster.full_nodes().len())? {
+        let full_nodes = match self
+            .cluster
+            .has_workers()
+            .then(|| self.cluster.full_nodes().len())?
+        {
             1 => "1 full node",
             2 => "2 full nodes",
             _ => return None,
@@ -35,9 +39,15 @@ impl Query<'_> {
 
     /// Returns the current key and role of each member, including this node.
     pub fn roster(&self) -> BTreeMap<NodeId, RosterEntry> {
-        let nodes = self.cluster.store.admissions().map(|admission| admission.node);
+        let nodes = self
+            .cluster
+            .store
+            .admissions()
+            .map(|admission| admission.node);
         let members = nodes.filter(|node| !self.cluster.members.is_removed(*node));
-        members.filter_map(|node| Some((node, self.cluster.store.roster_entry(node)?))).collect()
+        members
+            .filter_map(|node| Some((node, self.cluster.store.roster_entry(node)?)))
+            .collect()
     }
 
     /// Returns true if the cluster's settings have reached this node.
@@ -48,8 +58,12 @@ impl Query<'_> {
     /// Returns the issued tokens with their states, oldest first.
     pub fn join_tokens(&self) -> Vec<(JoinToken, TokenState)> {
         let store = &self.cluster.store;
-        let generations = store.cluster_settings().map(|settings| settings.token_generations).unwrap_or_default();
-        let with_state = |token: &JoinToken| (token.clone(), token.state(generations, self.now.wall));
+        let generations = store
+            .cluster_settings()
+            .map(|settings| settings.token_generations)
+            .unwrap_or_default();
+        let with_state =
+            |token: &JoinToken| (token.clone(), token.state(generations, self.now.wall));
         let mut tokens: Vec<_> = store.join_tokens().map(with_state).collect();
         tokens.sort_by_key(|(token, _)| token.created);
         tokens
@@ -77,12 +91,18 @@ impl Query<'_> {
 
     /// Returns the leader's address, unless this node is the leader or knows of none.
     pub fn other_leader_address(&self) -> Option<SocketAddr> {
-        let (leader, _) = self.cluster.leader(self.now.mono).filter(|(leader, _)| *leader != self.cluster.me())?;
+        let (leader, _) = self
+            .cluster
+            .leader(self.now.mono)
+            .filter(|(leader, _)| *leader != self.cluster.me())?;
         self.cluster.members.address(leader)
     }
 
     /// Returns how often operators have requested new signing keys.
     pub fn node_key_generation(&self) -> u64 {
-        self.cluster.store.cluster_settings().map_or(0, |settings| settings.node_key_generation)
+        self.cluster
+            .store
+            .cluster_settings()
+            .map_or(0, |settings| settings.node_key_generation)
     }
 }

@@ -67,7 +67,9 @@ impl ServiceView {
     /// completions.
     pub fn desired_now(&self) -> u32 {
         match self.spec.mode {
-            Mode::ReplicatedJob { concurrent, total } => concurrent.min(total.saturating_sub(self.completed)),
+            Mode::ReplicatedJob { concurrent, total } => {
+                concurrent.min(total.saturating_sub(self.completed))
+            }
             _ => self.desired,
         }
     }
@@ -120,7 +122,11 @@ pub struct TaskView {
 impl TaskView {
     /// Returns true if the task is running and its node is not down.
     pub fn is_running(&self) -> bool {
-        self.stale_reason.is_none() && self.status.as_ref().is_some_and(|status| status.phase == TaskPhase::Running)
+        self.stale_reason.is_none()
+            && self
+                .status
+                .as_ref()
+                .is_some_and(|status| status.phase == TaskPhase::Running)
     }
 }
 

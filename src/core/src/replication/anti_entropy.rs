@@ -76,15 +76,28 @@ impl AntiEntropy {
         rng: &mut ChaCha8Rng,
         now: MonoTime,
     ) {
-        let preferred = awaited.iter().copied().filter(|node| members.is_reachable(*node)).choose(rng);
+        let preferred = awaited
+            .iter()
+            .copied()
+            .filter(|node| members.is_reachable(*node))
+            .choose(rng);
         let chosen = preferred.or_else(|| {
-            members.detector.preferred_neighbors().into_iter().choose(rng).filter(|_| !store.is_receiving_delta(now))
+            members
+                .detector
+                .preferred_neighbors()
+                .into_iter()
+                .choose(rng)
+                .filter(|_| !store.is_receiving_delta(now))
         });
         if let Some(node) = chosen {
             store.start_anti_entropy(node);
         }
         if std::mem::take(&mut self.has_unrelayed_records) {
-            members.detector.dependents().iter().for_each(|node| store.start_anti_entropy(*node));
+            members
+                .detector
+                .dependents()
+                .iter()
+                .for_each(|node| store.start_anti_entropy(*node));
         }
         let interval = self.interval(pending_writes || !awaited.is_empty(), now);
         self.next_round = now + interval.mul_f64(rng.random_range(0.8..1.2));

@@ -42,8 +42,9 @@ pub fn drop_forged_records(
     let forged_vector = up_to.filter(|up_to| up_to.get(&log).is_some_and(|number| *number > last));
     let has_forged_entry = forged_vector.is_some_and(|up_to| up_to.remove(&log).is_some());
     if records.len() < count || has_forged_entry {
-        let text =
-            format!("rejected data from node {from}: it contains writes in this node's name that this node never made");
+        let text = format!(
+            "rejected data from node {from}: it contains writes in this node's name that this node never made"
+        );
         outbox.warn(text);
     }
 }

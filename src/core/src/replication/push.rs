@@ -15,7 +15,10 @@ use std::time::Duration;
 /// How long records from other nodes are batched before they are relayed.
 const RELAY_DELAY: Duration = Duration::from_millis(5);
 
-const _: () = assert!(limits::MAX_DIRECT_PUSH_NODES >= 5, "every voter must receive every push");
+const _: () = assert!(
+    limits::MAX_DIRECT_PUSH_NODES >= 5,
+    "every voter must receive every push"
+);
 
 /// Sends records to other members without waiting for anti-entropy.
 #[derive(Default)]
@@ -35,41 +38,69 @@ impl Pusher {
     /// Pushes new local records to the voters and the neighbors.
     pub fn push(&self, records: Vec<Record>, cluster: &ClusterState, outbox: &mut Outbox) {
         let mut targets = regular_targets(&cluster.members);
-        targets.extend(cluster.lease.voter_set().voters.iter().filter(|v| **v != cluster.me()));
+        targets.extend(
+            cluster
+                .lease
+                .voter_set()
+                .voters
+                .iter()
+                .filter(|v| **v != cluster.me()),
+        );
         push_to(&targets, records, &cluster.members, outbox);
     }
 
     /// Queues newly received records to be relayed once, in a batch. Does nothing in a small
     /// cluster or on a worker.
     pub fn queue_relay(&mut self, records: Vec<Arc<Record>>, members: &Members, now: MonoTime) {
-        if records.is_empty() || !members.detector.is_large_cluster() || members.detector.is_worker(members.me()) {
+        if records.is_empty()
+            || !members.detector.is_large_cluster()
+            || members.detector.is_worker(members.me())
+        {
             return;
         }
         self.relay_at.get_or_insert(now + RELAY_DELAY);
-        self.relay_queue.extend(records.into_iter().map(Arc::unwrap_or_clone));
+        self.relay_queue
+            .extend(records.into_iter().map(Arc::unwrap_or_clone));
     }
 
     /// Relays the queued records to the neighbors if they are due.
     pub fn relay(&mut self, members: &Members, outbox: &mut Outbox, now: MonoTime) {
         if self.relay_at.take_if(|at| *at <= now).is_some() {
-            push_to(&regular_targets(members), std::mem::take(&mut self.relay_queue), members, outbox);
+            push_to(
+                &regular_targets(members),
+                std::mem::take(&mut self.relay_queue),
+                members,
+                outbox,
+            );
         }
     }
 }
 
 /// Returns the neighbors, and the workers that depend on this node.
 fn regular_targets(members: &Members) -> BTreeSet<NodeId> {
-    members.detector.neighbors().into_iter().chain(members.detector.dependents().iter().copied()).collect()
+    members
+        .detector
+        .neighbors()
+        .into_iter()
+        .chain(members.detector.dependents().iter().copied())
+        .collect()
 }
 
-fn push_to(targets: &BTreeSet<NodeId>, records: Vec<Record>, members: &Members, outbox: &mut Outbox) {
+fn push_to(
+    targets: &BTreeSet<NodeId>,
+    records: Vec<Record>,
+    members: &Members,
+    outbox: &mut Outbox,
+) {
     if targets.is_empty() {
         return;
     }
     let mut remaining = records.into_iter();
     while remaining.len() > 0 {
         let count = peer_store::records_per_message(remaining.as_slice());
-        let bytes = codec::encode(&Message::Push { records: remaining.by_ref().take(count).collect() });
+        let bytes = codec::encode(&Message::Push {
+            records: remaining.by_ref().take(count).collect(),
+        });
         for node in targets {
             members.send_bytes(*node, false, bytes.clone(), outbox);
         }

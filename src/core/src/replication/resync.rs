@@ -52,22 +52,34 @@ impl Resync {
         now: MonoTime,
     ) {
         let mut is_overdue = false;
-        self.missing.retain(|log, _| cluster.store.version_vector().contains_key(log));
+        self.missing
+            .retain(|log, _| cluster.store.version_vector().contains_key(log));
         for (log, local) in cluster.store.versions_in(scope) {
             let remote = versions.get(&log).copied().unwrap_or(0);
             match self.missing.get(&log) {
                 _ if remote >= local => _ = self.missing.remove(&log),
-                Some((first, since)) if remote < *first => is_overdue |= now.since(*since) >= PATIENCE,
+                Some((first, since)) if remote < *first => {
+                    is_overdue |= now.since(*since) >= PATIENCE
+                }
                 _ => _ = self.missing.insert(log, (remote + 1, now)),
             }
         }
-        if self.missing.values().all(|(_, since)| now.since(*since) < PATIENCE) {
+        if self
+            .missing
+            .values()
+            .all(|(_, since)| now.since(*since) < PATIENCE)
+        {
             self.attempts = 0;
         }
-        if let Some((leader, _)) = cluster.leader(now).filter(|_| is_overdue && self.not_before <= now) {
+        if let Some((leader, _)) = cluster
+            .leader(now)
+            .filter(|_| is_overdue && self.not_before <= now)
+        {
             self.not_before = now + PATIENCE * (1 << self.attempts.min(MAX_BACKOFF_EXPONENT));
             self.attempts += 1;
-            cluster.store.request_snapshot(leader, rng.random_range(1..u64::MAX));
+            cluster
+                .store
+                .request_snapshot(leader, rng.random_range(1..u64::MAX));
         }
     }
 
@@ -86,28 +98,35 @@ impl Resync {
         outbox: &mut Outbox,
         now: Now,
     ) {
-        let Some(snapshot) = cluster.store.handle_snapshot_page(from, page, now) else { return };
+        let Some(snapshot) = cluster.store.handle_snapshot_page(from, page, now) else {
+            return;
+        };
         // This node may have been promoted since the request.
         if !cluster.is_worker(cluster.me()) {
             return;
         }
-        let refused_key =
-            Some(Key::DiskPressure(cluster.me())).filter(|_| !cluster.can_report_disk_pressure(cluster.me()));
+        let refused_key = Some(Key::DiskPressure(cluster.me()))
+            .filter(|_| !cluster.can_report_disk_pressure(cluster.me()));
         let (me, store) = (cluster.me(), &mut cluster.store);
         let is_lost = |(log, (first, since)): (&LogId, &(u32, MonoTime))| {
-            let is_lost = log.author != me && now.mono.since(*since) >= PATIENCE && !snapshot.covers((*log, *first));
+            let is_lost = log.author != me
+                && now.mono.since(*since) >= PATIENCE
+                && !snapshot.covers((*log, *first));
             is_lost.then_some(*log)
         };
         let lost: BTreeSet<LogId> = self.missing.iter().filter_map(is_lost).collect();
         self.missing.retain(|log, _| !lost.contains(log));
-        let is_stale = |record: &Record| snapshot.covers(record.position()) || lost.contains(&record.position().0);
+        let is_stale = |record: &Record| {
+            snapshot.covers(record.position()) || lost.contains(&record.position().0)
+        };
         let stale = differing_keys(store, &snapshot, is_stale);
         let mut count = stale.len();
         store.revert(stale, lost, &snapshot);
         // Which statuses are permitted depends on the tasks that were just reverted.
         let is_blocked = |record: &Record| {
             record.stamp.author == me
-                && (permission(record, store) != Permission::Granted || refused_key.as_ref() == Some(&record.key))
+                && (permission(record, store) != Permission::Granted
+                    || refused_key.as_ref() == Some(&record.key))
         };
         let blocked = differing_keys(store, &snapshot, is_blocked);
         count += blocked.len();
@@ -119,7 +138,16 @@ impl Resync {
 }
 
 /// Returns the keys of the records that satisfy `select` and are not in the snapshot.
-fn differing_keys(store: &Store, snapshot: &Snapshot, select: impl Fn(&Record) -> bool) -> Vec<Key> {
+fn differing_keys(
+    store: &Store,
+    snapshot: &Snapshot,
+    select: impl Fn(&Record) -> bool,
+) -> Vec<Key> {
     let differs = |record: &&Record| snapshot.records.get(&record.key) != Some(*record);
-    store.records().filter(differs).filter(|record| select(record)).map(|record| record.key.clone()).collect()
+    store
+        .records()
+        .filter(differs)
+        .filter(|record| select(record))
+        .map(|record| record.key.clone())
+        .collect()
 }

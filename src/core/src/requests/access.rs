@@ -3,7 +3,9 @@
 use super::write::ValidatedWrite;
 use crate::cluster::ClusterState;
 use crate::io::{RequestError, ResourceKind};
-use peer_model::access::{ApiCa, ApiClient, ClientCertificate, MAX_CLIENT_CERTIFICATES, UnsealedApiCa};
+use peer_model::access::{
+    ApiCa, ApiClient, ClientCertificate, MAX_CLIENT_CERTIFICATES, UnsealedApiCa,
+};
 use peer_model::record::{Key, Value};
 use peer_model::time::Now;
 use peer_store::Store;
@@ -17,24 +19,42 @@ pub fn add_certificate(
 ) -> Result<ValidatedWrite, RequestError> {
     let old = store.api_client(&name);
     let listed = old.into_iter().flat_map(|client| &client.certificates);
-    let mut certificates: Vec<_> = listed.filter(|listed| listed.expires > now.wall).copied().collect();
+    let mut certificates: Vec<_> = listed
+        .filter(|listed| listed.expires > now.wall)
+        .copied()
+        .collect();
     if certificates.len() >= MAX_CLIENT_CERTIFICATES {
         return Err(RequestError::TooManyCertificates { client: name });
     }
     certificates.push(certificate);
     let created = old.map_or(now.wall, |client| client.created);
-    Ok(write(ApiClient { name, certificates, created, updated: now.wall }))
+    Ok(write(ApiClient {
+        name,
+        certificates,
+        created,
+        updated: now.wall,
+    }))
 }
 
 /// Empties a client's list of certificates.
 pub fn revoke(name: &str, store: &Store, now: Now) -> Result<ValidatedWrite, RequestError> {
-    let old = store.api_client(name).ok_or_else(|| RequestError::not_found(ResourceKind::Client, name))?;
-    Ok(write(ApiClient { certificates: Vec::new(), updated: now.wall, ..old.clone() }))
+    let old = store
+        .api_client(name)
+        .ok_or_else(|| RequestError::not_found(ResourceKind::Client, name))?;
+    Ok(write(ApiClient {
+        certificates: Vec::new(),
+        updated: now.wall,
+        ..old.clone()
+    }))
 }
 
 fn write(client: ApiClient) -> ValidatedWrite {
     let key = Key::ApiClient(client.name.clone());
-    ValidatedWrite::new(client.name.clone(), key.clone(), vec![(key, Some(Value::ApiClient(client)))])
+    ValidatedWrite::new(
+        client.name.clone(),
+        key.clone(),
+        vec![(key, Some(Value::ApiClient(client)))],
+    )
 }
 
 /// Seals and stores a CA, if the certificate of the current one is `replaces`.
@@ -43,10 +63,23 @@ pub fn set_ca(
     ca: UnsealedApiCa,
     cluster: &mut ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
-    if replaces != cluster.store.api_ca().map(|current| current.cert_pem.as_str()) {
+    if replaces
+        != cluster
+            .store
+            .api_ca()
+            .map(|current| current.cert_pem.as_str())
+    {
         return Err(RequestError::OutOfSequence);
     }
     let key = cluster.seal(ApiCa::SEAL_CONTEXT, ca.key_pem.as_bytes())?;
-    let ca = ApiCa { cert_pem: ca.cert_pem, cross_signed_pem: ca.cross_signed_pem, key };
-    Ok(ValidatedWrite::new(cluster.id, Key::ApiCa, vec![(Key::ApiCa, Some(Value::ApiCa(ca)))]))
+    let ca = ApiCa {
+        cert_pem: ca.cert_pem,
+        cross_signed_pem: ca.cross_signed_pem,
+        key,
+    };
+    Ok(ValidatedWrite::new(
+        cluster.id,
+        Key::ApiCa,
+        vec![(Key::ApiCa, Some(Value::ApiCa(ca)))],
+    ))
 }

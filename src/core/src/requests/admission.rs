@@ -67,7 +67,9 @@ pub enum AdmissionError {
     #[error("node id {0} is in use")]
     NodeIdInUse(NodeId),
     /// The cluster has the maximum number of members.
-    #[error("the cluster already has {MAX_MEMBERS} members: remove unused nodes with `peer node rm`")]
+    #[error(
+        "the cluster already has {MAX_MEMBERS} members: remove unused nodes with `peer node rm`"
+    )]
     ClusterFull,
     /// The lifetime of a new token is out of range.
     #[error("a token must be valid for at least one second and at most ten years")]
@@ -84,9 +86,10 @@ impl AdmissionError {
             Self::NotLeader | Self::KeyUnavailable => ErrorCode::Unavailable,
             Self::TokenNotFound(_) => ErrorCode::NotFound,
             Self::NodeIdInUse(_) | Self::ClusterFull => ErrorCode::Conflict,
-            Self::UnknownToken | Self::InvalidToken(_) | Self::InvalidLifetime | Self::InvalidUseLimit => {
-                ErrorCode::InvalidArgument
-            }
+            Self::UnknownToken
+            | Self::InvalidToken(_)
+            | Self::InvalidLifetime
+            | Self::InvalidUseLimit => ErrorCode::InvalidArgument,
         }
     }
 }
@@ -134,15 +137,27 @@ pub fn create_token(
 
 /// Validates the revocation of an issued token.
 pub fn revoke_token(id: TokenId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    let token = cluster.store.join_token(id).ok_or(AdmissionError::TokenNotFound(id))?;
-    Ok(write_token(JoinToken { is_revoked: true, ..token.clone() }))
+    let token = cluster
+        .store
+        .join_token(id)
+        .ok_or(AdmissionError::TokenNotFound(id))?;
+    Ok(write_token(JoinToken {
+        is_revoked: true,
+        ..token.clone()
+    }))
 }
 
 /// Returns the write that invalidates all tokens of `roles`.
-pub fn rotate_tokens(roles: &BTreeSet<Role>, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+pub fn rotate_tokens(
+    roles: &BTreeSet<Role>,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
     let old = settings(cluster)?;
     Ok(write_settings(
-        ClusterSettings { token_generations: old.token_generations.rotated(roles), ..old.clone() },
+        ClusterSettings {
+            token_generations: old.token_generations.rotated(roles),
+            ..old.clone()
+        },
         cluster,
     ))
 }
@@ -151,7 +166,13 @@ pub fn rotate_tokens(roles: &BTreeSet<Role>, cluster: &ClusterState) -> Result<V
 pub fn rotate_node_keys(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     let old = settings(cluster)?;
     let node_key_generation = old.node_key_generation.saturating_add(1);
-    Ok(write_settings(ClusterSettings { node_key_generation, ..old.clone() }, cluster))
+    Ok(write_settings(
+        ClusterSettings {
+            node_key_generation,
+            ..old.clone()
+        },
+        cluster,
+    ))
 }
 
 /// Validates a use of a token that has a limit.
@@ -169,11 +190,27 @@ pub fn use_token(
 }
 
 /// Validates the admission of a node.
-pub fn admit(candidate: Candidate, cluster: &ClusterState, now: Now) -> Result<ValidatedWrite, RequestError> {
-    let Candidate { node, keys, token, hostname, source, protocol, availability } = candidate;
-    let ValidToken { role, is_limited, .. } = check_token(&token, node, cluster, now.wall)?;
+pub fn admit(
+    candidate: Candidate,
+    cluster: &ClusterState,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
+    let Candidate {
+        node,
+        keys,
+        token,
+        hostname,
+        source,
+        protocol,
+        availability,
+    } = candidate;
+    let ValidToken {
+        role, is_limited, ..
+    } = check_token(&token, node, cluster, now.wall)?;
     protocol.check_minimum(cluster.store.min_protocol())?;
-    if is_limited && !issued_token(&token, cluster).is_some_and(|token| token.used_by.contains(&node)) {
+    if is_limited
+        && !issued_token(&token, cluster).is_some_and(|token| token.used_by.contains(&node))
+    {
         return Err(RequestError::OutOfSequence);
     }
     let (store, token) = (&cluster.store, Some(TokenId::from_key(&token)));
@@ -184,14 +221,34 @@ pub fn admit(candidate: Candidate, cluster: &ClusterState, now: Now) -> Result<V
     {
         return Err(AdmissionError::NodeIdInUse(node).into());
     }
-    if store.admissions().filter(|other| !cluster.members.is_removed(other.node)).count() >= MAX_MEMBERS {
+    if store
+        .admissions()
+        .filter(|other| !cluster.members.is_removed(other.node))
+        .count()
+        >= MAX_MEMBERS
+    {
         return Err(AdmissionError::ClusterFull.into());
     }
     let (admitted_by, source) = (cluster.me(), Some(source));
-    let admission = Admission { node, role, keys, hostname, admitted_by, token, source, admitted: now.wall };
+    let admission = Admission {
+        node,
+        role,
+        keys,
+        hostname,
+        admitted_by,
+        token,
+        source,
+        admitted: now.wall,
+    };
     let mut changes = vec![(Key::Admission(node), Some(Value::Admission(admission)))];
     if role == Role::Worker {
-        changes.push((Key::NodeSpec(node), Some(Value::NodeSpec(NodeSpec { availability, ..NodeSpec::new(node) }))));
+        changes.push((
+            Key::NodeSpec(node),
+            Some(Value::NodeSpec(NodeSpec {
+                availability,
+                ..NodeSpec::new(node)
+            })),
+        ));
     }
     Ok(ValidatedWrite::new(node, Key::Admission(node), changes))
 }
@@ -209,8 +266,14 @@ pub fn check_token(
             TokenState::UsedUp if token.used_by.contains(&node) => {}
             state => return Err(AdmissionError::InvalidToken(state).into()),
         }
-        let opened = cluster.keys.keyring().open(&seal_context(public_key), &token.server_key);
-        let server_key = opened.ok().and_then(|bytes| bytes.try_into().ok()).ok_or(AdmissionError::KeyUnavailable)?;
+        let opened = cluster
+            .keys
+            .keyring()
+            .open(&seal_context(public_key), &token.server_key);
+        let server_key = opened
+            .ok()
+            .and_then(|bytes| bytes.try_into().ok())
+            .ok_or(AdmissionError::KeyUnavailable)?;
         return Ok(ValidToken {
             role: token.role,
             server_key: ServerKey(server_key),
@@ -220,7 +283,11 @@ pub fn check_token(
     for role in [Role::Full, Role::Worker] {
         let secret = standing_token(role, cluster)?;
         if secret.public_key(cluster.id) == *public_key {
-            return Ok(ValidToken { role, server_key: secret.server_key(cluster.id), is_limited: false });
+            return Ok(ValidToken {
+                role,
+                server_key: secret.server_key(cluster.id),
+                is_limited: false,
+            });
         }
     }
     Err(AdmissionError::UnknownToken.into())
@@ -228,18 +295,35 @@ pub fn check_token(
 
 /// Returns the secret of a role's standing token.
 pub fn standing_token(role: Role, cluster: &ClusterState) -> Result<TokenSecret, RequestError> {
-    let purpose = format!("standing token: {} {}", role.as_str(), settings(cluster)?.token_generations.of(role));
-    let derived = cluster.keys.keyring().derive(purpose.as_bytes()).ok().filter(|_| !cluster.is_key_rotation_due());
-    let secret = derived.and_then(|bytes| bytes.first_chunk().copied()).ok_or(AdmissionError::KeyUnavailable)?;
+    let purpose = format!(
+        "standing token: {} {}",
+        role.as_str(),
+        settings(cluster)?.token_generations.of(role)
+    );
+    let derived = cluster
+        .keys
+        .keyring()
+        .derive(purpose.as_bytes())
+        .ok()
+        .filter(|_| !cluster.is_key_rotation_due());
+    let secret = derived
+        .and_then(|bytes| bytes.first_chunk().copied())
+        .ok_or(AdmissionError::KeyUnavailable)?;
     Ok(TokenSecret(secret))
 }
 
 fn issued_token<'a>(public_key: &PublicKey, cluster: &'a ClusterState) -> Option<&'a JoinToken> {
-    cluster.store.join_token(TokenId::from_key(public_key)).filter(|token| token.public_key == *public_key)
+    cluster
+        .store
+        .join_token(TokenId::from_key(public_key))
+        .filter(|token| token.public_key == *public_key)
 }
 
 fn settings(cluster: &ClusterState) -> Result<&ClusterSettings, RequestError> {
-    cluster.store.cluster_settings().ok_or(RequestError::SettingsMissing)
+    cluster
+        .store
+        .cluster_settings()
+        .ok_or(RequestError::SettingsMissing)
 }
 
 fn seal_context(public_key: &PublicKey) -> Vec<u8> {
@@ -248,9 +332,17 @@ fn seal_context(public_key: &PublicKey) -> Vec<u8> {
 
 fn write_token(token: JoinToken) -> ValidatedWrite {
     let key = Key::JoinToken(token.id());
-    ValidatedWrite::new(token.id(), key.clone(), vec![(key, Some(Value::JoinToken(token)))])
+    ValidatedWrite::new(
+        token.id(),
+        key.clone(),
+        vec![(key, Some(Value::JoinToken(token)))],
+    )
 }
 
 fn write_settings(settings: ClusterSettings, cluster: &ClusterState) -> ValidatedWrite {
-    ValidatedWrite::new(cluster.id, Key::Cluster, vec![(Key::Cluster, Some(Value::Cluster(settings)))])
+    ValidatedWrite::new(
+        cluster.id,
+        Key::Cluster,
+        vec![(Key::Cluster, Some(Value::Cluster(settings)))],
+    )
 }

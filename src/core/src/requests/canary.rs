@@ -23,13 +23,17 @@ pub enum CanaryError {
     #[error("service {0} has no canary release in progress")]
     NotInProgress(String),
     /// The request names another release than the latest one.
-    #[error("that change is not the latest canary release of service {0}: check `peer service history {0}`")]
+    #[error(
+        "that change is not the latest canary release of service {0}: check `peer service history {0}`"
+    )]
     OtherRelease(String),
     /// The request names a later step than the current one.
     #[error("the canary release of service {0} has not reached that step yet")]
     StepNotReached(String),
     /// An aborted release cannot be promoted.
-    #[error("the canary release of service {0} was already aborted or rolled back: update the service to try again")]
+    #[error(
+        "the canary release of service {0} was already aborted or rolled back: update the service to try again"
+    )]
     AlreadyAborted(String),
     /// A promoted release cannot be aborted.
     #[error(
@@ -40,7 +44,11 @@ pub enum CanaryError {
 
 /// Returns the feature that every member must support before `spec` is stored.
 pub fn required_feature(spec: &ServiceSpec) -> Feature {
-    if spec.uses_canary_feature() { canary::FEATURE } else { Feature::BASE }
+    if spec.uses_canary_feature() {
+        canary::FEATURE
+    } else {
+        Feature::BASE
+    }
 }
 
 /// Refuses an update with a canary policy if the tasks that it replaces cannot keep running beside
@@ -56,15 +64,24 @@ pub fn check_running_tasks(
     }
     let replaced = replaced_specs(service, new, store, specs);
     // The mode, the endpoint mode and most labels have changed without replacing the tasks.
-    let as_running =
-        |old: &ServiceSpec| ServiceSpec { task: old.task.clone(), ports: old.ports.clone(), ..new.clone() };
-    let Some(obstacle) = replaced.map(as_running).find_map(|old| old.canary_obstacle()) else {
+    let as_running = |old: &ServiceSpec| ServiceSpec {
+        task: old.task.clone(),
+        ports: old.ports.clone(),
+        ..new.clone()
+    };
+    let Some(obstacle) = replaced
+        .map(as_running)
+        .find_map(|old| old.canary_obstacle())
+    else {
         return Ok(());
     };
     let reason = format!(
         "a canary release runs two revisions side by side, but the running revision {obstacle}: make this update without the label, and add it afterwards"
     );
-    Err(RequestError::invalid_field(&format!("Labels.{CANARY_LABEL}"), reason))
+    Err(RequestError::invalid_field(
+        &format!("Labels.{CANARY_LABEL}"),
+        reason,
+    ))
 }
 
 /// Refuses an update that starts or continues a canary release if its `ports` lack a port of the
@@ -80,21 +97,33 @@ pub fn check_stable_ports(
     specs: &SpecCache,
 ) -> Result<(), RequestError> {
     let stable = in_steps.unwrap_or_else(|| store.effective_revision(service));
-    let Some(old) = specs.get(stable).filter(|_| new.canary.is_some()) else { return Ok(()) };
+    let Some(old) = specs.get(stable).filter(|_| new.canary.is_some()) else {
+        return Ok(());
+    };
     // A rollout that is already replacing the tasks continues without steps.
-    let is_in_progress = store.rollout(service.id).is_some_and(|r| r.to == service.current && r.state.is_active());
-    let starts_release =
-        (!is_in_progress || new.needs_replacement(old)) && replaced_specs(service, new, store, specs).next().is_some();
+    let is_in_progress = store
+        .rollout(service.id)
+        .is_some_and(|r| r.to == service.current && r.state.is_active());
+    let starts_release = (!is_in_progress || new.needs_replacement(old))
+        && replaced_specs(service, new, store, specs).next().is_some();
     if in_steps.is_none() && !starts_release {
         return Ok(());
     }
-    let kept: BTreeSet<_> = ports.iter().map(|port| (port.protocol, port.published, port.target)).collect();
+    let kept: BTreeSet<_> = ports
+        .iter()
+        .map(|port| (port.protocol, port.published, port.target))
+        .collect();
     let is_lost = |port: &&PublishedPort| {
-        !kept.contains(&(port.protocol, port.published, port.target)) && !old.port_options(port).preview
+        !kept.contains(&(port.protocol, port.published, port.target))
+            && !old.port_options(port).preview
     };
     let stable_ports = specs.ports_of(service, stable);
-    let Some(lost) = stable_ports.iter().find(is_lost) else { return Ok(()) };
-    let is_published = ports.iter().any(|port| (port.protocol, port.published) == (lost.protocol, lost.published));
+    let Some(lost) = stable_ports.iter().find(is_lost) else {
+        return Ok(());
+    };
+    let is_published = ports
+        .iter()
+        .any(|port| (port.protocol, port.published) == (lost.protocol, lost.published));
     let verb = if is_published { "retargets" } else { "removes" };
     Err(RequestError::invalid_port(format!(
         "the update {verb} port {}/{}, which the stable revision serves during the canary release: change the port in a separate update before or after the release, or remove the label {CANARY_LABEL} (--canary off)",
@@ -110,10 +139,16 @@ fn replaced_specs<'a>(
     store: &Store,
     specs: &'a SpecCache,
 ) -> impl Iterator<Item = &'a ServiceSpec> {
-    let live = store.tasks_of(service.id).filter(|task| task.desired.is_live());
+    let live = store
+        .tasks_of(service.id)
+        .filter(|task| task.desired.is_live());
     let revisions: BTreeSet<RevisionId> = live.map(|task| task.revision).collect();
-    let running = revisions.into_iter().filter(|id| !service.is_revision_of_predecessor(*id));
-    running.filter_map(|id| Some(specs.get(id)?.as_ref())).filter(|old| new.needs_replacement(old))
+    let running = revisions
+        .into_iter()
+        .filter(|id| !service.is_revision_of_predecessor(*id));
+    running
+        .filter_map(|id| Some(specs.get(id)?.as_ref()))
+        .filter(|old| new.needs_replacement(old))
 }
 
 /// Validates the end of the step with the index `step`, or of the current step. With `full`, all
@@ -125,34 +160,56 @@ pub fn promote(
     full: bool,
     store: &Store,
 ) -> Result<ValidatedWrite, RequestError> {
-    let Release { service, canary, mut command } = Release::find(id, change, store)?;
+    let Release {
+        service,
+        canary,
+        mut command,
+    } = Release::find(id, change, store)?;
     let name = service.name.clone();
     let step = step.unwrap_or(canary.step);
     match canary.phase {
         _ if command.abort => return Err(CanaryError::AlreadyAborted(name).into()),
         CanaryPhase::Aborted => return Err(CanaryError::AlreadyAborted(name).into()),
-        CanaryPhase::Promoted if change.is_none() => return Err(CanaryError::NotInProgress(name).into()),
+        CanaryPhase::Promoted if change.is_none() => {
+            return Err(CanaryError::NotInProgress(name).into());
+        }
         CanaryPhase::Starting | CanaryPhase::Running if step > canary.step => {
             return Err(CanaryError::StepNotReached(name).into());
         }
         _ => {}
     }
-    command.promoted_steps = if full { u8::MAX } else { command.promoted_steps.max(step.saturating_add(1)) };
+    command.promoted_steps = if full {
+        u8::MAX
+    } else {
+        command.promoted_steps.max(step.saturating_add(1))
+    };
     Ok(write_command(service, command))
 }
 
 /// Validates an abort.
-pub fn abort(id: ServiceId, change: Option<&str>, store: &Store) -> Result<ValidatedWrite, RequestError> {
-    let Release { service, canary, command } = Release::find(id, change, store)?;
+pub fn abort(
+    id: ServiceId,
+    change: Option<&str>,
+    store: &Store,
+) -> Result<ValidatedWrite, RequestError> {
+    let Release {
+        service,
+        canary,
+        command,
+    } = Release::find(id, change, store)?;
     let name = service.name.clone();
     match canary.phase {
         CanaryPhase::Promoted => Err(CanaryError::AlreadyPromoted(name).into()),
         CanaryPhase::Aborted if change.is_none() => Err(CanaryError::NotInProgress(name).into()),
         // The recorded reason of the rollback must not change.
         CanaryPhase::Aborted => Ok(write_command(service, command)),
-        CanaryPhase::Starting | CanaryPhase::Running => {
-            Ok(write_command(service, CanaryCommand { abort: true, ..command }))
-        }
+        CanaryPhase::Starting | CanaryPhase::Running => Ok(write_command(
+            service,
+            CanaryCommand {
+                abort: true,
+                ..command
+            },
+        )),
     }
 }
 
@@ -167,8 +224,12 @@ impl<'a> Release<'a> {
     /// Finds the release in the stored rollout. That record determines the routes even if the
     /// service has changed since, so an abort must still reach it.
     fn find(id: ServiceId, change: Option<&str>, store: &'a Store) -> Result<Self, RequestError> {
-        let service = store.service(id).ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
-        let canary = store.rollout(id).and_then(|rollout| rollout.canary.as_ref());
+        let service = store
+            .service(id)
+            .ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
+        let canary = store
+            .rollout(id)
+            .and_then(|rollout| rollout.canary.as_ref());
         let canary = canary.filter(|canary| !service.is_revision_of_predecessor(canary.id));
         let canary = canary.ok_or_else(|| CanaryError::NotInProgress(service.name.clone()))?;
         if change.is_some_and(|change| change != change_id(canary.id)) {
@@ -176,9 +237,18 @@ impl<'a> Release<'a> {
         }
         let command = match store.get(&Key::CanaryCommand(id)) {
             Some(Value::CanaryCommand(command)) if command.canary == canary.id => command.clone(),
-            _ => CanaryCommand { service: id, canary: canary.id, promoted_steps: 0, abort: false },
+            _ => CanaryCommand {
+                service: id,
+                canary: canary.id,
+                promoted_steps: 0,
+                abort: false,
+            },
         };
-        Ok(Self { service, canary, command })
+        Ok(Self {
+            service,
+            canary,
+            command,
+        })
     }
 }
 
@@ -186,5 +256,9 @@ impl<'a> Release<'a> {
 /// still be pending, and the reply must report whether it is committed.
 fn write_command(service: &Service, command: CanaryCommand) -> ValidatedWrite {
     let key = Key::CanaryCommand(service.id);
-    ValidatedWrite::new(service.public_id(), key.clone(), vec![(key, Some(Value::CanaryCommand(command)))])
+    ValidatedWrite::new(
+        service.public_id(),
+        key.clone(),
+        vec![(key, Some(Value::CanaryCommand(command)))],
+    )
 }

@@ -26,10 +26,19 @@ impl Description {
     pub fn new(request: &Request, mut actor: Actor, cluster: &ClusterState) -> Option<Self> {
         if let Request::Admit(candidate) = request {
             let client = format!("token {}", TokenId::from_key(&candidate.token));
-            actor = Actor { client, source: candidate.source.to_string() };
+            actor = Actor {
+                client,
+                source: candidate.source.to_string(),
+            };
         }
-        let actor = Actor { client: printable(&actor.client), source: printable(&actor.source) };
-        Some(Self { actor, action: action(request, cluster)? })
+        let actor = Actor {
+            client: printable(&actor.client),
+            source: printable(&actor.source),
+        };
+        Some(Self {
+            actor,
+            action: action(request, cluster)?,
+        })
     }
 
     /// Adds the audit entry to `write`, and names the client as the author of its new revisions. A
@@ -42,13 +51,20 @@ impl Description {
         let mut revision = None;
         for (key, value) in &mut write.changes {
             match value {
-                Some(Value::Revision(new)) if cluster.store.get(key).is_none() => new.author = Some(actor.clone()),
-                Some(Value::Service(service)) if *key == write.key => revision = Some(service.current.number()),
+                Some(Value::Revision(new)) if cluster.store.get(key).is_none() => {
+                    new.author = Some(actor.clone())
+                }
+                Some(Value::Service(service)) if *key == write.key => {
+                    revision = Some(service.current.number())
+                }
                 _ => {}
             }
         }
         write.audit_entry = Some(AuditEntry {
-            id: WriteId { hlc: cluster.store.next_timestamp(now), author: me },
+            id: WriteId {
+                hlc: cluster.store.next_timestamp(now),
+                author: me,
+            },
             time: now.wall,
             hostname: printable(&cluster.store.hostname(me)),
             actor,
@@ -64,7 +80,8 @@ impl Description {
 /// Returns the type of a request's object and the operation. The match has no default, so that every
 /// new request must be listed here.
 fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
-    let on_object = |kind: &ObjectKind, operation: &str| Some(format!("{}.{operation}", kind.as_str()));
+    let on_object =
+        |kind: &ObjectKind, operation: &str| Some(format!("{}.{operation}", kind.as_str()));
     let action = match request {
         Request::CreateService { .. } => "service.create",
         Request::UpdateService { .. } => "service.update",
@@ -90,7 +107,11 @@ fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
             VolumeChange::Release => "volume.release",
         },
         Request::Admit(_) => "node.join",
-        Request::UpdateNode { id, role: Some(role), .. } if *role != cluster.role(*id) => match role {
+        Request::UpdateNode {
+            id,
+            role: Some(role),
+            ..
+        } if *role != cluster.role(*id) => match role {
             Role::Full => "node.promote",
             Role::Worker => "node.demote",
         },
@@ -109,7 +130,9 @@ fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
         Request::RotateClusterKey => "cluster.rotate-key",
         Request::RotateMetricsToken => "cluster.rotate-metrics-token",
         Request::UpdateSwarm { rotate_tokens, .. } if !rotate_tokens.is_empty() => "token.rotate",
-        Request::UpdateSwarm { .. } | Request::SetRebalancePolicy(_) | Request::WriteUnknown { .. } => "cluster.update",
+        Request::UpdateSwarm { .. }
+        | Request::SetRebalancePolicy(_)
+        | Request::WriteUnknown { .. } => "cluster.update",
         Request::SetNetworkSettings(_) => "cluster.update-network",
         Request::RecordContainerAccess { access, .. } => access.action(),
         Request::RecordBackup => "cluster.backup",
@@ -123,16 +146,22 @@ fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
 /// Returns the name of the object that `write` changes.
 fn object_name(write: &ValidatedWrite, cluster: &ClusterState) -> String {
     let (key, store) = (&write.key, &cluster.store);
-    let new = write.changes.iter().find(|(changed, _)| changed == key).and_then(|(_, value)| value.as_ref());
+    let new = write
+        .changes
+        .iter()
+        .find(|(changed, _)| changed == key)
+        .and_then(|(_, value)| value.as_ref());
     match (key, new.or_else(|| store.get(key))) {
         (_, Some(Value::Service(service))) => service.name.clone(),
-        (_, Some(Value::Object(object) | Value::IngressNetwork(Some(object)))) => object.name.clone(),
+        (_, Some(Value::Object(object) | Value::IngressNetwork(Some(object)))) => {
+            object.name.clone()
+        }
         (_, Some(Value::Admission(admission))) => admission.hostname.clone(),
         (Key::IngressNetwork, _) => peer_model::network::INGRESS_NETWORK.to_owned(),
         (Key::NodeSpec(node), _) => store.hostname(*node),
-        (Key::Rebalance(id) | Key::CanaryCommand(id), _) => {
-            store.service(*id).map_or_else(|| id.to_string(), |service| service.name.clone())
-        }
+        (Key::Rebalance(id) | Key::CanaryCommand(id), _) => store
+            .service(*id)
+            .map_or_else(|| id.to_string(), |service| service.name.clone()),
         _ if write.object == cluster.id.to_string() => String::new(),
         _ => write.object.clone(),
     }
@@ -140,5 +169,14 @@ fn object_name(write: &ValidatedWrite, cluster: &ClusterState) -> String {
 
 /// Shortens a name and replaces its control characters, because a client may have chosen it.
 fn printable(name: &str) -> String {
-    name.chars().take(MAX_NAME_CHARS).map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
+    name.chars()
+        .take(MAX_NAME_CHARS)
+        .map(|c| {
+            if c.is_control() {
+                char::REPLACEMENT_CHARACTER
+            } else {
+                c
+            }
+        })
+        .collect()
 }

@@ -55,34 +55,67 @@ pub fn validate(
     }
     // Reject the request before writing. Otherwise it would take effect when the disk recovers,
     // although the client received an error.
-    if let Some(reason) = outbox.disk_error().filter(|_| !matches!(request, Request::Recover | Request::Stop)) {
-        return Err(RequestError::DiskFailing { reason: reason.to_owned() });
+    if let Some(reason) = outbox
+        .disk_error()
+        .filter(|_| !matches!(request, Request::Recover | Request::Stop))
+    {
+        return Err(RequestError::DiskFailing {
+            reason: reason.to_owned(),
+        });
     }
     let mut write = match request {
-        Request::CreateService { spec_json, auth } => ServiceValidator::new(cluster).create(spec_json, auth, now)?,
-        Request::UpdateService { id, version, spec_json, auth } => {
-            ServiceValidator::new(cluster).update(id, version, spec_json, auth, None, now)?
+        Request::CreateService { spec_json, auth } => {
+            ServiceValidator::new(cluster).create(spec_json, auth, now)?
         }
+        Request::UpdateService {
+            id,
+            version,
+            spec_json,
+            auth,
+        } => ServiceValidator::new(cluster).update(id, version, spec_json, auth, None, now)?,
         Request::RollbackService { id, version, to } => {
             ServiceValidator::new(cluster).roll_back(id, version, to, now)?
         }
-        Request::PromoteCanary { id, change, step, full } => {
-            canary::promote(id, change.as_deref(), step, full, &cluster.store)?
+        Request::PromoteCanary {
+            id,
+            change,
+            step,
+            full,
+        } => canary::promote(id, change.as_deref(), step, full, &cluster.store)?,
+        Request::AbortCanary { id, change } => {
+            canary::abort(id, change.as_deref(), &cluster.store)?
         }
-        Request::AbortCanary { id, change } => canary::abort(id, change.as_deref(), &cluster.store)?,
         Request::RemoveService { id } => ServiceValidator::new(cluster).remove(id)?,
-        Request::CreateObject { kind, spec_json, data } => {
+        Request::CreateObject {
+            kind,
+            spec_json,
+            data,
+        } => {
             let object = objects::new(kind, spec_json, data, cluster, now)?;
-            let warnings = if kind == ObjectKind::Network { networks::check(&object, cluster)? } else { Vec::new() };
+            let warnings = if kind == ObjectKind::Network {
+                networks::check(&object, cluster)?
+            } else {
+                Vec::new()
+            };
             objects::write(object).warn(warnings)
         }
-        Request::UpdateObject { kind, id, version, spec_json } => {
-            objects::update(kind, id, version, spec_json, &cluster.store, now)?
-        }
-        Request::RotateObject { kind, old, spec_json, data } => {
-            old.iter().try_for_each(|id| objects::find(kind, *id, &cluster.store).map(drop))?;
+        Request::UpdateObject {
+            kind,
+            id,
+            version,
+            spec_json,
+        } => objects::update(kind, id, version, spec_json, &cluster.store, now)?,
+        Request::RotateObject {
+            kind,
+            old,
+            spec_json,
+            data,
+        } => {
+            old.iter()
+                .try_for_each(|id| objects::find(kind, *id, &cluster.store).map(drop))?;
             let object = objects::new(kind, spec_json, data, cluster, now)?;
-            let (changes, warnings) = ServiceValidator::new(cluster).switch_to_object(&old, &object, now)?;
+            let (changes, warnings) =
+                ServiceValidator::new(cluster).switch_to_object(&old, &object, now)?;
             objects::write(object).with(changes, warnings)
         }
         Request::RemoveObject { kind, id } => {
@@ -93,30 +126,45 @@ pub fn validate(
             }
             objects::remove(object, users)?
         }
-        Request::UpdateNode { id, version, availability, labels, name, role } => {
-            nodes::update(id, version, availability, labels, cluster)?
-                .with(nodes::rename(id, name, cluster), Vec::new())
-                .with(nodes::change_role(id, role, cluster)?, Vec::new())
-        }
+        Request::UpdateNode {
+            id,
+            version,
+            availability,
+            labels,
+            name,
+            role,
+        } => nodes::update(id, version, availability, labels, cluster)?
+            .with(nodes::rename(id, name, cluster), Vec::new())
+            .with(nodes::change_role(id, role, cluster)?, Vec::new()),
         Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,
         Request::Leave => nodes::removal(cluster.me(), cluster)?,
-        Request::CreateToken { secret, role, lifetime, max_uses } => {
-            admission::create_token(secret, role, lifetime, max_uses, cluster, now)?
-        }
+        Request::CreateToken {
+            secret,
+            role,
+            lifetime,
+            max_uses,
+        } => admission::create_token(secret, role, lifetime, max_uses, cluster, now)?,
         Request::RevokeToken { id } => admission::revoke_token(id, cluster)?,
-        Request::RotateTokens => admission::rotate_tokens(&[Role::Full, Role::Worker].into(), cluster)?,
+        Request::RotateTokens => {
+            admission::rotate_tokens(&[Role::Full, Role::Worker].into(), cluster)?
+        }
         Request::UseToken { token, node } => admission::use_token(&token, node, cluster, now)?,
         Request::Admit(candidate) => admission::admit(*candidate, cluster, now)?,
         Request::RotateNodeKeys => admission::rotate_node_keys(cluster)?,
         Request::RotateClusterKey => nodes::rotate_cluster_key(cluster),
         Request::RotateMetricsToken => nodes::rotate_metrics_token(cluster)?,
-        Request::UpdateSwarm { version, settings, task_history, rotate_tokens } => {
-            nodes::update_swarm(version, settings, task_history, rotate_tokens, cluster)?
-        }
+        Request::UpdateSwarm {
+            version,
+            settings,
+            task_history,
+            rotate_tokens,
+        } => nodes::update_swarm(version, settings, task_history, rotate_tokens, cluster)?,
         Request::CreateIngress { spec_json } => networks::create_ingress(spec_json, cluster, now)?,
         Request::RemoveIngress => networks::remove_ingress(cluster)?,
         Request::SetNetworkSettings(settings) => networks::set_settings(settings, cluster)?,
-        Request::UpdateVolumes { volumes, change } => placement::update_volumes(volumes, change, cluster)?,
+        Request::UpdateVolumes { volumes, change } => {
+            placement::update_volumes(volumes, change, cluster)?
+        }
         Request::Rebalance { id, moves } => placement::rebalance(id, moves, cluster)?,
         Request::SetRebalancePolicy(policy) => placement::set_rebalance_policy(policy, cluster),
         Request::PushImage { name, version } => images::push(name, version, cluster),
@@ -128,20 +176,38 @@ pub fn validate(
         Request::SetApiCa { replaces, ca } => access::set_ca(replaces.as_deref(), ca, cluster)?,
         Request::SetUnlockKey(key) => {
             let value = crate::autolock::value(key.as_ref(), cluster)?;
-            ValidatedWrite::new(cluster.id, Key::UnlockKey, vec![(Key::UnlockKey, Some(value))])
+            ValidatedWrite::new(
+                cluster.id,
+                Key::UnlockKey,
+                vec![(Key::UnlockKey, Some(value))],
+            )
         }
         Request::WriteUnknown { key, value } => {
             let key = Key::Unknown(Box::new(key));
-            ValidatedWrite::new(key.kind(), key.clone(), vec![(key, value.map(Box::new).map(Value::Unknown))])
+            ValidatedWrite::new(
+                key.kind(),
+                key.clone(),
+                vec![(key, value.map(Box::new).map(Value::Unknown))],
+            )
         }
-        Request::RecordContainerAccess { slot, .. } => ValidatedWrite::new(slot, Key::Cluster, Vec::new()),
+        Request::RecordContainerAccess { slot, .. } => {
+            ValidatedWrite::new(slot, Key::Cluster, Vec::new())
+        }
         Request::RecordBackup => ValidatedWrite::new(cluster.id, Key::Cluster, Vec::new()),
         Request::Recover => nodes::recover(cluster)?,
-        Request::Stop => ValidatedWrite::action(cluster.me(), Key::NodeDescription(cluster.me()), Action::Stop),
+        Request::Stop => ValidatedWrite::action(
+            cluster.me(),
+            Key::NodeDescription(cluster.me()),
+            Action::Stop,
+        ),
     };
     write.check_size()?;
     versions::require_features(&mut write.changes, write.feature, cluster)?;
-    if !write.changes.iter().all(|(key, _)| cluster.store.can_propose(key)) {
+    if !write
+        .changes
+        .iter()
+        .all(|(key, _)| cluster.store.can_propose(key))
+    {
         return Err(RequestError::OutOfSequence);
     }
     Ok(write)

@@ -29,65 +29,115 @@ pub fn update(
         labels: labels.unwrap_or_else(|| old.labels.clone()),
         ..old
     };
-    Ok(ValidatedWrite::new(id, key.clone(), vec![(key, Some(Value::NodeSpec(node_spec)))]))
+    Ok(ValidatedWrite::new(
+        id,
+        key.clone(),
+        vec![(key, Some(Value::NodeSpec(node_spec)))],
+    ))
 }
 
 /// Returns the change of a node's name, if it differs from the current one.
 pub fn rename(id: NodeId, name: Option<String>, cluster: &ClusterState) -> Changes {
     let changed = name.filter(|name| name != cluster.store.node_name(id));
-    changed.map(|name| (Key::NodeName(id), Some(Value::NodeName(name)))).into_iter().collect()
+    changed
+        .map(|name| (Key::NodeName(id), Some(Value::NodeName(name))))
+        .into_iter()
+        .collect()
 }
 
 /// Validates a promotion or a demotion. Returns no change if the node already has the role.
-pub fn change_role(id: NodeId, role: Option<Role>, cluster: &ClusterState) -> Result<Changes, RequestError> {
-    let Some(role) = role.filter(|role| *role != cluster.role(id)) else { return Ok(Changes::new()) };
-    let admission = cluster.store.admission(id).ok_or(RequestError::SettingsMissing)?;
+pub fn change_role(
+    id: NodeId,
+    role: Option<Role>,
+    cluster: &ClusterState,
+) -> Result<Changes, RequestError> {
+    let Some(role) = role.filter(|role| *role != cluster.role(id)) else {
+        return Ok(Changes::new());
+    };
+    let admission = cluster
+        .store
+        .admission(id)
+        .ok_or(RequestError::SettingsMissing)?;
     if role == Role::Worker {
         if cluster.full_nodes().iter().all(|node| *node == id) {
             return Err(RequestError::DemotesLastFullNode);
         }
         if id != cluster.me() && cluster.lease.voter_set().voters.iter().eq([&id]) {
-            return Err(RequestError::DemotesSoleVoter { hostname: cluster.store.hostname(id) });
+            return Err(RequestError::DemotesSoleVoter {
+                hostname: cluster.store.hostname(id),
+            });
         }
-        let has_successor = id != cluster.me() || cluster.members.reachable_full_nodes().next().is_some();
+        let has_successor =
+            id != cluster.me() || cluster.members.reachable_full_nodes().next().is_some();
         if !has_successor || !cluster.has_quorum() || check_voter_removal(id, cluster).is_err() {
             return Err(RequestError::DemotionLosesQuorum);
         }
     }
-    Ok(vec![(Key::Admission(id), Some(Value::Admission(Admission { role, ..admission.clone() })))])
+    Ok(vec![(
+        Key::Admission(id),
+        Some(Value::Admission(Admission {
+            role,
+            ..admission.clone()
+        })),
+    )])
 }
 
 /// Validates the removal of a node.
-pub fn remove(id: NodeId, force: bool, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+pub fn remove(
+    id: NodeId,
+    force: bool,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
     check_node_exists(id, cluster)?;
     let is_other_node = |node: NodeId| node != id && !cluster.members.is_removed(node);
     // A node that has just joined has members, but no records about them yet.
-    if !cluster.store.nodes().into_iter().chain(cluster.members.ids()).any(is_other_node) {
-        return Err(RequestError::LastNode { hostname: cluster.store.hostname(id) });
+    if !cluster
+        .store
+        .nodes()
+        .into_iter()
+        .chain(cluster.members.ids())
+        .any(is_other_node)
+    {
+        return Err(RequestError::LastNode {
+            hostname: cluster.store.hostname(id),
+        });
     }
     if cluster.members.is_present(id) && !force {
-        return Err(RequestError::NodeNotDown { hostname: cluster.store.hostname(id) });
+        return Err(RequestError::NodeNotDown {
+            hostname: cluster.store.hostname(id),
+        });
     }
     removal(id, cluster)
 }
 
 /// Validates the removal of a node that may be the last node, as when it leaves.
 pub fn removal(id: NodeId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    let is_last =
-        cluster.has_workers() && !cluster.is_worker(id) && cluster.full_nodes().iter().all(|node| *node == id);
+    let is_last = cluster.has_workers()
+        && !cluster.is_worker(id)
+        && cluster.full_nodes().iter().all(|node| *node == id);
     // A node that leaves erases its keys. A full node that is down may have neither its promotion nor
     // the cluster key.
     let lacks_successor = cluster.lease.voter_set().voters.iter().eq([&id])
         && id == cluster.me()
-        && (cluster.members.others().next().is_some() || cluster.full_nodes().iter().any(|node| *node != id))
+        && (cluster.members.others().next().is_some()
+            || cluster.full_nodes().iter().any(|node| *node != id))
         && cluster.members.reachable_full_nodes().next().is_none();
     if is_last || lacks_successor {
-        return Err(RequestError::RemovesLastFullNode { hostname: cluster.store.hostname(id) });
+        return Err(RequestError::RemovesLastFullNode {
+            hostname: cluster.store.hostname(id),
+        });
     }
     check_voter_removal(id, cluster)?;
-    let node_spec = NodeSpec { removed: true, ..cluster.store.node_spec(id) };
+    let node_spec = NodeSpec {
+        removed: true,
+        ..cluster.store.node_spec(id)
+    };
     let key = Key::NodeSpec(id);
-    Ok(ValidatedWrite::new(id, key.clone(), vec![(key, Some(Value::NodeSpec(node_spec)))]))
+    Ok(ValidatedWrite::new(
+        id,
+        key.clone(),
+        vec![(key, Some(Value::NodeSpec(node_spec)))],
+    ))
 }
 
 /// Checks that a live majority of the voters remains if the node is removed. `--force` does not
@@ -107,31 +157,53 @@ pub fn check_voter_removal(id: NodeId, cluster: &ClusterState) -> Result<(), Req
     if voters < 2 || !voter_set.voters.contains(&id) {
         return Ok(());
     }
-    let remains = |node: &NodeId| *node != id && cluster.members.is_reachable(*node) && !cluster.is_worker(*node);
+    let remains = |node: &NodeId| {
+        *node != id && cluster.members.is_reachable(*node) && !cluster.is_worker(*node)
+    };
     let remaining: Vec<NodeId> = voter_set.voters.iter().copied().filter(remains).collect();
     if voter_set.is_majority(&remaining) {
         return Ok(());
     }
-    Err(RequestError::QuorumAtRisk { alive: remaining.len(), voters })
+    Err(RequestError::QuorumAtRisk {
+        alive: remaining.len(),
+        voters,
+    })
 }
 
 /// Checks that the node is a member of the cluster.
 pub fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
-    if cluster.is_member(id) { Ok(()) } else { Err(RequestError::not_found(ResourceKind::Node, id)) }
+    if cluster.is_member(id) {
+        Ok(())
+    } else {
+        Err(RequestError::not_found(ResourceKind::Node, id))
+    }
 }
 
 /// Returns the write of a new metrics token.
 pub fn rotate_metrics_token(cluster: &mut ClusterState) -> Result<ValidatedWrite, RequestError> {
     cluster.check_can_seal()?;
     let token = Value::MetricsToken(cluster.keys.new_metrics_token()?);
-    Ok(ValidatedWrite::new(cluster.id, Key::MetricsToken, vec![(Key::MetricsToken, Some(token))]))
+    Ok(ValidatedWrite::new(
+        cluster.id,
+        Key::MetricsToken,
+        vec![(Key::MetricsToken, Some(token))],
+    ))
 }
 
 /// Returns the write that requests a cluster key which is newer than all known ones.
 pub fn rotate_cluster_key(cluster: &ClusterState) -> ValidatedWrite {
-    let latest = cluster.store.cluster_keys().map(|key| key.generation).max().unwrap_or(1);
+    let latest = cluster
+        .store
+        .cluster_keys()
+        .map(|key| key.generation)
+        .max()
+        .unwrap_or(1);
     let generation = Value::KeyRotation(latest.saturating_add(1));
-    ValidatedWrite::new(cluster.id, Key::KeyRotation, vec![(Key::KeyRotation, Some(generation))])
+    ValidatedWrite::new(
+        cluster.id,
+        Key::KeyRotation,
+        vec![(Key::KeyRotation, Some(generation))],
+    )
 }
 
 /// Validates a change of the settings of Docker's `/swarm`.
@@ -148,7 +220,10 @@ pub fn update_swarm(
     let mut changes = vec![(Key::SwarmSettings, Some(Value::SwarmSettings(settings)))];
     let task_history = task_history.min(limits::MAX_TASK_HISTORY);
     if task_history != cluster.store.task_history() {
-        changes.push((Key::TaskHistoryLimit, Some(Value::TaskHistoryLimit(task_history as u32))));
+        changes.push((
+            Key::TaskHistoryLimit,
+            Some(Value::TaskHistoryLimit(task_history as u32)),
+        ));
     }
     if !rotate_tokens.is_empty() {
         changes.extend(super::admission::rotate_tokens(&rotate_tokens, cluster)?.changes);
@@ -169,5 +244,9 @@ pub fn recover(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     };
     let others = cluster.members.reachable_full_nodes().take(size - 1);
     let voters: BTreeSet<NodeId> = others.chain([cluster.me()]).collect();
-    Ok(ValidatedWrite::action(cluster.id, Key::VoterSet, Action::Recover(voters)))
+    Ok(ValidatedWrite::action(
+        cluster.id,
+        Key::VoterSet,
+        Action::Recover(voters),
+    ))
 }

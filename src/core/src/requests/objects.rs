@@ -27,8 +27,21 @@ pub fn new(
         return Err(RequestError::already_exists(kind, &meta.name));
     }
     let is_plain = data.is_empty() || is_injected(Bug::StoresPlaintextSecret);
-    let data = if is_plain { data } else { cluster.seal(&object_context(kind, id), &data)?.0 };
-    Ok(Object { id, kind, name: meta.name, labels: meta.labels, spec_json, data, created: now.wall, updated: now.wall })
+    let data = if is_plain {
+        data
+    } else {
+        cluster.seal(&object_context(kind, id), &data)?.0
+    };
+    Ok(Object {
+        id,
+        kind,
+        name: meta.name,
+        labels: meta.labels,
+        spec_json,
+        data,
+        created: now.wall,
+        updated: now.wall,
+    })
 }
 
 /// Validates a change of an object's labels.
@@ -49,16 +62,29 @@ pub fn update(
         return Err(RequestError::ObjectRenamed);
     }
     check_size(kind, &spec_json, old.content_len())?;
-    Ok(write(Object { labels: meta.labels, spec_json, updated: now.wall, ..old }))
+    Ok(write(Object {
+        labels: meta.labels,
+        spec_json,
+        updated: now.wall,
+        ..old
+    }))
 }
 
 /// Validates the removal of an object. `users` are the names of the services that use it.
 pub fn remove(object: Object, users: Vec<String>) -> Result<ValidatedWrite, RequestError> {
     let (kind, id) = (object.kind, object.id);
     if !users.is_empty() {
-        return Err(RequestError::ObjectInUse { kind, name: object.name, services: users });
+        return Err(RequestError::ObjectInUse {
+            kind,
+            name: object.name,
+            services: users,
+        });
     }
-    Ok(ValidatedWrite::new(object.public_id(), Key::Object(kind, id), vec![(Key::Object(kind, id), None)]))
+    Ok(ValidatedWrite::new(
+        object.public_id(),
+        Key::Object(kind, id),
+        vec![(Key::Object(kind, id), None)],
+    ))
 }
 
 /// Returns an existing object.
@@ -70,16 +96,24 @@ pub fn find(kind: ObjectKind, id: ObjectId, store: &Store) -> Result<Object, Req
 /// Returns the write that stores an object.
 pub fn write(object: Object) -> ValidatedWrite {
     let key = Key::Object(object.kind, object.id);
-    ValidatedWrite::new(object.public_id(), key.clone(), vec![(key, Some(Value::Object(object)))])
+    ValidatedWrite::new(
+        object.public_id(),
+        key.clone(),
+        vec![(key, Some(Value::Object(object)))],
+    )
 }
 
 fn check_size(kind: ObjectKind, spec_json: &str, content_len: usize) -> Result<(), RequestError> {
     if content_len > kind.max_bytes() {
         return Err(RequestError::DataTooLarge(kind));
     }
-    let max_spec_bytes = limits::MAX_CONFIG_BYTES - content_len.min(limits::MAX_CONFIG_BYTES) + 32 * 1024;
+    let max_spec_bytes =
+        limits::MAX_CONFIG_BYTES - content_len.min(limits::MAX_CONFIG_BYTES) + 32 * 1024;
     if spec_json.len() > max_spec_bytes {
-        return Err(RequestError::LabelsTooLarge { kind, bytes: spec_json.len() });
+        return Err(RequestError::LabelsTooLarge {
+            kind,
+            bytes: spec_json.len(),
+        });
     }
     Ok(())
 }

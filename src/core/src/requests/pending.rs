@@ -74,8 +74,14 @@ impl PendingWrite {
 
     /// Returns the latest time of the next check. The write is also checked after every event.
     fn next_check(&self, disk_failing: bool) -> MonoTime {
-        let timers = [self.probe.as_ref().map(QuorumProbe::deadline), self.requested.map(|(_, at)| at)];
-        timers.into_iter().flatten().fold(self.deadline(disk_failing), MonoTime::min)
+        let timers = [
+            self.probe.as_ref().map(QuorumProbe::deadline),
+            self.requested.map(|(_, at)| at),
+        ];
+        timers
+            .into_iter()
+            .flatten()
+            .fold(self.deadline(disk_failing), MonoTime::min)
     }
 
     /// Returns true if the write is committed or has lost. It must be durable on this node.
@@ -85,7 +91,10 @@ impl PendingWrite {
         } else {
             is_on_majority(self.seq, cluster)
         };
-        is_committed && (self.error.is_some() || !self.applied.has_records || !lacks_second_copy(self.seq, cluster))
+        is_committed
+            && (self.error.is_some()
+                || !self.applied.has_records
+                || !lacks_second_copy(self.seq, cluster))
     }
 
     fn into_reply(self, is_decided: bool, cluster: &ClusterState, routes: &Routes) -> Reply {
@@ -93,10 +102,16 @@ impl PendingWrite {
             return Err(error);
         }
         let mut receipt = self.applied.receipt;
-        receipt.warnings.extend((!is_decided).then(|| pending_warning(self.seq, cluster)));
+        receipt
+            .warnings
+            .extend((!is_decided).then(|| pending_warning(self.seq, cluster)));
         if let Key::Service(service) = self.applied.key {
-            let conflicts = routes.port_conflicts_of(service, &cluster.store).into_values();
-            receipt.warnings.extend(conflicts.map(|text| Warning::new(WarningCode::PortConflict, text)));
+            let conflicts = routes
+                .port_conflicts_of(service, &cluster.store)
+                .into_values();
+            receipt
+                .warnings
+                .extend(conflicts.map(|text| Warning::new(WarningCode::PortConflict, text)));
         }
         Ok(receipt)
     }
@@ -111,7 +126,10 @@ impl PendingWrites {
     /// Returns when [`PendingWrites::poll_requests`] and [`PendingWrites::reply_to_finished`] must
     /// next run.
     pub fn deadline(&self, outbox: &Outbox) -> Option<MonoTime> {
-        self.writes.iter().map(|write| write.next_check(outbox.disk_error().is_some())).min()
+        self.writes
+            .iter()
+            .map(|write| write.next_check(outbox.disk_error().is_some()))
+            .min()
     }
 
     /// Starts waiting for a write and pings the voters. The write must already have been issued to
@@ -133,7 +151,9 @@ impl PendingWrites {
             persist: outbox.last_persist(),
             confirmation_persist: PersistId(0),
             started_at: now,
-            probe: members.has_quorum(voter_set).then(|| QuorumProbe::start(members, voter_set, now)),
+            probe: members
+                .has_quorum(voter_set)
+                .then(|| QuorumProbe::start(members, voter_set, now)),
             requested: None,
             durable_at: None,
         });
@@ -141,7 +161,11 @@ impl PendingWrites {
 
     /// Returns the requests that are due to the leader, which may be this node. Starts anti-entropy
     /// with a leader that has not responded, because it may lack the proposal.
-    pub fn poll_requests(&mut self, cluster: &mut ClusterState, now: MonoTime) -> Vec<(NodeId, Message)> {
+    pub fn poll_requests(
+        &mut self,
+        cluster: &mut ClusterState,
+        now: MonoTime,
+    ) -> Vec<(NodeId, Message)> {
         if self.writes.is_empty() {
             return Vec::new();
         }
@@ -152,10 +176,19 @@ impl PendingWrites {
                 write.requested = None;
                 continue;
             };
-            if write.requested.is_none_or(|(node, retry_at)| node != leader || retry_at <= now) {
+            if write
+                .requested
+                .is_none_or(|(node, retry_at)| node != leader || retry_at <= now)
+            {
                 is_overdue |= write.requested.is_some() && write.durable_at.is_some();
                 write.requested = Some((leader, now + RETRY_INTERVAL));
-                requests.extend(write.applied.proposals.iter().map(|proposal| (leader, proposal.request())));
+                requests.extend(
+                    write
+                        .applied
+                        .proposals
+                        .iter()
+                        .map(|proposal| (leader, proposal.request())),
+                );
             }
         }
         if let Some(leader) = leader.filter(|leader| is_overdue && *leader != cluster.me()) {
@@ -183,12 +216,16 @@ impl PendingWrites {
                 false
             });
         }
-        self.decided.drain(..self.decided.len().saturating_sub(MAX_DECIDED_WRITES));
+        self.decided
+            .drain(..self.decided.len().saturating_sub(MAX_DECIDED_WRITES));
     }
 
     /// Returns true if the client of this write is still waiting, or has received the outcome.
     pub fn informs_client_of(&self, id: WriteId) -> bool {
-        let mut proposals = self.writes.iter().flat_map(|write| &write.applied.proposals);
+        let mut proposals = self
+            .writes
+            .iter()
+            .flat_map(|write| &write.applied.proposals);
         self.decided.contains(&id) || proposals.any(|proposal| proposal.write == id)
     }
 
@@ -203,7 +240,9 @@ impl PendingWrites {
     ) {
         let mut index = 0;
         while let Some(write) = self.writes.get_mut(index) {
-            write.probe.take_if(|probe| !probe.check(&mut cluster.members, cluster.lease.voter_set(), now));
+            write.probe.take_if(|probe| {
+                !probe.check(&mut cluster.members, cluster.lease.voter_set(), now)
+            });
             let durable = outbox.is_durable(write.persist);
             if durable {
                 write.durable_at.get_or_insert(now);
@@ -215,17 +254,23 @@ impl PendingWrites {
             }
             let write = self.writes.swap_remove(index);
             for proposal in &write.applied.proposals {
-                if let Some(record) =
-                    cluster.store.record(&proposal.key).filter(|r| !r.lineage.includes(proposal.write))
+                if let Some(record) = cluster
+                    .store
+                    .record(&proposal.key)
+                    .filter(|r| !r.lineage.includes(proposal.write))
                 {
-                    cluster.conflicts.report(record, proposal.write, &cluster.store, outbox, now);
+                    cluster
+                        .conflicts
+                        .report(record, proposal.write, &cluster.store, outbox, now);
                 }
             }
             let id = write.applied.request;
             let reply = if durable {
                 write.into_reply(is_decided, cluster, routes)
             } else {
-                Err(RequestError::NotSaved { reason: outbox.disk_error().unwrap_or("timed out").to_owned() })
+                Err(RequestError::NotSaved {
+                    reason: outbox.disk_error().unwrap_or("timed out").to_owned(),
+                })
             };
             outbox.push_now(Effect::Reply { id, reply });
         }
@@ -236,7 +281,8 @@ impl PendingWrites {
         let seq = self.writes.iter().map(|p| p.seq).max();
         let voters = cluster.lease.voter_set().voters.iter().copied();
         voters.filter(move |v| {
-            *v != cluster.me() && seq.is_some_and(|seq| !cluster.store.peer_has_writes(*v, cluster.me(), seq))
+            *v != cluster.me()
+                && seq.is_some_and(|seq| !cluster.store.peer_has_writes(*v, cluster.me(), seq))
         })
     }
 }
@@ -262,7 +308,18 @@ fn lacks_second_copy(seq: u64, cluster: &ClusterState) -> bool {
 
 fn pending_warning(seq: u64, cluster: &ClusterState) -> Warning {
     let nodes = cluster.members.ids().count();
-    let others = cluster.members.detector.members().filter(|m| cluster.is_stored_on(m.node, seq)).count();
-    let note = PendingNote { stored_on: others + 1, nodes };
-    Warning::new(WarningCode::Pending, format!("{note}; the change will be replicated when more nodes are reachable"))
+    let others = cluster
+        .members
+        .detector
+        .members()
+        .filter(|m| cluster.is_stored_on(m.node, seq))
+        .count();
+    let note = PendingNote {
+        stored_on: others + 1,
+        nodes,
+    };
+    Warning::new(
+        WarningCode::Pending,
+        format!("{note}; the change will be replicated when more nodes are reachable"),
+    )
 }

@@ -16,7 +16,9 @@ pub fn update_volumes(
     change: VolumeChange,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
-    let mut writes = volumes.into_iter().map(|(name, version)| update_volume(name, version, change, cluster));
+    let mut writes = volumes
+        .into_iter()
+        .map(|(name, version)| update_volume(name, version, change, cluster));
     let first = writes.next().ok_or(RequestError::InvalidVolumeName)??;
     writes.try_fold(first, |all, write| Ok(all.with(write?.changes, Vec::new())))
 }
@@ -35,32 +37,77 @@ fn update_volume(
     if old.is_none() && !matches!(change, VolumeChange::Bind(_)) {
         return Err(RequestError::not_found(ResourceKind::Volume, name));
     }
-    let ignores_hold = is_injected(Bug::MovesStaleVolumeCopy) && matches!(change, VolumeChange::Bind(_));
+    let ignores_hold =
+        is_injected(Bug::MovesStaleVolumeCopy) && matches!(change, VolumeChange::Bind(_));
     if version != store.index(&key) && !ignores_hold {
         return Err(RequestError::OutOfSequence);
     }
     let location = match (change, old.map(|old| (old.node, old.hold))) {
-        (VolumeChange::Hold(_) | VolumeChange::Release, Some((_, Some(VolumeHold { node, purpose, .. })))) => {
-            return Err(RequestError::VolumeHeld { name, purpose, hostname: store.hostname(node) });
+        (
+            VolumeChange::Hold(_) | VolumeChange::Release,
+            Some((_, Some(VolumeHold { node, purpose, .. }))),
+        ) => {
+            return Err(RequestError::VolumeHeld {
+                name,
+                purpose,
+                hostname: store.hostname(node),
+            });
         }
-        (VolumeChange::Bind(_), Some((_, None))) if !ignores_hold => return Err(RequestError::OutOfSequence),
-        (VolumeChange::Bind(node), _) => check_node_exists(node, cluster).map(|()| Some((node, None)))?,
+        (VolumeChange::Bind(_), Some((_, None))) if !ignores_hold => {
+            return Err(RequestError::OutOfSequence);
+        }
+        (VolumeChange::Bind(node), _) => {
+            check_node_exists(node, cluster).map(|()| Some((node, None)))?
+        }
         (VolumeChange::Hold(purpose), Some((node, None))) => {
-            let boot_id = store.description(cluster.me()).map_or(0, |description| description.boot_id);
-            Some((node, Some(VolumeHold { node: cluster.me(), boot_id, purpose })))
+            let boot_id = store
+                .description(cluster.me())
+                .map_or(0, |description| description.boot_id);
+            Some((
+                node,
+                Some(VolumeHold {
+                    node: cluster.me(),
+                    boot_id,
+                    purpose,
+                }),
+            ))
         }
         (VolumeChange::Resume, Some((node, _))) => Some((node, None)),
         (VolumeChange::Release, _) | (_, None) => None,
     };
-    let binding = location.map(|(node, hold)| VolumeBinding { name: name.clone(), node, hold, is_automatic: false });
-    Ok(ValidatedWrite::new(name, key.clone(), vec![(key, binding.map(Value::Volume))]))
+    let binding = location.map(|(node, hold)| VolumeBinding {
+        name: name.clone(),
+        node,
+        hold,
+        is_automatic: false,
+    });
+    Ok(ValidatedWrite::new(
+        name,
+        key.clone(),
+        vec![(key, binding.map(Value::Volume))],
+    ))
 }
 
 /// Validates the start of a rebalancing.
-pub fn rebalance(id: ServiceId, moves: Moves, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    cluster.store.service(id).ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
-    let value = Value::Rebalance(Rebalance { service: id, moves, is_automatic: false });
-    Ok(ValidatedWrite::new(id, Key::Rebalance(id), vec![(Key::Rebalance(id), Some(value))]))
+pub fn rebalance(
+    id: ServiceId,
+    moves: Moves,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    cluster
+        .store
+        .service(id)
+        .ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
+    let value = Value::Rebalance(Rebalance {
+        service: id,
+        moves,
+        is_automatic: false,
+    });
+    Ok(ValidatedWrite::new(
+        id,
+        Key::Rebalance(id),
+        vec![(Key::Rebalance(id), Some(value))],
+    ))
 }
 
 /// Returns the write of a new rebalancing policy.

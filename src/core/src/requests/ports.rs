@@ -24,21 +24,42 @@ struct PortUsers<'a> {
 
 impl<'a> PortUsers<'a> {
     fn new(store: &'a Store, specs: &SpecCache) -> Self {
-        let mut users = Self { store, rolled_back: BTreeSet::new(), restored: BTreeMap::new() };
+        let mut users = Self {
+            store,
+            rolled_back: BTreeSet::new(),
+            restored: BTreeMap::new(),
+        };
         for service in store.services() {
-            let Cow::Owned(ports) = specs.effective_ports(service, store) else { continue };
+            let Cow::Owned(ports) = specs.effective_ports(service, store) else {
+                continue;
+            };
             users.rolled_back.insert(service.id);
             for port in ports {
-                users.restored.entry((port.protocol, port.published)).or_default().push((service, port.mode));
+                users
+                    .restored
+                    .entry((port.protocol, port.published))
+                    .or_default()
+                    .push((service, port.mode));
             }
         }
         users
     }
 
-    fn on_port(&self, protocol: spec::Protocol, number: u16) -> impl Iterator<Item = (&'a Service, PublishMode)> {
+    fn on_port(
+        &self,
+        protocol: spec::Protocol,
+        number: u16,
+    ) -> impl Iterator<Item = (&'a Service, PublishMode)> {
         let indexed = self.store.services_on_port(protocol, number);
-        let restored = self.restored.get(&(protocol, number)).into_iter().flatten().copied();
-        indexed.filter(|(service, _)| !self.rolled_back.contains(&service.id)).chain(restored)
+        let restored = self
+            .restored
+            .get(&(protocol, number))
+            .into_iter()
+            .flatten()
+            .copied();
+        indexed
+            .filter(|(service, _)| !self.rolled_back.contains(&service.id))
+            .chain(restored)
     }
 }
 
@@ -57,14 +78,19 @@ pub fn assign_ports(
         return Ok(ports);
     }
     let users = PortUsers::new(store, specs);
-    let others_on = |protocol, number| users.on_port(protocol, number).filter(|(other, _)| other.id != id);
+    let others_on = |protocol, number| {
+        users
+            .on_port(protocol, number)
+            .filter(|(other, _)| other.id != id)
+    };
     if store.is_ingress_removed() && ports.iter().any(|port| port.mode == PublishMode::Ingress) {
         return Err(RequestError::NoIngress);
     }
     let agent_addrs = members.ids().filter_map(|node| members.address(node));
     let agent_ports: BTreeSet<u16> = agent_addrs.map(|addr| addr.port()).collect();
-    let is_agent_port =
-        |port: &&PublishedPort| port.protocol == spec::Protocol::Udp && agent_ports.contains(&port.published);
+    let is_agent_port = |port: &&PublishedPort| {
+        port.protocol == spec::Protocol::Udp && agent_ports.contains(&port.published)
+    };
     if let Some(port) = ports.iter().find(is_agent_port) {
         return Err(RequestError::invalid_port(format!(
             "port {}/udp cannot be published: the agents use it for cluster traffic",
@@ -73,10 +99,13 @@ pub fn assign_ports(
     }
     // Skip ports that the service already has. If another node assigned the same port
     // concurrently, the service must remain updatable.
-    let already_published: BTreeSet<_> = previous.iter().map(|p| (p.protocol, p.published, p.mode)).collect();
-    for port in
-        ports.iter().filter(|p| p.published != 0 && !already_published.contains(&(p.protocol, p.published, p.mode)))
-    {
+    let already_published: BTreeSet<_> = previous
+        .iter()
+        .map(|p| (p.protocol, p.published, p.mode))
+        .collect();
+    for port in ports.iter().filter(|p| {
+        p.published != 0 && !already_published.contains(&(p.protocol, p.published, p.mode))
+    }) {
         // Two services may both use a port in host mode. The scheduler keeps them on different
         // nodes.
         let users = others_on(port.protocol, port.published);
@@ -91,12 +120,20 @@ pub fn assign_ports(
             });
         }
     }
-    let fixed: Vec<(spec::Protocol, u16)> = ports.iter().map(|p| (p.protocol, p.published)).collect();
+    let fixed: Vec<(spec::Protocol, u16)> =
+        ports.iter().map(|p| (p.protocol, p.published)).collect();
     let mut chosen: BTreeSet<(spec::Protocol, u16)> = fixed.into_iter().collect();
-    for port in ports.iter_mut().filter(|p| p.mode == PublishMode::Ingress && p.published == 0) {
-        let same = |p: &&PublishedPort| p.mode == port.mode && p.protocol == port.protocol && p.target == port.target;
+    for port in ports
+        .iter_mut()
+        .filter(|p| p.mode == PublishMode::Ingress && p.published == 0)
+    {
+        let same = |p: &&PublishedPort| {
+            p.mode == port.mode && p.protocol == port.protocol && p.target == port.target
+        };
         let before = previous.iter().filter(same).map(|p| p.published);
-        let free = |n: &u16| others_on(port.protocol, *n).next().is_none() && !chosen.contains(&(port.protocol, *n));
+        let free = |n: &u16| {
+            others_on(port.protocol, *n).next().is_none() && !chosen.contains(&(port.protocol, *n))
+        };
         let number = before.chain(DYNAMIC_PORTS).find(free);
         port.published = number.ok_or(RequestError::NoFreePort)?;
         chosen.insert((port.protocol, port.published));
@@ -114,20 +151,32 @@ pub fn check_cluster_ports(
     specs: &SpecCache,
 ) -> Result<(), RequestError> {
     let count = |spec: &ServiceSpec, ports: &[PublishedPort]| {
-        spec.port_groups(ports).iter().filter(|group| peer_routing::is_routed(group.first)).count()
+        spec.port_groups(ports)
+            .iter()
+            .filter(|group| peer_routing::is_routed(group.first))
+            .count()
     };
     let count_of = |service: &Service| {
         let revision = store.effective_revision(service);
-        specs.get(revision).map_or(0, |spec| count(spec, &specs.ports_of(service, revision)))
+        specs
+            .get(revision)
+            .map_or(0, |spec| count(spec, &specs.ports_of(service, revision)))
     };
     let own = count(spec, ports);
     if own <= store.service(id).map_or(0, count_of) {
         return Ok(());
     }
-    if own + store.published_port_count() + PortUsers::new(store, specs).restored.len() <= MAX_CLUSTER_PORTS {
+    if own + store.published_port_count() + PortUsers::new(store, specs).restored.len()
+        <= MAX_CLUSTER_PORTS
+    {
         return Ok(());
     }
-    let total = own + store.services().filter(|service| service.id != id).map(count_of).sum::<usize>();
+    let total = own
+        + store
+            .services()
+            .filter(|service| service.id != id)
+            .map(count_of)
+            .sum::<usize>();
     if total > MAX_CLUSTER_PORTS {
         return Err(RequestError::invalid_port(format!(
             "the cluster would publish {total} separate ingress ports, more than the {MAX_CLUSTER_PORTS} allowed: remove ports, or use mode=host"

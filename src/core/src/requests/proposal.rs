@@ -49,7 +49,13 @@ impl Proposal {
             _ => WriteKind::Other,
         };
         let (key, lineage) = (record.key.clone(), record.lineage.clone());
-        Self { key, write: record.write_id(), lineage, undecided_up_to: record.stamp, kind }
+        Self {
+            key,
+            write: record.write_id(),
+            lineage,
+            undecided_up_to: record.stamp,
+            kind,
+        }
     }
 
     /// Describes this node's `write` to `key`, which other writes may have replaced since.
@@ -58,14 +64,30 @@ impl Proposal {
             Some(record) if record.is_proposal() && record.lineage.includes(write) => {
                 (record.lineage.clone(), record.stamp)
             }
-            _ => (Lineage::new(write, &[]), Stamp { term: Term::ZERO, hlc: Hlc(0), author: write.author }),
+            _ => (
+                Lineage::new(write, &[]),
+                Stamp {
+                    term: Term::ZERO,
+                    hlc: Hlc(0),
+                    author: write.author,
+                },
+            ),
         };
-        Self { key: key.clone(), write, lineage, undecided_up_to, kind: WriteKind::Other }
+        Self {
+            key: key.clone(),
+            write,
+            lineage,
+            undecided_up_to,
+            kind: WriteKind::Other,
+        }
     }
 
     /// Returns the request for the committed version that decides the outcome.
     pub fn request(&self) -> Message {
-        Message::CommitRequest { key: self.key.clone(), after: self.undecided_up_to }
+        Message::CommitRequest {
+            key: self.key.clone(),
+            after: self.undecided_up_to,
+        }
     }
 
     /// Evaluates a response of the leader, which may be late, repeated or meant for another write.
@@ -84,8 +106,12 @@ impl Proposal {
             return Outcome::Undecided;
         }
         Outcome::Lost(match &self.kind {
-            WriteKind::Create(resource) if !version.is_deleted => RequestError::AlreadyExists(resource.clone()),
-            WriteKind::Remove(resource) if version.is_deleted => RequestError::NotFound(resource.clone()),
+            WriteKind::Create(resource) if !version.is_deleted => {
+                RequestError::AlreadyExists(resource.clone())
+            }
+            WriteKind::Remove(resource) if version.is_deleted => {
+                RequestError::NotFound(resource.clone())
+            }
             _ => RequestError::OutOfSequence,
         })
     }
@@ -94,8 +120,14 @@ impl Proposal {
 /// Returns the kind and the name of a value that operators create and remove by name.
 pub fn resource_of(value: &Value) -> Option<ResourceRef> {
     match value {
-        Value::Service(service) => Some(ResourceRef { kind: ResourceKind::Service, name: service.name.clone() }),
-        Value::Object(object) => Some(ResourceRef { kind: object.kind.into(), name: object.name.clone() }),
+        Value::Service(service) => Some(ResourceRef {
+            kind: ResourceKind::Service,
+            name: service.name.clone(),
+        }),
+        Value::Object(object) => Some(ResourceRef {
+            kind: object.kind.into(),
+            name: object.name.clone(),
+        }),
         _ => None,
     }
 }

@@ -27,8 +27,15 @@ impl QuorumProbe {
     /// Pings the other voters.
     pub fn start(members: &mut Members, voter_set: &VoterSet, now: MonoTime) -> Self {
         let me = members.me();
-        voter_set.voters.iter().filter(|voter| **voter != me).for_each(|voter| members.detector.ping(*voter, now));
-        Self { sent_at: now, deadline: now + PING_TIMEOUT }
+        voter_set
+            .voters
+            .iter()
+            .filter(|voter| **voter != me)
+            .for_each(|voter| members.detector.ping(*voter, now));
+        Self {
+            sent_at: now,
+            deadline: now + PING_TIMEOUT,
+        }
     }
 
     /// Returns when [`QuorumProbe::check`] must next run.
@@ -42,8 +49,9 @@ impl QuorumProbe {
         if now < self.deadline {
             return true;
         }
-        let responded =
-            |voter: &&NodeId| **voter == members.me() || members.detector.was_seen_since(**voter, self.sent_at);
+        let responded = |voter: &&NodeId| {
+            **voter == members.me() || members.detector.was_seen_since(**voter, self.sent_at)
+        };
         if voter_set.is_majority(voter_set.voters.iter().filter(responded)) {
             *self = Self::start(members, voter_set, now);
         } else if now.since(self.deadline) > MAX_TIMER_DELAY {

@@ -15,15 +15,31 @@ use std::collections::BTreeSet;
 
 /// Checks that every member supports the features that `changes` use, and `extra`. Adds the record
 /// that raises the minimum protocol version.
-pub fn require_features(changes: &mut Changes, extra: Feature, cluster: &ClusterState) -> Result<(), RequestError> {
+pub fn require_features(
+    changes: &mut Changes,
+    extra: Feature,
+    cluster: &ClusterState,
+) -> Result<(), RequestError> {
     // Removing a node needs no feature, because it is the remedy for a node that cannot be upgraded.
-    let gated = changes.iter().filter(|(key, value)| !key.is_final(value.as_ref()));
-    let features = gated.filter_map(|(_, value)| value.as_ref()).map(Value::feature);
-    let Some(feature) = features.chain([extra]).max_by_key(|feature| feature.since) else { return Ok(()) };
+    let gated = changes
+        .iter()
+        .filter(|(key, value)| !key.is_final(value.as_ref()));
+    let features = gated
+        .filter_map(|(_, value)| value.as_ref())
+        .map(Value::feature);
+    let Some(feature) = features.chain([extra]).max_by_key(|feature| feature.since) else {
+        return Ok(());
+    };
     require(feature, cluster)?;
     if feature.since > cluster.store.min_protocol() {
         // It comes first in the log, so a node that receives the changes in order also has it.
-        changes.insert(0, (Key::MinProtocol(feature.since), Some(Value::MinProtocol(()))));
+        changes.insert(
+            0,
+            (
+                Key::MinProtocol(feature.since),
+                Some(Value::MinProtocol(())),
+            ),
+        );
     }
     Ok(())
 }
@@ -40,9 +56,20 @@ pub fn require(feature: Feature, cluster: &ClusterState) -> Result<(), RequestEr
     let is_first_use = feature.since > cluster.store.min_protocol();
     let is_outdated = |node: &NodeId| {
         !cluster.members.is_removed(*node)
-            && cluster.store.description(*node).map_or(is_first_use, |known| known.protocol.max < feature.since)
+            && cluster
+                .store
+                .description(*node)
+                .map_or(is_first_use, |known| known.protocol.max < feature.since)
     };
-    let mut nodes: Vec<String> = members.into_iter().filter(is_outdated).map(|n| cluster.store.hostname(n)).collect();
+    let mut nodes: Vec<String> = members
+        .into_iter()
+        .filter(is_outdated)
+        .map(|n| cluster.store.hostname(n))
+        .collect();
     nodes.sort_unstable();
-    if nodes.is_empty() { Ok(()) } else { Err(RequestError::UpgradeRequired { feature, nodes }) }
+    if nodes.is_empty() {
+        Ok(())
+    } else {
+        Err(RequestError::UpgradeRequired { feature, nodes })
+    }
 }

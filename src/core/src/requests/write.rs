@@ -58,12 +58,23 @@ impl ValidatedWrite {
     /// Creates a write whose reply carries the id `object` and the new version of `key`.
     pub fn new(object: impl ToString, key: Key, changes: Changes) -> Self {
         let (object, feature) = (object.to_string(), Feature::BASE);
-        Self { object, key, changes, warnings: Vec::new(), action: None, audit_entry: None, feature }
+        Self {
+            object,
+            key,
+            changes,
+            warnings: Vec::new(),
+            action: None,
+            audit_entry: None,
+            feature,
+        }
     }
 
     /// Creates a write without records.
     pub fn action(object: impl ToString, key: Key, action: Action) -> Self {
-        Self { action: Some(action), ..Self::new(object, key, Vec::new()) }
+        Self {
+            action: Some(action),
+            ..Self::new(object, key, Vec::new())
+        }
     }
 
     /// Makes the write require `feature`.
@@ -85,23 +96,53 @@ impl ValidatedWrite {
 
     /// Checks that no record exceeds the size limit.
     pub fn check_size(&self) -> Result<(), RequestError> {
-        let sizes = self.changes.iter().filter_map(|(_, value)| value.as_ref()).map(Value::encoded_len);
+        let sizes = self
+            .changes
+            .iter()
+            .filter_map(|(_, value)| value.as_ref())
+            .map(Value::encoded_len);
         match sizes.max() {
-            Some(bytes) if bytes > limits::MAX_RECORD_BYTES => Err(RequestError::RecordTooLarge { bytes }),
+            Some(bytes) if bytes > limits::MAX_RECORD_BYTES => {
+                Err(RequestError::RecordTooLarge { bytes })
+            }
             _ => Ok(()),
         }
     }
 
     /// Writes the records to the store.
     pub fn apply(self, request: RequestId, store: &mut Store, now: Now) -> AppliedWrite {
-        let Self { object, key, changes, warnings, audit_entry, .. } = self;
+        let Self {
+            object,
+            key,
+            changes,
+            warnings,
+            audit_entry,
+            ..
+        } = self;
         let has_records = !changes.is_empty();
-        let before: Vec<_> =
-            changes.iter().map(|(key, _)| (key.clone(), store.get(key).and_then(resource_of))).collect();
+        let before: Vec<_> = changes
+            .iter()
+            .map(|(key, _)| (key.clone(), store.get(key).and_then(resource_of)))
+            .collect();
         store.propose_audited(changes, audit_entry, now);
-        let proposal = |(key, old)| Some(Proposal::new(store.record(&key).filter(|r| r.is_proposal())?, old));
+        let proposal = |(key, old)| {
+            Some(Proposal::new(
+                store.record(&key).filter(|r| r.is_proposal())?,
+                old,
+            ))
+        };
         let proposals = before.into_iter().filter_map(proposal).collect();
         let index = store.record(&key).map_or(Hlc(0), |r| r.write_id().hlc);
-        AppliedWrite { request, receipt: WriteReceipt { id: object, index, warnings }, key, proposals, has_records }
+        AppliedWrite {
+            request,
+            receipt: WriteReceipt {
+                id: object,
+                index,
+                warnings,
+            },
+            key,
+            proposals,
+            has_records,
+        }
     }
 }

@@ -74,7 +74,9 @@ impl Routes {
             version: 0,
             mesh_progress: Progress::default(),
             network_progress: Progress::default(),
-            network: support.available().map(|_| NetworkRoutes::new(me, ObjectId::ingress(cluster))),
+            network: support
+                .available()
+                .map(|_| NetworkRoutes::new(me, ObjectId::ingress(cluster))),
             router: Router::new(me),
             service_of: BTreeMap::new(),
             rolled_back: BTreeSet::new(),
@@ -117,7 +119,10 @@ impl Routes {
             None => self.service_of.remove(&id),
         };
         // A service's first port marks the whole service.
-        let routed = old_service.into_iter().chain(service).filter(|service| self.router.has_ports(*service));
+        let routed = old_service
+            .into_iter()
+            .chain(service)
+            .filter(|service| self.router.has_ports(*service));
         self.dirty_tasks.extend(routed.map(|service| (service, id)));
     }
 
@@ -127,7 +132,12 @@ impl Routes {
     }
 
     /// Replaces the nodes that do not respond to the router's probes, and logs the changes.
-    pub fn set_unreachable(&mut self, nodes: BTreeSet<NodeId>, cluster: &ClusterState, outbox: &mut Outbox) {
+    pub fn set_unreachable(
+        &mut self,
+        nodes: BTreeSet<NodeId>,
+        cluster: &ClusterState,
+        outbox: &mut Outbox,
+    ) {
         let old = std::mem::replace(&mut self.unreachable, nodes);
         for node in &old ^ &self.unreachable {
             self.node_changed(node, &cluster.store);
@@ -154,7 +164,10 @@ impl Routes {
     ) {
         let old = self.direct_port_warnings(cluster);
         self.blocked_direct_ports = blocked;
-        let new = self.direct_port_warnings(cluster).into_iter().filter(|warning| !old.contains(warning));
+        let new = self
+            .direct_port_warnings(cluster)
+            .into_iter()
+            .filter(|warning| !old.contains(warning));
         new.for_each(|warning| outbox.warn(warning));
     }
 
@@ -169,7 +182,11 @@ impl Routes {
             )
         };
         let is_alive = |node: NodeId| cluster.members.liveness(node) == Liveness::Alive;
-        self.blocked_direct_ports.iter().filter(|(node, _)| is_alive(**node)).map(warning).collect()
+        self.blocked_direct_ports
+            .iter()
+            .filter(|(node, _)| is_alive(**node))
+            .map(warning)
+            .collect()
     }
 
     /// Records the start or the end of a failure of the router, and logs it.
@@ -185,8 +202,14 @@ impl Routes {
 
     /// Returns a local task's addresses on the networks that the router serves.
     pub fn network_addresses(&self, task: TaskId, store: &Store) -> Vec<Ipv4Addr> {
-        let (Some(table), Some(task)) = (self.network_table(), store.task(task)) else { return Vec::new() };
-        task.addresses.iter().filter(|(network, _)| table.networks.contains_key(network)).map(|(_, ip)| *ip).collect()
+        let (Some(table), Some(task)) = (self.network_table(), store.task(task)) else {
+            return Vec::new();
+        };
+        task.addresses
+            .iter()
+            .filter(|(network, _)| table.networks.contains_key(network))
+            .map(|(_, ip)| *ip)
+            .collect()
     }
 
     /// Returns the current table.
@@ -198,7 +221,9 @@ impl Routes {
     /// Marks a node and its tasks for recomputation, after its address or reachability has changed.
     pub fn node_changed(&mut self, node: NodeId, store: &Store) {
         self.record_changed(&Key::NodeDescription(node), store);
-        store.tasks_on(node).for_each(|task| self.record_changed(&Key::Task(task.id), store));
+        store
+            .tasks_on(node)
+            .for_each(|task| self.record_changed(&Key::Task(task.id), store));
     }
 
     /// Marks the member list for recomputation.
@@ -213,7 +238,13 @@ impl Routes {
 
     /// Returns the latest version up to which both data planes have applied their tables.
     pub fn applied(&self) -> u64 {
-        let up_to = |plane: &Progress| if plane.applied >= plane.sent { self.version } else { plane.applied };
+        let up_to = |plane: &Progress| {
+            if plane.applied >= plane.sent {
+                self.version
+            } else {
+                plane.applied
+            }
+        };
         if is_injected(Bug::ConfirmsBeforeNetworkApplied) {
             return up_to(&self.mesh_progress);
         }
@@ -237,44 +268,82 @@ impl Routes {
 
     /// Recomputes the outdated entries and publishes the tables that changed. Returns true if it
     /// published any.
-    pub fn publish(&mut self, cluster: &ClusterState, worker: &Worker, outbox: &mut Outbox) -> bool {
+    pub fn publish(
+        &mut self,
+        cluster: &ClusterState,
+        worker: &Worker,
+        outbox: &mut Outbox,
+    ) -> bool {
         let before = self.version;
-        if self.publish_network_table(cluster, outbox) | self.update_route_table(cluster, worker, outbox) {
+        if self.publish_network_table(cluster, outbox)
+            | self.update_route_table(cluster, worker, outbox)
+        {
             self.version += 1;
             self.mesh_progress.sent = self.version;
-            outbox.push_now(Effect::Publish { version: self.version, table: self.router.table().clone() });
+            outbox.push_now(Effect::Publish {
+                version: self.version,
+                table: self.router.table().clone(),
+            });
         }
         self.version != before
     }
 
     /// Returns true if the new network table has also changed the route table.
     fn publish_network_table(&mut self, cluster: &ClusterState, outbox: &mut Outbox) -> bool {
-        let Some(network) = &mut self.network else { return false };
+        let Some(network) = &mut self.network else {
+            return false;
+        };
         let old_ingress = network.table().ingress;
-        let NetworkUpdate { changes, ingress_changed, direct_peers } = network.update(cluster, &self.unreachable);
-        let mut routes_changed = direct_peers.is_some_and(|peers| self.router.set_direct_peers(peers));
+        let NetworkUpdate {
+            changes,
+            ingress_changed,
+            direct_peers,
+        } = network.update(cluster, &self.unreachable);
+        let mut routes_changed =
+            direct_peers.is_some_and(|peers| self.router.set_direct_peers(peers));
         let table = network.table();
         if table.ingress != old_ingress {
-            self.dirty_services.extend(cluster.store.services().map(|service| service.id));
+            self.dirty_services
+                .extend(cluster.store.services().map(|service| service.id));
         }
-        let affected = ingress_changed.into_iter().flat_map(|node| cluster.store.tasks_on(node));
-        self.dirty_tasks.extend(affected.map(|task| (task.service, task.id)));
-        if changes.iter().any(|change| matches!(change, Change::Ingress(_) | Change::Network(..))) {
-            let internal = table.networks.values().filter(|subnet| subnet.internal).map(|subnet| subnet.prefix);
-            let subnets =
-                Subnets { ingress: table.ingress.map(|ingress| ingress.subnet), internal: internal.collect() };
+        let affected = ingress_changed
+            .into_iter()
+            .flat_map(|node| cluster.store.tasks_on(node));
+        self.dirty_tasks
+            .extend(affected.map(|task| (task.service, task.id)));
+        if changes
+            .iter()
+            .any(|change| matches!(change, Change::Ingress(_) | Change::Network(..)))
+        {
+            let internal = table
+                .networks
+                .values()
+                .filter(|subnet| subnet.internal)
+                .map(|subnet| subnet.prefix);
+            let subnets = Subnets {
+                ingress: table.ingress.map(|ingress| ingress.subnet),
+                internal: internal.collect(),
+            };
             routes_changed |= self.router.set_subnets(subnets);
         }
         if !changes.is_empty() {
             self.version += 1;
             self.network_progress.sent = self.version;
-            outbox.push_now(Effect::UpdateNetwork { version: self.version, changes });
+            outbox.push_now(Effect::UpdateNetwork {
+                version: self.version,
+                changes,
+            });
         }
         routes_changed
     }
 
     /// Returns true if the route table has changed.
-    fn update_route_table(&mut self, cluster: &ClusterState, worker: &Worker, outbox: &mut Outbox) -> bool {
+    fn update_route_table(
+        &mut self,
+        cluster: &ClusterState,
+        worker: &Worker,
+        outbox: &mut Outbox,
+    ) -> bool {
         let mut changed = false;
         let services_changed = !self.dirty_services.is_empty();
         for id in std::mem::take(&mut self.dirty_services) {
@@ -283,34 +352,50 @@ impl Routes {
                 false => self.rolled_back.remove(&id),
             };
             let service = cluster.store.service(id);
-            let ports = service.map(|s| cluster.specs.effective_ports(s, &cluster.store)).unwrap_or_default();
+            let ports = service
+                .map(|s| cluster.specs.effective_ports(s, &cluster.store))
+                .unwrap_or_default();
             let service = service.filter(|_| ports.iter().any(peer_routing::is_routed));
             let tasks = service.into_iter().flat_map(|_| cluster.store.tasks_of(id));
-            let endpoints: Vec<Endpoint> = tasks.filter_map(|task| self.endpoint(task, cluster, worker)).collect();
+            let endpoints: Vec<Endpoint> = tasks
+                .filter_map(|task| self.endpoint(task, cluster, worker))
+                .collect();
             let published = service.map(|s| ServicePorts {
                 created: s.created,
                 ports: &ports,
                 options: port_options(s, &ports, cluster),
                 canary: canary_traffic(id, &cluster.store),
             });
-            changed |= self.router.update(id, &published.unwrap_or_default(), endpoints.into_iter());
+            changed |=
+                self.router
+                    .update(id, &published.unwrap_or_default(), endpoints.into_iter());
         }
         if services_changed {
             self.log_port_conflicts(&cluster.store, outbox);
         }
         for (service, id) in std::mem::take(&mut self.dirty_tasks) {
-            let task = cluster.store.task(id).filter(|task| task.service == service);
+            let task = cluster
+                .store
+                .task(id)
+                .filter(|task| task.service == service);
             let endpoint = task.and_then(|task| self.endpoint(task, cluster, worker));
             changed |= self.router.update_task(service, id, endpoint);
         }
         for task in std::mem::take(&mut self.changed_addresses) {
-            changed |= self.router.prune_draining_targets(task, worker.address(task));
+            changed |= self
+                .router
+                .prune_draining_targets(task, worker.address(task));
         }
         // The data plane needs the down nodes only if a port is published.
         if self.members_dirty && !self.router.table().ports.is_empty() {
             self.members_dirty = false;
-            let down = cluster.members.others().filter(|member| member.liveness == Liveness::Down);
-            changed |= self.router.set_down_nodes(down.map(|member| member.node).collect());
+            let down = cluster
+                .members
+                .others()
+                .filter(|member| member.liveness == Liveness::Down);
+            changed |= self
+                .router
+                .set_down_nodes(down.map(|member| member.node).collect());
         }
         changed
     }
@@ -326,8 +411,12 @@ impl Routes {
             open_ports: peer_routing::open_ports(task, cluster.store.status_of(task), liveness),
             liveness,
             local_ip: worker.address(task.id),
-            ingress_ip: self.network.as_ref().and_then(|network| network.ingress_ip(task)),
-            is_canary: canary_of(task.service, &cluster.store).is_some_and(|canary| canary.has_slot(task.slot))
+            ingress_ip: self
+                .network
+                .as_ref()
+                .and_then(|network| network.ingress_ip(task)),
+            is_canary: canary_of(task.service, &cluster.store)
+                .is_some_and(|canary| canary.has_slot(task.slot))
                 && !is_injected(Bug::RoutesIgnoreCanaryShare),
         })
     }
@@ -336,15 +425,25 @@ impl Routes {
     /// services, and make the later service unreachable on that port.
     fn log_port_conflicts(&mut self, store: &Store, outbox: &mut Outbox) {
         let logged = std::mem::replace(&mut self.port_conflicts, self.router.conflicts().clone());
-        for (key, owner) in self.port_conflicts.iter().filter(|(key, owner)| logged.get(*key) != Some(*owner)) {
+        for (key, owner) in self
+            .port_conflicts
+            .iter()
+            .filter(|(key, owner)| logged.get(*key) != Some(*owner))
+        {
             outbox.warn(port_conflict_message(*key, *owner, store));
         }
     }
 
     /// Returns the service's ports that route to another service, each with a warning.
     pub fn port_conflicts_of(&self, service: ServiceId, store: &Store) -> BTreeMap<Port, String> {
-        let port_conflicts = self.router.conflicts().iter().filter(|((_, later), _)| *later == service);
-        port_conflicts.map(|(key, first)| (key.0, port_conflict_message(*key, *first, store))).collect()
+        let port_conflicts = self
+            .router
+            .conflicts()
+            .iter()
+            .filter(|((_, later), _)| *later == service);
+        port_conflicts
+            .map(|(key, first)| (key.0, port_conflict_message(*key, *first, store)))
+            .collect()
     }
 
     /// Records that the address of a local task's container has changed.
@@ -357,27 +456,54 @@ impl Routes {
     /// clients must wait for the replacement.
     fn is_last_backend(&self, task: TaskId, cluster: &ClusterState) -> bool {
         let store = &cluster.store;
-        let service = store.task(task).and_then(|task| store.service(task.service));
+        let service = store
+            .task(task)
+            .and_then(|task| store.service(task.service));
         let table = self.router.table();
         let was_closed = |p: &PublishedPort| {
-            p.protocol == Protocol::Tcp && store.status(task).is_some_and(|s| s.closed_ports.contains(&p.target))
+            p.protocol == Protocol::Tcp
+                && store
+                    .status(task)
+                    .is_some_and(|s| s.closed_ports.contains(&p.target))
         };
         let is_empty = |p: &PublishedPort| {
             let port = (p.protocol, p.published);
             // A preview port is empty while the canary starts, which must not shorten a drain.
             let is_preview = table.options(port).preview;
-            table.ports.get(&port).is_some_and(|backends| backends.is_empty()) && !was_closed(p) && !is_preview
+            table
+                .ports
+                .get(&port)
+                .is_some_and(|backends| backends.is_empty())
+                && !was_closed(p)
+                && !is_preview
         };
         let virtual_ips = service.and_then(|service| store.virtual_ips(service.id));
-        let virtual_ips = virtual_ips.iter().flat_map(|record| record.addresses.values());
-        let mut targets = virtual_ips.filter_map(|ip| Some(&self.network_table()?.address(*ip)?.target));
-        service.is_some_and(|service| cluster.specs.effective_ports(service, store).iter().any(is_empty))
-            || targets.any(|target| matches!(target, Target::Virtual(backends) if backends.is_empty()))
+        let virtual_ips = virtual_ips
+            .iter()
+            .flat_map(|record| record.addresses.values());
+        let mut targets =
+            virtual_ips.filter_map(|ip| Some(&self.network_table()?.address(*ip)?.target));
+        service.is_some_and(|service| {
+            cluster
+                .specs
+                .effective_ports(service, store)
+                .iter()
+                .any(is_empty)
+        }) || targets
+            .any(|target| matches!(target, Target::Virtual(backends) if backends.is_empty()))
     }
 }
 
-fn port_conflict_message(((protocol, port), later): (Port, ServiceId), first: ServiceId, store: &Store) -> String {
-    let name = |id: ServiceId| store.service(id).map_or_else(|| id.to_string(), |s| s.name.clone());
+fn port_conflict_message(
+    ((protocol, port), later): (Port, ServiceId),
+    first: ServiceId,
+    store: &Store,
+) -> String {
+    let name = |id: ServiceId| {
+        store
+            .service(id)
+            .map_or_else(|| id.to_string(), |s| s.name.clone())
+    };
     let (protocol, later, first) = (protocol.as_str(), name(later), name(first));
     format!(
         "port {port}/{protocol} routes to service {first}, which published it concurrently on another node: {later} is unreachable on that port; give it another port, or remove {first}"
@@ -385,15 +511,27 @@ fn port_conflict_message(((protocol, port), later): (Port, ServiceId), first: Se
 }
 
 /// Returns the options of the ports that do not use the defaults, from the service's effective spec.
-fn port_options(service: &Service, ports: &[PublishedPort], cluster: &ClusterState) -> BTreeMap<Port, PortOptions> {
-    let Some(spec) = cluster.specs.get(cluster.store.effective_revision(service)) else { return BTreeMap::new() };
-    let options = ports.iter().map(|port| ((port.protocol, port.published), spec.port_options(port)));
-    options.filter(|(_, options)| *options != PortOptions::default()).collect()
+fn port_options(
+    service: &Service,
+    ports: &[PublishedPort],
+    cluster: &ClusterState,
+) -> BTreeMap<Port, PortOptions> {
+    let Some(spec) = cluster.specs.get(cluster.store.effective_revision(service)) else {
+        return BTreeMap::new();
+    };
+    let options = ports
+        .iter()
+        .map(|port| ((port.protocol, port.published), spec.port_options(port)));
+    options
+        .filter(|(_, options)| *options != PortOptions::default())
+        .collect()
 }
 
 /// Returns true if an automatic rollback has replaced the service's current revision.
 fn is_rolled_back(service: ServiceId, store: &Store) -> bool {
-    store.service(service).is_some_and(|service| store.effective_revision(service) != service.current)
+    store
+        .service(service)
+        .is_some_and(|service| store.effective_revision(service) != service.current)
 }
 
 fn canary_of(service: ServiceId, store: &Store) -> Option<&Canary> {
@@ -409,6 +547,11 @@ fn canary_traffic(service: ServiceId, store: &Store) -> Option<CanaryTraffic> {
 /// its agent, or if the tunnel to it is broken, because connections from this node would fail.
 fn liveness_of(node: NodeId, members: &Members, unreachable: &BTreeSet<NodeId>) -> Liveness {
     let liveness = members.liveness(node);
-    let is_cut_off = node != members.me() && (members.detector.is_unresponsive(node) || unreachable.contains(&node));
-    if is_cut_off { liveness.max(Liveness::Suspect) } else { liveness }
+    let is_cut_off = node != members.me()
+        && (members.detector.is_unresponsive(node) || unreachable.contains(&node));
+    if is_cut_off {
+        liveness.max(Liveness::Suspect)
+    } else {
+        liveness
+    }
 }

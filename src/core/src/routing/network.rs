@@ -125,18 +125,30 @@ impl NetworkRoutes {
                 self.dirty_nodes.insert(node);
                 self.networks_dirty |= node == self.me;
             }
-            Key::Cluster | Key::NetworkSettings | Key::IngressNetwork | Key::Subnet(_) => self.networks_dirty = true,
+            Key::Cluster | Key::NetworkSettings | Key::IngressNetwork | Key::Subnet(_) => {
+                self.networks_dirty = true
+            }
             _ => {}
         }
     }
 
     /// Marks a service's tasks for recomputation if its canary slots or their share have changed.
     fn canary_changed(&mut self, id: ServiceId, store: &Store) {
-        let canary = store.rollout(id).and_then(|rollout| rollout.canary.as_ref());
-        let new = canary.and_then(|canary| Some((canary.clone(), canary.traffic_share(store.canary_command(id))?)));
+        let canary = store
+            .rollout(id)
+            .and_then(|rollout| rollout.canary.as_ref());
+        let new = canary.and_then(|canary| {
+            Some((
+                canary.clone(),
+                canary.traffic_share(store.canary_command(id))?,
+            ))
+        });
         let old = self.canaries.remove(&id);
-        let [before, after] =
-            [&old, &new].map(|entry| entry.as_ref().map(|(canary, percent)| (&canary.slots, percent)));
+        let [before, after] = [&old, &new].map(|entry| {
+            entry
+                .as_ref()
+                .map(|(canary, percent)| (&canary.slots, percent))
+        });
         if before != after {
             self.dirty_services.insert(id);
         }
@@ -144,7 +156,9 @@ impl NetworkRoutes {
     }
 
     fn task_changed(&mut self, id: TaskId, store: &Store) {
-        let task = store.task(id).filter(|task| !task.addresses.is_empty() && !task.is_finished(store.status_of(task)));
+        let task = store
+            .task(id)
+            .filter(|task| !task.addresses.is_empty() && !task.is_finished(store.status_of(task)));
         let new = task.map(|task| AddressedTask {
             service: task.service,
             networks: task.addresses.keys().copied().collect(),
@@ -152,7 +166,8 @@ impl NetworkRoutes {
             live_revision: task.desired.is_live().then_some(task.revision),
         });
         let old = self.tasks.remove(&id);
-        self.dirty_tasks.extend(old.iter().chain(&new).map(|task| (task.service, id)));
+        self.dirty_tasks
+            .extend(old.iter().chain(&new).map(|task| (task.service, id)));
         if old != new {
             new.iter().for_each(|task| self.count(task, true));
             old.iter().for_each(|task| self.count(task, false));
@@ -162,16 +177,24 @@ impl NetworkRoutes {
 
     fn count(&mut self, task: &AddressedTask, is_added: bool) {
         for network in &task.networks {
-            self.network_users.update((*network, task.service), is_added);
+            self.network_users
+                .update((*network, task.service), is_added);
             self.networks_dirty |= task.is_local && self.local_networks.update(*network, is_added);
         }
-        if task.live_revision.is_some_and(|revision| self.live_revisions.update((task.service, revision), is_added)) {
+        if task.live_revision.is_some_and(|revision| {
+            self.live_revisions
+                .update((task.service, revision), is_added)
+        }) {
             self.dirty_names.insert(task.service);
         }
     }
 
     /// Recomputes the outdated entries. `unreachable` are the nodes that do not respond to probes.
-    pub fn update(&mut self, cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> NetworkUpdate {
+    pub fn update(
+        &mut self,
+        cluster: &ClusterState,
+        unreachable: &BTreeSet<NodeId>,
+    ) -> NetworkUpdate {
         let peers_dirty = self.networks_dirty || !self.dirty_nodes.is_empty();
         if std::mem::take(&mut self.networks_dirty) {
             self.update_networks(cluster);
@@ -184,34 +207,60 @@ impl NetworkRoutes {
         let mut dirty_nodes = VecDeque::from(dirty_nodes);
         while let Some(node) = dirty_nodes.pop_front() {
             let is_member = !cluster.members.is_removed(node);
-            let (blocks, attachments) = (cluster.store.node_blocks(node), cluster.store.attachments(node));
-            let confined = attachments.filter(|_| cluster.is_worker(node)).map(|all| within_blocks(all, blocks));
+            let (blocks, attachments) = (
+                cluster.store.node_blocks(node),
+                cluster.store.attachments(node),
+            );
+            let confined = attachments
+                .filter(|_| cluster.is_worker(node))
+                .map(|all| within_blocks(all, blocks));
             let attachments = confined.as_ref().or(attachments);
-            self.builder.update_node(node, blocks.filter(|_| is_member), attachments.filter(|_| is_member));
-            let mut peer = self.peer(node, cluster).filter(|_| is_member && node != self.me);
+            self.builder.update_node(
+                node,
+                blocks.filter(|_| is_member),
+                attachments.filter(|_| is_member),
+            );
+            let mut peer = self
+                .peer(node, cluster)
+                .filter(|_| is_member && node != self.me);
             // A worker must not take over the tunnel of another node.
-            let rivals = peer.as_ref().map(|peer| self.rivals(node, peer, cluster)).unwrap_or_default();
+            let rivals = peer
+                .as_ref()
+                .map(|peer| self.rivals(node, peer, cluster))
+                .unwrap_or_default();
             if !cluster.is_worker(node) {
-                dirty_nodes.extend(rivals.into_iter().filter(|rival| *rival != self.me && cluster.is_worker(*rival)));
+                dirty_nodes.extend(
+                    rivals
+                        .into_iter()
+                        .filter(|rival| *rival != self.me && cluster.is_worker(*rival)),
+                );
             } else if !rivals.is_empty() {
                 self.shadowed.insert(node);
                 peer = None;
             }
             self.builder.set_peer(node, peer);
-            let changed =
-                match self.is_on_ingress(node, &cluster.store) && (node == self.me || !unreachable.contains(&node)) {
-                    true => self.ingress_nodes.insert(node),
-                    false => self.ingress_nodes.remove(&node),
-                };
+            let changed = match self.is_on_ingress(node, &cluster.store)
+                && (node == self.me || !unreachable.contains(&node))
+            {
+                true => self.ingress_nodes.insert(node),
+                false => self.ingress_nodes.remove(&node),
+            };
             ingress_changed.extend(changed.then_some(node));
         }
         for service in std::mem::take(&mut self.dirty_services) {
-            let tasks = cluster.store.tasks_of(service).filter(|task| self.tasks.contains_key(&task.id));
-            self.dirty_tasks.extend(tasks.map(|task| (service, task.id)));
+            let tasks = cluster
+                .store
+                .tasks_of(service)
+                .filter(|task| self.tasks.contains_key(&task.id));
+            self.dirty_tasks
+                .extend(tasks.map(|task| (service, task.id)));
             self.dirty_names.insert(service);
         }
         for (service, id) in std::mem::take(&mut self.dirty_tasks) {
-            let task = cluster.store.task(id).filter(|task| task.service == service && self.tasks.contains_key(&id));
+            let task = cluster
+                .store
+                .task(id)
+                .filter(|task| task.service == service && self.tasks.contains_key(&id));
             let input = task.and_then(|task| self.task_input(task, cluster, unreachable));
             self.builder.update_task(service, id, input.as_ref());
         }
@@ -219,7 +268,11 @@ impl NetworkRoutes {
             self.update_names(service, cluster);
         }
         let direct_peers = peers_dirty.then(|| self.direct_peers(cluster));
-        NetworkUpdate { changes: self.builder.take_changes(), ingress_changed, direct_peers }
+        NetworkUpdate {
+            changes: self.builder.take_changes(),
+            ingress_changed,
+            direct_peers,
+        }
     }
 
     fn direct_peers(&self, cluster: &ClusterState) -> BTreeSet<Ipv4Addr> {
@@ -227,8 +280,18 @@ impl NetworkRoutes {
             return BTreeSet::new();
         }
         // A blocked port belongs to another program, which must not receive the service's traffic.
-        let owns_ports = |node: &NodeId| cluster.store.description(*node).is_some_and(|d| d.blocked_ports.is_empty());
-        let peers = self.ingress_nodes.iter().copied().filter(|node| *node != self.me).filter(owns_ports);
+        let owns_ports = |node: &NodeId| {
+            cluster
+                .store
+                .description(*node)
+                .is_some_and(|d| d.blocked_ports.is_empty())
+        };
+        let peers = self
+            .ingress_nodes
+            .iter()
+            .copied()
+            .filter(|node| *node != self.me)
+            .filter(owns_ports);
         let address = |node| match cluster.members.address(node)? {
             SocketAddr::V4(addr) => Some(*addr.ip()),
             SocketAddr::V6(_) => None,
@@ -241,7 +304,9 @@ impl NetworkRoutes {
             Some(peer) => peer.router.is_some(),
             None => node == self.me && self.table().ingress.is_some(),
         };
-        let network = store.description(node).and_then(|description| description.network.available());
+        let network = store
+            .description(node)
+            .and_then(|description| description.network.available());
         is_connected && network.is_some_and(|network| network.accepts_ingress)
     }
 
@@ -249,29 +314,61 @@ impl NetworkRoutes {
         let store = &cluster.store;
         // A joining node must not assume the default transport before it has the settings.
         let has_settings = store.get(&Key::Cluster).is_some();
-        let transport = if store.network_settings().encrypted { Transport::WireGuard } else { Transport::Vxlan };
-        self.builder.set_transport(has_settings.then_some(transport));
+        let transport = if store.network_settings().encrypted {
+            Transport::WireGuard
+        } else {
+            Transport::Vxlan
+        };
+        self.builder
+            .set_transport(has_settings.then_some(transport));
 
-        let attached = store.attachments(self.me).into_iter().flat_map(|attachments| &attachments.networks);
-        let used: BTreeSet<ObjectId> = self.local_networks.values().chain(attached).copied().collect();
-        let mut subnets: Vec<&Subnet> =
-            used.iter().filter(|id| **id != self.ingress).filter_map(|id| store.subnet(*id)).collect();
+        let attached = store
+            .attachments(self.me)
+            .into_iter()
+            .flat_map(|attachments| &attachments.networks);
+        let used: BTreeSet<ObjectId> = self
+            .local_networks
+            .values()
+            .chain(attached)
+            .copied()
+            .collect();
+        let mut subnets: Vec<&Subnet> = used
+            .iter()
+            .filter(|id| **id != self.ingress)
+            .filter_map(|id| store.subnet(*id))
+            .collect();
         // Until the leader repairs overlapping subnets, only the older network is connected.
         subnets.sort_by_key(|subnet| (subnet.network_created, subnet.network));
         let mut networks: BTreeMap<ObjectId, Subnet> = BTreeMap::new();
         for subnet in subnets {
-            if !networks.values().any(|other| overlaps(other.prefix, subnet.prefix)) {
+            if !networks
+                .values()
+                .any(|other| overlaps(other.prefix, subnet.prefix))
+            {
                 networks.insert(subnet.network, subnet.clone());
             }
         }
-        let is_free = |prefix| !networks.values().any(|subnet| overlaps(subnet.prefix, prefix));
-        let ingress = cluster.ingress_of(self.me).filter(|ingress| is_free(ingress.subnet));
+        let is_free = |prefix| {
+            !networks
+                .values()
+                .any(|subnet| overlaps(subnet.prefix, prefix))
+        };
+        let ingress = cluster
+            .ingress_of(self.me)
+            .filter(|ingress| is_free(ingress.subnet));
 
         let changed = self.builder.set_networks(ingress, &networks);
         if !changed.is_empty() {
             for network in changed {
-                let users = self.network_users.counts_from((network, ServiceId::from_u128(0))).map(|(user, _)| *user);
-                self.dirty_services.extend(users.take_while(|user| user.0 == network).map(|(_, service)| service));
+                let users = self
+                    .network_users
+                    .counts_from((network, ServiceId::from_u128(0)))
+                    .map(|(user, _)| *user);
+                self.dirty_services.extend(
+                    users
+                        .take_while(|user| user.0 == network)
+                        .map(|(_, service)| service),
+                );
             }
             self.dirty_nodes.extend(store.nodes());
         }
@@ -282,7 +379,11 @@ impl NetworkRoutes {
         Some(Peer {
             endpoint: cluster.members.address(node).unwrap_or(description.addr),
             public_key: description.network.available()?.public_key,
-            router: self.table().ingress.and(cluster.ingress_of(node)).map(|ingress| ingress.router),
+            router: self
+                .table()
+                .ingress
+                .and(cluster.ingress_of(node))
+                .map(|ingress| ingress.router),
             is_down: !cluster.members.is_present(node),
         })
     }
@@ -295,11 +396,19 @@ impl NetworkRoutes {
         let canonical = |addr: SocketAddr| (addr.ip().to_canonical(), addr.port());
         let clashes = |other: &Peer| {
             !other.is_down
-                && (other.public_key == peer.public_key || canonical(other.endpoint) == canonical(peer.endpoint))
+                && (other.public_key == peer.public_key
+                    || canonical(other.endpoint) == canonical(peer.endpoint))
         };
         let own = self.peer(self.me, cluster);
-        let peers = self.table().peers.iter().chain(own.as_ref().map(|own| (&self.me, own)));
-        peers.filter(|(id, other)| **id != node && clashes(other)).map(|(id, _)| *id).collect()
+        let peers = self
+            .table()
+            .peers
+            .iter()
+            .chain(own.as_ref().map(|own| (&self.me, own)));
+        peers
+            .filter(|(id, other)| **id != node && clashes(other))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     fn update_names(&mut self, id: ServiceId, cluster: &ClusterState) {
@@ -307,11 +416,22 @@ impl NetworkRoutes {
         // The names of an old revision resolve until its last task has been replaced.
         let mut names: BTreeMap<ObjectId, Vec<&str>> = BTreeMap::new();
         if let Some(service) = store.service(id) {
-            let oldest = RevisionId { hlc: Hlc(0), author: NodeId::from_u128(0) };
-            let live = self.live_revisions.counts_from((id, oldest)).map(|(entry, _)| *entry);
-            let live = live.take_while(|entry| entry.0 == id).map(|(_, revision)| revision);
-            let revisions: BTreeSet<RevisionId> = live.chain([store.effective_revision(service)]).collect();
-            let specs = revisions.into_iter().filter_map(|revision| cluster.specs.get(revision));
+            let oldest = RevisionId {
+                hlc: Hlc(0),
+                author: NodeId::from_u128(0),
+            };
+            let live = self
+                .live_revisions
+                .counts_from((id, oldest))
+                .map(|(entry, _)| *entry);
+            let live = live
+                .take_while(|entry| entry.0 == id)
+                .map(|(_, revision)| revision);
+            let revisions: BTreeSet<RevisionId> =
+                live.chain([store.effective_revision(service)]).collect();
+            let specs = revisions
+                .into_iter()
+                .filter_map(|revision| cluster.specs.get(revision));
             for reference in specs.flat_map(|spec| &spec.task.container.networks) {
                 let network = Resolver::new(cluster.id, store).network_id(reference);
                 let names = names.entry(network).or_insert_with(|| vec![&service.name]);
@@ -326,7 +446,8 @@ impl NetworkRoutes {
             self.named_networks.entry(id).or_default().push(*network);
         }
         let virtual_ips = store.virtual_ips(id).map(|record| &record.addresses);
-        self.builder.update_service(id, &ServiceInput { names, virtual_ips });
+        self.builder
+            .update_service(id, &ServiceInput { names, virtual_ips });
     }
 
     fn task_input<'a>(
@@ -335,30 +456,83 @@ impl NetworkRoutes {
         cluster: &ClusterState,
         unreachable: &BTreeSet<NodeId>,
     ) -> Option<TaskInput<'a>> {
-        let (node, spec, status) = (task.node?, cluster.specs.get(task.revision), cluster.store.status_of(task));
+        let (node, spec, status) = (
+            task.node?,
+            cluster.specs.get(task.revision),
+            cluster.store.status_of(task),
+        );
         let liveness = liveness_of(node, &cluster.members, unreachable);
         let is_routable = peer_routing::is_routable(task, status, liveness);
-        let awaits_ports = !is_routable && peer_routing::open_ports(task, status, liveness).is_some();
-        let (name, dns) = (String::new(), DnsClient { networks: Vec::new(), forwards: false });
-        let canary = self.canaries.get(&task.service).filter(|(canary, _)| canary.has_slot(task.slot));
+        let awaits_ports =
+            !is_routable && peer_routing::open_ports(task, status, liveness).is_some();
+        let (name, dns) = (
+            String::new(),
+            DnsClient {
+                networks: Vec::new(),
+                forwards: false,
+            },
+        );
+        let canary = self
+            .canaries
+            .get(&task.service)
+            .filter(|(canary, _)| canary.has_slot(task.slot));
         let canary_percent = canary.map(|(_, percent)| *percent);
-        let mut input =
-            TaskInput { task, node, name, hostname: None, is_routable, awaits_ports, canary_percent, liveness, dns };
+        let mut input = TaskInput {
+            task,
+            node,
+            name,
+            hostname: None,
+            is_routable,
+            awaits_ports,
+            canary_percent,
+            liveness,
+            dns,
+        };
         // Names are needed only on the networks that this node uses.
-        if !task.addresses.keys().any(|network| self.table().networks.contains_key(network)) {
+        if !task
+            .addresses
+            .keys()
+            .any(|network| self.table().networks.contains_key(network))
+        {
             return Some(input);
         }
-        input.name =
-            task.name(cluster.specs.service_name(task.service, task.revision, &cluster.store).unwrap_or_default());
-        let short_id = || Some(status?.container_id.as_deref()?.get(..SHORT_ID_LEN)?.to_owned());
-        input.hostname = spec.and_then(|spec| hostname(task, node, spec, &cluster.store)).or_else(short_id);
+        input.name = task.name(
+            cluster
+                .specs
+                .service_name(task.service, task.revision, &cluster.store)
+                .unwrap_or_default(),
+        );
+        let short_id = || {
+            Some(
+                status?
+                    .container_id
+                    .as_deref()?
+                    .get(..SHORT_ID_LEN)?
+                    .to_owned(),
+            )
+        };
+        input.hostname = spec
+            .and_then(|spec| hostname(task, node, spec, &cluster.store))
+            .or_else(short_id);
         if let Some(spec) = spec.filter(|_| node == self.me) {
             let resolver = Resolver::new(cluster.id, &cluster.store);
             let networks = resolver.overlay_ids(spec);
-            let is_external = |id: &ObjectId| self.table().networks.get(id).is_some_and(|subnet| !subnet.internal);
-            let mut node_local = spec.task.container.networks.iter().filter_map(|n| resolver.node_local_network(n));
+            let is_external = |id: &ObjectId| {
+                self.table()
+                    .networks
+                    .get(id)
+                    .is_some_and(|subnet| !subnet.internal)
+            };
+            let mut node_local = spec
+                .task
+                .container
+                .networks
+                .iter()
+                .filter_map(|n| resolver.node_local_network(n));
             let reaches_outside = networks.iter().any(is_external)
-                || node_local.any(|network| !NetworkSpec::parse(&network.spec_json).is_ok_and(|spec| spec.internal));
+                || node_local.any(|network| {
+                    !NetworkSpec::parse(&network.spec_json).is_ok_and(|spec| spec.internal)
+                });
             let forwards = spec.task.container.dns.servers.is_empty() && reaches_outside;
             input.dns = DnsClient { networks, forwards };
         }
@@ -372,7 +546,9 @@ fn within_blocks(attachments: &Attachments, blocks: Option<&NodeBlocks>) -> Atta
     let block = |network: &ObjectId| *blocks?.blocks.get(network)?;
     let mut confined = attachments.clone();
     for container in &mut confined.containers {
-        container.networks.retain(|network, (ip, _)| block(network).is_some_and(|block| block.contains(&*ip)));
+        container
+            .networks
+            .retain(|network, (ip, _)| block(network).is_some_and(|block| block.contains(&*ip)));
     }
     confined
 }

@@ -9,7 +9,13 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 
 fn issue(node: &mut SingleNode, seed: u8, role: Role, max_uses: Option<u32>) -> TokenSecret {
     let secret = TokenSecret([seed; 16]);
-    node.request(Request::CreateToken { secret, role, lifetime: HOUR, max_uses }).unwrap();
+    node.request(Request::CreateToken {
+        secret,
+        role,
+        lifetime: HOUR,
+        max_uses,
+    })
+    .unwrap();
     secret
 }
 
@@ -21,7 +27,10 @@ fn admit_request(node: &SingleNode, secret: TokenSecret, number: u8) -> Request 
     let encryption = peer_crypto::encryption_public_key(&[number; 32]);
     Request::Admit(Box::new(Candidate {
         node: id(number),
-        keys: NodeKeys { signing: PublicKey([number; 32]), encryption },
+        keys: NodeKeys {
+            signing: PublicKey([number; 32]),
+            encryption,
+        },
         token: secret.public_key(node.core.cluster.id),
         hostname: format!("node{number}"),
         source: [10, 0, 0, number].into(),
@@ -33,8 +42,16 @@ fn admit_request(node: &SingleNode, secret: TokenSecret, number: u8) -> Request 
 /// Sends the same requests as an agent.
 fn join(node: &mut SingleNode, secret: TokenSecret, number: u8) -> Result<Role, RequestError> {
     let token = secret.public_key(node.core.cluster.id);
-    if node.core.query().check_token(&token, id(number))?.is_limited {
-        node.request(Request::UseToken { token, node: id(number) })?;
+    if node
+        .core
+        .query()
+        .check_token(&token, id(number))?
+        .is_limited
+    {
+        node.request(Request::UseToken {
+            token,
+            node: id(number),
+        })?;
     }
     node.request(admit_request(node, secret, number))?;
     Ok(node.core.query().roster()[&id(number)].role)
@@ -52,7 +69,10 @@ fn run_for(node: &mut SingleNode, duration: Duration) {
 fn limited_token_counts_each_node_once() {
     let mut node = SingleNode::new_leader();
     let secret = issue(&mut node, 1, Role::Worker, Some(2));
-    assert_eq!(node.request(admit_request(&node, secret, 2)), Err(RequestError::OutOfSequence));
+    assert_eq!(
+        node.request(admit_request(&node, secret, 2)),
+        Err(RequestError::OutOfSequence)
+    );
     for number in [2, 2, 3, 3] {
         assert_eq!(join(&mut node, secret, number), Ok(Role::Worker));
     }
@@ -62,15 +82,24 @@ fn limited_token_counts_each_node_once() {
 #[test]
 fn revoked_and_rotated_tokens_admit_no_node() {
     let mut node = SingleNode::new_leader();
-    let (revoked, rotated) = (issue(&mut node, 1, Role::Full, None), issue(&mut node, 2, Role::Full, None));
+    let (revoked, rotated) = (
+        issue(&mut node, 1, Role::Full, None),
+        issue(&mut node, 2, Role::Full, None),
+    );
     let standing = node.core.query().standing_token(Role::Worker).unwrap();
-    node.request(Request::RevokeToken { id: revoked.id(node.core.cluster.id) }).unwrap();
+    node.request(Request::RevokeToken {
+        id: revoked.id(node.core.cluster.id),
+    })
+    .unwrap();
     assert_eq!(join(&mut node, revoked, 2), invalid(TokenState::Revoked));
     assert_eq!(join(&mut node, rotated, 3), Ok(Role::Full));
     assert_eq!(join(&mut node, standing, 4), Ok(Role::Worker));
     node.request(Request::RotateTokens).unwrap();
     assert_eq!(join(&mut node, rotated, 5), invalid(TokenState::Rotated));
-    assert_eq!(join(&mut node, standing, 5), Err(AdmissionError::UnknownToken.into()));
+    assert_eq!(
+        join(&mut node, standing, 5),
+        Err(AdmissionError::UnknownToken.into())
+    );
 }
 
 #[test]
@@ -86,10 +115,16 @@ fn expired_token_is_refused_and_later_collected() {
 #[test]
 fn admission_cannot_replace_another_node() {
     let mut node = SingleNode::new_leader();
-    let (full, worker) = (issue(&mut node, 1, Role::Full, None), issue(&mut node, 2, Role::Worker, None));
+    let (full, worker) = (
+        issue(&mut node, 1, Role::Full, None),
+        issue(&mut node, 2, Role::Worker, None),
+    );
     assert_eq!(join(&mut node, full, 2), Ok(Role::Full));
     for number in [1, 2] {
-        assert_eq!(join(&mut node, worker, number), Err(AdmissionError::NodeIdInUse(id(number)).into()));
+        assert_eq!(
+            join(&mut node, worker, number),
+            Err(AdmissionError::NodeIdInUse(id(number)).into())
+        );
     }
 }
 
@@ -102,5 +137,8 @@ fn node_that_never_starts_is_removed_and_standing_tokens_change() {
     assert!(!node.core.query().is_removed(id(2)));
     run_for(&mut node, Duration::from_secs(3 * 60));
     assert!(node.core.query().is_removed(id(2)));
-    assert_eq!(join(&mut node, standing, 3), Err(AdmissionError::UnknownToken.into()));
+    assert_eq!(
+        join(&mut node, standing, 3),
+        Err(AdmissionError::UnknownToken.into())
+    );
 }

@@ -4,8 +4,15 @@ use super::*;
 use peer_model::audit::Actor;
 
 fn audited(node: &mut SingleNode, request: Request) {
-    let actor = Some(Actor { client: "ann\x1b[2J".into(), source: "socket".into() });
-    node.handle(Event::Request { id: RequestId(1), request, actor });
+    let actor = Some(Actor {
+        client: "ann\x1b[2J".into(),
+        source: "socket".into(),
+    });
+    node.handle(Event::Request {
+        id: RequestId(1),
+        request,
+        actor,
+    });
 }
 
 fn wait(node: &mut SingleNode, seconds: u64) {
@@ -17,22 +24,50 @@ fn entry_is_in_same_disk_write_as_change_and_rejected_request_has_none() {
     let mut node = SingleNode::new_leader();
     node.auto_persist = false;
     for _ in 0..2 {
-        audited(&mut node, Request::CreateService { spec_json: SPEC.into(), auth: None });
+        audited(
+            &mut node,
+            Request::CreateService {
+                spec_json: SPEC.into(),
+                auth: None,
+            },
+        );
     }
-    let [entry] = &node.core.query().audit_log(WallTime(0))[..] else { panic!("expected one entry") };
-    assert_eq!((&*entry.action, &*entry.object, entry.revision), ("service.create", "web", Some(1)));
-    assert_eq!((&*entry.actor.client, &*entry.hostname), ("ann\u{fffd}[2J", "one"));
+    let [entry] = &node.core.query().audit_log(WallTime(0))[..] else {
+        panic!("expected one entry")
+    };
+    assert_eq!(
+        (&*entry.action, &*entry.object, entry.revision),
+        ("service.create", "web", Some(1))
+    );
+    assert_eq!(
+        (&*entry.actor.client, &*entry.hostname),
+        ("ann\u{fffd}[2J", "one")
+    );
     let service = node.core.query().services()[0].service.id;
-    assert_eq!(node.core.query().revisions(service)[0].revision.author.as_ref(), Some(&entry.actor));
-    let keys = [Key::Audit(entry.id), Key::Service(service)].map(|key| codec::encode_with_prefix(b'r', &key));
-    assert!(node.unfinished_writes.iter().any(|(_, written)| keys.iter().all(|key| written.contains(key))));
+    assert_eq!(
+        node.core.query().revisions(service)[0]
+            .revision
+            .author
+            .as_ref(),
+        Some(&entry.actor)
+    );
+    let keys = [Key::Audit(entry.id), Key::Service(service)]
+        .map(|key| codec::encode_with_prefix(b'r', &key));
+    assert!(
+        node.unfinished_writes
+            .iter()
+            .any(|(_, written)| keys.iter().all(|key| written.contains(key)))
+    );
 }
 
 #[test]
 fn entry_shows_wall_clock_when_hybrid_clock_is_ahead() {
     let mut node = SingleNode::new_leader();
     let now = node.now();
-    node.core.cluster.store.next_timestamp(Now { wall: WallTime(now.wall.0 + 3_600_000), ..now });
+    node.core.cluster.store.next_timestamp(Now {
+        wall: WallTime(now.wall.0 + 3_600_000),
+        ..now
+    });
     audited(&mut node, Request::RecordBackup);
     assert_eq!(node.core.query().audit_log(now.wall)[0].time, now.wall);
     assert_eq!(node.core.query().audit_log(WallTime(now.wall.0 + 1)), []);
@@ -41,19 +76,35 @@ fn entry_shows_wall_clock_when_hybrid_clock_is_ahead() {
 #[test]
 fn own_removal_stays_last_write() {
     let mut node = SingleNode::new_leader();
-    audited(&mut node, Request::CreateService { spec_json: SPEC.into(), auth: None });
+    audited(
+        &mut node,
+        Request::CreateService {
+            spec_json: SPEC.into(),
+            auth: None,
+        },
+    );
     audited(&mut node, Request::Leave);
     wait(&mut node, 6);
     let store = &node.core.cluster.store;
     let removal = store.record(&Key::NodeSpec(ME)).unwrap().seq;
     assert_eq!(store.audit_entries().last().unwrap().action, "node.leave");
-    assert!(store.written_since(removal).all(|record| !matches!(record.key, Key::Audit(_))));
+    assert!(
+        store
+            .written_since(removal)
+            .all(|record| !matches!(record.key, Key::Audit(_)))
+    );
 }
 
 #[test]
 fn leader_deletes_oldest_entries_by_count_and_by_age() {
     let mut node = SingleNode::new_leader();
-    audited(&mut node, Request::CreateService { spec_json: SPEC.into(), auth: None });
+    audited(
+        &mut node,
+        Request::CreateService {
+            spec_json: SPEC.into(),
+            auth: None,
+        },
+    );
     (0..limits::MAX_AUDIT_ENTRIES).for_each(|_| audited(&mut node, Request::RecordBackup));
     wait(&mut node, 15);
     let entries = node.core.query().audit_log(WallTime(0));
@@ -70,13 +121,29 @@ fn leader_deletes_oldest_entries_by_count_and_by_age() {
 fn container_accesses_do_not_displace_changes() {
     use crate::io::ContainerAccess;
     let mut node = SingleNode::new_leader();
-    let access = |access| Request::RecordContainerAccess { access, slot: "web.1".to_owned() };
+    let access = |access| Request::RecordContainerAccess {
+        access,
+        slot: "web.1".to_owned(),
+    };
     audited(&mut node, Request::RecordBackup);
     (0..600).for_each(|_| audited(&mut node, access(ContainerAccess::Exec)));
-    (0..limits::MAX_AUDIT_ENTRIES).for_each(|_| audited(&mut node, access(ContainerAccess::Inspect)));
+    (0..limits::MAX_AUDIT_ENTRIES)
+        .for_each(|_| audited(&mut node, access(ContainerAccess::Inspect)));
     wait(&mut node, 15);
     let entries = node.core.query().audit_log(WallTime(0));
-    let count = |action| entries.iter().filter(|entry| entry.action == action).count();
-    assert_eq!((entries.len(), count("cluster.backup"), count("container.exec")), (limits::MAX_AUDIT_ENTRIES, 1, 600));
+    let count = |action| {
+        entries
+            .iter()
+            .filter(|entry| entry.action == action)
+            .count()
+    };
+    assert_eq!(
+        (
+            entries.len(),
+            count("cluster.backup"),
+            count("container.exec")
+        ),
+        (limits::MAX_AUDIT_ENTRIES, 1, 600)
+    );
     assert_eq!(entries.last().unwrap().object, "web.1");
 }

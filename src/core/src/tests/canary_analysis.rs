@@ -30,7 +30,12 @@ fn spec(image: &str, labels: &str) -> String {
 fn counts(requests: u64, errors: u64) -> TrafficCounts {
     let mut latency = LatencyHistogram::default();
     latency.0[LatencyHistogram::bucket(Duration::from_millis(10))] = requests;
-    TrafficCounts { requests, errors, latency, ..TrafficCounts::default() }
+    TrafficCounts {
+        requests,
+        errors,
+        latency,
+        ..TrafficCounts::default()
+    }
 }
 
 impl Release {
@@ -38,9 +43,21 @@ impl Release {
         let mut cluster = Cluster::new(&[Full, Full, Full, Worker]);
         let now = cluster.now();
         cluster.cores[HOST].enable_event_recording(now);
-        cluster.request(HOST, Request::CreateService { spec_json: spec("web:1", ""), auth: None }).unwrap();
+        cluster
+            .request(
+                HOST,
+                Request::CreateService {
+                    spec_json: spec("web:1", ""),
+                    auth: None,
+                },
+            )
+            .unwrap();
         let service = cluster.store(HOST).services().next().unwrap().id;
-        let mut release = Self { cluster, service, containers: BTreeMap::new() };
+        let mut release = Self {
+            cluster,
+            service,
+            containers: BTreeMap::new(),
+        };
         release.run(3 * SEC);
         release.update("web:2", labels);
         assert_ne!(release.status().state, "starting");
@@ -48,8 +65,12 @@ impl Release {
     }
 
     fn update(&mut self, image: &str, labels: &str) {
-        let request =
-            Request::UpdateService { id: self.service, version: None, spec_json: spec(image, labels), auth: None };
+        let request = Request::UpdateService {
+            id: self.service,
+            version: None,
+            spec_json: spec(image, labels),
+            auth: None,
+        };
         self.cluster.request(HOST, request).unwrap();
         self.run(3 * SEC);
     }
@@ -60,11 +81,24 @@ impl Release {
         while self.cluster.mono < end {
             self.cluster.run(SEC / 10);
             for (node, op, operation) in std::mem::take(&mut self.cluster.engine_ops) {
-                let mut set_state = |name: &String, state| self.containers.get_mut(name).unwrap().state = state;
+                let mut set_state =
+                    |name: &String, state| self.containers.get_mut(name).unwrap().state = state;
                 match operation {
-                    EngineOp::Start { name } => set_state(&name, ContainerState::Running { health: Health::None }),
+                    EngineOp::Start { name } => set_state(
+                        &name,
+                        ContainerState::Running {
+                            health: Health::None,
+                        },
+                    ),
                     EngineOp::Stop { name, .. } => {
-                        set_state(&name, ContainerState::Exited { code: 0, error: String::new(), at: WallTime(0) });
+                        set_state(
+                            &name,
+                            ContainerState::Exited {
+                                code: 0,
+                                error: String::new(),
+                                at: WallTime(0),
+                            },
+                        );
                     }
                     EngineOp::Remove { name } => _ = self.containers.remove(&name),
                     EngineOp::Create(plan) => {
@@ -83,10 +117,17 @@ impl Release {
                     }
                     _ => {}
                 }
-                self.cluster.handle(node, Event::Engine(EngineEvent::Done { op, result: Ok(()) }));
+                self.cluster.handle(
+                    node,
+                    Event::Engine(EngineEvent::Done { op, result: Ok(()) }),
+                );
             }
-            self.cluster
-                .handle(HOST, Event::Engine(EngineEvent::Observed(self.containers.values().cloned().collect())));
+            self.cluster.handle(
+                HOST,
+                Event::Engine(EngineEvent::Observed(
+                    self.containers.values().cloned().collect(),
+                )),
+            );
         }
     }
 
@@ -95,29 +136,61 @@ impl Release {
     fn load(&mut self, node: usize, seconds: u32, errors: u64) {
         for _ in 0..seconds {
             let store = self.cluster.store(node);
-            let canary = store.rollout(self.service).unwrap().canary.as_ref().unwrap();
-            let of_task = |slot| if canary.has_slot(slot) { counts(10, errors) } else { counts(90, 0) };
-            let live = store.tasks_of(self.service).filter(|task| task.desired.is_live());
+            let canary = store
+                .rollout(self.service)
+                .unwrap()
+                .canary
+                .as_ref()
+                .unwrap();
+            let of_task = |slot| {
+                if canary.has_slot(slot) {
+                    counts(10, errors)
+                } else {
+                    counts(90, 0)
+                }
+            };
+            let live = store
+                .tasks_of(self.service)
+                .filter(|task| task.desired.is_live());
             let traffic = live.map(|task| (task.id, of_task(task.slot))).collect();
-            self.cluster.handle(node, Event::Mesh(MeshEvent::Traffic(traffic)));
+            self.cluster
+                .handle(node, Event::Mesh(MeshEvent::Traffic(traffic)));
             self.run(SEC);
         }
     }
 
     fn status(&self) -> CanaryStatus {
-        self.cluster.cores[HOST].query().canary(self.service).unwrap()
+        self.cluster.cores[HOST]
+            .query()
+            .canary(self.service)
+            .unwrap()
     }
 
     fn report(&self) -> &CanaryReport {
-        self.cluster.store(HOST).canary_reports(self.service).last().unwrap()
+        self.cluster
+            .store(HOST)
+            .canary_reports(self.service)
+            .last()
+            .unwrap()
     }
 
     /// Sends the leader a message of the worker. The times are in seconds.
     fn send(&mut self, generation: u64, [started, sent]: [u64; 2], counts: SplitCounts) {
         let (service, canary) = (self.service, self.report().canary);
         let (started_us, sent_us) = (started * 1_000_000, sent * 1_000_000);
-        let report = TrafficReport { service, canary, generation, started_us, sent_us, counts: [(10, counts)].into() };
-        self.cluster.send(WORKER, self.cluster.leader().unwrap(), &Message::CanaryTraffic(report));
+        let report = TrafficReport {
+            service,
+            canary,
+            generation,
+            started_us,
+            sent_us,
+            counts: [(10, counts)].into(),
+        };
+        self.cluster.send(
+            WORKER,
+            self.cluster.leader().unwrap(),
+            &Message::CanaryTraffic(report),
+        );
     }
 
     fn kill_leader(&mut self) {
@@ -129,7 +202,9 @@ impl Release {
     fn rollout_events(&mut self) -> Vec<ClusterEvent> {
         let now = self.cluster.now();
         let events = self.cluster.cores[HOST].take_events(now).into_iter();
-        events.filter(|event| event.kind == cluster_events::ClusterEventKind::Rollout).collect()
+        events
+            .filter(|event| event.kind == cluster_events::ClusterEventKind::Rollout)
+            .collect()
     }
 }
 
@@ -139,23 +214,58 @@ const MANUAL: &str = r#""peer.canary": "10:manual,50:manual""#;
 fn errors_that_a_worker_counts_roll_the_release_back() {
     let mut release = Release::start(MANUAL);
     let step = release.rollout_events().pop().unwrap();
-    assert_eq!((step.action, &*step.attributes["step"], &*step.attributes["percent"]), ("canary_step", "1", "10"));
+    assert_eq!(
+        (
+            step.action,
+            &*step.attributes["step"],
+            &*step.attributes["percent"]
+        ),
+        ("canary_step", "1", "10")
+    );
     release.load(WORKER, 10, 0);
     let status = release.status();
-    assert_eq!((&*status.state, &*status.verdict, status.percent), ("waiting", "acceptable", 10));
+    assert_eq!(
+        (&*status.state, &*status.verdict, status.percent),
+        ("waiting", "acceptable", 10)
+    );
 
     release.load(WORKER, 10, 5);
     let status = release.status();
-    assert_eq!((&*status.state, &*status.verdict, status.percent), ("rolled_back", "more_errors", 0));
-    assert!(status.canary.failed > 0 && status.stable.total == 9 * status.canary.total, "{status:?}");
+    assert_eq!(
+        (&*status.state, &*status.verdict, status.percent),
+        ("rolled_back", "more_errors", 0)
+    );
+    assert!(
+        status.canary.failed > 0 && status.stable.total == 9 * status.canary.total,
+        "{status:?}"
+    );
     let events = release.rollout_events();
-    assert!(events.iter().all(|event| event.action != "failure"), "no task has failed: {events:?}");
-    let [outcome] = &Vec::from_iter(events.iter().filter(|event| event.action.starts_with("canary")))[..] else {
+    assert!(
+        events.iter().all(|event| event.action != "failure"),
+        "no task has failed: {events:?}"
+    );
+    let [outcome] = &Vec::from_iter(
+        events
+            .iter()
+            .filter(|event| event.action.starts_with("canary")),
+    )[..] else {
         panic!("{events:?}")
     };
-    assert_eq!((outcome.action, &outcome.attributes["message"]), ("canary_rolled_back", &status.summary));
-    assert_eq!(outcome.attributes["canary.failed"], status.canary.failed.to_string());
-    assert!(release.cluster.cores.iter().all(|core| core.traffic.deadline().is_none()));
+    assert_eq!(
+        (outcome.action, &outcome.attributes["message"]),
+        ("canary_rolled_back", &status.summary)
+    );
+    assert_eq!(
+        outcome.attributes["canary.failed"],
+        status.canary.failed.to_string()
+    );
+    assert!(
+        release
+            .cluster
+            .cores
+            .iter()
+            .all(|core| core.traffic.deadline().is_none())
+    );
 }
 
 #[test]
@@ -170,19 +280,30 @@ fn release_without_traffic_sends_and_writes_nothing() {
 
     // Traffic changes the report, but no other record.
     let others = |release: &Release| {
-        let records = release.cluster.store(HOST).records().filter(|r| !matches!(r.key, Key::CanaryReport(..)));
+        let records = release
+            .cluster
+            .store(HOST)
+            .records()
+            .filter(|r| !matches!(r.key, Key::CanaryReport(..)));
         records.map(|record| record.stamp).collect::<Vec<_>>()
     };
     let (before, samples) = (others(&release), release.report().samples.len());
     release.load(WORKER, 10, 0);
     assert_eq!(others(&release), before);
-    assert!((4..=5).contains(&(release.report().samples.len() - samples)), "{:?}", release.report());
+    assert!(
+        (4..=5).contains(&(release.report().samples.len() - samples)),
+        "{:?}",
+        release.report()
+    );
 }
 
 #[test]
 fn repeated_reordered_and_restarted_messages_count_each_request_once() {
     let mut release = Release::start(MANUAL);
-    let split = |requests| SplitCounts { stable: counts(requests, 0), canary: counts(requests, 0) };
+    let split = |requests| SplitCounts {
+        stable: counts(requests, 0),
+        canary: counts(requests, 0),
+    };
     for (generation, times, requests) in [
         (1, [50, 51], 100),
         (1, [50, 51], 100),
@@ -196,7 +317,15 @@ fn repeated_reordered_and_restarted_messages_count_each_request_once() {
     }
     release.run(4 * SEC);
     assert_eq!(release.status().canary.total, 350);
-    assert_eq!(release.status().samples.iter().map(|sample| sample.canary.total).sum::<u64>(), 350);
+    assert_eq!(
+        release
+            .status()
+            .samples
+            .iter()
+            .map(|sample| sample.canary.total)
+            .sum::<u64>(),
+        350
+    );
 }
 
 #[test]
@@ -213,7 +342,14 @@ fn new_leader_continues_the_counts_and_the_samples_without_a_spike() {
     let status = release.status();
     assert_eq!(status.canary.total, 400);
     assert!(status.samples.starts_with(&before) && status.samples.len() > before.len() + 3);
-    assert!(status.samples.iter().all(|sample| sample.canary.total <= 30), "{:?}", status.samples);
+    assert!(
+        status
+            .samples
+            .iter()
+            .all(|sample| sample.canary.total <= 30),
+        "{:?}",
+        status.samples
+    );
 }
 
 #[test]
@@ -224,90 +360,198 @@ fn new_leader_rejects_a_release_only_if_earlier_errors_continue() {
     release.load(WORKER, 5, 5);
     release.cluster.cut.clear();
     release.run(20 * SEC);
-    assert_eq!((&*release.status().state, release.report().verdict), ("waiting", Verdict::Inconclusive));
+    assert_eq!(
+        (&*release.status().state, release.report().verdict),
+        ("waiting", Verdict::Inconclusive)
+    );
     release.load(WORKER, 3, 5);
     release.run(2 * SEC);
-    assert_eq!((&*release.status().state, release.report().verdict), ("rolled_back", Verdict::MoreErrors));
+    assert_eq!(
+        (&*release.status().state, release.report().verdict),
+        ("rolled_back", Verdict::MoreErrors)
+    );
 }
 
 #[test]
 fn new_leader_acts_on_a_stored_verdict_and_completes_the_report() {
     let mut release = Release::start(MANUAL);
-    let report = CanaryReport { verdict: Verdict::Slower, summary: "too slow".into(), ..release.report().clone() };
+    let report = CanaryReport {
+        verdict: Verdict::Slower,
+        summary: "too slow".into(),
+        ..release.report().clone()
+    };
     let (leader, now) = (release.cluster.leader().unwrap(), release.cluster.now());
     let ClusterState { store, lease, .. } = &mut release.cluster.cores[leader].cluster;
-    let write = (Key::CanaryReport(report.service, report.canary), Some(Value::CanaryReport(report.into())));
+    let write = (
+        Key::CanaryReport(report.service, report.canary),
+        Some(Value::CanaryReport(report.into())),
+    );
     store.write(vec![write], lease.held_term(now.mono).unwrap(), now);
     release.cluster.handle(leader, Event::Wake);
     release.kill_leader();
     assert_eq!(release.status().state, "waiting");
     release.run(15 * SEC);
-    assert_eq!(release.report().outcome, Some(peer_model::canary::CanaryOutcome::RolledBack));
+    assert_eq!(
+        release.report().outcome,
+        Some(peer_model::canary::CanaryOutcome::RolledBack)
+    );
     assert_eq!(release.status().summary, "too slow");
 }
 
 #[test]
 fn errors_of_a_task_on_a_failed_node_are_not_counted() {
     let mut release = Release::start(MANUAL);
-    let tasks: Vec<_> = release.cluster.store(WORKER).tasks().map(|task| (task.id, counts(10, 10))).collect();
+    let tasks: Vec<_> = release
+        .cluster
+        .store(WORKER)
+        .tasks()
+        .map(|task| (task.id, counts(10, 10)))
+        .collect();
     release.cluster.stopped.insert(HOST);
-    while release.cluster.cores[2].cluster.members.liveness(release.cluster.cores[HOST].cluster.me()) == Liveness::Alive
+    while release.cluster.cores[2]
+        .cluster
+        .members
+        .liveness(release.cluster.cores[HOST].cluster.me())
+        == Liveness::Alive
     {
         release.cluster.run(SEC / 10);
     }
-    assert!(release.cluster.store(2).rollout(release.service).unwrap().active_canary().is_some());
-    release.cluster.handle(2, Event::Mesh(MeshEvent::Traffic(tasks)));
+    assert!(
+        release
+            .cluster
+            .store(2)
+            .rollout(release.service)
+            .unwrap()
+            .active_canary()
+            .is_some()
+    );
+    release
+        .cluster
+        .handle(2, Event::Mesh(MeshEvent::Traffic(tasks)));
     assert!(release.cluster.cores[2].traffic.deadline().is_none());
 }
 
 #[test]
 fn absurd_counts_of_a_worker_saturate() {
     let mut release = Release::start(MANUAL);
-    let huge = TrafficCounts { latency: LatencyHistogram([u64::MAX; _]), connections: u64::MAX, ..counts(u64::MAX, 7) };
+    let huge = TrafficCounts {
+        latency: LatencyHistogram([u64::MAX; _]),
+        connections: u64::MAX,
+        ..counts(u64::MAX, 7)
+    };
     for generation in [1, 2, u64::MAX] {
-        release.send(generation, [1, 2], SplitCounts { stable: huge, canary: huge });
+        release.send(
+            generation,
+            [1, 2],
+            SplitCounts {
+                stable: huge,
+                canary: huge,
+            },
+        );
         release.load(HOST, 2, 0);
     }
-    assert_eq!((&*release.status().state, release.status().canary.total), ("waiting", u64::MAX));
+    assert_eq!(
+        (&*release.status().state, release.status().canary.total),
+        ("waiting", u64::MAX)
+    );
 }
 
 #[test]
 fn timed_step_waits_for_its_own_minimum_of_requests() {
-    let mut release = Release::start(r#""peer.canary": "10:1s,50:1s", "peer.canary.min-requests": "60""#);
+    let mut release =
+        Release::start(r#""peer.canary": "10:1s,50:1s", "peer.canary.min-requests": "60""#);
     release.load(WORKER, 5, 0);
     release.run(5 * SEC);
     assert_eq!(release.status().step, 0);
     release.load(WORKER, 1, 0);
     release.run(10 * SEC);
-    assert_eq!((&*release.status().state, release.status().step), ("running", 1));
+    assert_eq!(
+        (&*release.status().state, release.status().step),
+        ("running", 1)
+    );
     release.load(WORKER, 6, 0);
     release.run(3 * SEC);
-    assert_eq!((&*release.status().state, &*release.status().verdict), ("promoted", "acceptable"));
+    assert_eq!(
+        (&*release.status().state, &*release.status().verdict),
+        ("promoted", "acceptable")
+    );
 }
 
 #[test]
 fn step_without_a_share_does_not_ask_for_more_traffic() {
     let mut release = Release::start(r#""peer.canary": "0:manual""#);
     release.run(3 * SEC);
-    assert!(release.status().summary.starts_with("a step of 0% has no traffic"), "{}", release.status().summary);
+    assert!(
+        release
+            .status()
+            .summary
+            .starts_with("a step of 0% has no traffic"),
+        "{}",
+        release.status().summary
+    );
 }
 
 #[test]
 fn history_keeps_each_release_with_its_outcome() {
-    let mut release = Release::start(r#""peer.canary": "10:manual", "peer.canary.analysis": "off""#);
+    let mut release =
+        Release::start(r#""peer.canary": "10:manual", "peer.canary.analysis": "off""#);
     release.load(WORKER, 10, 10);
     release.update("web:3", MANUAL);
-    release.cluster.request(HOST, Request::AbortCanary { id: release.service, change: None }).unwrap();
+    release
+        .cluster
+        .request(
+            HOST,
+            Request::AbortCanary {
+                id: release.service,
+                change: None,
+            },
+        )
+        .unwrap();
     release.run(5 * SEC);
     release.update("web:4", "");
     let query = release.cluster.cores[HOST].query();
-    let history = query.revisions(release.service).into_iter().map(|revision| revision.canary);
-    let history: Vec<_> = history.map(|status| status.map(|s| (s.state, s.steps.len(), s.canary.failed > 0))).collect();
-    assert_eq!(history, [None, Some(("superseded".into(), 1, true)), Some(("aborted".into(), 2, false)), None]);
-    assert_eq!(query.service(release.service).unwrap().canary.unwrap().state, "aborted");
+    let history = query
+        .revisions(release.service)
+        .into_iter()
+        .map(|revision| revision.canary);
+    let history: Vec<_> = history
+        .map(|status| status.map(|s| (s.state, s.steps.len(), s.canary.failed > 0)))
+        .collect();
+    assert_eq!(
+        history,
+        [
+            None,
+            Some(("superseded".into(), 1, true)),
+            Some(("aborted".into(), 2, false)),
+            None
+        ]
+    );
+    assert_eq!(
+        query
+            .service(release.service)
+            .unwrap()
+            .canary
+            .unwrap()
+            .state,
+        "aborted"
+    );
 
-    release.cluster.request(HOST, Request::RemoveService { id: release.service }).unwrap();
+    release
+        .cluster
+        .request(
+            HOST,
+            Request::RemoveService {
+                id: release.service,
+            },
+        )
+        .unwrap();
     release.run(10 * SEC);
     assert_eq!(release.cluster.store(HOST).all_canary_reports().count(), 0);
-    assert!(release.cluster.store(HOST).canary_command(release.service).is_none());
+    assert!(
+        release
+            .cluster
+            .store(HOST)
+            .canary_command(release.service)
+            .is_none()
+    );
 }

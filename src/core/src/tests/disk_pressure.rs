@@ -5,7 +5,10 @@ use peer_model::disk::DiskSpace;
 
 /// Returns a measurement of a disk whose pressure starts below 100 bytes and ends at 150.
 pub(super) fn free(available_bytes: u64) -> Event {
-    Event::DiskSpace(Some(DiskSpace { available_bytes, total_bytes: 1_000 }))
+    Event::DiskSpace(Some(DiskSpace {
+        available_bytes,
+        total_bytes: 1_000,
+    }))
 }
 
 fn has_pressure(node: &SingleNode) -> bool {
@@ -13,7 +16,12 @@ fn has_pressure(node: &SingleNode) -> bool {
 }
 
 fn restart(node: &mut SingleNode, protocol: VersionRange) {
-    let boot = Boot { protocol, durable: node.disk.clone(), first_boot: None, ..SingleNode::boot_config() };
+    let boot = Boot {
+        protocol,
+        durable: node.disk.clone(),
+        first_boot: None,
+        ..SingleNode::boot_config()
+    };
     node.core = Core::boot(boot, node.now()).unwrap();
     node.drain();
     (0..100).for_each(|_| node.advance(Duration::from_millis(100)));
@@ -23,9 +31,15 @@ fn restart(node: &mut SingleNode, protocol: VersionRange) {
 fn record_is_written_only_when_pressure_starts_and_ends() {
     let mut node = SingleNode::new_leader();
     let first_seq = node.core.cluster.store.own_seq();
-    for (available, expected) in
-        [(500, false), (100, false), (99, true), (5, true), (149, true), (150, false), (120, false)]
-    {
+    for (available, expected) in [
+        (500, false),
+        (100, false),
+        (99, true),
+        (5, true),
+        (149, true),
+        (150, false),
+        (120, false),
+    ] {
         node.handle(free(available));
         assert_eq!(has_pressure(&node), expected, "{available}");
     }
@@ -55,11 +69,24 @@ fn node_under_pressure_can_be_downgraded_and_its_record_is_then_ignored() {
 #[test]
 fn images_of_earlier_revisions_are_kept_until_the_service_is_removed() {
     let mut node = SingleNode::new_leader();
-    node.request(Request::CreateService { spec_json: SPEC.into(), auth: None }).unwrap();
+    node.request(Request::CreateService {
+        spec_json: SPEC.into(),
+        auth: None,
+    })
+    .unwrap();
     let id = node.core.cluster.store.services().next().unwrap().id;
     let spec_json = SPEC.replace("nginx", "caddy");
-    node.request(Request::UpdateService { id, version: None, spec_json, auth: None }).unwrap();
-    assert_eq!(Vec::from_iter(node.core.query().images_in_use()), ["caddy", "nginx"]);
+    node.request(Request::UpdateService {
+        id,
+        version: None,
+        spec_json,
+        auth: None,
+    })
+    .unwrap();
+    assert_eq!(
+        Vec::from_iter(node.core.query().images_in_use()),
+        ["caddy", "nginx"]
+    );
     node.request(Request::RemoveService { id }).unwrap();
     assert!(node.core.query().images_in_use().is_empty());
 }

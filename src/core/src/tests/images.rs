@@ -13,12 +13,25 @@ fn pinned(digit: char) -> String {
 
 fn push(node: &mut SingleNode, digit: char) -> Reply {
     let (os, arch, nodes) = ("linux".to_owned(), "amd64".to_owned(), [ME].into());
-    let version = ImageVersion { id: id(digit), size: 1, os, arch, pushed: node.now().wall, nodes };
-    node.request(Request::PushImage { name: "app:1".into(), version })
+    let version = ImageVersion {
+        id: id(digit),
+        size: 1,
+        os,
+        arch,
+        pushed: node.now().wall,
+        nodes,
+    };
+    node.request(Request::PushImage {
+        name: "app:1".into(),
+        version,
+    })
 }
 
 fn create(node: &mut SingleNode, image: &str) -> ServiceId {
-    let request = Request::CreateService { spec_json: SPEC.replace("nginx", image), auth: None };
+    let request = Request::CreateService {
+        spec_json: SPEC.replace("nginx", image),
+        auth: None,
+    };
     node.request(request).unwrap().id.parse().unwrap()
 }
 
@@ -32,7 +45,10 @@ fn push_keeps_only_the_earlier_versions_that_revisions_use() {
     let query = node.core.query();
     let resolve = |image: &str| query.pushed_version(image).map(|version| version.id);
     assert_eq!(resolve("app:1"), Some(id('c')));
-    assert_eq!(['a', 'b', 'c'].map(|digit| resolve(&pinned(digit)).is_some()), [true, false, true]);
+    assert_eq!(
+        ['a', 'b', 'c'].map(|digit| resolve(&pinned(digit)).is_some()),
+        [true, false, true]
+    );
     assert_eq!(query.images_in_use(), [pinned('a'), pinned('c')].into());
     assert_eq!(node.core.cluster.store.min_protocol(), 2);
 }
@@ -44,8 +60,11 @@ fn image_cannot_be_removed_while_a_service_uses_it() {
     let service = create(&mut node, &pinned('a'));
     push(&mut node, 'b').unwrap();
     let remove = |node: &mut SingleNode| node.request(Request::RemoveImage("app:1".into()));
-    assert!(matches!(remove(&mut node), Err(RequestError::ImageInUse { services, .. }) if services == ["web"]));
-    node.request(Request::RemoveService { id: service }).unwrap();
+    assert!(
+        matches!(remove(&mut node), Err(RequestError::ImageInUse { services, .. }) if services == ["web"])
+    );
+    node.request(Request::RemoveService { id: service })
+        .unwrap();
     remove(&mut node).unwrap();
     assert!(node.core.query().pushed_images().is_empty());
     assert!(matches!(remove(&mut node), Err(RequestError::NotFound(_))));
@@ -61,7 +80,11 @@ fn node_needs_only_the_images_of_its_tasks() {
         (0..20).for_each(|_| node.advance(Duration::from_millis(100)));
         let needs = |id: NodeId, image: &str| node.core.query().node_needs_image(id, image);
         assert!(needs(ME, &pinned('a')), "{image}");
-        assert!(!needs(ME, &pinned('b')) && !needs(ME, "app:1") && !needs(ME, &pinned('a').replace("app", "db")));
+        assert!(
+            !needs(ME, &pinned('b'))
+                && !needs(ME, "app:1")
+                && !needs(ME, &pinned('a').replace("app", "db"))
+        );
         assert!(!needs(NodeId::from_u128(2), &pinned('a')));
     }
 }
@@ -70,10 +93,18 @@ fn node_needs_only_the_images_of_its_tasks() {
 fn push_is_refused_while_a_member_has_protocol_version_1() {
     let mut node = SingleNode::new_leader();
     let protocol = VersionRange { min: 1, max: 1 };
-    let boot = Boot { protocol, durable: node.disk.clone(), first_boot: None, ..SingleNode::boot_config() };
+    let boot = Boot {
+        protocol,
+        durable: node.disk.clone(),
+        first_boot: None,
+        ..SingleNode::boot_config()
+    };
     node.core = Core::boot(boot, node.now()).unwrap();
     node.drain();
     (0..100).for_each(|_| node.advance(Duration::from_millis(100)));
     assert!(node.core.query().check_image_push().is_err());
-    assert!(matches!(push(&mut node, 'a'), Err(RequestError::UpgradeRequired { .. })));
+    assert!(matches!(
+        push(&mut node, 'a'),
+        Err(RequestError::UpgradeRequired { .. })
+    ));
 }

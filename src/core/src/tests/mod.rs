@@ -91,7 +91,17 @@ impl SingleNode {
     /// Boots a new cluster's first node without draining its effects.
     fn first_boot() -> (Core, MonoTime) {
         let mono = MonoTime(1_000_000);
-        (Core::boot(Self::boot_config(), Now { mono, wall: WallTime(1_000) }).unwrap(), mono)
+        (
+            Core::boot(
+                Self::boot_config(),
+                Now {
+                    mono,
+                    wall: WallTime(1_000),
+                },
+            )
+            .unwrap(),
+            mono,
+        )
     }
 
     fn boot_config() -> Boot {
@@ -100,7 +110,10 @@ impl SingleNode {
             node: ME,
             role: peer_model::trust::Role::Full,
             signing_key: peer_model::trust::PublicKey([1; 32]),
-            secrets: peer_crypto::NodeSecrets { encryption_key: [2; 32], entropy: [3; 32] },
+            secrets: peer_crypto::NodeSecrets {
+                encryption_key: [2; 32],
+                entropy: [3; 32],
+            },
             boot_id: 42,
             hostname: "one".into(),
             addr: "10.0.0.1:7373".parse().unwrap(),
@@ -125,7 +138,10 @@ impl SingleNode {
     }
 
     fn now(&self) -> Now {
-        Now { mono: self.mono, wall: WallTime(self.mono.0 / 1_000) }
+        Now {
+            mono: self.mono,
+            wall: WallTime(self.mono.0 / 1_000),
+        }
     }
 
     fn handle(&mut self, event: Event) {
@@ -146,7 +162,8 @@ impl SingleNode {
                     self.core.handle(Event::Persisted(id), self.now());
                 }
                 Effect::Persist { id, writes, .. } => {
-                    self.unfinished_writes.push((id, writes.into_iter().map(|(key, _)| key).collect()));
+                    self.unfinished_writes
+                        .push((id, writes.into_iter().map(|(key, _)| key).collect()));
                 }
                 Effect::Reply { id, reply } => self.replies.push((id, reply)),
                 Effect::Notice(io::Notice::Warning(text)) => self.warnings.push(text),
@@ -165,7 +182,9 @@ impl SingleNode {
             id: "c1".into(),
             task: TaskId::from_u128(9),
             attempt: 0,
-            state: ContainerState::Running { health: Health::None },
+            state: ContainerState::Running {
+                health: Health::None,
+            },
             pid: None,
             address: None,
             named_resources: String::new(),
@@ -181,36 +200,83 @@ impl SingleNode {
     }
 
     fn create(&mut self, id: u64) {
-        let request = Request::CreateService { spec_json: SPEC.into(), auth: None };
-        self.handle(Event::Request { id: RequestId(id), actor: None, request });
+        let request = Request::CreateService {
+            spec_json: SPEC.into(),
+            auth: None,
+        };
+        self.handle(Event::Request {
+            id: RequestId(id),
+            actor: None,
+            request,
+        });
     }
 
     fn request(&mut self, request: Request) -> Reply {
-        self.handle(Event::Request { id: RequestId(99), actor: None, request });
-        let at = self.replies.iter().position(|(id, _)| *id == RequestId(99)).expect("the reply should be immediate");
+        self.handle(Event::Request {
+            id: RequestId(99),
+            actor: None,
+            request,
+        });
+        let at = self
+            .replies
+            .iter()
+            .position(|(id, _)| *id == RequestId(99))
+            .expect("the reply should be immediate");
         self.replies.remove(at).1
     }
 
     /// Writes a rollout record as the leader would.
-    fn write_rollout(&mut self, service: ServiceId, from: RevisionId, to: RevisionId, state: RolloutState) {
+    fn write_rollout(
+        &mut self,
+        service: ServiceId,
+        from: RevisionId,
+        to: RevisionId,
+        state: RolloutState,
+    ) {
         let (started, total, failed) = (self.now().wall, 1, BTreeSet::new());
         let (completed, message) = ((!state.is_paused()).then_some(started), String::new());
         let (from, canary) = (Some(from), None);
-        let rollout = Rollout { service, from, to, state, started, completed, message, total, failed, canary };
-        let (now, term) = (self.now(), self.core.cluster.lease.held_term(self.mono).unwrap());
-        self.core.cluster.store.write(vec![(Key::Rollout(service), Some(Value::Rollout(rollout)))], term, now);
+        let rollout = Rollout {
+            service,
+            from,
+            to,
+            state,
+            started,
+            completed,
+            message,
+            total,
+            failed,
+            canary,
+        };
+        let (now, term) = (
+            self.now(),
+            self.core.cluster.lease.held_term(self.mono).unwrap(),
+        );
+        self.core.cluster.store.write(
+            vec![(Key::Rollout(service), Some(Value::Rollout(rollout)))],
+            term,
+            now,
+        );
         self.advance(Duration::from_millis(1));
     }
 
     /// Creates a service that publishes one port, given as `number/protocol/mode`.
     fn publish(&mut self, name: &str, port: &str) -> Reply {
-        let [published, protocol, mode] = port.split('/').collect::<Vec<_>>()[..] else { panic!("{port}") };
+        let [published, protocol, mode] = port.split('/').collect::<Vec<_>>()[..] else {
+            panic!("{port}")
+        };
         let port = format!(
             r#"{{"Protocol": "{protocol}", "TargetPort": 5000, "PublishedPort": {published}, "PublishMode": "{mode}"}}"#
         );
-        let spec_json =
-            SPEC.replace("web", name).replacen('{', &format!(r#"{{"EndpointSpec": {{"Ports": [{port}]}}, "#), 1);
-        self.request(Request::CreateService { spec_json, auth: None })
+        let spec_json = SPEC.replace("web", name).replacen(
+            '{',
+            &format!(r#"{{"EndpointSpec": {{"Ports": [{port}]}}, "#),
+            1,
+        );
+        self.request(Request::CreateService {
+            spec_json,
+            auth: None,
+        })
     }
 
     fn complete_writes(&mut self) {
@@ -221,8 +287,18 @@ impl SingleNode {
 }
 
 fn set_voters(node: &mut SingleNode, voters: &[NodeId], version: u32) {
-    let term = Term { round: 9, node: NodeId::from_u128(2) };
-    let id = peer_model::voter_set::VoterSetId { epoch: 1, term, version };
+    let term = Term {
+        round: 9,
+        node: NodeId::from_u128(2),
+    };
+    let id = peer_model::voter_set::VoterSetId {
+        epoch: 1,
+        term,
+        version,
+    };
     let voters = voters.iter().copied().collect();
-    node.core.cluster.lease.learn_voter_set(peer_model::voter_set::VoterSet { id, voters }, node.mono);
+    node.core
+        .cluster
+        .lease
+        .learn_voter_set(peer_model::voter_set::VoterSet { id, voters }, node.mono);
 }

@@ -11,7 +11,13 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
     node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
     let address = "172.17.0.2".parse().ok();
     let mut containers = Vec::<ObservedContainer>::new();
-    let is_running = |node: &SingleNode| node.core.cluster.store.statuses().any(|s| s.phase == TaskPhase::Running);
+    let is_running = |node: &SingleNode| {
+        node.core
+            .cluster
+            .store
+            .statuses()
+            .any(|s| s.phase == TaskPhase::Running)
+    };
     for _ in 0..200 {
         for (op, operation) in std::mem::take(&mut node.ops) {
             match operation {
@@ -27,10 +33,14 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
                     bound_ports: Vec::new(),
                 }),
                 EngineOp::Start { .. } => {
-                    containers[0].state = ContainerState::Running { health: Health::None };
+                    containers[0].state = ContainerState::Running {
+                        health: Health::None,
+                    };
                     containers[0].address = address;
                 }
-                EngineOp::Probe { .. } => assert_eq!(node.core.routes.router_table().ingress_targets.len(), 1),
+                EngineOp::Probe { .. } => {
+                    assert_eq!(node.core.routes.router_table().ingress_targets.len(), 1)
+                }
                 _ => {}
             }
             node.handle(Event::Engine(EngineEvent::Done { op, result: Ok(()) }));
@@ -43,10 +53,22 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
     }
     assert!(is_running(&node));
     let task = node.core.cluster.store.tasks().next().unwrap();
-    let from = std::net::SocketAddrV4::new(task.addresses[&ObjectId::ingress(node.core.cluster.id)], 5000);
-    let expected = BTreeMap::from([((spec::Protocol::Tcp, from), "172.17.0.2:5000".parse().unwrap())]);
+    let from = std::net::SocketAddrV4::new(
+        task.addresses[&ObjectId::ingress(node.core.cluster.id)],
+        5000,
+    );
+    let expected = BTreeMap::from([(
+        (spec::Protocol::Tcp, from),
+        "172.17.0.2:5000".parse().unwrap(),
+    )]);
     assert_eq!(
-        node.core.routes.router_table().ingress_targets.clone().into_iter().collect::<BTreeMap<_, _>>(),
+        node.core
+            .routes
+            .router_table()
+            .ingress_targets
+            .clone()
+            .into_iter()
+            .collect::<BTreeMap<_, _>>(),
         expected
     );
 }
@@ -56,11 +78,22 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
 fn unsupported_port_gets_warning_and_agent_port_is_rejected() {
     let mut node = SingleNode::new_leader();
     let warnings = node.publish("m3ua", "2905/sctp/ingress").unwrap().warnings;
-    assert!(warnings.iter().any(|warning| warning.message.contains("does not forward sctp")), "{warnings:?}");
+    assert!(
+        warnings
+            .iter()
+            .any(|warning| warning.message.contains("does not forward sctp")),
+        "{warnings:?}"
+    );
     assert_eq!(node.publish("m2ua", "2904/sctp/host").unwrap().warnings, []);
     node.publish("dns", "53/udp/ingress").unwrap();
-    let error = node.publish("ours", "7373/udp/ingress").unwrap_err().to_string();
-    assert!(error.contains("port 7373/udp cannot be published"), "{error}");
+    let error = node
+        .publish("ours", "7373/udp/ingress")
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("port 7373/udp cannot be published"),
+        "{error}"
+    );
 }
 
 /// Both services would compete for the port on every node that runs a task.
@@ -69,19 +102,38 @@ fn host_port_conflicts_with_ingress_port() {
     let mut node = SingleNode::new_leader();
     let first = node.publish("a", "9901/tcp/host").unwrap().id;
     let error = node.publish("b", "9901/tcp/ingress").unwrap_err();
-    let expected = format!("port '9901' is already in use by service 'a' ({first}) as a host-published port");
-    assert!(error.code() == io::ErrorCode::PortInUse && error.to_string().contains(&expected), "{error}");
-    node.publish("c", "9901/tcp/host").expect("the scheduler resolves conflicts between host ports");
+    let expected =
+        format!("port '9901' is already in use by service 'a' ({first}) as a host-published port");
+    assert!(
+        error.code() == io::ErrorCode::PortInUse && error.to_string().contains(&expected),
+        "{error}"
+    );
+    node.publish("c", "9901/tcp/host")
+        .expect("the scheduler resolves conflicts between host ports");
     node.publish("d", "9902/tcp/ingress").unwrap();
     for mode in ["host", "ingress"] {
-        let error = node.publish("e", &format!("9902/tcp/{mode}")).unwrap_err().to_string();
-        assert!(error.contains("in use by service 'd'") && error.contains("as an ingress port"), "{error}");
+        let error = node
+            .publish("e", &format!("9902/tcp/{mode}"))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("in use by service 'd'") && error.contains("as an ingress port"),
+            "{error}"
+        );
     }
     // Automatic assignment also skips ports that are used in host mode.
     node.publish("f", "30000/tcp/host").unwrap();
     node.publish("g", "0/tcp/ingress").unwrap();
-    let chosen =
-        node.core.query().services().into_iter().find(|s| s.service.name == "g").unwrap().service.ports[0].published;
+    let chosen = node
+        .core
+        .query()
+        .services()
+        .into_iter()
+        .find(|s| s.service.name == "g")
+        .unwrap()
+        .service
+        .ports[0]
+        .published;
     assert_eq!(chosen, 30_001);
 }
 
@@ -89,33 +141,85 @@ fn host_port_conflicts_with_ingress_port() {
 #[test]
 fn service_with_port_conflict_gets_warning_and_stays_updatable() {
     let mut node = SingleNode::new_leader();
-    let first: ServiceId = node.publish("a", "9901/tcp/ingress").unwrap().id.parse().unwrap();
+    let first: ServiceId = node
+        .publish("a", "9901/tcp/ingress")
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
     node.advance(Duration::from_secs(1));
-    let later: ServiceId = node.publish("b", "9902/tcp/ingress").unwrap().id.parse().unwrap();
-    let ports = node.core.cluster.store.service(first).unwrap().ports.clone();
-    let conflicting = Service { ports: ports.clone(), ..node.core.cluster.store.service(later).unwrap().clone() };
+    let later: ServiceId = node
+        .publish("b", "9902/tcp/ingress")
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
+    let ports = node
+        .core
+        .cluster
+        .store
+        .service(first)
+        .unwrap()
+        .ports
+        .clone();
+    let conflicting = Service {
+        ports: ports.clone(),
+        ..node.core.cluster.store.service(later).unwrap().clone()
+    };
     let now = node.now();
-    node.core.cluster.store.write(vec![(Key::Service(later), Some(Value::Service(conflicting)))], Term::ZERO, now);
+    node.core.cluster.store.write(
+        vec![(Key::Service(later), Some(Value::Service(conflicting)))],
+        Term::ZERO,
+        now,
+    );
     node.advance(Duration::ZERO);
     let warning = "port 9901/tcp routes to service a, which published it concurrently on another node: b is unreachable on that port; give it another port, or remove a";
     assert_eq!(node.warnings, [warning]);
-    let conflicts_of =
-        |name: &str| node.core.query().services().into_iter().find(|s| s.service.name == name).unwrap().port_conflicts;
-    assert_eq!(conflicts_of("b").into_iter().collect::<Vec<_>>(), [((spec::Protocol::Tcp, 9901), warning.to_owned())]);
+    let conflicts_of = |name: &str| {
+        node.core
+            .query()
+            .services()
+            .into_iter()
+            .find(|s| s.service.name == name)
+            .unwrap()
+            .port_conflicts
+    };
+    assert_eq!(
+        conflicts_of("b").into_iter().collect::<Vec<_>>(),
+        [((spec::Protocol::Tcp, 9901), warning.to_owned())]
+    );
     assert!(conflicts_of("a").is_empty());
 
     let revision = node.core.cluster.store.service(later).unwrap().current;
-    let spec = node.core.cluster.store.revision(later, revision).unwrap().spec_json.replace("9902", "9901");
+    let spec = node
+        .core
+        .cluster
+        .store
+        .revision(later, revision)
+        .unwrap()
+        .spec_json
+        .replace("9902", "9901");
     let mut update = |spec_json: &str| {
-        node.request(Request::UpdateService { id: later, version: None, spec_json: spec_json.into(), auth: None })
-            .unwrap()
+        node.request(Request::UpdateService {
+            id: later,
+            version: None,
+            spec_json: spec_json.into(),
+            auth: None,
+        })
+        .unwrap()
     };
     assert_eq!(
         update(&spec.replace("\"Image\"", "\"Env\": [\"A=1\"], \"Image\"")).warnings,
         [io::Warning::new(io::WarningCode::PortConflict, warning)]
     );
     assert!(update(&spec.replace("9901", "9903")).warnings.is_empty());
-    assert!(node.core.routes.router_table().ports.contains_key(&(spec::Protocol::Tcp, 9903)));
+    assert!(
+        node.core
+            .routes
+            .router_table()
+            .ports
+            .contains_key(&(spec::Protocol::Tcp, 9903))
+    );
 }
 
 /// Regression: the error appeared only in `node inspect`.
@@ -142,20 +246,43 @@ fn blocked_port_is_logged_with_its_service() {
 
 /// Returns a spec that publishes these UDP ports. Each target is `shift` higher than its port.
 fn spec_with_ports(name: &str, numbers: std::ops::RangeInclusive<u16>, shift: u16) -> String {
-    let port = |n| format!(r#"{{"Protocol":"udp","TargetPort":{},"PublishedPort":{n}}}"#, n + shift);
+    let port = |n| {
+        format!(
+            r#"{{"Protocol":"udp","TargetPort":{},"PublishedPort":{n}}}"#,
+            n + shift
+        )
+    };
     let ports = numbers.map(port).collect::<Vec<_>>().join(",");
-    let fields = format!(r#"{{"Mode": {{"Replicated": {{"Replicas": 2}}}}, "EndpointSpec": {{"Ports": [{ports}]}}, "#);
+    let fields = format!(
+        r#"{{"Mode": {{"Replicated": {{"Replicas": 2}}}}, "EndpointSpec": {{"Ports": [{ports}]}}, "#
+    );
     SPEC.replace("web", name).replacen('{', &fields, 1)
 }
 
 #[test]
 fn large_range_is_one_route_and_its_tasks_share_the_spec() {
     let mut node = SingleNode::new_leader();
-    node.request(Request::CreateService { spec_json: spec_with_ports("rtp", 10_000..=20_000, 0), auth: None }).unwrap();
+    node.request(Request::CreateService {
+        spec_json: spec_with_ports("rtp", 10_000..=20_000, 0),
+        auth: None,
+    })
+    .unwrap();
     node.advance(Duration::from_millis(100));
     let table = node.core.routes.router_table();
-    assert_eq!((table.ports.len(), table.ranges[&(spec::Protocol::Udp, 10_000)]), (1, 20_000));
-    let texts: Vec<_> = node.core.query().tasks().into_iter().map(|view| view.spec_json.unwrap()).collect();
+    assert_eq!(
+        (
+            table.ports.len(),
+            table.ranges[&(spec::Protocol::Udp, 10_000)]
+        ),
+        (1, 20_000)
+    );
+    let texts: Vec<_> = node
+        .core
+        .query()
+        .tasks()
+        .into_iter()
+        .map(|view| view.spec_json.unwrap())
+        .collect();
     assert!(Arc::ptr_eq(&texts[0], &texts[1]));
     let error = node.publish("other", "15000/udp/ingress").unwrap_err();
     assert_eq!(error.code(), io::ErrorCode::PortInUse);
@@ -165,13 +292,29 @@ fn large_range_is_one_route_and_its_tasks_share_the_spec() {
 fn cluster_refuses_more_separate_ports_than_its_limit() {
     let mut node = SingleNode::new_leader();
     for (name, numbers) in [("a", 10_001..=11_024), ("b", 20_001..=21_024)] {
-        node.request(Request::CreateService { spec_json: spec_with_ports(name, numbers, 1), auth: None }).unwrap();
+        node.request(Request::CreateService {
+            spec_json: spec_with_ports(name, numbers, 1),
+            auth: None,
+        })
+        .unwrap();
     }
     let error = node.publish("c", "80/tcp/ingress").unwrap_err().to_string();
-    assert!(error.contains("2049 separate ingress ports, more than the 2048 allowed"), "{error}");
+    assert!(
+        error.contains("2049 separate ingress ports, more than the 2048 allowed"),
+        "{error}"
+    );
     node.publish("c", "80/tcp/host").unwrap();
-    let (id, spec_json) = (ServiceId::from_name(node.core.cluster.id, "a"), spec_with_ports("a", 10_002..=11_025, 1));
-    node.request(Request::UpdateService { id, version: None, spec_json, auth: None }).expect("it adds no port");
+    let (id, spec_json) = (
+        ServiceId::from_name(node.core.cluster.id, "a"),
+        spec_with_ports("a", 10_002..=11_025, 1),
+    );
+    node.request(Request::UpdateService {
+        id,
+        version: None,
+        spec_json,
+        auth: None,
+    })
+    .expect("it adds no port");
 }
 
 #[test]
@@ -179,18 +322,47 @@ fn blocked_paths_are_reported_once_with_node_and_port() {
     use peer_model::wire::message::{MemberEntry, MemberState};
     let mut node = SingleNode::new_leader();
     let (other, addr) = (NodeId::from_u128(2), "10.0.0.2:7474".parse().unwrap());
-    let entry = MemberEntry { node: other, addr, generation: 1, incarnation: 0, state: MemberState::Alive };
-    node.core.cluster.members.detector.handle_members(other, vec![entry], false, node.mono);
+    let entry = MemberEntry {
+        node: other,
+        addr,
+        generation: 1,
+        incarnation: 0,
+        state: MemberState::Alive,
+    };
+    node.core
+        .cluster
+        .members
+        .detector
+        .handle_members(other, vec![entry], false, node.mono);
     for _ in 0..2 {
-        node.handle(Event::Network(io::NetworkEvent::Unreachable([other].into())));
-        node.handle(Event::Mesh(MeshEvent::DirectPortsBlocked([(other, [80, 443].into())].into())));
+        node.handle(Event::Network(io::NetworkEvent::Unreachable(
+            [other].into(),
+        )));
+        node.handle(Event::Mesh(MeshEvent::DirectPortsBlocked(
+            [(other, [80, 443].into())].into(),
+        )));
     }
-    let [tunnel, direct] = &node.warnings[..] else { panic!("{:?}", node.warnings) };
-    assert!(tunnel.starts_with(&format!("node {other} is unreachable on the cluster network (UDP port 7474)")));
-    assert!(direct.starts_with(&format!("node {other} does not accept direct connections to 80/tcp, 443/tcp")));
-    assert_eq!(node.core.query().network_status().direct_port_warnings, std::slice::from_ref(direct));
+    let [tunnel, direct] = &node.warnings[..] else {
+        panic!("{:?}", node.warnings)
+    };
+    assert!(tunnel.starts_with(&format!(
+        "node {other} is unreachable on the cluster network (UDP port 7474)"
+    )));
+    assert!(direct.starts_with(&format!(
+        "node {other} does not accept direct connections to 80/tcp, 443/tcp"
+    )));
+    assert_eq!(
+        node.core.query().network_status().direct_port_warnings,
+        std::slice::from_ref(direct)
+    );
     node.handle(Event::Mesh(MeshEvent::DirectPortsBlocked(BTreeMap::new())));
-    assert!(node.core.query().network_status().direct_port_warnings.is_empty());
+    assert!(
+        node.core
+            .query()
+            .network_status()
+            .direct_port_warnings
+            .is_empty()
+    );
 }
 
 /// The records are written directly, so the routes must follow them without the orchestrator.
@@ -198,26 +370,82 @@ fn blocked_paths_are_reported_once_with_node_and_port() {
 fn split_follows_rollout_and_abort_command() {
     use peer_model::canary::{Canary, CanaryCommand, CanaryPhase};
     let mut node = SingleNode::new_leader();
-    let service: ServiceId = node.publish("web", "9000/tcp/ingress").unwrap().id.parse().unwrap();
+    let service: ServiceId = node
+        .publish("web", "9000/tcp/ingress")
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
     let id = node.core.cluster.store.service(service).unwrap().current;
     node.write_rollout(service, id, id, RolloutState::Completed);
     let rollout = node.core.cluster.store.rollout(service).unwrap().clone();
     let (phase, since) = (CanaryPhase::Running, WallTime(0));
-    let canary = Canary { id, step: 0, phase, percent: 10, slots: [2].into(), since, outcome: None };
-    let with_canary = |canary| (Key::Rollout(service), Value::Rollout(Rollout { canary, ..rollout.clone() }));
-    let abort = CanaryCommand { service, canary: id, promoted_steps: 0, abort: true };
+    let canary = Canary {
+        id,
+        step: 0,
+        phase,
+        percent: 10,
+        slots: [2].into(),
+        since,
+        outcome: None,
+    };
+    let with_canary = |canary| {
+        (
+            Key::Rollout(service),
+            Value::Rollout(Rollout {
+                canary,
+                ..rollout.clone()
+            }),
+        )
+    };
+    let abort = CanaryCommand {
+        service,
+        canary: id,
+        promoted_steps: 0,
+        abort: true,
+    };
     for ((key, value), expected) in [
         (with_canary(Some(canary.clone())), Some(10)),
-        (with_canary(Some(Canary { percent: 50, ..canary })), Some(50)),
-        ((Key::CanaryCommand(service), Value::CanaryCommand(abort)), Some(0)),
+        (
+            with_canary(Some(Canary {
+                percent: 50,
+                ..canary
+            })),
+            Some(50),
+        ),
+        (
+            (Key::CanaryCommand(service), Value::CanaryCommand(abort)),
+            Some(0),
+        ),
         (with_canary(None), None),
     ] {
         let now = node.now();
-        let Core { routes, cluster, local, outbox, .. } = &mut node.core;
-        let term = cluster.lease.held_term(now.mono).filter(|_| key == Key::Rollout(service));
-        cluster.store.write(vec![(key.clone(), Some(value))], term.unwrap_or(Term::ZERO), now);
+        let Core {
+            routes,
+            cluster,
+            local,
+            outbox,
+            ..
+        } = &mut node.core;
+        let term = cluster
+            .lease
+            .held_term(now.mono)
+            .filter(|_| key == Key::Rollout(service));
+        cluster.store.write(
+            vec![(key.clone(), Some(value))],
+            term.unwrap_or(Term::ZERO),
+            now,
+        );
         routes.record_changed(&key, &cluster.store);
         assert!(routes.publish(cluster, &local.worker, outbox));
-        assert_eq!(routes.router_table().splits.values().next().map(|split| split.percent), expected);
+        assert_eq!(
+            routes
+                .router_table()
+                .splits
+                .values()
+                .next()
+                .map(|split| split.percent),
+            expected
+        );
     }
 }

@@ -8,8 +8,15 @@ const OTHER: NodeId = NodeId::from_u128(2);
 
 /// Returns an encoded spec of `node` that another node wrote.
 fn spec_record(node: NodeId, removed: bool) -> Vec<u8> {
-    let value = Some(Value::NodeSpec(NodeSpec { removed, ..NodeSpec::new(node) }));
-    let stamp = Stamp { term: Term::ZERO, hlc: Hlc(1), author: OTHER };
+    let value = Some(Value::NodeSpec(NodeSpec {
+        removed,
+        ..NodeSpec::new(node)
+    }));
+    let stamp = Stamp {
+        term: Term::ZERO,
+        hlc: Hlc(1),
+        author: OTHER,
+    };
     codec::encode(&Record {
         key: Key::NodeSpec(node),
         value,
@@ -21,7 +28,10 @@ fn spec_record(node: NodeId, removed: bool) -> Vec<u8> {
 }
 
 fn removal_from(from: NodeId) -> Event {
-    Event::RemovalRecord { from, bytes: spec_record(ME, true) }
+    Event::RemovalRecord {
+        from,
+        bytes: spec_record(ME, true),
+    }
 }
 
 #[test]
@@ -38,8 +48,18 @@ fn node_stays_unless_a_member_sends_its_own_removal_record() {
 #[test]
 fn last_node_cannot_be_removed_but_can_leave() {
     let mut node = SingleNode::new_leader();
-    let error = node.request(Request::RemoveNode { id: ME, force: true }).unwrap_err();
-    assert_eq!(error, RequestError::LastNode { hostname: "one".to_owned() });
+    let error = node
+        .request(Request::RemoveNode {
+            id: ME,
+            force: true,
+        })
+        .unwrap_err();
+    assert_eq!(
+        error,
+        RequestError::LastNode {
+            hostname: "one".to_owned()
+        }
+    );
     assert!(!node.core.query().is_removed(ME));
     node.request(Request::Leave).unwrap();
     assert!(node.core.query().is_removed(ME));
@@ -49,19 +69,31 @@ fn last_node_cannot_be_removed_but_can_leave() {
 fn self_removal_is_acknowledged_only_by_the_same_record() {
     let mut node = SingleNode::new_leader();
     set_voters(&mut node, &[OTHER], 0);
-    node.handle(Event::Request { id: RequestId(7), actor: None, request: Request::Leave });
+    node.handle(Event::Request {
+        id: RequestId(7),
+        actor: None,
+        request: Request::Leave,
+    });
     node.handle(removal_from(OTHER));
     assert!(node.replies.is_empty(), "{:?}", node.replies);
     let bytes = codec::encode(node.core.cluster.store.record(&Key::NodeSpec(ME)).unwrap());
     node.handle(Event::RemovalRecord { from: OTHER, bytes });
-    assert!(matches!(&node.replies[..], [(_, Ok(receipt))] if receipt.pending().is_none()), "{:?}", node.replies);
+    assert!(
+        matches!(&node.replies[..], [(_, Ok(receipt))] if receipt.pending().is_none()),
+        "{:?}",
+        node.replies
+    );
 }
 
 #[test]
 fn received_removal_survives_a_crash() {
     let mut node = SingleNode::new_leader();
     node.handle(removal_from(OTHER));
-    let boot = Boot { durable: node.disk.clone(), first_boot: None, ..SingleNode::boot_config() };
+    let boot = Boot {
+        durable: node.disk.clone(),
+        first_boot: None,
+        ..SingleNode::boot_config()
+    };
     assert!(Core::boot(boot, node.now()).unwrap().query().is_removed(ME));
 }
 
@@ -74,7 +106,11 @@ fn node_with_removal_record_stops_containers_and_exits() {
     assert_eq!(node.ops, [], "an unknown container is left running");
     node.handle(removal_from(OTHER));
     node.create(1);
-    assert!(matches!(&node.replies[..], [(_, Err(io::RequestError::NodeRemoved))]), "{:?}", node.replies);
+    assert!(
+        matches!(&node.replies[..], [(_, Err(io::RequestError::NodeRemoved))]),
+        "{:?}",
+        node.replies
+    );
     let mut operations = Vec::new();
     // Allow for the grace period in which connections drain.
     for _ in 0..20 {
@@ -93,7 +129,13 @@ fn node_with_removal_record_stops_containers_and_exits() {
             break;
         }
     }
-    assert_eq!(operations, [("stop", "web.1.x".to_owned()), ("remove", "web.1.x".to_owned())]);
+    assert_eq!(
+        operations,
+        [
+            ("stop", "web.1.x".to_owned()),
+            ("remove", "web.1.x".to_owned())
+        ]
+    );
     node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
     node.advance(Duration::from_secs(1));
     assert!(node.stopped, "{:?}", node.ops);
@@ -114,8 +156,13 @@ fn voter_removal_fails_with_two_voters_and_succeeds_with_one() {
     let mut node = SingleNode::new_leader();
     let other = NodeId::from_u128(2);
     set_voters(&mut node, &[ME, other], 0);
-    let error = crate::requests::check_voter_removal(other, &node.core.cluster).unwrap_err().to_string();
-    assert!(error.contains("would leave only 1 of 2 voters alive"), "{error}");
+    let error = crate::requests::check_voter_removal(other, &node.core.cluster)
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("would leave only 1 of 2 voters alive"),
+        "{error}"
+    );
     set_voters(&mut node, &[other], 1);
     assert!(crate::requests::check_voter_removal(other, &node.core.cluster).is_ok());
 }
@@ -126,8 +173,15 @@ fn voter_removal_fails_with_two_voters_and_succeeds_with_one() {
 fn rejection_as_removed_does_not_acknowledge_write() {
     let mut node = SingleNode::new_leader();
     let labels = Some(BTreeMap::from([("a".to_owned(), "b".to_owned())]));
-    node.request(Request::UpdateNode { id: ME, version: None, availability: None, labels, name: None, role: None })
-        .unwrap();
+    node.request(Request::UpdateNode {
+        id: ME,
+        version: None,
+        availability: None,
+        labels,
+        name: None,
+        role: None,
+    })
+    .unwrap();
     let others = [NodeId::from_u128(2), NodeId::from_u128(3)];
     set_voters(&mut node, &[ME, others[0], others[1]], 0);
     node.create(7);
@@ -138,9 +192,13 @@ fn rejection_as_removed_does_not_acknowledge_write() {
     for _ in 0..3 {
         node.advance(Duration::from_secs(1));
     }
-    let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
+    let [(RequestId(7), Ok(receipt))] = &node.replies[..] else {
+        panic!("{:?}", node.replies)
+    };
     assert!(
-        receipt.pending().is_some_and(|w| w.message.starts_with("pending: stored on 1 of ")),
+        receipt
+            .pending()
+            .is_some_and(|w| w.message.starts_with("pending: stored on 1 of ")),
         "{:?}",
         receipt.warnings
     );
@@ -156,41 +214,98 @@ fn self_removed_node_exits_only_after_ack_or_timeout() {
     let other = NodeId::from_u128(2);
     let state = peer_model::wire::message::MemberState::Alive;
     let addr = "10.0.0.2:7373".parse().unwrap();
-    let entry = peer_model::wire::message::MemberEntry { node: other, addr, generation: 1, incarnation: 0, state };
-    node.core.cluster.members.detector.handle_members(other, vec![entry], false, node.mono);
+    let entry = peer_model::wire::message::MemberEntry {
+        node: other,
+        addr,
+        generation: 1,
+        incarnation: 0,
+        state,
+    };
+    node.core
+        .cluster
+        .members
+        .detector
+        .handle_members(other, vec![entry], false, node.mono);
     set_voters(&mut node, &[other], 0);
     node.advance(Duration::ZERO);
-    node.handle(Event::Request { id: RequestId(7), actor: None, request: Request::RemoveNode { id: ME, force: true } });
+    node.handle(Event::Request {
+        id: RequestId(7),
+        actor: None,
+        request: Request::RemoveNode {
+            id: ME,
+            force: true,
+        },
+    });
     node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
     node.advance(Duration::from_millis(500));
-    assert!(!node.stopped && node.replies.is_empty(), "{:?}", node.replies);
+    assert!(
+        !node.stopped && node.replies.is_empty(),
+        "{:?}",
+        node.replies
+    );
     for _ in 0..30 {
         node.advance(Duration::from_millis(100));
     }
-    assert!(node.stopped && matches!(&node.replies[..], [(RequestId(7), Ok(_))]), "{:?}", node.replies);
+    assert!(
+        node.stopped && matches!(&node.replies[..], [(RequestId(7), Ok(_))]),
+        "{:?}",
+        node.replies
+    );
 }
 
 #[test]
 fn removed_node_stays_banned_after_its_records_are_collected() {
     let mut node = SingleNode::new_leader();
     let (now, spec) = (node.now(), Value::NodeSpec(NodeSpec::new(OTHER)));
-    node.core.cluster.store.write(vec![(Key::NodeSpec(OTHER), Some(spec))], Term::ZERO, now);
-    node.request(Request::RemoveNode { id: OTHER, force: true }).unwrap();
+    node.core
+        .cluster
+        .store
+        .write(vec![(Key::NodeSpec(OTHER), Some(spec))], Term::ZERO, now);
+    node.request(Request::RemoveNode {
+        id: OTHER,
+        force: true,
+    })
+    .unwrap();
     for _ in 0..2 {
         node.advance(limits::TOMBSTONE_RETENTION);
         (0..100).for_each(|_| node.advance(Duration::from_secs(1)));
     }
     assert_eq!(node.core.cluster.store.record(&Key::NodeSpec(OTHER)), None);
 
-    let boot = Boot { durable: node.disk.clone(), first_boot: None, ..SingleNode::boot_config() };
+    let boot = Boot {
+        durable: node.disk.clone(),
+        first_boot: None,
+        ..SingleNode::boot_config()
+    };
     let mut core = Core::boot(boot, node.now()).unwrap();
-    let record = Record { seq: 1, ..codec::decode(&spec_record(OTHER, false), 1_000).unwrap() };
-    let push = Message::Push { records: vec![record] };
-    core.handle(Event::Message { from: OTHER, bytes: codec::encode(&push) }, node.now());
-    assert!(core.query().is_removed(OTHER) && core.cluster.store.record(&Key::NodeSpec(OTHER)).is_none());
+    let record = Record {
+        seq: 1,
+        ..codec::decode(&spec_record(OTHER, false), 1_000).unwrap()
+    };
+    let push = Message::Push {
+        records: vec![record],
+    };
+    core.handle(
+        Event::Message {
+            from: OTHER,
+            bytes: codec::encode(&push),
+        },
+        node.now(),
+    );
+    assert!(
+        core.query().is_removed(OTHER)
+            && core.cluster.store.record(&Key::NodeSpec(OTHER)).is_none()
+    );
 
     let bytes = core.query().removal_records().remove(&OTHER).unwrap();
-    let mut removed = Core::boot(Boot { node: OTHER, ..SingleNode::boot_config() }, node.now()).unwrap();
+    let mut removed = Core::boot(
+        Boot {
+            node: OTHER,
+            ..SingleNode::boot_config()
+        },
+        node.now(),
+    )
+    .unwrap();
     removed.handle(Event::RemovalRecord { from: ME, bytes }, node.now());
     assert!(removed.query().is_removed(OTHER));
 }

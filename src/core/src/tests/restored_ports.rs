@@ -7,7 +7,9 @@ const CANARY: &str = r#""peer.canary": "0:manual""#;
 
 /// Returns a spec whose `ports` are pairs of a published port and its target.
 fn web(image: &str, ports: &[(u16, u16)], labels: &str) -> String {
-    let port = |(published, target): &(u16, u16)| format!(r#"{{"PublishedPort":{published},"TargetPort":{target}}}"#);
+    let port = |(published, target): &(u16, u16)| {
+        format!(r#"{{"PublishedPort":{published},"TargetPort":{target}}}"#)
+    };
     let ports = ports.iter().map(port).collect::<Vec<_>>().join(",");
     let fields = format!(r#"{{"Labels": {{{labels}}}, "EndpointSpec": {{"Ports": [{ports}]}}, "#);
     SPEC.replace("nginx", image).replacen('{', &fields, 1)
@@ -22,34 +24,83 @@ struct Web {
 impl Web {
     fn create(ports: &[(u16, u16)], labels: &str) -> Self {
         let mut node = SingleNode::new_leader();
-        node.request(Request::CreateService { spec_json: web("web:1", ports, labels), auth: None }).unwrap();
+        node.request(Request::CreateService {
+            spec_json: web("web:1", ports, labels),
+            auth: None,
+        })
+        .unwrap();
         node.advance(Duration::from_millis(100));
-        let &Service { id, current: stable, .. } = node.core.cluster.store.services().next().unwrap();
+        let &Service {
+            id,
+            current: stable,
+            ..
+        } = node.core.cluster.store.services().next().unwrap();
         Self { node, id, stable }
     }
 
     fn update(&mut self, image: &str, ports: &[(u16, u16)], labels: &str) -> Reply {
         let spec_json = web(image, ports, labels);
-        let reply = self.node.request(Request::UpdateService { id: self.id, version: None, spec_json, auth: None });
+        let reply = self.node.request(Request::UpdateService {
+            id: self.id,
+            version: None,
+            spec_json,
+            auth: None,
+        });
         self.node.advance(Duration::from_millis(100));
         reply
     }
 
     fn roll_back_automatically(&mut self) {
-        let current = self.node.core.cluster.store.service(self.id).unwrap().current;
-        self.node.write_rollout(self.id, self.stable, current, RolloutState::RollbackStarted);
+        let current = self
+            .node
+            .core
+            .cluster
+            .store
+            .service(self.id)
+            .unwrap()
+            .current;
+        self.node
+            .write_rollout(self.id, self.stable, current, RolloutState::RollbackStarted);
     }
 
     fn canary(&self) -> Option<&Canary> {
-        self.node.core.cluster.store.rollout(self.id)?.canary.as_ref()
+        self.node
+            .core
+            .cluster
+            .store
+            .rollout(self.id)?
+            .canary
+            .as_ref()
     }
 
     /// Checks the API's view and the route table.
     #[track_caller]
     fn assert_ports(&self, expected: &[(u16, u16)]) {
-        let view = self.node.core.query().services().into_iter().find(|view| view.service.id == self.id).unwrap();
-        assert_eq!(view.service.ports.iter().map(|p| (p.published, p.target)).collect::<Vec<_>>(), expected);
-        let routed: BTreeSet<u16> = self.node.core.routes.router_table().ports.keys().map(|port| port.1).collect();
+        let view = self
+            .node
+            .core
+            .query()
+            .services()
+            .into_iter()
+            .find(|view| view.service.id == self.id)
+            .unwrap();
+        assert_eq!(
+            view.service
+                .ports
+                .iter()
+                .map(|p| (p.published, p.target))
+                .collect::<Vec<_>>(),
+            expected
+        );
+        let routed: BTreeSet<u16> = self
+            .node
+            .core
+            .routes
+            .router_table()
+            .ports
+            .keys()
+            .map(|port| port.1)
+            .collect();
         assert_eq!(routed, expected.iter().map(|port| port.0).collect());
     }
 }
@@ -61,10 +112,23 @@ fn automatic_rollback_restores_ports_options_and_reservations() {
     web.assert_ports(&[(81, 6000)]);
     web.roll_back_automatically();
     web.assert_ports(&[(80, 5000)]);
-    assert!(web.node.core.routes.router_table().options((spec::Protocol::Tcp, 80)).is_http());
-    assert_eq!(web.node.publish("a", "80/tcp/ingress").unwrap_err().code(), io::ErrorCode::PortInUse);
+    assert!(
+        web.node
+            .core
+            .routes
+            .router_table()
+            .options((spec::Protocol::Tcp, 80))
+            .is_http()
+    );
+    assert_eq!(
+        web.node.publish("a", "80/tcp/ingress").unwrap_err().code(),
+        io::ErrorCode::PortInUse
+    );
     web.node.publish("b", "81/tcp/ingress").unwrap();
-    assert_eq!(web.update("web:2", &[(81, 6000)], "").unwrap_err().code(), io::ErrorCode::PortInUse);
+    assert_eq!(
+        web.update("web:2", &[(81, 6000)], "").unwrap_err().code(),
+        io::ErrorCode::PortInUse
+    );
 }
 
 #[test]
@@ -90,9 +154,15 @@ fn restored_dynamic_ports_keep_their_numbers() {
 fn abort_closes_and_frees_the_preview_port() {
     let mut web = Web::create(&[(80, 5000)], "");
     let labels = format!(r#"{CANARY}, "peer.port.8081": "preview=true""#);
-    web.update("web:2", &[(80, 5000), (8081, 5000)], &labels).unwrap();
+    web.update("web:2", &[(80, 5000), (8081, 5000)], &labels)
+        .unwrap();
     web.assert_ports(&[(80, 5000), (8081, 5000)]);
-    web.node.request(Request::AbortCanary { id: web.id, change: None }).unwrap();
+    web.node
+        .request(Request::AbortCanary {
+            id: web.id,
+            change: None,
+        })
+        .unwrap();
     web.node.advance(Duration::from_millis(100));
     assert_eq!(web.canary().unwrap().phase, CanaryPhase::Aborted);
     web.assert_ports(&[(80, 5000)]);
@@ -101,7 +171,10 @@ fn abort_closes_and_frees_the_preview_port() {
 
 #[test]
 fn canary_release_keeps_the_ports_of_the_stable_revision() {
-    let mut web = Web::create(&[(80, 5000), (8081, 5000)], r#""peer.port.8081": "preview=true""#);
+    let mut web = Web::create(
+        &[(80, 5000), (8081, 5000)],
+        r#""peer.port.8081": "preview=true""#,
+    );
     let assert_refused = |web: &mut Web| {
         for (ports, verb) in [(&[(80, 6000)][..], "retargets"), (&[(81, 5000)], "removes")] {
             let error = web.update("web:2", ports, CANARY).unwrap_err().to_string();
@@ -110,12 +183,20 @@ fn canary_release_keeps_the_ports_of_the_stable_revision() {
     };
     assert_refused(&mut web);
     // The preview port goes, a port is added, and an option changes.
-    web.update("web:2", &[(80, 5000), (90, 6000)], &format!(r#"{CANARY}, "peer.port.80": "protocol=http""#)).unwrap();
+    web.update(
+        "web:2",
+        &[(80, 5000), (90, 6000)],
+        &format!(r#"{CANARY}, "peer.port.80": "protocol=http""#),
+    )
+    .unwrap();
     assert!(web.canary().unwrap().phase.is_active());
     assert_refused(&mut web);
-    web.update("web:2", &[(80, 5000)], CANARY).expect("the stable revision does not have port 90");
-    web.update("web:2", &[(80, 6000)], "").expect("the update ends the release");
+    web.update("web:2", &[(80, 5000)], CANARY)
+        .expect("the stable revision does not have port 90");
+    web.update("web:2", &[(80, 6000)], "")
+        .expect("the update ends the release");
 
     let mut web = Web::create(&[(80, 5000)], CANARY);
-    web.update("web:1", &[(81, 5000)], CANARY).expect("the update replaces no task");
+    web.update("web:1", &[(81, 5000)], CANARY)
+        .expect("the update replaces no task");
 }

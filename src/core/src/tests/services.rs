@@ -10,7 +10,8 @@ fn recreated_service_has_no_history() {
     let first = node.publish("web", "9901/tcp/host").unwrap().id;
     let service = first.parse().unwrap();
     let before = node.core.query().revisions(service)[0].revision.id;
-    node.request(Request::RemoveService { id: service }).unwrap();
+    node.request(Request::RemoveService { id: service })
+        .unwrap();
     let second = node.publish("web", "9902/tcp/host").unwrap().id;
     assert!(second != first && second.parse() == Ok(service));
     assert!(
@@ -20,8 +21,15 @@ fn recreated_service_has_no_history() {
     let revisions = node.core.query().revisions(service);
     assert_eq!(revisions.len(), 1, "{revisions:?}");
     assert!(revisions[0].current && revisions[0].revision.spec_json.contains("9902"));
-    let rollback = Request::RollbackService { id: service, version: None, to: Some(before) };
-    assert!(matches!(node.request(rollback), Err(io::RequestError::NoPreviousSpec { .. })));
+    let rollback = Request::RollbackService {
+        id: service,
+        version: None,
+        to: Some(before),
+    };
+    assert!(matches!(
+        node.request(rollback),
+        Err(io::RequestError::NoPreviousSpec { .. })
+    ));
     node.advance(Duration::from_secs(10));
     assert_eq!(node.core.query().revisions(service).len(), 1);
 }
@@ -30,7 +38,11 @@ fn recreated_service_has_no_history() {
 fn removed_object_is_not_counted_as_record() {
     let mut node = SingleNode::new_leader();
     let (kind, before) = (ObjectKind::Config, node.core.query().cluster().records);
-    let create = Request::CreateObject { kind, spec_json: r#"{"Name": "a"}"#.into(), data: Vec::new() };
+    let create = Request::CreateObject {
+        kind,
+        spec_json: r#"{"Name": "a"}"#.into(),
+        data: Vec::new(),
+    };
     let id = node.request(create).unwrap().id.parse().unwrap();
     assert_eq!(node.core.query().cluster().records, before + 1);
     node.request(Request::RemoveObject { kind, id }).unwrap();
@@ -45,21 +57,41 @@ fn id_of_removed_object_does_not_refer_to_its_successor() {
             ObjectKind::Config,
             r#"{"ContainerSpec": {"Image": "nginx", "Configs": [{"ConfigID": "OBJECT", "ConfigName": "a", "File": {}}]}}"#,
         ),
-        (ObjectKind::Network, r#"{"ContainerSpec": {"Image": "nginx"}, "Networks": [{"Target": "OBJECT"}]}"#),
+        (
+            ObjectKind::Network,
+            r#"{"ContainerSpec": {"Image": "nginx"}, "Networks": [{"Target": "OBJECT"}]}"#,
+        ),
     ] {
         let mut node = SingleNode::new_leader();
-        let create = || Request::CreateObject { kind, spec_json: r#"{"Name": "a"}"#.into(), data: Vec::new() };
+        let create = || Request::CreateObject {
+            kind,
+            spec_json: r#"{"Name": "a"}"#.into(),
+            data: Vec::new(),
+        };
         let first = node.request(create()).unwrap().id;
-        node.request(Request::RemoveObject { kind, id: first.parse().unwrap() }).unwrap();
+        node.request(Request::RemoveObject {
+            kind,
+            id: first.parse().unwrap(),
+        })
+        .unwrap();
         node.advance(Duration::from_millis(1));
         let second = node.request(create()).unwrap().id;
         assert_ne!(first, second);
         let service = |id: &str| Request::CreateService {
-            spec_json: format!(r#"{{"Name": "web", "TaskTemplate": {}}}"#, template.replace("OBJECT", id)),
+            spec_json: format!(
+                r#"{{"Name": "web", "TaskTemplate": {}}}"#,
+                template.replace("OBJECT", id)
+            ),
             auth: None,
         };
         let error = node.request(service(&first)).unwrap_err();
-        assert!(matches!(error, RequestError::ReferenceNotFound { .. } | RequestError::NotFound(_)), "{error}");
+        assert!(
+            matches!(
+                error,
+                RequestError::ReferenceNotFound { .. } | RequestError::NotFound(_)
+            ),
+            "{error}"
+        );
         node.request(service(&second)).unwrap();
     }
 }
@@ -67,18 +99,45 @@ fn id_of_removed_object_does_not_refer_to_its_successor() {
 #[test]
 fn update_without_change_replaces_previous_spec_but_not_rollback_target() {
     let mut node = SingleNode::new_leader();
-    let id = node.request(Request::CreateService { spec_json: SPEC.into(), auth: None }).unwrap().id.parse().unwrap();
+    let id = node
+        .request(Request::CreateService {
+            spec_json: SPEC.into(),
+            auth: None,
+        })
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
     let newer = SPEC.replace("nginx", "nginx:2");
     for _ in 0..2 {
-        node.request(Request::UpdateService { id, version: None, spec_json: newer.clone(), auth: None }).unwrap();
+        node.request(Request::UpdateService {
+            id,
+            version: None,
+            spec_json: newer.clone(),
+            auth: None,
+        })
+        .unwrap();
     }
     let view = node.core.query().service(id).unwrap();
     let (previous, previous_json) = view.previous.unwrap();
-    assert_eq!((previous_json, view.rollback_json.as_deref()), (newer.clone(), Some(SPEC)));
+    assert_eq!(
+        (previous_json, view.rollback_json.as_deref()),
+        (newer.clone(), Some(SPEC))
+    );
 
-    node.request(Request::RollbackService { id, version: None, to: Some(previous) }).unwrap();
+    node.request(Request::RollbackService {
+        id,
+        version: None,
+        to: Some(previous),
+    })
+    .unwrap();
     assert_eq!(node.core.query().service(id).unwrap().spec_json, newer);
-    node.request(Request::RollbackService { id, version: None, to: None }).unwrap();
+    node.request(Request::RollbackService {
+        id,
+        version: None,
+        to: None,
+    })
+    .unwrap();
     assert_eq!(node.core.query().service(id).unwrap().spec_json, SPEC);
 }
 
@@ -86,11 +145,22 @@ fn update_without_change_replaces_previous_spec_but_not_rollback_target() {
 #[test]
 fn rollback_target_skips_paused_updates() {
     let mut node = SingleNode::new_leader();
-    let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
+    let service: ServiceId = node
+        .publish("web", "9901/tcp/host")
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
     let before = node.core.query().revisions(service)[0].revision.id;
     for image in ["nginx:2", "nginx:3"] {
         let spec_json = SPEC.replace("nginx", image);
-        node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
+        node.request(Request::UpdateService {
+            id: service,
+            version: None,
+            spec_json,
+            auth: None,
+        })
+        .unwrap();
         let updated = node.core.cluster.store.service(service).unwrap().clone();
         assert_eq!(updated.previous, Some(before), "{image}");
         node.write_rollout(service, before, updated.current, RolloutState::Paused);
@@ -100,21 +170,53 @@ fn rollback_target_skips_paused_updates() {
 #[test]
 fn scaled_canary_release_keeps_stable_revision_for_rollback_and_backup() {
     let mut node = SingleNode::new_leader();
-    let id = node.request(Request::CreateService { spec_json: SPEC.into(), auth: None }).unwrap().id.parse().unwrap();
+    let id = node
+        .request(Request::CreateService {
+            spec_json: SPEC.into(),
+            auth: None,
+        })
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
     let stable = node.core.cluster.store.service(id).unwrap().current;
     for replicas in [1, 2] {
         node.advance(Duration::from_millis(100));
-        let fields =
-            format!(r#""Labels": {{"peer.canary": "10"}}, "Mode": {{"Replicated": {{"Replicas": {replicas}}}}}"#);
-        let spec_json = SPEC.replace("nginx", "nginx:2").replace(r#""web""#, &format!(r#""web", {fields}"#));
-        node.request(Request::UpdateService { id, version: None, spec_json, auth: None }).unwrap();
+        let fields = format!(
+            r#""Labels": {{"peer.canary": "10"}}, "Mode": {{"Replicated": {{"Replicas": {replicas}}}}}"#
+        );
+        let spec_json = SPEC
+            .replace("nginx", "nginx:2")
+            .replace(r#""web""#, &format!(r#""web", {fields}"#));
+        node.request(Request::UpdateService {
+            id,
+            version: None,
+            spec_json,
+            auth: None,
+        })
+        .unwrap();
     }
     node.advance(Duration::from_millis(100));
-    assert!(node.core.cluster.store.rollout(id).and_then(Rollout::active_canary).is_some());
-    assert_eq!(node.core.cluster.store.service(id).unwrap().previous, Some(stable));
+    assert!(
+        node.core
+            .cluster
+            .store
+            .rollout(id)
+            .and_then(Rollout::active_canary)
+            .is_some()
+    );
+    assert_eq!(
+        node.core.cluster.store.service(id).unwrap().previous,
+        Some(stable)
+    );
     let backup = crate::backup::capture(&node.core.cluster, node.now().wall).unwrap();
     assert_eq!(backup.services[0].service.current, stable);
-    node.request(Request::RollbackService { id, version: None, to: None }).unwrap();
+    node.request(Request::RollbackService {
+        id,
+        version: None,
+        to: None,
+    })
+    .unwrap();
     assert_eq!(node.core.query().service(id).unwrap().spec_json, SPEC);
 }
 
@@ -122,25 +224,58 @@ fn scaled_canary_release_keeps_stable_revision_for_rollback_and_backup() {
 #[test]
 fn revision_keeps_its_number_when_older_ones_are_deleted() {
     let mut node = SingleNode::new_leader();
-    let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
+    let service: ServiceId = node
+        .publish("web", "9901/tcp/host")
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
     for n in 2..=limits::MAX_REVISIONS + 5 {
         let spec_json = SPEC.replace("nginx", &format!("nginx:{n}"));
-        node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
+        node.request(Request::UpdateService {
+            id: service,
+            version: None,
+            spec_json,
+            auth: None,
+        })
+        .unwrap();
     }
     let revisions = node.core.query().revisions(service);
-    assert!(revisions.len() <= limits::MAX_REVISIONS + 1, "{}", revisions.len());
+    assert!(
+        revisions.len() <= limits::MAX_REVISIONS + 1,
+        "{}",
+        revisions.len()
+    );
     // The first revision is kept because the tasks still run it.
-    let gap = revisions.windows(2).find(|pair| pair[1].revision.id.number() != pair[0].revision.id.number() + 1);
-    assert!(gap.is_some_and(|pair| pair[0].revision.id.number() == 1), "{revisions:?}");
-    let number_matches_image =
-        |r: &view::RevisionView| r.revision.spec_json.contains(&format!("nginx:{}\"", r.revision.id.number()));
-    assert!(revisions.iter().skip(1).all(number_matches_image), "{revisions:?}");
+    let gap = revisions
+        .windows(2)
+        .find(|pair| pair[1].revision.id.number() != pair[0].revision.id.number() + 1);
+    assert!(
+        gap.is_some_and(|pair| pair[0].revision.id.number() == 1),
+        "{revisions:?}"
+    );
+    let number_matches_image = |r: &view::RevisionView| {
+        r.revision
+            .spec_json
+            .contains(&format!("nginx:{}\"", r.revision.id.number()))
+    };
+    assert!(
+        revisions.iter().skip(1).all(number_matches_image),
+        "{revisions:?}"
+    );
 
     // Once the leader has replaced those tasks, it deletes the first revision too.
     node.advance(Duration::from_secs(120));
-    let (store, revisions) = (&node.core.cluster.store, node.core.query().revisions(service));
+    let (store, revisions) = (
+        &node.core.cluster.store,
+        node.core.query().revisions(service),
+    );
     assert!(store.tasks_of(service).next().is_some());
-    assert!(store.tasks_of(service).all(|task| store.revision(service, task.revision).is_some()));
+    assert!(
+        store
+            .tasks_of(service)
+            .all(|task| store.revision(service, task.revision).is_some())
+    );
     assert_eq!(revisions.len(), limits::MAX_REVISIONS);
     assert!(revisions.iter().all(number_matches_image), "{revisions:?}");
 }
@@ -150,16 +285,43 @@ fn revision_keeps_its_number_when_older_ones_are_deleted() {
 #[test]
 fn returning_to_automatically_rolled_back_revision_creates_new_revision() {
     let mut node = SingleNode::new_leader();
-    let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
+    let service: ServiceId = node
+        .publish("web", "9901/tcp/host")
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
     let before = node.core.query().revisions(service)[0].revision.id;
     let spec_json = SPEC.replace("nginx", "nginx:2");
-    node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
+    node.request(Request::UpdateService {
+        id: service,
+        version: None,
+        spec_json,
+        auth: None,
+    })
+    .unwrap();
     let failed = node.core.cluster.store.service(service).unwrap().current;
     node.write_rollout(service, before, failed, RolloutState::RollbackCompleted);
-    node.request(Request::RollbackService { id: service, version: None, to: Some(failed) }).unwrap();
+    node.request(Request::RollbackService {
+        id: service,
+        version: None,
+        to: Some(failed),
+    })
+    .unwrap();
     let current = node.core.cluster.store.service(service).unwrap().clone();
-    assert!(current.current != failed && current.rolled_back && current.previous == Some(before), "{current:?}");
-    assert!(node.core.cluster.store.revision(service, current.current).unwrap().spec_json.contains("nginx:2"));
+    assert!(
+        current.current != failed && current.rolled_back && current.previous == Some(before),
+        "{current:?}"
+    );
+    assert!(
+        node.core
+            .cluster
+            .store
+            .revision(service, current.current)
+            .unwrap()
+            .spec_json
+            .contains("nginx:2")
+    );
 }
 
 /// A crash must not leave some services with the new object and others with the old object, or
@@ -182,9 +344,17 @@ fn object_rotation_updates_all_services_atomically() {
         )
     };
     for name in ["a", "b"] {
-        node.request(Request::CreateService { spec_json: spec_with_config(name), auth: Some("login".into()) }).unwrap();
+        node.request(Request::CreateService {
+            spec_json: spec_with_config(name),
+            auth: Some("login".into()),
+        })
+        .unwrap();
     }
-    node.request(Request::CreateService { spec_json: SPEC.into(), auth: None }).unwrap();
+    node.request(Request::CreateService {
+        spec_json: SPEC.into(),
+        auth: None,
+    })
+    .unwrap();
 
     // The whole request fails if any part is invalid.
     let rotate = |name: &str, ids: &[ObjectId]| Request::RotateObject {
@@ -194,13 +364,27 @@ fn object_rotation_updates_all_services_atomically() {
         data: b"2".to_vec(),
     };
     let missing = ObjectId::from_name(ClusterId::from_u128(7), ObjectKind::Config, "nothing");
-    assert!(matches!(node.request(rotate("motd.v2", &[old, missing])), Err(RequestError::NotFound(_))));
-    assert!(matches!(node.request(rotate("motd", &[old])), Err(RequestError::AlreadyExists(_))));
+    assert!(matches!(
+        node.request(rotate("motd.v2", &[old, missing])),
+        Err(RequestError::NotFound(_))
+    ));
+    assert!(matches!(
+        node.request(rotate("motd", &[old])),
+        Err(RequestError::AlreadyExists(_))
+    ));
     assert_eq!(node.core.query().objects(ObjectKind::Config).len(), 1);
 
     node.auto_persist = false;
-    node.handle(Event::Request { id: RequestId(5), actor: None, request: rotate("motd.v2", &[old]) });
-    let write_sizes: Vec<usize> = node.unfinished_writes.iter().map(|(_, keys)| keys.len()).collect();
+    node.handle(Event::Request {
+        id: RequestId(5),
+        actor: None,
+        request: rotate("motd.v2", &[old]),
+    });
+    let write_sizes: Vec<usize> = node
+        .unfinished_writes
+        .iter()
+        .map(|(_, keys)| keys.len())
+        .collect();
     assert!(
         matches!(write_sizes[..], [proposed, confirmed] if proposed >= 5 && confirmed >= 3),
         "one write proposes the object, two services and their revisions, and one confirms them: {write_sizes:?}"
@@ -209,8 +393,17 @@ fn object_rotation_updates_all_services_atomically() {
     node.complete_writes();
     let files = |name: &str| {
         let services = node.core.query().services();
-        let view = services.iter().find(|view| view.service.name == name).unwrap();
-        view.spec.task.container.files.iter().map(|f| (f.name.clone(), f.target.clone(), f.uid)).collect::<Vec<_>>()
+        let view = services
+            .iter()
+            .find(|view| view.service.name == name)
+            .unwrap();
+        view.spec
+            .task
+            .container
+            .files
+            .iter()
+            .map(|f| (f.name.clone(), f.target.clone(), f.uid))
+            .collect::<Vec<_>>()
     };
     for name in ["a", "b"] {
         assert_eq!(files(name), [("motd.v2".to_owned(), "/motd".to_owned(), 7)]);
@@ -222,11 +415,17 @@ fn object_rotation_updates_all_services_atomically() {
 fn new_credentials_alone_create_no_revision() {
     let mut node = SingleNode::new_leader();
     let spec = SPEC.replace("web", "private");
-    let create = Request::CreateService { spec_json: spec.clone(), auth: Some("old".into()) };
+    let create = Request::CreateService {
+        spec_json: spec.clone(),
+        auth: Some("old".into()),
+    };
     let id: ServiceId = node.request(create).unwrap().id.parse().unwrap();
     let before = node.core.query().revisions(id);
     // The docker CLI sends the same spec with a different JSON encoding.
-    let reencoded = spec.replace(r#"{"Name": "private","#, r#"{"Labels": null, "Name":"private","#);
+    let reencoded = spec.replace(
+        r#"{"Name": "private","#,
+        r#"{"Labels": null, "Name":"private","#,
+    );
     assert_ne!(reencoded, spec);
     let refresh = |auth: &str| Request::UpdateService {
         id,
@@ -237,9 +436,19 @@ fn new_credentials_alone_create_no_revision() {
     node.request(refresh("new")).unwrap();
     let after = node.core.query().revisions(id);
     assert_eq!(after.len(), 1);
-    assert_eq!(after[0].revision.id, before[0].revision.id, "the revision is unchanged");
+    assert_eq!(
+        after[0].revision.id, before[0].revision.id,
+        "the revision is unchanged"
+    );
     let sealed = after[0].revision.registry_auth.as_ref().unwrap();
-    assert_eq!(node.core.query().keyring().open(&crate::cluster::sealing::auth_context(id), sealed).unwrap(), b"new");
+    assert_eq!(
+        node.core
+            .query()
+            .keyring()
+            .open(&crate::cluster::sealing::auth_context(id), sealed)
+            .unwrap(),
+        b"new"
+    );
     // Together with any other change, new credentials do create a revision.
     let image = Request::UpdateService {
         id,
@@ -255,34 +464,73 @@ fn new_credentials_alone_create_no_revision() {
 fn service_with_too_many_bytes_of_configs_is_refused() {
     let mut node = SingleNode::new_leader();
     let (spec_json, data) = (r#"{"Name": "big"}"#.to_owned(), vec![0; 1_000_000]);
-    let id = node.request(Request::CreateObject { kind: ObjectKind::Config, spec_json, data }).unwrap().id;
+    let id = node
+        .request(Request::CreateObject {
+            kind: ObjectKind::Config,
+            spec_json,
+            data,
+        })
+        .unwrap()
+        .id;
     let mut create = |count: usize| {
-        let config = |n| format!(r#"{{"ConfigID": "{id}", "ConfigName": "big", "File": {{"Name": "f{n}"}}}}"#);
+        let config = |n| {
+            format!(r#"{{"ConfigID": "{id}", "ConfigName": "big", "File": {{"Name": "f{n}"}}}}"#)
+        };
         let configs = (0..count).map(config).collect::<Vec<_>>().join(",");
         let spec_json = SPEC.replace(r#""Image""#, &format!(r#""Configs": [{configs}], "Image""#));
-        node.request(Request::CreateService { spec_json, auth: None })
+        node.request(Request::CreateService {
+            spec_json,
+            auth: None,
+        })
     };
     let error = create(17).unwrap_err().to_string();
-    assert!(error.contains("17000000 bytes, more than the 16777216 allowed"), "{error}");
+    assert!(
+        error.contains("17000000 bytes, more than the 16777216 allowed"),
+        "{error}"
+    );
     create(16).unwrap();
 }
 
 #[test]
 fn scaling_service_with_bound_volume_to_two_replicas_warns() {
     let mut node = SingleNode::new_leader();
-    let id: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
+    let id: ServiceId = node
+        .publish("web", "9901/tcp/host")
+        .unwrap()
+        .id
+        .parse()
+        .unwrap();
     let (name, me) = ("data".to_owned(), node.core.cluster.members.me());
-    let binding = peer_model::volume::VolumeBinding { name: name.clone(), node: me, hold: None, is_automatic: true };
+    let binding = peer_model::volume::VolumeBinding {
+        name: name.clone(),
+        node: me,
+        hold: None,
+        is_automatic: true,
+    };
     let now = node.now();
-    node.core.cluster.store.propose(vec![(Key::Volume(name), Some(Value::Volume(binding)))], now);
+    node.core
+        .cluster
+        .store
+        .propose(vec![(Key::Volume(name), Some(Value::Volume(binding)))], now);
     for (replicas, warnings) in [(1, 0), (2, 1), (3, 0), (1, 0)] {
-        let container =
-            serde_json::json!({"Image": "db", "Mounts": [{"Type": "volume", "Source": "data", "Target": "/d"}]});
+        let container = serde_json::json!({"Image": "db", "Mounts": [{"Type": "volume", "Source": "data", "Target": "/d"}]});
         let mode = serde_json::json!({"Replicated": {"Replicas": replicas}});
         let spec_json =
             serde_json::json!({"Name": "web", "Mode": mode, "TaskTemplate": {"ContainerSpec": container}}).to_string();
-        let accepted = node.request(Request::UpdateService { id, version: None, spec_json, auth: None }).unwrap();
-        assert_eq!(accepted.warnings.len(), warnings, "{replicas} replicas: {:?}", accepted.warnings);
+        let accepted = node
+            .request(Request::UpdateService {
+                id,
+                version: None,
+                spec_json,
+                auth: None,
+            })
+            .unwrap();
+        assert_eq!(
+            accepted.warnings.len(),
+            warnings,
+            "{replicas} replicas: {:?}",
+            accepted.warnings
+        );
     }
 }
 
@@ -293,7 +541,11 @@ fn service_lookup_returns_only_candidates() {
     node.publish("db", "9902/tcp/host").unwrap();
     let query = node.core.query();
     let found = |reference: &str| -> Vec<String> {
-        query.find_services(reference).into_iter().filter_map(|id| Some(query.service(id)?.service.name)).collect()
+        query
+            .find_services(reference)
+            .into_iter()
+            .filter_map(|id| Some(query.service(id)?.service.name))
+            .collect()
     };
     for reference in ["web", &web, &web[..12]] {
         assert_eq!(found(reference), ["web"], "{reference}");
@@ -309,10 +561,19 @@ fn changed_tasks_are_listed_until_another_record_changes() {
     node.create(1);
     node.advance(Duration::from_secs(1));
     assert_eq!(node.core.query().tasks_changed_since(start), None);
-    let (before, task) = (node.core.change_count(), node.core.query().tasks()[0].task.id);
+    let (before, task) = (
+        node.core.change_count(),
+        node.core.query().tasks()[0].task.id,
+    );
     node.core.changes.record_changed(&Key::TaskStatus(task));
-    assert_eq!(node.core.query().tasks_changed_since(before), Some([task].into()));
-    assert_eq!(node.core.query().tasks_changed_since(before + 1), Some([].into()));
+    assert_eq!(
+        node.core.query().tasks_changed_since(before),
+        Some([task].into())
+    );
+    assert_eq!(
+        node.core.query().tasks_changed_since(before + 1),
+        Some([].into())
+    );
     node.core.changes.liveness_changed(ME);
     assert_eq!(node.core.query().tasks_changed_since(before), None);
 }

@@ -6,10 +6,18 @@ use crate::requests::admission::standing_token;
 use peer_model::trust::{NodeKeys, PublicKey, Role};
 use peer_model::wire::envelope::{RawKey, RawValue};
 
-const NEXT: VersionRange = VersionRange { max: VersionRange::CURRENT.max + 1, ..VersionRange::CURRENT };
+const NEXT: VersionRange = VersionRange {
+    max: VersionRange::CURRENT.max + 1,
+    ..VersionRange::CURRENT
+};
 
 fn restart(node: &mut SingleNode, protocol: VersionRange) -> Result<(), BootError> {
-    let boot = Boot { protocol, durable: node.disk.clone(), first_boot: None, ..SingleNode::boot_config() };
+    let boot = Boot {
+        protocol,
+        durable: node.disk.clone(),
+        first_boot: None,
+        ..SingleNode::boot_config()
+    };
     node.core = Core::boot(boot, node.now())?;
     node.drain();
     (0..100).for_each(|_| node.advance(Duration::from_millis(100)));
@@ -17,16 +25,30 @@ fn restart(node: &mut SingleNode, protocol: VersionRange) -> Result<(), BootErro
 }
 
 fn use_next_feature(node: &mut SingleNode) -> Reply {
-    let value = Some(RawValue { version: NEXT.max, bytes: Vec::new() });
-    node.request(Request::WriteUnknown { key: RawKey { kind: 99, bytes: Vec::new() }, value })
+    let value = Some(RawValue {
+        version: NEXT.max,
+        bytes: Vec::new(),
+    });
+    node.request(Request::WriteUnknown {
+        key: RawKey {
+            kind: 99,
+            bytes: Vec::new(),
+        },
+        value,
+    })
 }
 
 fn admit(node: &mut SingleNode, protocol: VersionRange) -> Reply {
     let cluster = &node.core.cluster;
     let candidate = Candidate {
         node: NodeId::from_u128(2),
-        keys: NodeKeys { signing: PublicKey([1; 32]), encryption: PublicKey([2; 32]) },
-        token: standing_token(Role::Worker, cluster).unwrap().public_key(cluster.id),
+        keys: NodeKeys {
+            signing: PublicKey([1; 32]),
+            encryption: PublicKey([2; 32]),
+        },
+        token: standing_token(Role::Worker, cluster)
+            .unwrap()
+            .public_key(cluster.id),
         hostname: "two".into(),
         source: [10, 0, 0, 2].into(),
         protocol,
@@ -38,38 +60,72 @@ fn admit(node: &mut SingleNode, protocol: VersionRange) -> Reply {
 #[test]
 fn older_agent_can_neither_start_nor_join_after_a_feature_was_used() {
     let mut node = SingleNode::new_leader();
-    assert!(matches!(use_next_feature(&mut node), Err(RequestError::UpgradeRequired { .. })));
+    assert!(matches!(
+        use_next_feature(&mut node),
+        Err(RequestError::UpgradeRequired { .. })
+    ));
     restart(&mut node, NEXT).unwrap();
-    restart(&mut node, VersionRange::CURRENT).expect("an unused feature does not prevent a downgrade");
+    restart(&mut node, VersionRange::CURRENT)
+        .expect("an unused feature does not prevent a downgrade");
     restart(&mut node, NEXT).unwrap();
     use_next_feature(&mut node).unwrap();
 
     let error = restart(&mut node, VersionRange::CURRENT).unwrap_err();
-    assert!(error.to_string().ends_with("upgrade peer on this node"), "{error}");
-    assert!(matches!(admit(&mut node, VersionRange::CURRENT), Err(RequestError::OutdatedAgent(_))));
+    assert!(
+        error.to_string().ends_with("upgrade peer on this node"),
+        "{error}"
+    );
+    assert!(matches!(
+        admit(&mut node, VersionRange::CURRENT),
+        Err(RequestError::OutdatedAgent(_))
+    ));
     admit(&mut node, NEXT).unwrap();
 }
 
 #[test]
 fn canary_policy_and_preview_port_need_the_feature() {
-    for labels in [r#"{"peer.canary": "10"}"#, r#"{"peer.port.80": "preview=true"}"#] {
+    for labels in [
+        r#"{"peer.canary": "10"}"#,
+        r#"{"peer.port.80": "preview=true"}"#,
+    ] {
         let mut node = SingleNode::new_leader();
         let spec_json = SPEC.replacen('{', &format!(r#"{{"Labels": {labels}, "#), 1);
-        let create = Request::CreateService { spec_json, auth: None };
+        let create = Request::CreateService {
+            spec_json,
+            auth: None,
+        };
         restart(&mut node, VersionRange { min: 1, max: 1 }).unwrap();
-        assert!(matches!(node.request(create.clone()), Err(RequestError::UpgradeRequired { .. })), "{labels}");
+        assert!(
+            matches!(
+                node.request(create.clone()),
+                Err(RequestError::UpgradeRequired { .. })
+            ),
+            "{labels}"
+        );
         restart(&mut node, VersionRange::CURRENT).unwrap();
         node.request(create).unwrap();
-        assert_eq!(node.core.cluster.store.min_protocol(), peer_model::canary::FEATURE.since);
+        assert_eq!(
+            node.core.cluster.store.min_protocol(),
+            peer_model::canary::FEATURE.since
+        );
     }
 }
 
 #[test]
 fn running_agent_stops_when_the_minimum_exceeds_its_version() {
     let mut node = SingleNode::new_leader();
-    let (record, now) = ((Key::MinProtocol(NEXT.max), Some(Value::MinProtocol(()))), node.now());
+    let (record, now) = (
+        (Key::MinProtocol(NEXT.max), Some(Value::MinProtocol(()))),
+        node.now(),
+    );
     node.core.cluster.store.write(vec![record], Term::ZERO, now);
     (0..2).for_each(|_| node.advance(Duration::from_secs(1)));
     assert!(node.stopped && node.ops.is_empty());
-    assert!(node.warnings.iter().any(|text| text.ends_with("upgrade peer on this node")), "{:?}", node.warnings);
+    assert!(
+        node.warnings
+            .iter()
+            .any(|text| text.ends_with("upgrade peer on this node")),
+        "{:?}",
+        node.warnings
+    );
 }

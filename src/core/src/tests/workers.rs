@@ -50,9 +50,14 @@ impl Cluster {
             warnings: Vec::new(),
             engine_ops: Vec::new(),
         };
-        cluster.cores = (0..roles.len()).map(|i| Core::boot(cluster.boot(i), cluster.now()).unwrap()).collect();
+        cluster.cores = (0..roles.len())
+            .map(|i| Core::boot(cluster.boot(i), cluster.now()).unwrap())
+            .collect();
         for i in 0..roles.len() {
-            cluster.handle(i, Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+            cluster.handle(
+                i,
+                Event::Engine(EngineEvent::Reachable(EngineInfo::default())),
+            );
         }
         cluster.run(15 * SEC);
         assert!(cluster.leader().is_some() && cluster.has_converged());
@@ -65,7 +70,10 @@ impl Cluster {
             let admission = Admission {
                 node: id(other),
                 role: *role,
-                keys: NodeKeys { signing: PublicKey([0; 32]), encryption },
+                keys: NodeKeys {
+                    signing: PublicKey([0; 32]),
+                    encryption,
+                },
                 hostname: String::new(),
                 admitted_by: id(0),
                 token: None,
@@ -79,12 +87,21 @@ impl Cluster {
         if i == 0 {
             first_boot.initial_values = self.roles.iter().enumerate().skip(1).map(admit).collect();
         } else {
-            let founder =
-                MemberEntry { node: id(0), addr: addr(0), generation: 1, incarnation: 0, state: MemberState::Alive };
+            let founder = MemberEntry {
+                node: id(0),
+                addr: addr(0),
+                generation: 1,
+                incarnation: 0,
+                state: MemberState::Alive,
+            };
             first_boot.members = Some(vec![founder]);
         }
         boot.secrets.encryption_key = [i as u8 + 1; 32];
-        let network = NodeNetwork { public_key: [i as u8; 32], accepts_ingress: true, routes: Vec::new() };
+        let network = NodeNetwork {
+            public_key: [i as u8; 32],
+            accepts_ingress: true,
+            routes: Vec::new(),
+        };
         Boot {
             node: id(i),
             role: self.roles[i],
@@ -99,7 +116,10 @@ impl Cluster {
     }
 
     pub(super) fn now(&self) -> Now {
-        Now { mono: self.mono, wall: WallTime(self.mono.0 / 1_000) }
+        Now {
+            mono: self.mono,
+            wall: WallTime(self.mono.0 / 1_000),
+        }
     }
 
     /// Handles an event and all events that follow from it.
@@ -134,7 +154,9 @@ impl Cluster {
     }
 
     fn running(&self) -> Vec<usize> {
-        (0..self.cores.len()).filter(|i| !self.stopped.contains(i)).collect()
+        (0..self.cores.len())
+            .filter(|i| !self.stopped.contains(i))
+            .collect()
     }
 
     pub(super) fn run(&mut self, duration: Duration) {
@@ -146,15 +168,29 @@ impl Cluster {
                     self.handle(i, Event::Wake);
                 }
             }
-            let leaders =
-                self.running().into_iter().filter(|i| self.cores[*i].cluster.lease.held_term(self.mono).is_some());
+            let leaders = self
+                .running()
+                .into_iter()
+                .filter(|i| self.cores[*i].cluster.lease.held_term(self.mono).is_some());
             let leaders = Vec::from_iter(leaders);
-            assert!(leaders.len() <= 1 && leaders.iter().all(|i| !self.cores[*i].cluster.is_worker(id(*i))));
+            assert!(
+                leaders.len() <= 1
+                    && leaders
+                        .iter()
+                        .all(|i| !self.cores[*i].cluster.is_worker(id(*i)))
+            );
         }
     }
 
     pub(super) fn request(&mut self, i: usize, request: Request) -> Reply {
-        self.handle(i, Event::Request { id: RequestId(1), request, actor: None });
+        self.handle(
+            i,
+            Event::Request {
+                id: RequestId(1),
+                request,
+                actor: None,
+            },
+        );
         loop {
             match self.replies.pop() {
                 Some(reply) => return reply,
@@ -165,15 +201,27 @@ impl Cluster {
 
     fn set_role(&mut self, through: usize, node: usize, role: Role) -> Reply {
         let role = Some(role);
-        let request =
-            Request::UpdateNode { id: id(node), version: None, availability: None, labels: None, name: None, role };
+        let request = Request::UpdateNode {
+            id: id(node),
+            version: None,
+            availability: None,
+            labels: None,
+            name: None,
+            role,
+        };
         self.request(through, request)
     }
 
     fn create_service(name: &str, constraint: &str) -> Request {
-        let placement = format!(r#""TaskTemplate": {{"Placement": {{"Constraints": ["{constraint}"]}}, "#);
-        let spec_json = SPEC.replace("web", name).replace(r#""TaskTemplate": {"#, &placement);
-        Request::CreateService { spec_json, auth: None }
+        let placement =
+            format!(r#""TaskTemplate": {{"Placement": {{"Constraints": ["{constraint}"]}}, "#);
+        let spec_json = SPEC
+            .replace("web", name)
+            .replace(r#""TaskTemplate": {"#, &placement);
+        Request::CreateService {
+            spec_json,
+            auth: None,
+        }
     }
 
     pub(super) fn store(&self, i: usize) -> &peer_store::Store {
@@ -181,12 +229,21 @@ impl Cluster {
     }
 
     pub(super) fn leader(&self) -> Option<usize> {
-        self.running().into_iter().find(|i| self.cores[*i].inspect().is_active_leader(self.mono))
+        self.running()
+            .into_iter()
+            .find(|i| self.cores[*i].inspect().is_active_leader(self.mono))
     }
 
     fn voters(&self) -> Vec<usize> {
-        let voters = &self.cores[self.leader().unwrap()].cluster.lease.voter_set().voters;
-        voters.iter().map(|voter| voter.as_u128() as usize - 1).collect()
+        let voters = &self.cores[self.leader().unwrap()]
+            .cluster
+            .lease
+            .voter_set()
+            .voters;
+        voters
+            .iter()
+            .map(|voter| voter.as_u128() as usize - 1)
+            .collect()
     }
 
     fn has_converged(&self) -> bool {
@@ -197,14 +254,35 @@ impl Cluster {
     }
 
     pub(super) fn send(&mut self, from: usize, to: usize, message: &Message) {
-        self.handle(to, Event::Message { from: id(from), bytes: codec::encode(message) });
+        self.handle(
+            to,
+            Event::Message {
+                from: id(from),
+                bytes: codec::encode(message),
+            },
+        );
     }
 
     /// Returns the first record of another log of `author`, with a timestamp that wins.
     fn forge(&self, author: usize, generation: u32, key: Key, value: Option<Value>) -> Record {
-        let stamp = Stamp { term: Term::ZERO, hlc: Hlc::new(WallTime(self.now().wall.0 + 500), 0), author: id(author) };
-        let seq = LogId { author: id(author), generation }.seq(1);
-        Record { key, value, extension: None, stamp, seq, lineage: Lineage::default() }
+        let stamp = Stamp {
+            term: Term::ZERO,
+            hlc: Hlc::new(WallTime(self.now().wall.0 + 500), 0),
+            author: id(author),
+        };
+        let seq = LogId {
+            author: id(author),
+            generation,
+        }
+        .seq(1);
+        Record {
+            key,
+            value,
+            extension: None,
+            stamp,
+            seq,
+            lineage: Lineage::default(),
+        }
     }
 }
 
@@ -212,7 +290,13 @@ impl Cluster {
 fn workers_do_not_count_for_voter_set() {
     let mut cluster = Cluster::new(&[Full, Full, Worker, Worker, Worker]);
     assert_eq!(cluster.voters(), [0]);
-    assert!(cluster.cores[3].query().role_warning().unwrap().contains("peer node promote"));
+    assert!(
+        cluster.cores[3]
+            .query()
+            .role_warning()
+            .unwrap()
+            .contains("peer node promote")
+    );
     assert!(cluster.set_role(1, 3, Full).unwrap().warnings.is_empty());
     cluster.run(5 * SEC);
     assert_eq!(cluster.voters(), [0, 1, 3]);
@@ -220,7 +304,10 @@ fn workers_do_not_count_for_voter_set() {
 
     cluster.stopped.extend([0, 1]);
     cluster.run(20 * SEC);
-    assert_eq!(cluster.request(2, Request::Recover).unwrap_err(), RequestError::WorkerNode);
+    assert_eq!(
+        cluster.request(2, Request::Recover).unwrap_err(),
+        RequestError::WorkerNode
+    );
     cluster.request(3, Request::Recover).unwrap();
     cluster.run(5 * SEC);
     assert_eq!(cluster.voters(), [3]);
@@ -228,7 +315,11 @@ fn workers_do_not_count_for_voter_set() {
 
 #[test]
 fn demoted_leader_hands_over_and_is_replaced() {
-    for (count, through, expected) in [(2, 0, vec![1]), (4, 0, vec![1, 2, 3]), (4, 1, vec![1, 2, 3])] {
+    for (count, through, expected) in [
+        (2, 0, vec![1]),
+        (4, 0, vec![1, 2, 3]),
+        (4, 1, vec![1, 2, 3]),
+    ] {
         let mut cluster = Cluster::new(&vec![Full; count]);
         assert_eq!(cluster.leader(), Some(0));
         let receipt = cluster.set_role(through, 0, Worker).unwrap();
@@ -238,14 +329,23 @@ fn demoted_leader_hands_over_and_is_replaced() {
         assert!(cluster.has_converged());
     }
     let refusal = Cluster::new(&[Full, Full]).set_role(1, 0, Worker);
-    assert!(matches!(refusal, Err(RequestError::DemotesSoleVoter { .. })), "{refusal:?}");
+    assert!(
+        matches!(refusal, Err(RequestError::DemotesSoleVoter { .. })),
+        "{refusal:?}"
+    );
 }
 
 #[test]
 fn last_full_node_and_quorum_are_protected() {
     let mut cluster = Cluster::new(&[Full, Worker]);
-    assert_eq!(cluster.set_role(0, 0, Worker).unwrap_err(), RequestError::DemotesLastFullNode);
-    assert!(matches!(cluster.request(0, Request::Leave), Err(RequestError::RemovesLastFullNode { .. })));
+    assert_eq!(
+        cluster.set_role(0, 0, Worker).unwrap_err(),
+        RequestError::DemotesLastFullNode
+    );
+    assert!(matches!(
+        cluster.request(0, Request::Leave),
+        Err(RequestError::RemovesLastFullNode { .. })
+    ));
     cluster.request(1, Request::Leave).unwrap();
     assert!(cluster.cores[0].cluster.members.is_removed(id(1)));
     cluster.request(0, Request::Leave).unwrap();
@@ -254,12 +354,18 @@ fn last_full_node_and_quorum_are_protected() {
     cluster.stopped.insert(1);
     cluster.run(10 * SEC);
     cluster.set_role(0, 1, Full).unwrap();
-    assert!(matches!(cluster.request(0, Request::Leave), Err(RequestError::RemovesLastFullNode { .. })));
+    assert!(matches!(
+        cluster.request(0, Request::Leave),
+        Err(RequestError::RemovesLastFullNode { .. })
+    ));
 
     let mut cluster = Cluster::new(&[Full; 3]);
     cluster.stopped.insert(2);
     cluster.run(10 * SEC);
-    assert_eq!(cluster.set_role(0, 1, Worker).unwrap_err(), RequestError::DemotionLosesQuorum);
+    assert_eq!(
+        cluster.set_role(0, 1, Worker).unwrap_err(),
+        RequestError::DemotionLosesQuorum
+    );
     cluster.set_role(0, 2, Worker).unwrap();
 }
 
@@ -268,17 +374,36 @@ fn only_one_restarting_survivor_inherits_voter_set() {
     let mut cluster = Cluster::new(&[Full, Worker, Worker]);
     cluster.stopped.insert(0);
     // Both survivors have stored their promotions and the removal, but have not acted on them.
-    let removal = NodeSpec { removed: true, ..NodeSpec::new(id(0)) };
-    let mut records = vec![cluster.forge(0, 70, Key::NodeSpec(id(0)), Some(Value::NodeSpec(removal)))];
+    let removal = NodeSpec {
+        removed: true,
+        ..NodeSpec::new(id(0))
+    };
+    let mut records =
+        vec![cluster.forge(0, 70, Key::NodeSpec(id(0)), Some(Value::NodeSpec(removal)))];
     for i in [1, 2] {
-        let admission = Admission { role: Full, ..cluster.store(i).admission(id(i)).unwrap().clone() };
-        records.push(cluster.forge(0, 70 + i as u32, Key::Admission(id(i)), Some(Value::Admission(admission))));
+        let admission = Admission {
+            role: Full,
+            ..cluster.store(i).admission(id(i)).unwrap().clone()
+        };
+        records.push(cluster.forge(
+            0,
+            70 + i as u32,
+            Key::Admission(id(i)),
+            Some(Value::Admission(admission)),
+        ));
     }
     for i in [1, 2] {
-        cluster.disks[i].extend(records.iter().map(|r| (peer_store::disk_record_key(&r.key), codec::encode(r))));
+        cluster.disks[i].extend(
+            records
+                .iter()
+                .map(|r| (peer_store::disk_record_key(&r.key), codec::encode(r))),
+        );
         cluster.cores[i] = Core::boot(cluster.boot(i), cluster.now()).unwrap();
     }
-    assert_eq!([1, 2].map(|i| cluster.cores[i].cluster.lease.is_voter()), [true, false]);
+    assert_eq!(
+        [1, 2].map(|i| cluster.cores[i].cluster.lease.is_voter()),
+        [true, false]
+    );
     cluster.run(10 * SEC);
     assert_eq!(cluster.voters(), [1]);
 }
@@ -286,33 +411,75 @@ fn only_one_restarting_survivor_inherits_voter_set() {
 #[test]
 fn role_constraint_warns_without_workers_and_applies_with_them() {
     let mut cluster = Cluster::new(&[Full, Full]);
-    let warnings = cluster.request(0, Cluster::create_service("a", "node.role!=manager")).unwrap().warnings;
+    let warnings = cluster
+        .request(0, Cluster::create_service("a", "node.role!=manager"))
+        .unwrap()
+        .warnings;
     assert!(warnings[0].message.contains("no workers"), "{warnings:?}");
-    assert_eq!(cluster.request(0, Cluster::create_service("b", "node.role==manager")).unwrap().warnings, []);
+    assert_eq!(
+        cluster
+            .request(0, Cluster::create_service("b", "node.role==manager"))
+            .unwrap()
+            .warnings,
+        []
+    );
     cluster.run(SEC);
     assert!(cluster.store(0).tasks().all(|task| task.node.is_some()));
 
     cluster.set_role(0, 1, Worker).unwrap();
-    for (name, constraint, node) in [("c", "node.role==worker", 1), ("d", "node.role==manager", 0)] {
-        assert_eq!(cluster.request(0, Cluster::create_service(name, constraint)).unwrap().warnings, []);
+    for (name, constraint, node) in [
+        ("c", "node.role==worker", 1),
+        ("d", "node.role==manager", 0),
+    ] {
+        assert_eq!(
+            cluster
+                .request(0, Cluster::create_service(name, constraint))
+                .unwrap()
+                .warnings,
+            []
+        );
         cluster.run(SEC);
         let service = ServiceId::from_name(cluster.cores[0].cluster.id, name);
-        assert_eq!(Vec::from_iter(cluster.store(0).tasks_of(service).map(|task| task.node)), [Some(id(node))]);
+        assert_eq!(
+            Vec::from_iter(cluster.store(0).tasks_of(service).map(|task| task.node)),
+            [Some(id(node))]
+        );
     }
 }
 
 #[test]
 fn forged_records_of_worker_change_no_store() {
     let mut cluster = Cluster::new(&[Full, Worker, Worker]);
-    cluster.request(0, Cluster::create_service("a", "node.hostname==node1")).unwrap();
+    cluster
+        .request(0, Cluster::create_service("a", "node.hostname==node1"))
+        .unwrap();
     cluster.run(2 * SEC);
     let task = cluster.store(0).tasks().next().unwrap().clone();
-    let status = |task, node| Some(Value::TaskStatus(TaskStatus::new(task, id(node), WallTime(0))));
+    let status = |task, node| {
+        Some(Value::TaskStatus(TaskStatus::new(
+            task,
+            id(node),
+            WallTime(0),
+        )))
+    };
     let (unknown, store) = (TaskId::from_u128(5), cluster.store(0));
     let description = store.get(&Key::NodeDescription(id(2))).cloned();
-    let promotion = Admission { role: Full, ..store.admission(id(2)).unwrap().clone() };
-    let provisional = peer_model::task::Task { id: unknown, node: Some(id(2)), is_provisional: true, ..task.clone() };
-    let spec = |node, removed| Some(Value::NodeSpec(NodeSpec { removed, ..NodeSpec::new(id(node)) }));
+    let promotion = Admission {
+        role: Full,
+        ..store.admission(id(2)).unwrap().clone()
+    };
+    let provisional = peer_model::task::Task {
+        id: unknown,
+        node: Some(id(2)),
+        is_provisional: true,
+        ..task.clone()
+    };
+    let spec = |node, removed| {
+        Some(Value::NodeSpec(NodeSpec {
+            removed,
+            ..NodeSpec::new(id(node))
+        }))
+    };
     let changes = [
         (Key::Admission(id(2)), Some(Value::Admission(promotion))),
         (Key::NodeSpec(id(2)), spec(2, false)),
@@ -325,72 +492,168 @@ fn forged_records_of_worker_change_no_store() {
         (Key::TaskStatus(task.id), None),
         (Key::TaskStatus(unknown), status(unknown, 2)),
     ];
-    let mut records = Vec::from_iter((1..).zip(changes).map(|(n, (key, value))| cluster.forge(2, n, key, value)));
+    let mut records = Vec::from_iter(
+        (1..)
+            .zip(changes)
+            .map(|(n, (key, value))| cluster.forge(2, n, key, value)),
+    );
     records.push(cluster.forge(1, 20, Key::TaskStatus(task.id), status(task.id, 1)));
-    let escape = store.description(id(2)).cloned().map(|old| NodeDescription { hostname: "\x1b[2J".into(), ..old });
-    records.push(cluster.forge(2, 22, Key::NodeDescription(id(2)), escape.map(Value::NodeDescription)));
+    let escape = store
+        .description(id(2))
+        .cloned()
+        .map(|old| NodeDescription {
+            hostname: "\x1b[2J".into(),
+            ..old
+        });
+    records.push(cluster.forge(
+        2,
+        22,
+        Key::NodeDescription(id(2)),
+        escape.map(Value::NodeDescription),
+    ));
     let mut from_future = cluster.forge(2, 21, Key::NodeDescription(id(2)), description);
     from_future.stamp.hlc = Hlc::new(WallTime(cluster.now().wall.0 + 23 * 60 * 60 * 1_000), 0);
     records.push(from_future);
 
-    let state = |store: &peer_store::Store| (Vec::from_iter(store.records().cloned()), store.version_vector().clone());
+    let state = |store: &peer_store::Store| {
+        (
+            Vec::from_iter(store.records().cloned()),
+            store.version_vector().clone(),
+        )
+    };
     let before = state(cluster.store(0));
-    let logs = records.iter().map(|record| record.position().0).chain(before.1.keys().copied());
-    let up_to: VersionVector = logs.map(|log| (log, if log.author == id(2) { 1 } else { 9_999 })).collect();
+    let logs = records
+        .iter()
+        .map(|record| record.position().0)
+        .chain(before.1.keys().copied());
+    let up_to: VersionVector = logs
+        .map(|log| (log, if log.author == id(2) { 1 } else { 9_999 }))
+        .collect();
     let base: VersionVector = up_to.keys().map(|log| (*log, 0)).collect();
     for to in [0, 1] {
         for record in &records {
-            cluster.send(2, to, &Message::Push { records: vec![record.clone()] });
+            cluster.send(
+                2,
+                to,
+                &Message::Push {
+                    records: vec![record.clone()],
+                },
+            );
         }
         let (base, records, versions) = (base.clone(), records.clone(), up_to.clone());
-        cluster.send(2, to, &Message::PushAck { versions: versions.clone() });
         cluster.send(
             2,
             to,
-            &Message::Delta { nonce: 0, scope: Scope::All, base, records, up_to: versions, has_more: false },
+            &Message::PushAck {
+                versions: versions.clone(),
+            },
+        );
+        cluster.send(
+            2,
+            to,
+            &Message::Delta {
+                nonce: 0,
+                scope: Scope::All,
+                base,
+                records,
+                up_to: versions,
+                has_more: false,
+            },
         );
         let removal = cluster.forge(2, 30, Key::NodeSpec(id(to)), spec(to, true));
-        cluster.handle(to, Event::RemovalRecord { from: id(2), bytes: codec::encode(&removal) });
+        cluster.handle(
+            to,
+            Event::RemovalRecord {
+                from: id(2),
+                bytes: codec::encode(&removal),
+            },
+        );
         assert!(state(cluster.store(to)) == before, "node {to}");
         assert!(!cluster.cores[to].cluster.members.is_removed(id(to)));
     }
     assert!(cluster.store(0).rejected_count() > 0);
-    assert!(!cluster.warnings.iter().any(|text| text.contains("disk was restored")));
+    assert!(
+        !cluster
+            .warnings
+            .iter()
+            .any(|text| text.contains("disk was restored"))
+    );
 }
 
 #[test]
 fn removal_by_operator_wins_over_later_removal_by_worker() {
     let mut cluster = Cluster::new(&[Full, Full, Worker]);
-    let removal = Some(Value::NodeSpec(NodeSpec { removed: true, ..NodeSpec::new(id(2)) }));
+    let removal = Some(Value::NodeSpec(NodeSpec {
+        removed: true,
+        ..NodeSpec::new(id(2))
+    }));
     cluster.stopped.insert(2);
     let own = cluster.forge(2, 1, Key::NodeSpec(id(2)), removal);
     cluster.cut = vec![(0, 1), (1, 0)];
     cluster.send(2, 1, &Message::Push { records: vec![own] });
-    let request = Request::RemoveNode { id: id(2), force: true };
-    cluster.handle(0, Event::Request { id: RequestId(1), request, actor: None });
+    let request = Request::RemoveNode {
+        id: id(2),
+        force: true,
+    };
+    cluster.handle(
+        0,
+        Event::Request {
+            id: RequestId(1),
+            request,
+            actor: None,
+        },
+    );
     cluster.cut.clear();
     cluster.run(5 * SEC);
-    assert_eq!(cluster.store(1).record(&Key::NodeSpec(id(2))).unwrap().stamp.author, id(0));
+    assert_eq!(
+        cluster
+            .store(1)
+            .record(&Key::NodeSpec(id(2)))
+            .unwrap()
+            .stamp
+            .author,
+        id(0)
+    );
 }
 
 #[test]
 fn lease_messages_of_worker_are_dropped() {
     let mut cluster = Cluster::new(&[Full, Worker]);
-    let (term, ballot) = (cluster.cores[0].cluster.lease.promised(), Term { round: 99, node: id(1) });
+    let (term, ballot) = (
+        cluster.cores[0].cluster.lease.promised(),
+        Term {
+            round: 99,
+            node: id(1),
+        },
+    );
     let voter_set = VoterSet {
-        id: peer_model::voter_set::VoterSetId { epoch: 9, term: ballot, version: 0 },
+        id: peer_model::voter_set::VoterSetId {
+            epoch: 9,
+            term: ballot,
+            version: 0,
+        },
         voters: [id(1)].into(),
     };
     for message in [
-        LeaseMessage::Prepare { ballot, voter_set: voter_set.clone() },
-        LeaseMessage::Propose { ballot, seq: 1, voter_set: voter_set.clone() },
+        LeaseMessage::Prepare {
+            ballot,
+            voter_set: voter_set.clone(),
+        },
+        LeaseMessage::Propose {
+            ballot,
+            seq: 1,
+            voter_set: voter_set.clone(),
+        },
         LeaseMessage::StaleVoterSet { voter_set },
         LeaseMessage::Release { ballot },
     ] {
         cluster.send(1, 0, &Message::Lease(message));
     }
     cluster.run(5 * SEC);
-    assert_eq!(cluster.cores[0].cluster.lease.held_term(cluster.mono), Some(term));
+    assert_eq!(
+        cluster.cores[0].cluster.lease.held_term(cluster.mono),
+        Some(term)
+    );
     assert_eq!(cluster.voters(), [0]);
 }
 
@@ -400,7 +663,11 @@ fn status_that_overtakes_its_task_is_stored_later() {
     cluster.cut = vec![(0, 1)];
     cluster.handle(
         0,
-        Event::Request { id: RequestId(1), request: Cluster::create_service("a", "node.role==worker"), actor: None },
+        Event::Request {
+            id: RequestId(1),
+            request: Cluster::create_service("a", "node.role==worker"),
+            actor: None,
+        },
     );
     cluster.run(SEC / 5);
     assert_eq!([0, 1].map(|i| cluster.store(i).statuses().count()), [1, 0]);
@@ -412,12 +679,24 @@ fn status_that_overtakes_its_task_is_stored_later() {
 #[test]
 fn worker_reverts_task_that_no_full_node_has() {
     let mut cluster = Cluster::new(&[Full, Full, Full, Worker, Worker]);
-    cluster.request(0, Cluster::create_service("a", "node.hostname==node4")).unwrap();
+    cluster
+        .request(0, Cluster::create_service("a", "node.hostname==node4"))
+        .unwrap();
     cluster.run(SEC);
     let service = cluster.store(0).services().next().unwrap().id;
     cluster.cut = vec![(0, 1), (0, 2)];
-    for request in [Cluster::create_service("lost", "node.hostname==node3"), Request::RemoveService { id: service }] {
-        cluster.handle(0, Event::Request { id: RequestId(1), request, actor: None });
+    for request in [
+        Cluster::create_service("lost", "node.hostname==node3"),
+        Request::RemoveService { id: service },
+    ] {
+        cluster.handle(
+            0,
+            Event::Request {
+                id: RequestId(1),
+                request,
+                actor: None,
+            },
+        );
     }
     cluster.run(SEC / 2);
     let lost = cluster.store(3).tasks_on(id(3)).next().unwrap().id;
@@ -428,37 +707,74 @@ fn worker_reverts_task_that_no_full_node_has() {
     assert!(cluster.has_converged());
     assert!(cluster.store(3).task(lost).is_none() && cluster.store(3).service(service).is_some());
     let restarted = Core::boot(cluster.boot(3), cluster.now()).unwrap();
-    assert!(restarted.cluster.store.task(lost).is_none() && restarted.cluster.store.status(lost).is_none());
+    assert!(
+        restarted.cluster.store.task(lost).is_none()
+            && restarted.cluster.store.status(lost).is_none()
+    );
 }
 
 #[test]
 fn worker_starts_no_provisional_replica() {
     let mut cluster = Cluster::new(&[Full, Worker, Worker]);
-    cluster.request(0, Cluster::create_service("a", "node.hostname!=none")).unwrap();
+    cluster
+        .request(0, Cluster::create_service("a", "node.hostname!=none"))
+        .unwrap();
     cluster.run(SEC);
     let node = cluster.store(0).tasks().next().unwrap().node.unwrap();
     cluster.stopped.extend([0, node.as_u128() as usize - 1]);
     cluster.run(30 * SEC);
-    assert!(cluster.running().into_iter().all(|i| cluster.store(i).tasks().count() == 1));
+    assert!(
+        cluster
+            .running()
+            .into_iter()
+            .all(|i| cluster.store(i).tasks().count() == 1)
+    );
 }
 
 #[test]
 fn worker_with_tunnel_key_of_another_node_is_no_peer() {
     let mut cluster = Cluster::new(&[Full, Full, Worker, Worker]);
-    let peers =
-        |cluster: &Cluster| Vec::from_iter(cluster.cores[0].routes.network_table().unwrap().peers.keys().copied());
+    let peers = |cluster: &Cluster| {
+        Vec::from_iter(
+            cluster.cores[0]
+                .routes
+                .network_table()
+                .unwrap()
+                .peers
+                .keys()
+                .copied(),
+        )
+    };
     for (generation, victim) in [(1, 0), (2, 1), (3, 2), (4, 3)] {
         let mut description = cluster.store(0).description(id(3)).unwrap().clone();
-        description.network = cluster.store(0).description(id(victim)).unwrap().network.clone();
+        description.network = cluster
+            .store(0)
+            .description(id(victim))
+            .unwrap()
+            .network
+            .clone();
         if let NetworkSupport::Available(network) = &mut description.network {
             network.public_key = [victim as u8; 32];
         }
         cluster.stopped.insert(3);
         cluster.mono = cluster.mono + Duration::from_millis(1);
-        let record =
-            cluster.forge(3, generation, Key::NodeDescription(id(3)), Some(Value::NodeDescription(description)));
-        cluster.send(3, 0, &Message::Push { records: vec![record] });
-        assert_eq!(peers(&cluster), Vec::from_iter((1..if victim == 3 { 4 } else { 3 }).map(id)));
+        let record = cluster.forge(
+            3,
+            generation,
+            Key::NodeDescription(id(3)),
+            Some(Value::NodeDescription(description)),
+        );
+        cluster.send(
+            3,
+            0,
+            &Message::Push {
+                records: vec![record],
+            },
+        );
+        assert_eq!(
+            peers(&cluster),
+            Vec::from_iter((1..if victim == 3 { 4 } else { 3 }).map(id))
+        );
     }
 }
 
@@ -469,7 +785,9 @@ fn records_reach_all_nodes_of_large_cluster_at_once() {
     let mut cluster = Cluster::new(&roles);
     cluster.run(15 * SEC);
     assert_eq!(cluster.voters(), [0, 1, 2]);
-    cluster.request(1, Cluster::create_service("a", "node.role==worker")).unwrap();
+    cluster
+        .request(1, Cluster::create_service("a", "node.role==worker"))
+        .unwrap();
     cluster.run(SEC / 5);
     assert!((0..40).all(|i| cluster.store(i).statuses().count() == 1) && cluster.has_converged());
 }
@@ -478,9 +796,15 @@ fn records_reach_all_nodes_of_large_cluster_at_once() {
 fn worker_reports_disk_pressure_only_after_all_full_nodes_are_upgraded() {
     let mut cluster = Cluster::new(&[Full, Full, Worker]);
     let install = |cluster: &mut Cluster, max| {
-        let boot = Boot { protocol: VersionRange { min: 1, max }, ..cluster.boot(1) };
+        let boot = Boot {
+            protocol: VersionRange { min: 1, max },
+            ..cluster.boot(1)
+        };
         cluster.cores[1] = Core::boot(boot, cluster.now()).unwrap();
-        cluster.handle(1, Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+        cluster.handle(
+            1,
+            Event::Engine(EngineEvent::Reachable(EngineInfo::default())),
+        );
         cluster.run(15 * SEC);
     };
     install(&mut cluster, 1);
@@ -489,5 +813,8 @@ fn worker_reports_disk_pressure_only_after_all_full_nodes_are_upgraded() {
     install(&mut cluster, 2);
     assert!(cluster.cores[0].cluster.disk_pressure(id(2)).is_some());
     install(&mut cluster, 1);
-    assert!(cluster.cores[0].cluster.disk_pressure(id(2)).is_none(), "the worker could not delete this record");
+    assert!(
+        cluster.cores[0].cluster.disk_pressure(id(2)).is_none(),
+        "the worker could not delete this record"
+    );
 }

@@ -9,18 +9,40 @@ use std::sync::atomic::AtomicU64;
 
 /// Adds each service's canary release, from its start until the service's next update.
 pub fn releases(scrape: &mut Scrape, services: &[ServiceView]) {
-    let current = services.iter().filter(|view| view.rollout.as_ref().is_some_and(|rollout| rollout.canary.is_some()));
-    let releases: Vec<(&str, &CanaryStatus)> =
-        current.filter_map(|view| Some((view.service.name.as_str(), view.canary.as_ref()?))).collect();
+    let current = services.iter().filter(|view| {
+        view.rollout
+            .as_ref()
+            .is_some_and(|rollout| rollout.canary.is_some())
+    });
+    let releases: Vec<(&str, &CanaryStatus)> = current
+        .filter_map(|view| Some((view.service.name.as_str(), view.canary.as_ref()?)))
+        .collect();
 
     let info = releases.iter().map(|(service, status)| {
-        (labels(&[("service", service), ("state", &status.state), ("verdict", &status.verdict)]), 1)
+        (
+            labels(&[
+                ("service", service),
+                ("state", &status.state),
+                ("verdict", &status.verdict),
+            ]),
+            1,
+        )
     });
-    scrape.gauges("service_canary_info", "Always 1; the state and the verdict of the service's canary release", info);
+    scrape.gauges(
+        "service_canary_info",
+        "Always 1; the state and the verdict of the service's canary release",
+        info,
+    );
     let per_service = |value: fn(&CanaryStatus) -> u64| {
-        releases.iter().map(move |(service, status)| (labels(&[("service", service)]), value(status)))
+        releases
+            .iter()
+            .map(move |(service, status)| (labels(&[("service", service)]), value(status)))
     };
-    scrape.gauges("service_canary_step", "The canary release's step, from 1", per_service(|s| s.step as u64 + 1));
+    scrape.gauges(
+        "service_canary_step",
+        "The canary release's step, from 1",
+        per_service(|s| s.step as u64 + 1),
+    );
     scrape.gauges(
         "service_canary_traffic_percent",
         "The new revision's configured share of the traffic",
@@ -29,24 +51,46 @@ pub fn releases(scrape: &mut Scrape, services: &[ServiceView]) {
 
     let revisions: Vec<(Labels, &RevisionTraffic)> = releases
         .iter()
-        .flat_map(|(service, status)| [(service, "stable", &status.stable), (service, "canary", &status.canary)])
-        .map(|(service, revision, traffic)| (labels(&[("service", service), ("revision", revision)]), traffic))
+        .flat_map(|(service, status)| {
+            [
+                (service, "stable", &status.stable),
+                (service, "canary", &status.canary),
+            ]
+        })
+        .map(|(service, revision, traffic)| {
+            (
+                labels(&[("service", service), ("revision", revision)]),
+                traffic,
+            )
+        })
         .collect();
     let per_revision = |value: fn(&RevisionTraffic) -> u64| {
-        revisions.iter().map(move |(labels, traffic)| (labels.clone(), value(traffic)))
+        revisions
+            .iter()
+            .map(move |(labels, traffic)| (labels.clone(), value(traffic)))
     };
     scrape.gauges(
         "service_canary_requests",
         "Requests and connections on which the verdict is based",
         per_revision(|traffic| traffic.total),
     );
-    scrape.gauges("service_canary_errors", "Those requests and connections that failed", per_revision(|t| t.failed));
+    scrape.gauges(
+        "service_canary_errors",
+        "Those requests and connections that failed",
+        per_revision(|t| t.failed),
+    );
     let latency = Family::<Labels, Gauge<f64, AtomicU64>>::default();
     for (revision, traffic) in &revisions {
         for (percentile, ms) in [("50", traffic.median_ms), ("95", traffic.p95_ms)] {
             let Some(ms) = ms else { continue };
-            latency.get_or_create(&[revision.clone(), labels(&[("percentile", percentile)])].concat()).set(ms / 1e3);
+            latency
+                .get_or_create(&[revision.clone(), labels(&[("percentile", percentile)])].concat())
+                .set(ms / 1e3);
         }
     }
-    scrape.add("service_canary_latency_seconds", "Percentiles of the latency of those requests", latency);
+    scrape.add(
+        "service_canary_latency_seconds",
+        "Percentiles of the latency of those requests",
+        latency,
+    );
 }

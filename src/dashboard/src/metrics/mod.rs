@@ -27,14 +27,26 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 
 /// Handles `GET /metrics`.
 pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: HeaderMap) -> ApiResult {
-    let token = crate::auth::bearer_token(&headers).unwrap_or_default().to_owned();
-    let has_metrics_token = dashboard.agent.query(move |core| core.query().is_metrics_token(&token)).await?;
-    dashboard.authorizer.authorize_metrics(&headers, has_metrics_token)?;
+    let token = crate::auth::bearer_token(&headers)
+        .unwrap_or_default()
+        .to_owned();
+    let has_metrics_token = dashboard
+        .agent
+        .query(move |core| core.query().is_metrics_token(&token))
+        .await?;
+    dashboard
+        .authorizer
+        .authorize_metrics(&headers, has_metrics_token)?;
     let (snapshot, health, table_sizes, disk_space) = dashboard
         .agent
         .query(|core| {
             let table_sizes = core.query().network_table().map(network::table_sizes);
-            (Snapshot::capture(core, SnapshotScope::ALL), core.query().health(), table_sizes, core.query().disk_space())
+            (
+                Snapshot::capture(core, SnapshotScope::ALL),
+                core.query().health(),
+                table_sizes,
+                core.query().disk_space(),
+            )
         })
         .await?;
     let router = dashboard.routers.local_stats().await;
@@ -44,7 +56,11 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     sampled::volumes(&mut scrape, &snapshot);
     sampled::disk_space(&mut scrape, disk_space, &snapshot);
     sampled::health(&mut scrape, &health, &snapshot);
-    scrape.gauge("links", "Open QUIC connections to other nodes", dashboard.node_stats.link_count());
+    scrape.gauge(
+        "links",
+        "Open QUIC connections to other nodes",
+        dashboard.node_stats.link_count(),
+    );
     dashboard.counters.add_to(&mut scrape);
     sampled::mesh(&mut scrape, &dashboard.mesh.view(), &snapshot);
     network::addresses(&mut scrape, &snapshot);

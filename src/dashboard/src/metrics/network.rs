@@ -24,8 +24,13 @@ pub fn addresses(scrape: &mut Scrape, snapshot: &Snapshot) {
     let uses = address_use::by_network(snapshot);
     let per_network = |value: fn(&AddressUse) -> u64| {
         let rows = snapshot.networks.iter().map(|view| &view.object);
-        rows.filter_map(|network| Some((labels(&[("network", &network.name)]), value(uses.get(&network.id)?))))
-            .collect::<Vec<_>>()
+        rows.filter_map(|network| {
+            Some((
+                labels(&[("network", &network.name)]),
+                value(uses.get(&network.id)?),
+            ))
+        })
+        .collect::<Vec<_>>()
     };
     scrape.gauges(
         "network_addresses_used",
@@ -40,10 +45,19 @@ pub fn addresses(scrape: &mut Scrape, snapshot: &Snapshot) {
 }
 
 /// Adds the state of this node's router. `stats` is `None` if there is none or it does not respond.
-pub fn router(scrape: &mut Scrape, snapshot: &Snapshot, table: Option<TableSizes>, stats: Option<&RouterStats>) {
+pub fn router(
+    scrape: &mut Scrape,
+    snapshot: &Snapshot,
+    table: Option<TableSizes>,
+    stats: Option<&RouterStats>,
+) {
     let status = &snapshot.network_status;
     let is_available = status.support.available().is_some();
-    scrape.gauge("network_available", "1 if this node takes part in the cluster network", u64::from(is_available));
+    scrape.gauge(
+        "network_available",
+        "1 if this node takes part in the cluster network",
+        u64::from(is_available),
+    );
     scrape.gauge(
         "network_router_failing",
         "1 while this node's router does not respond or cannot apply its configuration",
@@ -54,17 +68,47 @@ pub fn router(scrape: &mut Scrape, snapshot: &Snapshot, table: Option<TableSizes
         "Nodes that are not down but do not respond through the tunnel",
         status.unreachable.len(),
     );
-    let rows = table.into_iter().flatten().map(|(kind, count)| (labels(&[("kind", kind)]), count as u64));
-    scrape.gauges("network_table_entries", "Entries in this node's network table", rows);
+    let rows = table
+        .into_iter()
+        .flatten()
+        .map(|(kind, count)| (labels(&[("kind", kind)]), count as u64));
+    scrape.gauges(
+        "network_table_entries",
+        "Entries in this node's network table",
+        rows,
+    );
 
-    let rows = stats.filter(|stats| !stats.tunnel.is_empty()).map(|stats| (labels(&[("kind", &stats.tunnel)]), 1));
-    scrape.gauges("network_tunnel_info", "Always 1; the kind of tunnel in use", rows);
-    let rows = stats.into_iter().flat_map(|stats| [("sent", stats.sent_bytes), ("received", stats.received_bytes)]);
+    let rows = stats
+        .filter(|stats| !stats.tunnel.is_empty())
+        .map(|stats| (labels(&[("kind", &stats.tunnel)]), 1));
+    scrape.gauges(
+        "network_tunnel_info",
+        "Always 1; the kind of tunnel in use",
+        rows,
+    );
+    let rows = stats.into_iter().flat_map(|stats| {
+        [
+            ("sent", stats.sent_bytes),
+            ("received", stats.received_bytes),
+        ]
+    });
     let rows = rows.map(|(direction, bytes)| (labels(&[("direction", direction)]), bytes));
-    scrape.counters("network_tunnel_bytes", "Bytes that passed through the tunnel", rows);
+    scrape.counters(
+        "network_tunnel_bytes",
+        "Bytes that passed through the tunnel",
+        rows,
+    );
     let reduced = stats.map_or(0, |stats| stats.reduced_mtus.len());
-    scrape.gauge("network_reduced_mtu_nodes", "Nodes to which the path has a reduced MTU", reduced);
+    scrape.gauge(
+        "network_reduced_mtu_nodes",
+        "Nodes to which the path has a reduced MTU",
+        reduced,
+    );
     let rows = stats.into_iter().flat_map(|stats| &stats.dns_queries);
     let rows = rows.map(|(outcome, count)| (labels(&[("outcome", outcome)]), *count));
-    scrape.counters("network_dns_queries", "DNS queries from this node's containers", rows);
+    scrape.counters(
+        "network_dns_queries",
+        "DNS queries from this node's containers",
+        rows,
+    );
 }

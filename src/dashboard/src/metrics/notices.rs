@@ -30,11 +30,23 @@ impl NoticeCounters {
             Notice::LeaseAcquired { .. } => &self.leases_acquired,
             Notice::LeaseLost { .. } => &self.leases_lost,
             Notice::VoterSetChanged { .. } => &self.voter_set_changes,
-            Notice::TaskStatus { phase, .. } if *phase == TaskPhase::Failed.as_str() => &self.tasks_failed,
-            Notice::TaskStatus { phase, .. } if *phase == TaskPhase::Rejected.as_str() => &self.tasks_rejected,
-            Notice::RolloutState { state: "completed", .. } => &self.rollouts_completed,
-            Notice::RolloutState { state: "paused" | "rollback_paused", .. } => &self.rollouts_paused,
-            Notice::RolloutState { state: "rollback_started", .. } => &self.rollbacks,
+            Notice::TaskStatus { phase, .. } if *phase == TaskPhase::Failed.as_str() => {
+                &self.tasks_failed
+            }
+            Notice::TaskStatus { phase, .. } if *phase == TaskPhase::Rejected.as_str() => {
+                &self.tasks_rejected
+            }
+            Notice::RolloutState {
+                state: "completed", ..
+            } => &self.rollouts_completed,
+            Notice::RolloutState {
+                state: "paused" | "rollback_paused",
+                ..
+            } => &self.rollouts_paused,
+            Notice::RolloutState {
+                state: "rollback_started",
+                ..
+            } => &self.rollbacks,
             Notice::TaskStatus { .. }
             | Notice::RolloutState { .. }
             | Notice::RebalanceStarted { .. }
@@ -45,13 +57,41 @@ impl NoticeCounters {
     }
 
     pub(super) fn add_to(&self, scrape: &mut Scrape) {
-        scrape.add("nodes_up", "Times this node saw a node come up", self.nodes_up.clone());
-        scrape.add("nodes_down", "Times this node saw a node go down", self.nodes_down.clone());
-        scrape.add("leases_acquired", "Times this node acquired the lease", self.leases_acquired.clone());
-        scrape.add("leases_lost", "Times this node lost or released the lease", self.leases_lost.clone());
-        scrape.add("voter_set_changes", "Voter set changes that this node observed", self.voter_set_changes.clone());
-        scrape.add("tasks_failed", "Failed task attempts on this node", self.tasks_failed.clone());
-        scrape.add("tasks_rejected", "Tasks on this node that could not be started", self.tasks_rejected.clone());
+        scrape.add(
+            "nodes_up",
+            "Times this node saw a node come up",
+            self.nodes_up.clone(),
+        );
+        scrape.add(
+            "nodes_down",
+            "Times this node saw a node go down",
+            self.nodes_down.clone(),
+        );
+        scrape.add(
+            "leases_acquired",
+            "Times this node acquired the lease",
+            self.leases_acquired.clone(),
+        );
+        scrape.add(
+            "leases_lost",
+            "Times this node lost or released the lease",
+            self.leases_lost.clone(),
+        );
+        scrape.add(
+            "voter_set_changes",
+            "Voter set changes that this node observed",
+            self.voter_set_changes.clone(),
+        );
+        scrape.add(
+            "tasks_failed",
+            "Failed task attempts on this node",
+            self.tasks_failed.clone(),
+        );
+        scrape.add(
+            "tasks_rejected",
+            "Tasks on this node that could not be started",
+            self.tasks_rejected.clone(),
+        );
         scrape.add(
             "rollouts_completed",
             "Updates completed while this node was the leader",
@@ -62,8 +102,16 @@ impl NoticeCounters {
             "Updates and rollbacks paused while this node was the leader",
             self.rollouts_paused.clone(),
         );
-        scrape.add("rollbacks", "Automatic rollbacks started while this node was the leader", self.rollbacks.clone());
-        scrape.add("warnings", "Warnings in this agent's log", self.warnings.clone());
+        scrape.add(
+            "rollbacks",
+            "Automatic rollbacks started while this node was the leader",
+            self.rollbacks.clone(),
+        );
+        scrape.add(
+            "warnings",
+            "Warnings in this agent's log",
+            self.warnings.clone(),
+        );
     }
 }
 

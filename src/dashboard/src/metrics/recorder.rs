@@ -19,7 +19,9 @@ use std::time::Instant;
 const ENGINE_BOUNDS: &[f64] = &[0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0, 300.0];
 /// Bucket bounds in seconds, from one fsync and round trip up to the timeout after which a write is
 /// pending.
-const REQUEST_BOUNDS: &[f64] = &[0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 1.5, 2.5];
+const REQUEST_BOUNDS: &[f64] = &[
+    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 1.5, 2.5,
+];
 const ROLLOUT_BOUNDS: &[f64] = &[1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0];
 
 /// One label, as name and value.
@@ -77,9 +79,14 @@ impl MetricsRecorder {
     }
 
     fn count_message(&self, direction: &'static str, bytes: &[u8]) {
-        let labels = [("direction", direction), ("family", traffic_category(bytes))];
+        let labels = [
+            ("direction", direction),
+            ("family", traffic_category(bytes)),
+        ];
         self.messages.get_or_create(&labels).inc();
-        self.message_bytes.get_or_create(&labels).inc_by(bytes.len() as u64);
+        self.message_bytes
+            .get_or_create(&labels)
+            .inc_by(bytes.len() as u64);
     }
 
     /// Starts timing an engine call.
@@ -89,13 +96,21 @@ impl MetricsRecorder {
 
     /// Records the duration and result of an engine call if `event` completes one.
     pub fn record_engine_event(&self, event: &EngineEvent) {
-        let EngineEvent::Done { op, result } = event else { return };
-        let Some((name, since)) = lock(&self.calls_in_flight).remove(op) else { return };
+        let EngineEvent::Done { op, result } = event else {
+            return;
+        };
+        let Some((name, since)) = lock(&self.calls_in_flight).remove(op) else {
+            return;
+        };
         let labels = [("call", name)];
-        self.calls.get_or_create(&labels).observe(since.elapsed().as_secs_f64());
+        self.calls
+            .get_or_create(&labels)
+            .observe(since.elapsed().as_secs_f64());
         // A success creates the series too, so that the first error is visible as an increase.
         let failed = !matches!(result, Ok(()) | Err(OpError::PortsClosed(_)));
-        self.call_errors.get_or_create(&labels).inc_by(u64::from(failed));
+        self.call_errors
+            .get_or_create(&labels)
+            .inc_by(u64::from(failed));
     }
 
     /// Starts timing a write request.
@@ -110,8 +125,12 @@ impl MetricsRecorder {
             Ok(_) => "acknowledged",
             Err(_) => "refused",
         };
-        let Some(since) = lock(&self.requests_in_flight).remove(&id) else { return };
-        self.requests.get_or_create(&[("result", result)]).observe(since.elapsed().as_secs_f64());
+        let Some(since) = lock(&self.requests_in_flight).remove(&id) else {
+            return;
+        };
+        self.requests
+            .get_or_create(&[("result", result)])
+            .observe(since.elapsed().as_secs_f64());
     }
 
     /// Updates the lease and rollout metrics from cluster events.
@@ -125,11 +144,22 @@ impl MetricsRecorder {
                     self.rollout_failures.inc();
                 }
                 (ClusterEventKind::Rollout, state) => {
-                    if let Some(outcome) = CanaryOutcome::ALL.into_iter().find(|outcome| outcome.action() == state) {
-                        self.canaries.get_or_create(&[("outcome", outcome.as_str())]).inc();
+                    if let Some(outcome) = CanaryOutcome::ALL
+                        .into_iter()
+                        .find(|outcome| outcome.action() == state)
+                    {
+                        self.canaries
+                            .get_or_create(&[("outcome", outcome.as_str())])
+                            .inc();
                     }
-                    if let Some(seconds) = event.attributes.get("seconds").and_then(|text| text.parse().ok()) {
-                        self.rollouts.get_or_create(&[("state", state)]).observe(seconds);
+                    if let Some(seconds) = event
+                        .attributes
+                        .get("seconds")
+                        .and_then(|text| text.parse().ok())
+                    {
+                        self.rollouts
+                            .get_or_create(&[("state", state)])
+                            .observe(seconds);
                     }
                 }
                 _ => {}
@@ -143,7 +173,11 @@ impl MetricsRecorder {
             "Duration of calls to this node's engine, including queueing time",
             self.calls.clone(),
         );
-        scrape.add("engine_call_errors", "Calls to this node's engine that failed", self.call_errors.clone());
+        scrape.add(
+            "engine_call_errors",
+            "Calls to this node's engine that failed",
+            self.call_errors.clone(),
+        );
         scrape.add(
             "request_seconds",
             "Duration of write requests to this node, by result: acknowledged by a majority of the voters, pending, or refused",
@@ -174,7 +208,11 @@ impl MetricsRecorder {
             "Canary releases that this node saw end, by outcome. Every node counts each release",
             self.canaries.clone(),
         );
-        scrape.add("leader_changes", "Leader changes that this node observed", self.leader_changes.clone());
+        scrape.add(
+            "leader_changes",
+            "Leader changes that this node observed",
+            self.leader_changes.clone(),
+        );
     }
 }
 
@@ -203,8 +241,15 @@ mod tests {
     fn requests_are_labelled_by_result() {
         let recorder = MetricsRecorder::default();
         let accepted = |codes: &[WarningCode]| {
-            let warnings = codes.iter().map(|code| Warning::new(code.clone(), "")).collect();
-            Ok(peer_core::io::WriteReceipt { id: String::new(), index: Default::default(), warnings })
+            let warnings = codes
+                .iter()
+                .map(|code| Warning::new(code.clone(), ""))
+                .collect();
+            Ok(peer_core::io::WriteReceipt {
+                id: String::new(),
+                index: Default::default(),
+                warnings,
+            })
         };
         let replies = [
             accepted(&[]),

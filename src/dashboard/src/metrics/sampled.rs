@@ -24,23 +24,57 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
         [(labels(&[("version", env!("CARGO_PKG_VERSION"))]), 1)],
     );
 
-    let mut members =
-        BTreeMap::from([Liveness::Alive, Liveness::Suspect, Liveness::Away, Liveness::Down].map(|l| (l, 0u64)));
+    let mut members = BTreeMap::from(
+        [
+            Liveness::Alive,
+            Liveness::Suspect,
+            Liveness::Away,
+            Liveness::Down,
+        ]
+        .map(|l| (l, 0u64)),
+    );
     for node in &snapshot.nodes {
         *members.entry(node.liveness).or_default() += 1;
     }
-    let rows = members.into_iter().map(|(liveness, count)| (labels(&[("state", liveness_name(liveness))]), count));
-    scrape.gauges("members", "Cluster nodes by state, as seen from this node", rows);
-    let with_role = |role: Role| snapshot.nodes.iter().filter(|node| node.role == role).count() as u64;
-    let rows = [Role::Full, Role::Worker].map(|role| (labels(&[("role", role.as_str())]), with_role(role)));
+    let rows = members
+        .into_iter()
+        .map(|(liveness, count)| (labels(&[("state", liveness_name(liveness))]), count));
+    scrape.gauges(
+        "members",
+        "Cluster nodes by state, as seen from this node",
+        rows,
+    );
+    let with_role = |role: Role| {
+        snapshot
+            .nodes
+            .iter()
+            .filter(|node| node.role == role)
+            .count() as u64
+    };
+    let rows = [Role::Full, Role::Worker]
+        .map(|role| (labels(&[("role", role.as_str())]), with_role(role)));
     scrape.gauges("members_by_role", "Cluster nodes by role", rows);
 
-    scrape.gauge("quorum", "1 while this node sees a majority of the voters alive", u64::from(cluster.has_quorum));
+    scrape.gauge(
+        "quorum",
+        "1 while this node sees a majority of the voters alive",
+        u64::from(cluster.has_quorum),
+    );
     let is_leader = cluster.leader.is_some_and(|(node, _)| node == cluster.node);
-    scrape.gauge("is_leader", "1 while this node is the leader", u64::from(is_leader));
+    scrape.gauge(
+        "is_leader",
+        "1 while this node is the leader",
+        u64::from(is_leader),
+    );
     let round = cluster.leader.map_or(0, |(_, term)| term.round);
-    scrape.gauge("leader_term", "The current leader's term, as seen from this node; 0 without a leader", round);
-    let age = cluster.leader_since.map_or(Duration::ZERO, |since| wall().since(since.at));
+    scrape.gauge(
+        "leader_term",
+        "The current leader's term, as seen from this node; 0 without a leader",
+        round,
+    );
+    let age = cluster
+        .leader_since
+        .map_or(Duration::ZERO, |since| wall().since(since.at));
     scrape.add(
         "leader_age_seconds",
         "How long the current leader has held the lease, as seen from this node; 0 without a leader",
@@ -57,31 +91,75 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
         "Generation of the key that seals new secrets. It increases with every rotation",
         cluster.key_generation,
     );
-    scrape.gauge("records", "Replicated records stored on this node, excluding tombstones", cluster.records);
-    scrape.gauge("tombstones", "Records of deletions that this node has not collected yet", cluster.tombstones);
+    scrape.gauge(
+        "records",
+        "Replicated records stored on this node, excluding tombstones",
+        cluster.records,
+    );
+    scrape.gauge(
+        "tombstones",
+        "Records of deletions that this node has not collected yet",
+        cluster.tombstones,
+    );
     scrape.gauge(
         "unknown_records",
         "Records of a later release that this node stores but cannot read",
         cluster.unknown_records,
     );
-    scrape.counter("records_refused", "Records from other nodes that this node rejected", cluster.rejected_records);
-    scrape.gauge("disk_failing", "1 while the agent's disk writes fail", u64::from(cluster.disk_error.is_some()));
+    scrape.counter(
+        "records_refused",
+        "Records from other nodes that this node rejected",
+        cluster.rejected_records,
+    );
+    scrape.gauge(
+        "disk_failing",
+        "1 while the agent's disk writes fail",
+        u64::from(cluster.disk_error.is_some()),
+    );
 
     let mut phases: BTreeMap<(&str, bool), u64> = BTreeMap::new();
     for task in &snapshot.tasks {
-        let phase = task.status.as_ref().map_or(TaskPhase::Pending, |s| s.phase).as_str();
-        *phases.entry((phase, task.task.node == Some(cluster.node))).or_default() += 1;
+        let phase = task
+            .status
+            .as_ref()
+            .map_or(TaskPhase::Pending, |s| s.phase)
+            .as_str();
+        *phases
+            .entry((phase, task.task.node == Some(cluster.node)))
+            .or_default() += 1;
     }
     let rows = phases.into_iter().map(|((phase, is_local), count)| {
-        (labels(&[("phase", phase), ("local", if is_local { "true" } else { "false" })]), count)
+        (
+            labels(&[
+                ("phase", phase),
+                ("local", if is_local { "true" } else { "false" }),
+            ]),
+            count,
+        )
     });
-    scrape.gauges("tasks", "Tasks in the cluster, by phase and by whether they are assigned to this node", rows);
+    scrape.gauges(
+        "tasks",
+        "Tasks in the cluster, by phase and by whether they are assigned to this node",
+        rows,
+    );
 
     let per_service = |value: fn(&ServiceView) -> u64| {
-        snapshot.services.iter().map(move |s| (labels(&[("service", &s.service.name)]), value(s))).collect::<Vec<_>>()
+        snapshot
+            .services
+            .iter()
+            .map(move |s| (labels(&[("service", &s.service.name)]), value(s)))
+            .collect::<Vec<_>>()
     };
-    scrape.gauges("service_replicas_desired", "Desired number of replicas", per_service(|s| s.desired_now().into()));
-    scrape.gauges("service_replicas_running", "Number of running replicas", per_service(|s| s.running.into()));
+    scrape.gauges(
+        "service_replicas_desired",
+        "Desired number of replicas",
+        per_service(|s| s.desired_now().into()),
+    );
+    scrape.gauges(
+        "service_replicas_running",
+        "Number of running replicas",
+        per_service(|s| s.running.into()),
+    );
     scrape.gauges(
         "service_rollout_paused",
         "1 while the service's update is paused",
@@ -92,7 +170,10 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
         "Tasks that a rebalancing has yet to move",
         per_service(|s| s.remaining_moves as u64),
     );
-    let provisional = snapshot.tasks.iter().filter(|view| view.task.is_provisional && view.task.desired.is_live());
+    let provisional = snapshot
+        .tasks
+        .iter()
+        .filter(|view| view.task.is_provisional && view.task.desired.is_live());
     scrape.gauge(
         "tasks_provisional",
         "Replicas that were started without a leader and not adopted",
@@ -107,39 +188,77 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
 
 /// Adds the state of the engine's file system. The sizes are absent if it cannot be measured.
 pub fn disk_space(scrape: &mut Scrape, space: Option<DiskSpace>, snapshot: &Snapshot) {
-    let has_pressure = snapshot.node(snapshot.cluster.node).is_some_and(|node| node.disk_pressure.is_some());
+    let has_pressure = snapshot
+        .node(snapshot.cluster.node)
+        .is_some_and(|node| node.disk_pressure.is_some());
     scrape.gauge(
         "disk_pressure",
         "1 while this node is short of disk space and gets no new tasks",
         u64::from(has_pressure),
     );
     if let Some(space) = space {
-        scrape.gauge("engine_disk_available_bytes", "Free space on the engine's file system", space.available_bytes);
-        scrape.gauge("engine_disk_size_bytes", "Size of the engine's file system", space.total_bytes);
+        scrape.gauge(
+            "engine_disk_available_bytes",
+            "Free space on the engine's file system",
+            space.available_bytes,
+        );
+        scrape.gauge(
+            "engine_disk_size_bytes",
+            "Size of the engine's file system",
+            space.total_bytes,
+        );
     }
 }
 
 /// Adds the bindings of volumes.
 pub fn volumes(scrape: &mut Scrape, snapshot: &Snapshot) {
-    scrape.gauge("volumes_bound", "Volumes that are bound to a node", snapshot.volumes.len());
-    let rows = snapshot.volumes.iter().filter(|view| !view.services.is_empty()).map(|view| {
-        (labels(&[("volume", &view.binding.name), ("node", &view.hostname)]), u64::from(!view.is_available))
-    });
-    scrape.gauges("volume_unavailable", "1 while a service's volume is on a node that is down or has no engine", rows);
+    scrape.gauge(
+        "volumes_bound",
+        "Volumes that are bound to a node",
+        snapshot.volumes.len(),
+    );
+    let rows = snapshot
+        .volumes
+        .iter()
+        .filter(|view| !view.services.is_empty())
+        .map(|view| {
+            (
+                labels(&[("volume", &view.binding.name), ("node", &view.hostname)]),
+                u64::from(!view.is_available),
+            )
+        });
+    scrape.gauges(
+        "volume_unavailable",
+        "1 while a service's volume is on a node that is down or has no engine",
+        rows,
+    );
 }
 
 /// Adds the state of failure detection and replication.
 pub fn health(scrape: &mut Scrape, health: &HealthView, snapshot: &Snapshot) {
-    scrape.counter("suspicions", "Times this node started to suspect another node", health.suspicions);
-    scrape.counter("suspicions_refuted", "Suspicions that were refuted because the node was alive", health.refuted);
+    scrape.counter(
+        "suspicions",
+        "Times this node started to suspect another node",
+        health.suspicions,
+    );
+    scrape.counter(
+        "suspicions_refuted",
+        "Suspicions that were refuted because the node was alive",
+        health.refuted,
+    );
     scrape.gauge(
         "local_health_multiplier",
         "Factor by which this node slows its probes because it may be unhealthy or the cluster is overloaded; 1 is healthy",
         health.local_health_multiplier,
     );
     let name = |id: &NodeId| {
-        let description = snapshot.node(*id).and_then(|node| node.description.as_ref());
-        description.map_or_else(|| id.to_string(), |description| description.hostname.clone())
+        let description = snapshot
+            .node(*id)
+            .and_then(|node| node.description.as_ref());
+        description.map_or_else(
+            || id.to_string(),
+            |description| description.hostname.clone(),
+        )
     };
     // Host names are not unique. Report the largest lag for each name.
     let mut lags: BTreeMap<String, u32> = BTreeMap::new();
@@ -147,8 +266,14 @@ pub fn health(scrape: &mut Scrape, health: &HealthView, snapshot: &Snapshot) {
         let worst = lags.entry(name(node)).or_default();
         *worst = (*worst).max(*lag);
     }
-    let rows = lags.into_iter().map(|(name, lag)| (labels(&[("node", &name)]), u64::from(lag)));
-    scrape.gauges("replication_lag_records", "Writes of this node that each other node has not acknowledged", rows);
+    let rows = lags
+        .into_iter()
+        .map(|(name, lag)| (labels(&[("node", &name)]), u64::from(lag)));
+    scrape.gauges(
+        "replication_lag_records",
+        "Writes of this node that each other node has not acknowledged",
+        rows,
+    );
 }
 
 /// Adds the traffic metrics of this node's published ports, by service, port and protocol.
@@ -156,9 +281,19 @@ pub fn mesh(scrape: &mut Scrape, view: &MeshView, snapshot: &Snapshot) {
     let owners = &snapshot.port_owners();
     let per_port = |value: fn(&PortView) -> u64| {
         let row = move |port: &PortView| {
-            let service = owners.get(&(port.protocol, port.port)).copied().unwrap_or_default();
+            let service = owners
+                .get(&(port.protocol, port.port))
+                .copied()
+                .unwrap_or_default();
             let protocol = port.protocol.as_str();
-            (labels(&[("service", service), ("port", &port.port.to_string()), ("protocol", protocol)]), value(port))
+            (
+                labels(&[
+                    ("service", service),
+                    ("port", &port.port.to_string()),
+                    ("protocol", protocol),
+                ]),
+                value(port),
+            )
         };
         view.ports.iter().map(row).collect::<Vec<_>>()
     };
@@ -168,12 +303,24 @@ pub fn mesh(scrape: &mut Scrape, view: &MeshView, snapshot: &Snapshot) {
         "Connections (on an HTTP-aware port: requests) sent to replicas through this node's port",
         |port| port.totals.connections,
     );
-    counter("mesh_retries", "Retries on another replica", |port| port.totals.retries);
-    counter("mesh_failures", "Client connections that could not be routed to a replica", |port| port.totals.failures);
-    counter("mesh_sent_bytes", "Bytes sent to replicas. HTTP-aware ports count only bodies", |port| {
-        port.totals.sent_bytes
+    counter("mesh_retries", "Retries on another replica", |port| {
+        port.totals.retries
     });
-    counter("mesh_received_bytes", "Bytes received from replicas", |port| port.totals.received_bytes);
+    counter(
+        "mesh_failures",
+        "Client connections that could not be routed to a replica",
+        |port| port.totals.failures,
+    );
+    counter(
+        "mesh_sent_bytes",
+        "Bytes sent to replicas. HTTP-aware ports count only bodies",
+        |port| port.totals.sent_bytes,
+    );
+    counter(
+        "mesh_received_bytes",
+        "Bytes received from replicas",
+        |port| port.totals.received_bytes,
+    );
     scrape.gauges(
         "mesh_connections_open",
         "Connections (on an HTTP-aware port: requests) that are open",
@@ -190,19 +337,37 @@ pub fn mesh(scrape: &mut Scrape, view: &MeshView, snapshot: &Snapshot) {
 /// omitted without it.
 pub fn process(scrape: &mut Scrape) {
     if let Some(kilobytes) = status_field("VmRSS:") {
-        scrape.gauge("process_resident_memory_bytes", "Resident memory of the agent", kilobytes * 1024);
+        scrape.gauge(
+            "process_resident_memory_bytes",
+            "Resident memory of the agent",
+            kilobytes * 1024,
+        );
     }
     let times = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let seconds = times.tv_sec as f64 + times.tv_nsec as f64 / 1e9;
-    scrape.add("process_cpu_seconds", "CPU time of the agent", ConstCounter::new(seconds));
+    scrape.add(
+        "process_cpu_seconds",
+        "CPU time of the agent",
+        ConstCounter::new(seconds),
+    );
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-        scrape.gauge("process_open_fds", "Open file descriptors of the agent", open.count());
+        scrape.gauge(
+            "process_open_fds",
+            "Open file descriptors of the agent",
+            open.count(),
+        );
     }
 }
 
 fn status_field(name: &str) -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+    status
+        .lines()
+        .find_map(|line| line.strip_prefix(name))?
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()
 }
 
 fn liveness_name(liveness: Liveness) -> &'static str {

@@ -17,8 +17,16 @@ pub type Labels = Vec<(&'static str, String)>;
 /// Builds labels from names and values. The library does not escape values, and host names can
 /// contain quotes.
 pub fn labels(pairs: &[(&'static str, &str)]) -> Labels {
-    let escape = |value: &str| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-    pairs.iter().map(|(name, value)| (*name, escape(value))).collect()
+    let escape = |value: &str| {
+        value
+            .replace('\\', "\\\\")
+            .replace('"', "\\\"")
+            .replace('\n', "\\n")
+    };
+    pairs
+        .iter()
+        .map(|(name, value)| (*name, escape(value)))
+        .collect()
 }
 
 /// The metrics of one response.
@@ -45,7 +53,12 @@ impl Scrape {
     }
 
     /// Adds a gauge with one series for each row.
-    pub fn gauges(&mut self, name: &str, help: &str, rows: impl IntoIterator<Item = (Labels, u64)>) {
+    pub fn gauges(
+        &mut self,
+        name: &str,
+        help: &str,
+        rows: impl IntoIterator<Item = (Labels, u64)>,
+    ) {
         let family = Family::<Labels, Gauge>::default();
         for (labels, value) in rows {
             family.get_or_create(&labels).set(saturate(value));
@@ -54,7 +67,12 @@ impl Scrape {
     }
 
     /// Adds a counter with one series for each row.
-    pub fn counters(&mut self, name: &str, help: &str, rows: impl IntoIterator<Item = (Labels, u64)>) {
+    pub fn counters(
+        &mut self,
+        name: &str,
+        help: &str,
+        rows: impl IntoIterator<Item = (Labels, u64)>,
+    ) {
         let family = Family::<Labels, Counter>::default();
         for (labels, value) in rows {
             family.get_or_create(&labels).inc_by(value);
@@ -99,13 +117,19 @@ mod tests {
     fn label_values_are_escaped() {
         let mut scrape = Scrape::new();
         scrape.gauges("x", "X", [(labels(&[("a", "b"), ("c", "x\"y\\z\n")]), 1)]);
-        assert_eq!(scrape.encode().lines().nth(2), Some(r#"peer_x{a="b",c="x\"y\\z\n"} 1"#));
+        assert_eq!(
+            scrape.encode().lines().nth(2),
+            Some(r#"peer_x{a="b",c="x\"y\\z\n"} 1"#)
+        );
     }
 
     #[test]
     fn metric_without_series_is_declared() {
         let mut scrape = Scrape::new();
         scrape.counters("x", "X", []);
-        assert_eq!(scrape.encode(), "# HELP peer_x X.\n# TYPE peer_x counter\n# EOF\n");
+        assert_eq!(
+            scrape.encode(),
+            "# HELP peer_x X.\n# TYPE peer_x counter\n# EOF\n"
+        );
     }
 }

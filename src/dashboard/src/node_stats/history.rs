@@ -35,7 +35,10 @@ pub struct UsagePoint {
 impl UsagePoint {
     fn new(millicores: Option<u64>, memory_bytes: Option<u64>) -> Self {
         let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
-        Self { millicores: millicores.map(narrow), memory_kib: memory_bytes.map(|bytes| narrow(bytes / 1024)) }
+        Self {
+            millicores: millicores.map(narrow),
+            memory_kib: memory_bytes.map(|bytes| narrow(bytes / 1024)),
+        }
     }
 }
 
@@ -51,8 +54,13 @@ pub struct UsageHistory {
 impl UsageHistory {
     /// Adds the usage on another node. The result has at most one hour of points.
     pub fn add(&mut self, other: &Self) {
-        let missing = other.points.len().min(MAX_POINTS).saturating_sub(self.points.len());
-        self.points.splice(..0, std::iter::repeat_n(UsagePoint::default(), missing));
+        let missing = other
+            .points
+            .len()
+            .min(MAX_POINTS)
+            .saturating_sub(self.points.len());
+        self.points
+            .splice(..0, std::iter::repeat_n(UsagePoint::default(), missing));
         for (point, other) in self.points.iter_mut().rev().zip(other.points.iter().rev()) {
             point.millicores = sum(point.millicores, other.millicores, u32::saturating_add);
             point.memory_kib = sum(point.memory_kib, other.memory_kib, u32::saturating_add);
@@ -91,17 +99,35 @@ impl Series {
         }
         let previous = std::mem::take(&mut self.cpu_times);
         let mut totals: BTreeMap<PublicId, ContainerUsage> = BTreeMap::new();
-        for Reading { service, container, usage } in readings {
-            let used = usage.cpu_time.and_then(|now| now.checked_sub(*previous.get(&container)?));
+        for Reading {
+            service,
+            container,
+            usage,
+        } in readings
+        {
+            let used = usage
+                .cpu_time
+                .and_then(|now| now.checked_sub(*previous.get(&container)?));
             let total = totals.entry(service).or_default();
             total.cpu_time = sum(total.cpu_time, used, Duration::saturating_add);
             total.memory = sum(total.memory, usage.memory, u64::saturating_add);
-            self.cpu_times.extend(usage.cpu_time.map(|time| (container, time)));
+            self.cpu_times
+                .extend(usage.cpu_time.map(|time| (container, time)));
         }
         let millicores = |used: Duration| (used.div_duration_f64(elapsed) * 1_000.0).round() as u64;
-        let point = |total: ContainerUsage| UsagePoint::new(total.cpu_time.map(millicores), total.memory);
-        let machine = UsagePoint::new(machine.cpu.map(|cpu| cpu.used), machine.memory.map(|memory| memory.used));
-        self.push(machine, totals.into_iter().map(|(service, total)| (service, point(total))).collect());
+        let point =
+            |total: ContainerUsage| UsagePoint::new(total.cpu_time.map(millicores), total.memory);
+        let machine = UsagePoint::new(
+            machine.cpu.map(|cpu| cpu.used),
+            machine.memory.map(|memory| memory.used),
+        );
+        self.push(
+            machine,
+            totals
+                .into_iter()
+                .map(|(service, total)| (service, point(total)))
+                .collect(),
+        );
     }
 
     /// Appends one point to every series, and removes the services that have no value left.
@@ -122,7 +148,10 @@ impl Series {
         }
         self.services.retain(|service, points| {
             append(points, services.get(service).copied().unwrap_or_default());
-            points.iter().rev().any(|point| *point != UsagePoint::default())
+            points
+                .iter()
+                .rev()
+                .any(|point| *point != UsagePoint::default())
         });
     }
 }
@@ -136,7 +165,11 @@ pub(super) struct HistoryRecorder {
 
 impl HistoryRecorder {
     pub(super) fn new(engine: AnyEngine) -> Self {
-        Self { engine, machine: UsageSampler::default(), series: Mutex::default() }
+        Self {
+            engine,
+            machine: UsageSampler::default(),
+            series: Mutex::default(),
+        }
     }
 
     /// Samples until the agent stops.
@@ -146,7 +179,12 @@ impl HistoryRecorder {
         let mut previous = Instant::now();
         loop {
             ticks.tick().await;
-            let Ok(containers) = agent.query(move |core| core.query().running_containers(node)).await else { return };
+            let Ok(containers) = agent
+                .query(move |core| core.query().running_containers(node))
+                .await
+            else {
+                return;
+            };
             let now = Instant::now();
             let (recorder, elapsed) = (self.clone(), now - std::mem::replace(&mut previous, now));
             let sampling = tokio::task::spawn_blocking(move || {
@@ -155,7 +193,10 @@ impl HistoryRecorder {
                     usage: recorder.engine.container_usage(&container, pid),
                     container,
                 };
-                let (machine, readings) = (recorder.machine.usage(), containers.into_iter().map(read).collect());
+                let (machine, readings) = (
+                    recorder.machine.usage(),
+                    containers.into_iter().map(read).collect(),
+                );
                 recorder.series().record(elapsed, machine, readings);
             });
             if sampling.await.is_err() {
@@ -167,7 +208,9 @@ impl HistoryRecorder {
     /// Returns the history of a service's local tasks, or that of the machine.
     pub(super) fn history(&self, service: Option<PublicId>) -> UsageHistory {
         let series = self.series();
-        let points = service.map_or(Some(&series.machine), |service| series.services.get(&service));
+        let points = service.map_or(Some(&series.machine), |service| {
+            series.services.get(&service)
+        });
         UsageHistory {
             points: points.into_iter().flatten().copied().collect(),
             is_simulated: service.is_some() && matches!(self.engine, AnyEngine::Demo(_)),
@@ -186,21 +229,44 @@ mod tests {
     const WEB: PublicId = PublicId::from_u128(1);
 
     fn reading(container: &str, cpu_seconds: u64) -> Reading {
-        let usage = ContainerUsage { cpu_time: Some(Duration::from_secs(cpu_seconds)), memory: Some(1024) };
-        Reading { service: WEB, container: container.to_owned(), usage }
+        let usage = ContainerUsage {
+            cpu_time: Some(Duration::from_secs(cpu_seconds)),
+            memory: Some(1024),
+        };
+        Reading {
+            service: WEB,
+            container: container.to_owned(),
+            usage,
+        }
     }
 
     fn point(millicores: Option<u32>, memory_kib: Option<u32>) -> UsagePoint {
-        UsagePoint { millicores, memory_kib }
+        UsagePoint {
+            millicores,
+            memory_kib,
+        }
     }
 
     #[test]
     fn service_points_sum_containers_and_keep_gaps() {
         let mut series = Series::default();
-        series.record(Duration::ZERO, Usage::default(), vec![reading("a", 100), reading("b", 7)]);
-        series.record(INTERVAL, Usage::default(), vec![reading("a", 105), reading("b", 8), reading("new", 50)]);
+        series.record(
+            Duration::ZERO,
+            Usage::default(),
+            vec![reading("a", 100), reading("b", 7)],
+        );
+        series.record(
+            INTERVAL,
+            Usage::default(),
+            vec![reading("a", 105), reading("b", 8), reading("new", 50)],
+        );
         series.record(INTERVAL * 2, Usage::default(), vec![reading("a", 107)]);
-        let expected = [point(None, Some(2)), point(Some(600), Some(3)), point(None, None), point(Some(100), Some(1))];
+        let expected = [
+            point(None, Some(2)),
+            point(Some(600), Some(3)),
+            point(None, None),
+            point(Some(100), Some(1)),
+        ];
         assert_eq!(series.services[&WEB], expected);
     }
 
@@ -212,15 +278,31 @@ mod tests {
             assert!(series.services.contains_key(&WEB));
             series.record(INTERVAL, Usage::default(), Vec::new());
         }
-        assert_eq!((series.services.len(), series.cpu_times.len(), series.machine.len()), (0, 0, MAX_POINTS));
+        assert_eq!(
+            (
+                series.services.len(),
+                series.cpu_times.len(),
+                series.machine.len()
+            ),
+            (0, 0, MAX_POINTS)
+        );
     }
 
     #[test]
     fn histories_are_added_at_their_newest_points() {
-        let history = |points| UsageHistory { points, is_simulated: false };
+        let history = |points| UsageHistory {
+            points,
+            is_simulated: false,
+        };
         let mut total = history(vec![point(Some(1), None)]);
-        total.add(&history(vec![point(Some(10), None), point(Some(20), Some(5))]));
-        assert_eq!(total.points, [point(Some(10), None), point(Some(21), Some(5))]);
+        total.add(&history(vec![
+            point(Some(10), None),
+            point(Some(20), Some(5)),
+        ]));
+        assert_eq!(
+            total.points,
+            [point(Some(10), None), point(Some(21), Some(5))]
+        );
         total.add(&history(vec![UsagePoint::default(); 2 * MAX_POINTS]));
         assert_eq!(total.points.len(), MAX_POINTS);
     }

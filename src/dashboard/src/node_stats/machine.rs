@@ -34,8 +34,15 @@ struct CpuTimes {
 impl UsageSampler {
     pub(super) fn usage(&self) -> Usage {
         let read = |path: &str| std::fs::read_to_string(path).ok();
-        let cpu = self.0.lock().unwrap_or_else(PoisonError::into_inner).cpu(|| parse_cpu_times(&read("/proc/stat")?));
-        Usage { cpu, memory: read("/proc/meminfo").and_then(|text| parse_memory(&text)) }
+        let cpu = self
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .cpu(|| parse_cpu_times(&read("/proc/stat")?));
+        Usage {
+            cpu,
+            memory: read("/proc/meminfo").and_then(|text| parse_memory(&text)),
+        }
     }
 }
 
@@ -46,59 +53,114 @@ impl CpuSampler {
             return self.cpu;
         }
         let now = sample().map(|times| (Instant::now(), times));
-        let before = self.last_sample.filter(|_| age.is_some_and(|age| age <= MAX_SAMPLE_AGE));
-        self.cpu = before.zip(now).and_then(|((_, before), (_, now))| cpu_usage_between(before, now));
+        let before = self
+            .last_sample
+            .filter(|_| age.is_some_and(|age| age <= MAX_SAMPLE_AGE));
+        self.cpu = before
+            .zip(now)
+            .and_then(|((_, before), (_, now))| cpu_usage_between(before, now));
         self.last_sample = now;
         self.cpu
     }
 }
 
 fn cpu_usage_between(before: CpuTimes, now: CpuTimes) -> Option<Utilization> {
-    let (busy, total) = (now.busy.checked_sub(before.busy)?, now.total.checked_sub(before.total)?);
+    let (busy, total) = (
+        now.busy.checked_sub(before.busy)?,
+        now.total.checked_sub(before.total)?,
+    );
     let capacity = now.processors.saturating_mul(1_000);
     let used = u128::from(capacity) * u128::from(busy) / u128::from(total).max(1);
-    (total > 0).then(|| Utilization { used: u64::try_from(used).unwrap_or(capacity).min(capacity), total: capacity })
+    (total > 0).then(|| Utilization {
+        used: u64::try_from(used).unwrap_or(capacity).min(capacity),
+        total: capacity,
+    })
 }
 
 /// Parses `/proc/stat`. The columns are user, nice, system, idle, iowait, irq, softirq and steal.
 /// The later guest columns are already included in user and nice.
 fn parse_cpu_times(text: &str) -> Option<CpuTimes> {
     let mut lines = text.lines().take_while(|line| line.starts_with("cpu"));
-    let columns: Vec<u64> =
-        lines.next()?.split_whitespace().skip(1).take(8).map_while(|field| field.parse().ok()).collect();
-    let [_, _, _, idle, iowait, ..] = columns[..] else { return None };
+    let columns: Vec<u64> = lines
+        .next()?
+        .split_whitespace()
+        .skip(1)
+        .take(8)
+        .map_while(|field| field.parse().ok())
+        .collect();
+    let [_, _, _, idle, iowait, ..] = columns[..] else {
+        return None;
+    };
     let processors = lines.count() as u64;
-    let sum = columns.iter().fold(0u64, |sum, ticks| sum.saturating_add(*ticks));
+    let sum = columns
+        .iter()
+        .fold(0u64, |sum, ticks| sum.saturating_add(*ticks));
     let busy = sum.saturating_sub(idle).saturating_sub(iowait);
-    (processors > 0).then_some(CpuTimes { processors, busy, total: sum })
+    (processors > 0).then_some(CpuTimes {
+        processors,
+        busy,
+        total: sum,
+    })
 }
 
 fn parse_memory(text: &str) -> Option<Utilization> {
     let bytes = |name: &str| -> Option<u64> {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        line.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
+        line.split_whitespace()
+            .next()?
+            .parse::<u64>()
+            .ok()?
+            .checked_mul(1024)
     };
     let capacity = bytes("MemTotal:")?;
-    Some(Utilization { used: capacity.saturating_sub(bytes("MemAvailable:")?), total: capacity })
+    Some(Utilization {
+        used: capacity.saturating_sub(bytes("MemAvailable:")?),
+        total: capacity,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const STAT: &str =
-        "cpu  100 0 50 800 50 0 0 0 7 0\ncpu0 50 0 25 400 25 0 0 0 0 0\ncpu1 50 0 25 400 25 0 0 0 0 0\nintr 5\n";
+    const STAT: &str = "cpu  100 0 50 800 50 0 0 0 7 0\ncpu0 50 0 25 400 25 0 0 0 0 0\ncpu1 50 0 25 400 25 0 0 0 0 0\nintr 5\n";
 
     #[test]
     fn busy_time_excludes_idle_and_iowait() {
         let first = parse_cpu_times(STAT).unwrap();
-        assert_eq!(first, CpuTimes { processors: 2, busy: 150, total: 1_000 });
+        assert_eq!(
+            first,
+            CpuTimes {
+                processors: 2,
+                busy: 150,
+                total: 1_000
+            }
+        );
         // Two processors were 25% busy between the samples.
-        let later = CpuTimes { busy: 200, total: 1_200, ..first };
-        assert_eq!(cpu_usage_between(first, later), Some(Utilization { used: 500, total: 2_000 }));
-        assert_eq!(cpu_usage_between(later, first), None, "counters that went backwards give no value");
+        let later = CpuTimes {
+            busy: 200,
+            total: 1_200,
+            ..first
+        };
+        assert_eq!(
+            cpu_usage_between(first, later),
+            Some(Utilization {
+                used: 500,
+                total: 2_000
+            })
+        );
+        assert_eq!(
+            cpu_usage_between(later, first),
+            None,
+            "counters that went backwards give no value"
+        );
         assert_eq!(cpu_usage_between(first, first), None);
-        for text in ["", "cpu", "cpu  1 2 3\ncpu0 1 2 3", "cpu  1 2 3 4 5 6 7 8\nintr"] {
+        for text in [
+            "",
+            "cpu",
+            "cpu  1 2 3\ncpu0 1 2 3",
+            "cpu  1 2 3 4 5 6 7 8\nintr",
+        ] {
             assert_eq!(parse_cpu_times(text), None, "{text:?}");
         }
     }
@@ -106,8 +168,18 @@ mod tests {
     #[test]
     fn used_memory_is_total_minus_available() {
         let text = "MemTotal:        1000 kB\nMemFree:          100 kB\nMemAvailable:     600 kB\n";
-        assert_eq!(parse_memory(text), Some(Utilization { used: 400 * 1024, total: 1_000 * 1024 }));
-        assert_eq!(parse_memory("MemTotal: 1000 kB\n"), None, "old kernels have no MemAvailable");
+        assert_eq!(
+            parse_memory(text),
+            Some(Utilization {
+                used: 400 * 1024,
+                total: 1_000 * 1024
+            })
+        );
+        assert_eq!(
+            parse_memory("MemTotal: 1000 kB\n"),
+            None,
+            "old kernels have no MemAvailable"
+        );
         assert_eq!(parse_memory("MemTotal: many\nMemAvailable: few\n"), None);
     }
 
@@ -115,13 +187,39 @@ mod tests {
     fn cpu_usage_needs_two_suitably_spaced_samples() {
         let mut sampler = CpuSampler::default();
         let before = parse_cpu_times(STAT).unwrap();
-        let later = || Some(CpuTimes { busy: 350, total: 1_400, ..before });
-        assert_eq!(sampler.cpu(|| Some(before)), None, "one sample is not enough");
+        let later = || {
+            Some(CpuTimes {
+                busy: 350,
+                total: 1_400,
+                ..before
+            })
+        };
+        assert_eq!(
+            sampler.cpu(|| Some(before)),
+            None,
+            "one sample is not enough"
+        );
         assert_eq!(sampler.cpu(|| panic!("too soon to sample again")), None);
-        let ago = |seconds| Instant::now().checked_sub(Duration::from_secs(seconds)).unwrap();
+        let ago = |seconds| {
+            Instant::now()
+                .checked_sub(Duration::from_secs(seconds))
+                .unwrap()
+        };
         sampler.last_sample = Some((ago(5), before));
-        assert_eq!(sampler.cpu(later), Some(Utilization { used: 1_000, total: 2_000 }));
-        assert_eq!(sampler.cpu(|| panic!("too soon to sample again")), Some(Utilization { used: 1_000, total: 2_000 }));
+        assert_eq!(
+            sampler.cpu(later),
+            Some(Utilization {
+                used: 1_000,
+                total: 2_000
+            })
+        );
+        assert_eq!(
+            sampler.cpu(|| panic!("too soon to sample again")),
+            Some(Utilization {
+                used: 1_000,
+                total: 2_000
+            })
+        );
         sampler.last_sample = Some((ago(120), before));
         assert_eq!(sampler.cpu(later), None, "a two-minute-old sample is stale");
         sampler.last_sample = Some((ago(5), before));

@@ -106,9 +106,18 @@ pub struct NodeStats {
 impl NodeStats {
     /// Creates the stats service for the local node `node`, and records its history until `stop` is
     /// cancelled.
-    pub fn start(node: NodeId, agent: AgentHandle, engine: AnyEngine, net: Net, stop: CancellationToken) -> Self {
+    pub fn start(
+        node: NodeId,
+        agent: AgentHandle,
+        engine: AnyEngine,
+        net: Net,
+        stop: CancellationToken,
+    ) -> Self {
         let recorder = Arc::new(HistoryRecorder::new(engine));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(recorder.clone().run(node, agent.clone())));
+        tokio::spawn(
+            stop.clone()
+                .run_until_cancelled_owned(recorder.clone().run(node, agent.clone())),
+        );
         Self {
             node,
             agent,
@@ -129,7 +138,11 @@ impl NodeStats {
     }
 
     /// Returns the peer reachability as seen by `node`. Fails if the node does not respond in time.
-    pub async fn network(&self, node: NodeId, addr: SocketAddr) -> io::Result<Vec<PeerReachability>> {
+    pub async fn network(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+    ) -> io::Result<Vec<PeerReachability>> {
         match self.fetch(node, addr, StatsRequest::Network).await? {
             StatsResponse::Network(peers) => Ok(peers),
             _ => Err(io::ErrorKind::InvalidData.into()),
@@ -138,33 +151,60 @@ impl NodeStats {
 
     /// Returns the last hour of usage of the tasks of `service` on `node`, or of that whole machine.
     /// Fails if the node does not respond in time, or its agent records no history.
-    pub async fn history(&self, node: NodeId, addr: SocketAddr, service: Option<PublicId>) -> io::Result<UsageHistory> {
-        match self.fetch(node, addr, StatsRequest::History(service)).await? {
+    pub async fn history(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+        service: Option<PublicId>,
+    ) -> io::Result<UsageHistory> {
+        match self
+            .fetch(node, addr, StatsRequest::History(service))
+            .await?
+        {
             StatsResponse::History(history) => Ok(history),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 
-    async fn fetch(&self, node: NodeId, addr: SocketAddr, request: StatsRequest) -> io::Result<StatsResponse> {
+    async fn fetch(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+        request: StatsRequest,
+    ) -> io::Result<StatsResponse> {
         if node == self.node {
             return self.local_stats(request).await;
         }
-        let response = timeout(RESPONSE_TIMEOUT, remote::fetch(&self.net, node, addr, request));
-        response.await.map_err(|_| io::Error::other(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs())))?
+        let response = timeout(
+            RESPONSE_TIMEOUT,
+            remote::fetch(&self.net, node, addr, request),
+        );
+        response.await.map_err(|_| {
+            io::Error::other(format!(
+                "no response within {} s",
+                RESPONSE_TIMEOUT.as_secs()
+            ))
+        })?
     }
 
     /// Serves a request from another node. The caller has already read the first byte,
     /// [`STREAM_KIND`].
     pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
-        let Ok(_permit) = self.remote_requests.try_acquire() else { return };
-        self.stop.run_until_cancelled(remote::serve(self, send, recv)).await;
+        let Ok(_permit) = self.remote_requests.try_acquire() else {
+            return;
+        };
+        self.stop
+            .run_until_cancelled(remote::serve(self, send, recv))
+            .await;
     }
 
     async fn local_stats(&self, request: StatsRequest) -> io::Result<StatsResponse> {
         match request {
             StatsRequest::Usage => Ok(StatsResponse::Usage(self.sampler.usage())),
             StatsRequest::Network => Ok(StatsResponse::Network(self.local_peers().await?)),
-            StatsRequest::History(service) => Ok(StatsResponse::History(self.recorder.history(service))),
+            StatsRequest::History(service) => {
+                Ok(StatsResponse::History(self.recorder.history(service)))
+            }
         }
     }
 
@@ -175,8 +215,16 @@ impl NodeStats {
 
     /// Returns the peer reachability as seen by this node.
     pub async fn local_peers(&self) -> io::Result<Vec<PeerReachability>> {
-        let members = self.agent.query(|core| core.query().member_health()).await.map_err(io::Error::other)?;
-        Ok(members.iter().take(MAX_PEERS).map(|peer| self.reachability(peer)).collect())
+        let members = self
+            .agent
+            .query(|core| core.query().member_health())
+            .await
+            .map_err(io::Error::other)?;
+        Ok(members
+            .iter()
+            .take(MAX_PEERS)
+            .map(|peer| self.reachability(peer))
+            .collect())
     }
 
     fn reachability(&self, peer: &MemberHealth) -> PeerReachability {

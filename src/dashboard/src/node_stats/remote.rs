@@ -27,13 +27,21 @@ pub(super) async fn fetch(
     addr: SocketAddr,
     request: StatsRequest,
 ) -> io::Result<StatsResponse> {
-    let (mut send, mut recv) = net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
+    let (mut send, mut recv) = net
+        .open_tunnel(node, addr)
+        .await
+        .map_err(io::Error::other)?;
     send.write_u8(STREAM_KIND).await?;
     send.write_all(&codec::encode(&request)).await?;
     send.finish()?;
-    let response = recv.read_to_end(MAX_RESPONSE_BYTES).await.map_err(io::Error::other)?;
+    let response = recv
+        .read_to_end(MAX_RESPONSE_BYTES)
+        .await
+        .map_err(io::Error::other)?;
     if response.is_empty() {
-        return Err(io::Error::other("the node sent an empty response: its agent is too old or too busy"));
+        return Err(io::Error::other(
+            "the node sent an empty response: its agent is too old or too busy",
+        ));
     }
     codec::decode(&response, MAX_RESPONSE_BYTES).map_err(io::Error::other)
 }
@@ -43,9 +51,15 @@ pub(super) async fn serve(
     mut send: peer_transport::SendStream,
     mut recv: peer_transport::RecvStream,
 ) {
-    let Ok(Ok(bytes)) = timeout(REQUEST_TIMEOUT, recv.read_to_end(MAX_REQUEST_BYTES)).await else { return };
-    let Ok(request) = codec::decode::<StatsRequest>(&bytes, MAX_REQUEST_BYTES) else { return };
-    let Ok(response) = node_stats.local_stats(request).await else { return };
+    let Ok(Ok(bytes)) = timeout(REQUEST_TIMEOUT, recv.read_to_end(MAX_REQUEST_BYTES)).await else {
+        return;
+    };
+    let Ok(request) = codec::decode::<StatsRequest>(&bytes, MAX_REQUEST_BYTES) else {
+        return;
+    };
+    let Ok(response) = node_stats.local_stats(request).await else {
+        return;
+    };
     // The client may have disconnected.
     if send.write_all(&codec::encode(&response)).await.is_ok() {
         let _ = send.finish();
@@ -70,14 +84,23 @@ mod tests {
         };
         let bytes = codec::encode(&StatsResponse::Network(vec![peer; MAX_PEERS]));
         assert!(bytes.len() <= MAX_RESPONSE_BYTES, "{}", bytes.len());
-        assert!(codec::encode(&StatsRequest::History(Some(PublicId::from_u128(u128::MAX)))).len() <= MAX_REQUEST_BYTES);
+        assert!(
+            codec::encode(&StatsRequest::History(Some(PublicId::from_u128(u128::MAX)))).len()
+                <= MAX_REQUEST_BYTES
+        );
     }
 
     #[test]
     fn stats_messages_match_golden_bytes() {
         let usage = Usage {
-            cpu: Some(Utilization { used: 1_001, total: 1_002 }),
-            memory: Some(Utilization { used: 1_003, total: 1_004 }),
+            cpu: Some(Utilization {
+                used: 1_001,
+                total: 1_002,
+            }),
+            memory: Some(Utilization {
+                used: 1_003,
+                total: 1_004,
+            }),
         };
         let peer = PeerReachability {
             node: NodeId::from_u128(0x0102),
@@ -86,16 +109,31 @@ mod tests {
             suspicion_timeout: Some(Duration::new(3, 4_000)),
             round_trip: Some(Duration::new(5, 6_000)),
         };
-        let points = vec![UsagePoint { millicores: Some(1_005), memory_kib: Some(1_006) }, UsagePoint::default()];
+        let points = vec![
+            UsagePoint {
+                millicores: Some(1_005),
+                memory_kib: Some(1_006),
+            },
+            UsagePoint::default(),
+        ];
         let requests = [
             ("Usage", StatsRequest::Usage),
             ("Network", StatsRequest::Network),
-            ("History", StatsRequest::History(Some(PublicId::from_u128(0x0304)))),
+            (
+                "History",
+                StatsRequest::History(Some(PublicId::from_u128(0x0304))),
+            ),
         ];
         let responses = [
             ("Usage", StatsResponse::Usage(usage)),
             ("Network", StatsResponse::Network(vec![peer])),
-            ("History", StatsResponse::History(UsageHistory { points, is_simulated: true })),
+            (
+                "History",
+                StatsResponse::History(UsageHistory {
+                    points,
+                    is_simulated: true,
+                }),
+            ),
         ];
         peer_golden::check("stats-stream.txt", |golden| {
             golden.bytes("STREAM_KIND", &[STREAM_KIND]);

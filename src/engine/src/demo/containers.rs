@@ -7,7 +7,9 @@ use crate::usage::ContainerUsage;
 use crate::volumes::{VolumeUser, named_mounts};
 use crate::{not_owned_error, refused};
 use futures_util::future::join;
-use peer_model::engine::{ContainerOwner, ContainerPlan, ContainerState, Health, ObservedContainer, OpError};
+use peer_model::engine::{
+    ContainerOwner, ContainerPlan, ContainerState, Health, ObservedContainer, OpError,
+};
 use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::ids::TaskId;
 use peer_model::spec::Healthcheck;
@@ -86,7 +88,10 @@ impl ContainerStore {
         let address = (std::process::id().wrapping_mul(7919) % 0xffff) as u16;
         Self {
             containers: Mutex::default(),
-            status: watch::Sender::new(EngineStatus { reachability: Reachability::Up, changes: 0 }),
+            status: watch::Sender::new(EngineStatus {
+                reachability: Reachability::Up,
+                changes: 0,
+            }),
             last_address: Mutex::new(address),
         }
     }
@@ -98,20 +103,30 @@ impl ContainerStore {
 
     /// Sets how the engine responds to calls.
     pub fn set_reachability(&self, reachability: Reachability) {
-        self.status.send_modify(|status| status.reachability = reachability);
+        self.status
+            .send_modify(|status| status.reachability = reachability);
     }
 
     /// Waits while the engine hangs, and fails if it is down.
     pub async fn check_reachable(&self) -> Result<(), OpError> {
         let mut status = self.status.subscribe();
         // Cannot fail, because `self` owns the sender.
-        let current =
-            status.wait_for(|status| status.reachability != Reachability::Hung).await.map(|status| status.reachability);
-        if matches!(current, Ok(Reachability::Up)) { Ok(()) } else { Err(engine_down_error()) }
+        let current = status
+            .wait_for(|status| status.reachability != Reachability::Hung)
+            .await
+            .map(|status| status.reachability);
+        if matches!(current, Ok(Reachability::Up)) {
+            Ok(())
+        } else {
+            Err(engine_down_error())
+        }
     }
 
     fn with_containers<T>(&self, f: impl FnOnce(&mut BTreeMap<String, Container>) -> T) -> T {
-        f(&mut self.containers.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self
+            .containers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner))
     }
 
     fn notify_changed(&self) {
@@ -121,20 +136,38 @@ impl ContainerStore {
     /// Returns the containers of `owner`.
     pub fn list(&self, owner: ContainerOwner) -> Vec<ObservedContainer> {
         self.with_containers(|containers| {
-            containers.values().filter(|c| c.owner == owner).map(|c| c.observed.clone()).collect()
+            containers
+                .values()
+                .filter(|c| c.owner == owner)
+                .map(|c| c.observed.clone())
+                .collect()
         })
     }
 
     /// Returns the named container, if it exists. Fails if the container has another owner.
-    pub fn find(&self, owner: ContainerOwner, name: &str) -> Result<Option<ObservedContainer>, OpError> {
-        self.with_containers(|containers| Ok(containers.get_owned(owner, name)?.map(|c| c.observed.clone())))
+    pub fn find(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<Option<ObservedContainer>, OpError> {
+        self.with_containers(|containers| {
+            Ok(containers
+                .get_owned(owner, name)?
+                .map(|c| c.observed.clone()))
+        })
     }
 
     /// Creates a container. Succeeds without change if the same attempt of the task already has a
     /// container.
-    pub fn create(&self, owner: ContainerOwner, plan: &ContainerPlan, host: &Host) -> Result<(), OpError> {
+    pub fn create(
+        &self,
+        owner: ContainerOwner,
+        plan: &ContainerPlan,
+        host: &Host,
+    ) -> Result<(), OpError> {
         let reference = &plan.spec.container.image;
-        let image = Image::find(reference).map_err(|_| refused(format!("No such image: {reference}")))?;
+        let image =
+            Image::find(reference).map_err(|_| refused(format!("No such image: {reference}")))?;
         // Networks are ignored, because all containers can reach each other on loopback.
         for resolved in &plan.files {
             resolved.bytes().map_err(refused)?;
@@ -176,15 +209,28 @@ impl ContainerStore {
     }
 
     /// Starts a container, unless it is already running.
-    pub async fn start(store: &Arc<Self>, owner: ContainerOwner, name: &str) -> Result<(), OpError> {
+    pub async fn start(
+        store: &Arc<Self>,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<(), OpError> {
         let to_start = store.with_containers(|containers| {
-            let container =
-                containers.get_owned(owner, name)?.ok_or_else(|| refused(format!("No such container: {name}")))?;
-            Ok(container.handle.is_none().then(|| ProcessConfig::from_container(container)))
+            let container = containers
+                .get_owned(owner, name)?
+                .ok_or_else(|| refused(format!("No such container: {name}")))?;
+            Ok(container
+                .handle
+                .is_none()
+                .then(|| ProcessConfig::from_container(container)))
         })?;
-        let Some(process) = to_start else { return Ok(()) };
+        let Some(process) = to_start else {
+            return Ok(());
+        };
         let mut listeners = store.bind_listeners(&process).await?;
-        let Some(address) = listeners.first().and_then(|listener| listener.local_addr().ok()).map(|addr| addr.ip())
+        let Some(address) = listeners
+            .first()
+            .and_then(|listener| listener.local_addr().ok())
+            .map(|addr| addr.ip())
         else {
             return Err(refused("no address was assigned to the container"));
         };
@@ -200,7 +246,9 @@ impl ContainerStore {
             behavior: process.behavior.clone(),
         };
         let started = store.with_containers(|containers| {
-            let Ok(Some(container)) = containers.get_owned(owner, name) else { return false };
+            let Ok(Some(container)) = containers.get_owned(owner, name) else {
+                return false;
+            };
             if container.handle.is_some() {
                 return false;
             }
@@ -211,14 +259,23 @@ impl ContainerStore {
             };
             container.log.append(process.image == Image::Bad, &log_line);
             container.handle = Some(handle.clone());
-            container.observed.state = ContainerState::Running { health: process.initial_health() };
+            container.observed.state = ContainerState::Running {
+                health: process.initial_health(),
+            };
             container.observed.pid = Some(i64::from(std::process::id()));
             container.observed.address = Some(address);
             true
         });
         if started {
             store.notify_changed();
-            tokio::spawn(run_process(store.clone(), process, address, listeners, signal_rx, handle));
+            tokio::spawn(run_process(
+                store.clone(),
+                process,
+                address,
+                listeners,
+                signal_rx,
+                handle,
+            ));
         }
         Ok(())
     }
@@ -228,10 +285,14 @@ impl ContainerStore {
         let mut listeners = vec![self.bind_container_address(process.port).await?];
         for port in &process.host_ports {
             let addr = SocketAddr::new(process.publish_on, *port);
-            let listener = TcpListener::bind(addr).await.map_err(|error| match error.kind() {
-                ErrorKind::AddrInUse => refused(format!("Bind for {addr} failed: port is already allocated")),
-                _ => refused(format!("Bind for {addr} failed: {error}")),
-            })?;
+            let listener = TcpListener::bind(addr)
+                .await
+                .map_err(|error| match error.kind() {
+                    ErrorKind::AddrInUse => {
+                        refused(format!("Bind for {addr} failed: port is already allocated"))
+                    }
+                    _ => refused(format!("Bind for {addr} failed: {error}")),
+                })?;
             listeners.push(listener);
         }
         Ok(listeners)
@@ -251,11 +312,16 @@ impl ContainerStore {
                 Err(error) => return Err(refused(format!("cannot bind {ip}:{port}: {error}"))),
             }
         }
-        Err(refused(format!("no free address in 127.77.0.0/16 for port {port}")))
+        Err(refused(format!(
+            "no free address in 127.77.0.0/16 for port {port}"
+        )))
     }
 
     fn next_address(&self) -> IpAddr {
-        let mut last = self.last_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self
+            .last_address
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         loop {
             *last = last.wrapping_add(1);
             let [high, low] = last.to_be_bytes();
@@ -273,10 +339,20 @@ impl ContainerStore {
         signal: Option<&str>,
         grace: Duration,
     ) -> Result<(), OpError> {
-        let Some(handle) = self.process_handle(owner, name)? else { return Ok(()) };
-        let is_sigkill =
-            signal.is_some_and(|signal| matches!(signal.to_ascii_uppercase().as_str(), "SIGKILL" | "KILL" | "9"));
-        handle.signal(if is_sigkill { SignalState::Kill } else { SignalState::Term });
+        let Some(handle) = self.process_handle(owner, name)? else {
+            return Ok(());
+        };
+        let is_sigkill = signal.is_some_and(|signal| {
+            matches!(
+                signal.to_ascii_uppercase().as_str(),
+                "SIGKILL" | "KILL" | "9"
+            )
+        });
+        handle.signal(if is_sigkill {
+            SignalState::Kill
+        } else {
+            SignalState::Term
+        });
         if timeout(grace, handle.exited.cancelled()).await.is_err() {
             handle.signal(SignalState::Kill);
             handle.exited.cancelled().await;
@@ -291,7 +367,11 @@ impl ContainerStore {
             handle.exited.cancelled().await;
         }
         let removed = self.with_containers(|containers| {
-            Ok(containers.get_owned(owner, name)?.is_some().then(|| containers.remove(name)).flatten())
+            Ok(containers
+                .get_owned(owner, name)?
+                .is_some()
+                .then(|| containers.remove(name))
+                .flatten())
         })?;
         if let Some(container) = removed {
             container.log.close();
@@ -300,43 +380,73 @@ impl ContainerStore {
         Ok(())
     }
 
-    fn process_handle(&self, owner: ContainerOwner, name: &str) -> Result<Option<ProcessHandle>, OpError> {
-        self.with_containers(|containers| Ok(containers.get_owned(owner, name)?.and_then(|c| c.handle.clone())))
+    fn process_handle(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<Option<ProcessHandle>, OpError> {
+        self.with_containers(|containers| {
+            Ok(containers
+                .get_owned(owner, name)?
+                .and_then(|c| c.handle.clone()))
+        })
     }
 
     /// Returns the contents of the secret or config mounted at `target` in the task's container.
     pub fn file(&self, task: TaskId, target: &str) -> Option<Vec<u8>> {
         let content = |container: &Container| {
-            let resolved = container.plan.files.iter().find(|resolved| resolved.file.target == target)?;
+            let resolved = container
+                .plan
+                .files
+                .iter()
+                .find(|resolved| resolved.file.target == target)?;
             resolved.bytes().ok().map(<[u8]>::to_vec)
         };
-        self.with_containers(|containers| containers.values().filter(|c| c.plan.task == task).find_map(content))
+        self.with_containers(|containers| {
+            containers
+                .values()
+                .filter(|c| c.plan.task == task)
+                .find_map(content)
+        })
     }
 
     /// Returns the containers on `host` that mount `volume`.
     pub fn volume_users(&self, host: &Host, volume: &str) -> Vec<VolumeUser> {
-        let is_user =
-            |c: &&Container| c.host.name == host.name && named_mounts(&c.plan).any(|(name, _)| name == volume);
+        let is_user = |c: &&Container| {
+            c.host.name == host.name && named_mounts(&c.plan).any(|(name, _)| name == volume)
+        };
         let describe = |container: &Container| VolumeUser {
             container: container.plan.name.clone(),
             is_running: container.handle.is_some(),
             service: Some(container.plan.context.service_name.clone()),
         };
-        self.with_containers(|containers| containers.values().filter(is_user).map(describe).collect())
+        self.with_containers(|containers| {
+            containers.values().filter(is_user).map(describe).collect()
+        })
     }
 
     /// Returns the log of the named container, if it exists.
-    pub fn log(&self, owner: ContainerOwner, name: &str) -> Result<Option<Arc<ContainerLog>>, OpError> {
-        self.with_containers(|containers| Ok(containers.get_owned(owner, name)?.map(|c| c.log.clone())))
+    pub fn log(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<Option<Arc<ContainerLog>>, OpError> {
+        self.with_containers(|containers| {
+            Ok(containers.get_owned(owner, name)?.map(|c| c.log.clone()))
+        })
     }
 
     /// Returns the counters of the container `id`, if it runs. Containers share one process, so
     /// the values are invented: a base load, plus a cost for each request.
     pub fn usage(&self, id: &str) -> Option<ContainerUsage> {
-        let handle = self.with_containers(|all| all.values().find(|c| c.observed.id == id)?.handle.clone())?;
+        let handle =
+            self.with_containers(|all| all.values().find(|c| c.observed.id == id)?.handle.clone())?;
         let requests = handle.behavior.requests();
         Some(ContainerUsage {
-            cpu_time: Some(handle.started.elapsed() / 200 + Duration::from_micros(requests.saturating_mul(500))),
+            cpu_time: Some(
+                handle.started.elapsed() / 200
+                    + Duration::from_micros(requests.saturating_mul(500)),
+            ),
             memory: Some((12 << 20) + requests.min(4_096) * 1024),
         })
     }
@@ -344,7 +454,11 @@ impl ContainerStore {
     /// Kills the task's running containers. Returns `false` if there are none.
     pub fn kill(&self, task: TaskId) -> bool {
         let handles: Vec<ProcessHandle> = self.with_containers(|containers| {
-            containers.values().filter(|c| c.plan.task == task).filter_map(|c| c.handle.clone()).collect()
+            containers
+                .values()
+                .filter(|c| c.plan.task == task)
+                .filter_map(|c| c.handle.clone())
+                .collect()
         });
         for handle in &handles {
             handle.signal(SignalState::Kill);
@@ -355,10 +469,16 @@ impl ContainerStore {
     fn record_exit(&self, name: &str, code: i64) {
         self.with_containers(|containers| {
             if let Some(container) = containers.get_mut(name) {
-                container.log.append(code != 0, &format!("greeter: exits with {code}"));
+                container
+                    .log
+                    .append(code != 0, &format!("greeter: exits with {code}"));
                 container.log.close();
                 container.handle = None;
-                container.observed.state = ContainerState::Exited { code, error: String::new(), at: wall_now() };
+                container.observed.state = ContainerState::Exited {
+                    code,
+                    error: String::new(),
+                    at: wall_now(),
+                };
                 container.observed.pid = None;
                 container.observed.address = None;
             }
@@ -380,11 +500,19 @@ impl ContainerStore {
 
 /// Container lookup that fails if the container has another owner.
 trait OwnedLookup {
-    fn get_owned(&mut self, owner: ContainerOwner, name: &str) -> Result<Option<&mut Container>, OpError>;
+    fn get_owned(
+        &mut self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<Option<&mut Container>, OpError>;
 }
 
 impl OwnedLookup for BTreeMap<String, Container> {
-    fn get_owned(&mut self, owner: ContainerOwner, name: &str) -> Result<Option<&mut Container>, OpError> {
+    fn get_owned(
+        &mut self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<Option<&mut Container>, OpError> {
         match self.get_mut(name) {
             Some(container) if container.owner != owner => Err(not_owned_error(name)),
             found => Ok(found),
@@ -395,7 +523,8 @@ impl OwnedLookup for BTreeMap<String, Container> {
 impl ProcessHandle {
     /// Sends a signal. A less severe signal never replaces a more severe one.
     fn signal(&self, signal: SignalState) {
-        self.signals.send_modify(|current| *current = (*current).max(signal));
+        self.signals
+            .send_modify(|current| *current = (*current).max(signal));
     }
 }
 
@@ -415,9 +544,17 @@ struct ProcessConfig {
 impl ProcessConfig {
     fn from_container(container: &Container) -> Self {
         let plan = &container.plan;
-        let env = |key: &str| plan.env.iter().rev().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        let env = |key: &str| {
+            plan.env
+                .iter()
+                .rev()
+                .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+        };
         let target = plan.host_ports.first().map(|port| port.target);
-        let task = plan.labels.get("com.docker.swarm.task.name").unwrap_or(&plan.name);
+        let task = plan
+            .labels
+            .get("com.docker.swarm.task.name")
+            .unwrap_or(&plan.name);
         let hello = env("GREETING").unwrap_or("Hello");
         let version = match container.image {
             Image::Greeter(version) => version.to_string(),
@@ -427,22 +564,40 @@ impl ProcessConfig {
             Image::Slow => "slow".to_owned(),
             Image::Job => "job".to_owned(),
         };
-        let greeting = format!("{hello} from greeter {version} (task {task} on {})\n", container.host.name);
+        let greeting = format!(
+            "{hello} from greeter {version} (task {task} on {})\n",
+            container.host.name
+        );
         Self {
             name: plan.name.clone(),
             image: container.image,
-            port: env("PORT").and_then(|port| port.parse().ok()).or(target).unwrap_or(DEFAULT_PORT),
+            port: env("PORT")
+                .and_then(|port| port.parse().ok())
+                .or(target)
+                .unwrap_or(DEFAULT_PORT),
             late_port: env("LATE_PORT").and_then(|port| port.parse().ok()),
-            host_ports: plan.host_ports.iter().map(|port| port.published).filter(|port| *port != 0).collect(),
+            host_ports: plan
+                .host_ports
+                .iter()
+                .map(|port| port.published)
+                .filter(|port| *port != 0)
+                .collect(),
             publish_on: container.host.publish_on,
             behavior: Behavior::new(&version, greeting.clone(), env("DELAY_MS")),
             greeting,
-            check: SimulatedHealthCheck::resolve(container.image, plan.spec.container.healthcheck.as_ref()),
+            check: SimulatedHealthCheck::resolve(
+                container.image,
+                plan.spec.container.healthcheck.as_ref(),
+            ),
         }
     }
 
     fn initial_health(&self) -> Health {
-        if self.check.is_some() { Health::Starting } else { Health::None }
+        if self.check.is_some() {
+            Health::Starting
+        } else {
+            Health::None
+        }
     }
 }
 
@@ -472,9 +627,20 @@ async fn run_process(
 }
 
 /// Serves `$LATE_PORT` after its delay. The port stays closed if it cannot be bound.
-async fn serve_late_port(process: &ProcessConfig, address: IpAddr, mut signals: watch::Receiver<SignalState>) {
-    let Some(port) = process.late_port else { return };
-    let is_running = timeout(LATE_PORT_DELAY, wait_for_signal(&mut signals, SignalState::Term)).await.is_err();
+async fn serve_late_port(
+    process: &ProcessConfig,
+    address: IpAddr,
+    mut signals: watch::Receiver<SignalState>,
+) {
+    let Some(port) = process.late_port else {
+        return;
+    };
+    let is_running = timeout(
+        LATE_PORT_DELAY,
+        wait_for_signal(&mut signals, SignalState::Term),
+    )
+    .await
+    .is_err();
     if is_running && let Ok(listener) = TcpListener::bind((address, port)).await {
         serve(vec![listener], process.behavior.clone(), signals).await;
     }
@@ -493,7 +659,9 @@ impl SimulatedHealthCheck {
     /// Returns the spec's health check, or else the image's. Only `:sick` has one built in.
     fn resolve(image: Image, spec: Option<&Healthcheck>) -> Option<Self> {
         let test = spec.and_then(|check| check.test.first());
-        if test.is_some_and(|test_kind| test_kind == "NONE") || (test.is_none() && image != Image::Sick) {
+        if test.is_some_and(|test_kind| test_kind == "NONE")
+            || (test.is_none() && image != Image::Sick)
+        {
             return None;
         }
         let or_default = |set: Duration, default| if set.is_zero() { default } else { set };
@@ -501,14 +669,20 @@ impl SimulatedHealthCheck {
         Some(Self {
             passes: image != Image::Sick,
             interval: or_default(spec.interval, DEFAULT_INTERVAL),
-            retries: if spec.retries == 0 { DEFAULT_RETRIES } else { spec.retries },
+            retries: if spec.retries == 0 {
+                DEFAULT_RETRIES
+            } else {
+                spec.retries
+            },
             start_period: spec.start_period,
         })
     }
 }
 
 async fn check_health(store: &ContainerStore, process: &ProcessConfig) -> std::convert::Infallible {
-    let Some(check) = process.check else { return std::future::pending().await };
+    let Some(check) = process.check else {
+        return std::future::pending().await;
+    };
     let started_at = Instant::now();
     let mut failures = 0;
     loop {
@@ -527,7 +701,9 @@ async fn check_health(store: &ContainerStore, process: &ProcessConfig) -> std::c
 }
 
 fn wall_now() -> WallTime {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     WallTime(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
@@ -537,11 +713,25 @@ mod tests {
 
     #[test]
     fn health_check_comes_from_spec_or_image() {
-        let spec = |test_kind: &str| Healthcheck { test: vec![test_kind.to_owned()], ..Default::default() };
+        let spec = |test_kind: &str| Healthcheck {
+            test: vec![test_kind.to_owned()],
+            ..Default::default()
+        };
         assert_eq!(SimulatedHealthCheck::resolve(Image::Greeter(1), None), None);
-        assert!(SimulatedHealthCheck::resolve(Image::Greeter(1), Some(&spec("CMD"))).unwrap().passes);
-        assert!(!SimulatedHealthCheck::resolve(Image::Sick, None).unwrap().passes);
-        assert_eq!(SimulatedHealthCheck::resolve(Image::Sick, Some(&spec("NONE"))), None);
+        assert!(
+            SimulatedHealthCheck::resolve(Image::Greeter(1), Some(&spec("CMD")))
+                .unwrap()
+                .passes
+        );
+        assert!(
+            !SimulatedHealthCheck::resolve(Image::Sick, None)
+                .unwrap()
+                .passes
+        );
+        assert_eq!(
+            SimulatedHealthCheck::resolve(Image::Sick, Some(&spec("NONE"))),
+            None
+        );
     }
 
     #[test]

@@ -43,9 +43,20 @@ impl Behavior {
     /// Returns the behavior of the variant with the image tag `tag`. `delay_ms` is the value of
     /// `$DELAY_MS`, which replaces the variant's delay.
     pub fn new(tag: &str, greeting: String, delay_ms: Option<&str>) -> Arc<Self> {
-        let default_delay = if tag == "slow" { SLOW_DELAY } else { Duration::ZERO };
-        let delay = delay_ms.and_then(|ms| ms.parse().ok()).map_or(default_delay, Duration::from_millis);
-        Arc::new(Self { greeting: greeting.into(), delay, is_flaky: tag == "flaky", requests: AtomicU64::new(0) })
+        let default_delay = if tag == "slow" {
+            SLOW_DELAY
+        } else {
+            Duration::ZERO
+        };
+        let delay = delay_ms
+            .and_then(|ms| ms.parse().ok())
+            .map_or(default_delay, Duration::from_millis);
+        Arc::new(Self {
+            greeting: greeting.into(),
+            delay,
+            is_flaky: tag == "flaky",
+            requests: AtomicU64::new(0),
+        })
     }
 
     /// Returns the number of greetings that clients have requested.
@@ -61,7 +72,14 @@ impl Behavior {
             sleep(delay).await;
         }
         let fails = self.is_flaky && number.is_multiple_of(FLAKY_PERIOD);
-        (if fails { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK }, self.greeting.clone())
+        (
+            if fails {
+                StatusCode::INTERNAL_SERVER_ERROR
+            } else {
+                StatusCode::OK
+            },
+            self.greeting.clone(),
+        )
     }
 }
 
@@ -77,7 +95,10 @@ pub enum SignalState {
 }
 
 /// Waits for a signal that is at least as severe as `minimum`.
-pub(super) async fn wait_for_signal(signals: &mut watch::Receiver<SignalState>, minimum: SignalState) {
+pub(super) async fn wait_for_signal(
+    signals: &mut watch::Receiver<SignalState>,
+    minimum: SignalState,
+) {
     // Fails only if the sender was dropped, which also ends the process.
     let _ = signals.wait_for(|signal| *signal >= minimum).await;
 }
@@ -88,8 +109,11 @@ pub async fn serve(
     behavior: Arc<Behavior>,
     mut signals: watch::Receiver<SignalState>,
 ) -> i64 {
-    let servers =
-        join_all(listeners.into_iter().map(|listener| serve_listener(listener, behavior.clone(), signals.clone())));
+    let servers = join_all(
+        listeners
+            .into_iter()
+            .map(|listener| serve_listener(listener, behavior.clone(), signals.clone())),
+    );
     tokio::select! {
         // Dropping the servers closes their connections immediately.
         () = wait_for_signal(&mut signals, SignalState::Kill) => SIGKILL_EXIT_CODE,
@@ -98,7 +122,11 @@ pub async fn serve(
     }
 }
 
-async fn serve_listener(listener: TcpListener, behavior: Arc<Behavior>, signals: watch::Receiver<SignalState>) {
+async fn serve_listener(
+    listener: TcpListener,
+    behavior: Arc<Behavior>,
+    signals: watch::Receiver<SignalState>,
+) {
     let mut connections = JoinSet::new();
     let mut shutdown = signals.clone();
     loop {
@@ -119,7 +147,11 @@ async fn serve_listener(listener: TcpListener, behavior: Arc<Behavior>, signals:
     while connections.join_next().await.is_some() {}
 }
 
-async fn serve_connection(socket: TcpStream, behavior: Arc<Behavior>, mut signals: watch::Receiver<SignalState>) {
+async fn serve_connection(
+    socket: TcpStream,
+    behavior: Arc<Behavior>,
+    mut signals: watch::Receiver<SignalState>,
+) {
     // A failure only affects latency.
     let _ = socket.set_nodelay(true);
     let service = service_fn(move |request| handle_request(request, behavior.clone()));
@@ -143,16 +175,24 @@ async fn handle_request(
     let (status, body) = match (request.method(), request.uri().path()) {
         (&Method::GET | &Method::HEAD, "/") => behavior.greet(Duration::ZERO).await,
         (&Method::GET, "/slow") => behavior.greet(requested_delay(request.uri().query())).await,
-        _ => (StatusCode::NOT_FOUND, Bytes::from_static(b"only / and /slow?ms=N\n")),
+        _ => (
+            StatusCode::NOT_FOUND,
+            Bytes::from_static(b"only / and /slow?ms=N\n"),
+        ),
     };
     let mut response = Response::new(Full::new(body));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     Ok(response)
 }
 
 fn requested_delay(query: Option<&str>) -> Duration {
-    let ms = query.unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("ms=")?.parse().ok());
+    let ms = query
+        .unwrap_or_default()
+        .split('&')
+        .find_map(|pair| pair.strip_prefix("ms=")?.parse().ok());
     Duration::from_millis(ms.unwrap_or(0)).min(MAX_DELAY)
 }
 
@@ -161,16 +201,31 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    async fn greeter() -> (std::net::SocketAddr, watch::Sender<SignalState>, tokio::task::JoinHandle<i64>) {
+    async fn greeter() -> (
+        std::net::SocketAddr,
+        watch::Sender<SignalState>,
+        tokio::task::JoinHandle<i64>,
+    ) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let (signals, signal_rx) = watch::channel(SignalState::Run);
-        (addr, signals, tokio::spawn(serve(vec![listener], Behavior::new("1", "hi\n".to_owned(), None), signal_rx)))
+        (
+            addr,
+            signals,
+            tokio::spawn(serve(
+                vec![listener],
+                Behavior::new("1", "hi\n".to_owned(), None),
+                signal_rx,
+            )),
+        )
     }
 
     async fn send_request(addr: std::net::SocketAddr, path: &str) -> TcpStream {
         let mut socket = TcpStream::connect(addr).await.unwrap();
-        socket.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes()).await.unwrap();
+        socket
+            .write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes())
+            .await
+            .unwrap();
         socket
     }
 
@@ -184,7 +239,10 @@ mod tests {
         signals.send_replace(SignalState::Term);
         let mut response = String::new();
         slow.read_to_string(&mut response).await.unwrap();
-        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("hi\n"), "{response}");
+        assert!(
+            response.starts_with("HTTP/1.1 200") && response.ends_with("hi\n"),
+            "{response}"
+        );
         assert_eq!(server.await.unwrap(), 0);
         assert!(TcpStream::connect(addr).await.is_err());
     }
@@ -193,7 +251,10 @@ mod tests {
     async fn flaky_variant_fails_every_fifth_request() {
         let flaky = Behavior::new("flaky", String::new(), None);
         let responses = join_all((0..10).map(|_| flaky.greet(Duration::ZERO))).await;
-        let statuses: Vec<u16> = responses.iter().map(|(status, _)| status.as_u16()).collect();
+        let statuses: Vec<u16> = responses
+            .iter()
+            .map(|(status, _)| status.as_u16())
+            .collect();
         assert_eq!(statuses, [200, 200, 200, 200, 500, 200, 200, 200, 200, 500]);
     }
 

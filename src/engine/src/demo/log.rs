@@ -29,14 +29,26 @@ struct Lines {
 impl ContainerLog {
     /// Creates an empty log.
     pub fn new(task: TaskId) -> Self {
-        Self { task, lines: Mutex::default(), progress: watch::Sender::new(0) }
+        Self {
+            task,
+            lines: Mutex::default(),
+            progress: watch::Sender::new(0),
+        }
     }
 
     /// Appends a line with the current time.
     pub fn append(&self, stderr: bool, text: &str) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_nanos();
         let at_ns = u64::try_from(now).unwrap_or(u64::MAX);
-        let line = LogLine { task: self.task, stderr, at_ns, text: format!("{text}\n").into_bytes() };
+        let line = LogLine {
+            task: self.task,
+            stderr,
+            at_ns,
+            text: format!("{text}\n").into_bytes(),
+        };
         {
             let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
             lines.retained.push_back(line);
@@ -57,18 +69,30 @@ impl ContainerLog {
     fn since(&self, from: u64) -> (Vec<LogLine>, u64) {
         let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         let skip = usize::try_from(from.saturating_sub(lines.discarded)).unwrap_or(usize::MAX);
-        (lines.retained.iter().skip(skip).cloned().collect(), lines.discarded + lines.retained.len() as u64)
+        (
+            lines.retained.iter().skip(skip).cloned().collect(),
+            lines.discarded + lines.retained.len() as u64,
+        )
     }
 
     /// Sends the lines that match `query` to `out`. In follow mode, continues until the log is
     /// closed.
     pub async fn read(&self, query: &LogRequest, out: &mpsc::Sender<LogItem>) {
         let mut progress = self.progress.subscribe();
-        let is_selected =
-            |line: &LogLine| query.in_time_range(line) && if line.stderr { query.stderr } else { query.stdout };
+        let is_selected = |line: &LogLine| {
+            query.in_time_range(line)
+                && if line.stderr {
+                    query.stderr
+                } else {
+                    query.stdout
+                }
+        };
         let (mut lines, mut next) = self.since(0);
         lines.retain(is_selected);
-        let tail = query.tail.and_then(|tail| usize::try_from(tail).ok()).unwrap_or(usize::MAX);
+        let tail = query
+            .tail
+            .and_then(|tail| usize::try_from(tail).ok())
+            .unwrap_or(usize::MAX);
         lines.drain(..lines.len().saturating_sub(tail));
         loop {
             for line in lines {

@@ -31,7 +31,9 @@ use crate::logs::{LogItem, LogRequest};
 use crate::usage::ContainerUsage;
 use containers::{ContainerStore, Reachability};
 use futures_util::{StreamExt, stream};
-use peer_model::engine::{ContainerOwner, ContainerState, EngineInfo, EngineOp, ObservedContainer, OpError};
+use peer_model::engine::{
+    ContainerOwner, ContainerState, EngineInfo, EngineOp, ObservedContainer, OpError,
+};
 use peer_model::generic_resources;
 use peer_model::ids::TaskId;
 use peer_model::image::ImageRef;
@@ -78,19 +80,34 @@ impl DemoEngine {
         Self {
             store: Arc::new(ContainerStore::new()),
             volumes: Arc::default(),
-            host: Host { name: "localhost".to_owned(), publish_on: Ipv4Addr::LOCALHOST.into() },
+            host: Host {
+                name: "localhost".to_owned(),
+                publish_on: Ipv4Addr::LOCALHOST.into(),
+            },
         }
     }
 
     /// Returns a clone that simulates the host with this name.
     pub fn on_host(&self, host: &str) -> Self {
-        Self { host: Host { name: host.to_owned(), ..self.host.clone() }, ..self.clone() }
+        Self {
+            host: Host {
+                name: host.to_owned(),
+                ..self.host.clone()
+            },
+            ..self.clone()
+        }
     }
 
     /// Returns a clone that publishes host-mode ports on `ip`. Each simulated host needs its own
     /// address.
     pub fn publishing_on(&self, ip: IpAddr) -> Self {
-        Self { host: Host { publish_on: ip, ..self.host.clone() }, ..self.clone() }
+        Self {
+            host: Host {
+                publish_on: ip,
+                ..self.host.clone()
+            },
+            ..self.clone()
+        }
     }
 
     /// Kills the task's running containers, like `kill -9`. Returns `false` if there are none.
@@ -131,12 +148,20 @@ impl DemoEngine {
 
     /// Makes the engine unreachable, or reachable again. Its containers keep running.
     pub fn set_down(&self, down: bool) {
-        self.store.set_reachability(if down { Reachability::Down } else { Reachability::Up });
+        self.store.set_reachability(if down {
+            Reachability::Down
+        } else {
+            Reachability::Up
+        });
     }
 
     /// Makes all calls hang, or lets them complete again.
     pub fn set_hung(&self, hung: bool) {
-        self.store.set_reachability(if hung { Reachability::Hung } else { Reachability::Up });
+        self.store.set_reachability(if hung {
+            Reachability::Hung
+        } else {
+            Reachability::Up
+        });
     }
 
     async fn probe(
@@ -178,8 +203,14 @@ impl Engine for DemoEngine {
             nano_cpus: cpus.saturating_mul(1_000_000_000),
             memory_bytes: 8 << 30,
             labels: BTreeMap::from([
-                (generic_resources::RESOURCE_COUNTS_LABEL.to_owned(), "demo-slot=2,demo-unit=2".to_owned()),
-                (generic_resources::RESOURCE_NAMES_LABEL.to_owned(), "demo-unit=north,demo-unit=south".to_owned()),
+                (
+                    generic_resources::RESOURCE_COUNTS_LABEL.to_owned(),
+                    "demo-slot=2,demo-unit=2".to_owned(),
+                ),
+                (
+                    generic_resources::RESOURCE_NAMES_LABEL.to_owned(),
+                    "demo-unit=north,demo-unit=south".to_owned(),
+                ),
             ]),
         })
     }
@@ -200,15 +231,25 @@ impl Engine for DemoEngine {
                 sleep(START_LATENCY).await;
                 ContainerStore::start(&self.store, owner, &name).await
             }
-            EngineOp::Stop { name, signal, grace } => {
+            EngineOp::Stop {
+                name,
+                signal,
+                grace,
+            } => {
                 sleep(STOP_LATENCY).await;
-                self.store.stop(owner, &name, signal.as_deref(), grace).await
+                self.store
+                    .stop(owner, &name, signal.as_deref(), grace)
+                    .await
             }
             EngineOp::Remove { name } => {
                 sleep(REMOVE_LATENCY).await;
                 self.store.remove(owner, &name).await
             }
-            EngineOp::Probe { name, ports, timeout: max_wait } => self.probe(owner, &name, &ports, max_wait).await,
+            EngineOp::Probe {
+                name,
+                ports,
+                timeout: max_wait,
+            } => self.probe(owner, &name, &ports, max_wait).await,
             EngineOp::List => Ok(()),
         }?;
         // If the engine went down in the meantime, the operation took effect but the caller gets an
@@ -266,7 +307,11 @@ enum PullError {
 
 impl Image {
     fn find(reference: &str) -> Result<Self, PullError> {
-        let image = ImageRef { digest: None, ..ImageRef::parse(reference) }.familiar();
+        let image = ImageRef {
+            digest: None,
+            ..ImageRef::parse(reference)
+        }
+        .familiar();
         let (name, repository) = (image.to_string(), image.name);
         match name.as_str() {
             "demo/greeter:1" => Ok(Self::Greeter(1)),
@@ -277,7 +322,9 @@ impl Image {
             "demo/greeter:slow" => Ok(Self::Slow),
             "demo/job:1" => Ok(Self::Job),
             _ if repository == "demo/greeter" => Err(PullError::UnknownTag { name }),
-            _ => Err(PullError::UnknownRepository { repository: repository.to_owned() }),
+            _ => Err(PullError::UnknownRepository {
+                repository: repository.to_owned(),
+            }),
         }
     }
 }
@@ -289,10 +336,21 @@ mod tests {
     #[test]
     fn image_lookup_uses_docker_error_messages() {
         assert_eq!(Image::find("demo/greeter:2"), Ok(Image::Greeter(2)));
-        assert_eq!(Image::find("docker.io/demo/greeter:1@sha256:ab"), Ok(Image::Greeter(1)));
-        assert!(
-            Image::find("nginx:1").unwrap_err().to_string().starts_with("pull access denied for nginx, repository")
+        assert_eq!(
+            Image::find("docker.io/demo/greeter:1@sha256:ab"),
+            Ok(Image::Greeter(1))
         );
-        assert!(Image::find("demo/greeter").unwrap_err().to_string().contains("manifest unknown"));
+        assert!(
+            Image::find("nginx:1")
+                .unwrap_err()
+                .to_string()
+                .starts_with("pull access denied for nginx, repository")
+        );
+        assert!(
+            Image::find("demo/greeter")
+                .unwrap_err()
+                .to_string()
+                .contains("manifest unknown")
+        );
     }
 }

@@ -2,7 +2,9 @@
 
 use super::DemoEngine;
 use crate::refused;
-use crate::volumes::{ArchiveStream, CopyState, LocalVolume, VolumeSettings, marked_error, marker_name, named_mounts};
+use crate::volumes::{
+    ArchiveStream, CopyState, LocalVolume, VolumeSettings, marked_error, marker_name, named_mounts,
+};
 use futures_util::{StreamExt, stream};
 use hyper::body::Bytes;
 use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
@@ -38,7 +40,9 @@ impl DemoEngine {
     /// volume.
     pub fn set_volume(&self, name: &str, archive: &[u8]) {
         self.with_volumes(|volumes| {
-            let volume = volumes.entry(name.to_owned()).or_insert_with(|| Volume::new(VolumeSettings::default(), None));
+            let volume = volumes
+                .entry(name.to_owned())
+                .or_insert_with(|| Volume::new(VolumeSettings::default(), None));
             volume.archive = Bytes::copy_from_slice(archive);
         });
     }
@@ -54,7 +58,11 @@ impl DemoEngine {
     }
 
     fn with_volumes<T>(&self, f: impl FnOnce(&mut BTreeMap<String, Volume>) -> T) -> T {
-        let mut hosts = self.volumes.hosts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hosts = self
+            .volumes
+            .hosts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         f(hosts.entry(self.host.name.clone()).or_default())
     }
 
@@ -65,9 +73,16 @@ impl DemoEngine {
                 if volumes.contains_key(&marker_name(name)) {
                     return Err(marked_error(name, &plan.context.node_hostname));
                 }
-                let new_volume = || Volume::new(VolumeSettings::requested_by(mount).unwrap_or_default(), None);
+                let new_volume = || {
+                    Volume::new(
+                        VolumeSettings::requested_by(mount).unwrap_or_default(),
+                        None,
+                    )
+                };
                 let volume = volumes.entry(name.to_owned()).or_insert_with(new_volume);
-                volume.describe(name).check_mount(mount, &plan.context.node_hostname)?;
+                volume
+                    .describe(name)
+                    .check_mount(mount, &plan.context.node_hostname)?;
                 volume.copy = None;
             }
             Ok(())
@@ -76,8 +91,12 @@ impl DemoEngine {
 
     pub(crate) async fn list_volumes(&self) -> Result<Vec<LocalVolume>, OpError> {
         self.store.check_reachable().await?;
-        let mut listed: Vec<LocalVolume> =
-            self.with_volumes(|volumes| volumes.iter().map(|(name, volume)| volume.describe(name)).collect());
+        let mut listed: Vec<LocalVolume> = self.with_volumes(|volumes| {
+            volumes
+                .iter()
+                .map(|(name, volume)| volume.describe(name))
+                .collect()
+        });
         for volume in &mut listed {
             volume.users = self.store.volume_users(&self.host, &volume.name);
         }
@@ -95,13 +114,22 @@ impl DemoEngine {
             let _ = paused.wait_for(|paused| !paused).await;
             store.check_reachable().await.map(|()| second_half)
         };
-        Ok(stream::iter([Ok(first_half)]).chain(stream::once(rest)).boxed())
+        Ok(stream::iter([Ok(first_half)])
+            .chain(stream::once(rest))
+            .boxed())
     }
 
-    pub(crate) async fn create_copy(&self, name: &str, settings: &VolumeSettings) -> Result<(), OpError> {
+    pub(crate) async fn create_copy(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+    ) -> Result<(), OpError> {
         self.store.check_reachable().await?;
         self.with_volumes(|volumes| {
-            volumes.insert(name.to_owned(), Volume::new(settings.clone(), Some(CopyState::Incomplete)))
+            volumes.insert(
+                name.to_owned(),
+                Volume::new(settings.clone(), Some(CopyState::Incomplete)),
+            )
         });
         Ok(())
     }
@@ -116,7 +144,9 @@ impl DemoEngine {
         let mut archive = Vec::new();
         while let Some(part) = parts.recv().await {
             if archive.len() + part.len() > MAX_VOLUME_BYTES {
-                return Err(refused(format!("a volume of the demo engine holds at most {MAX_VOLUME_BYTES} bytes")));
+                return Err(refused(format!(
+                    "a volume of the demo engine holds at most {MAX_VOLUME_BYTES} bytes"
+                )));
             }
             archive.extend_from_slice(&part);
         }
@@ -132,14 +162,21 @@ impl DemoEngine {
     ) -> Result<(), OpError> {
         self.store.check_reachable().await?;
         self.with_volumes(|volumes| {
-            if let Some(volume) = volumes.get_mut(name).filter(|volume| volume.copy == Some(from)) {
+            if let Some(volume) = volumes
+                .get_mut(name)
+                .filter(|volume| volume.copy == Some(from))
+            {
                 volume.copy = to;
             }
         });
         Ok(())
     }
 
-    pub(crate) async fn remove_volume(&self, owner: ContainerOwner, volume: &LocalVolume) -> Result<(), OpError> {
+    pub(crate) async fn remove_volume(
+        &self,
+        owner: ContainerOwner,
+        volume: &LocalVolume,
+    ) -> Result<(), OpError> {
         for user in &volume.users {
             self.store.remove(owner, &user.container).await?;
         }
@@ -150,10 +187,19 @@ impl DemoEngine {
 
 impl Volume {
     fn new(settings: VolumeSettings, copy: Option<CopyState>) -> Self {
-        Self { settings, copy, archive: EMPTY_ARCHIVE }
+        Self {
+            settings,
+            copy,
+            archive: EMPTY_ARCHIVE,
+        }
     }
 
     fn describe(&self, name: &str) -> LocalVolume {
-        LocalVolume { name: name.to_owned(), settings: self.settings.clone(), copy: self.copy, users: Vec::new() }
+        LocalVolume {
+            name: name.to_owned(),
+            settings: self.settings.clone(),
+            copy: self.copy,
+            users: Vec::new(),
+        }
     }
 }

@@ -18,7 +18,9 @@
 use super::remount::replace_mounts;
 use super::{DockerEngine, refused};
 use bollard::models::{ContainerCreateBody, MountType};
-use peer_model::engine::{ContainerOwner, ContainerPlan, ContainerState, ObservedContainer, OpError};
+use peer_model::engine::{
+    ContainerOwner, ContainerPlan, ContainerState, ObservedContainer, OpError,
+};
 use peer_model::spec::{DOCKER_SOCKET_LABEL, DockerSocket};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata, Permissions};
@@ -78,14 +80,25 @@ impl ApiSockets {
     }
 
     /// Serves a new socket at `path`, with the owner and the mode of the file `template`.
-    fn open(&self, container: &str, path: &Path, template: &Path, agent_socket: &Path) -> io::Result<()> {
+    fn open(
+        &self,
+        container: &str,
+        path: &Path,
+        template: &Path,
+        agent_socket: &Path,
+    ) -> io::Result<()> {
         let listener = bind(path, fs::metadata(template).ok())?;
         let task = if path.ends_with(READ_ONLY_FILE_NAME) {
-            tokio::spawn(pass_on(listener, container.to_owned(), self.read_only.clone()))
+            tokio::spawn(pass_on(
+                listener,
+                container.to_owned(),
+                self.read_only.clone(),
+            ))
         } else {
             tokio::spawn(relay(listener, agent_socket.to_owned()))
         };
-        self.relays().insert(container.to_owned(), AbortOnDropHandle::new(task));
+        self.relays()
+            .insert(container.to_owned(), AbortOnDropHandle::new(task));
         Ok(())
     }
 
@@ -100,7 +113,10 @@ impl DockerEngine {
     pub fn provide_api(&self, agent_socket: &Path) -> mpsc::Receiver<TaskConnection> {
         let (sockets, (sink, connections)) = (&self.inner.api_sockets, mpsc::channel(1));
         sockets.agent_socket.get_or_init(|| agent_socket.to_owned());
-        *sockets.read_only.lock().unwrap_or_else(PoisonError::into_inner) = Some(sink);
+        *sockets
+            .read_only
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(sink);
         connections
     }
 
@@ -111,15 +127,25 @@ impl DockerEngine {
         plan: &ContainerPlan,
         body: &mut ContainerCreateBody,
     ) -> Result<(), OpError> {
-        let Some(agent_socket) = self.inner.api_sockets.agent_socket.get() else { return Ok(()) };
-        let Some(mounts) = body.host_config.as_mut().and_then(|config| config.mounts.as_mut()) else { return Ok(()) };
+        let Some(agent_socket) = self.inner.api_sockets.agent_socket.get() else {
+            return Ok(());
+        };
+        let Some(mounts) = body
+            .host_config
+            .as_mut()
+            .and_then(|config| config.mounts.as_mut())
+        else {
+            return Ok(());
+        };
         let mut sockets = vec![agent_socket.as_path()];
         let is_read_only = plan.spec.container.docker_socket == DockerSocket::ReadOnly;
         if plan.spec.container.docker_socket != DockerSocket::Engine {
             sockets.push(&self.inner.socket);
             sockets.extend(DEFAULT_ENGINE_SOCKETS.map(Path::new));
         }
-        let binds = mounts.iter().filter(|mount| is_read_only && mount.typ == Some(MountType::BIND));
+        let binds = mounts
+            .iter()
+            .filter(|mount| is_read_only && mount.typ == Some(MountType::BIND));
         for source in binds.filter_map(|mount| mount.source.as_deref()) {
             if contains_one_of(Path::new(source), &sockets).await {
                 return Err(refused(format!(
@@ -143,42 +169,73 @@ impl DockerEngine {
         let dir = match self.inner.files.container_dir(owner, &plan.name) {
             Ok(dir) => dir,
             // The unchanged mount would give the task full control of the engine.
-            Err(error) if is_read_only => return Err(refused(format!("cannot create a read-only socket: {error}"))),
+            Err(error) if is_read_only => {
+                return Err(refused(format!(
+                    "cannot create a read-only socket: {error}"
+                )));
+            }
             // This is the case on macOS, where the engine runs in a virtual machine.
             Err(error) => {
                 tracing::warn!(container = plan.name, %error, "a mounted Docker socket will not provide the cluster's API");
                 return Ok(());
             }
         };
-        let path = dir.join(if is_read_only { READ_ONLY_FILE_NAME } else { FILE_NAME });
-        let opened = self
-            .inner
-            .files
-            .ensure_dir(&dir)
-            .and_then(|()| self.inner.api_sockets.open(&plan.name, &path, &self.inner.socket, agent_socket));
-        opened.map_err(|error| refused(format!("cannot create the API socket {}: {error}", path.display())))?;
-        sources.into_iter().for_each(|source| *source = path.display().to_string());
+        let path = dir.join(if is_read_only {
+            READ_ONLY_FILE_NAME
+        } else {
+            FILE_NAME
+        });
+        let opened = self.inner.files.ensure_dir(&dir).and_then(|()| {
+            self.inner
+                .api_sockets
+                .open(&plan.name, &path, &self.inner.socket, agent_socket)
+        });
+        opened.map_err(|error| {
+            refused(format!(
+                "cannot create the API socket {}: {error}",
+                path.display()
+            ))
+        })?;
+        sources
+            .into_iter()
+            .for_each(|source| *source = path.display().to_string());
         Ok(())
     }
 
     /// Serves the sockets that a previous agent process gave to `containers`. Runs once, on the
     /// first list, before the agent creates or starts any container.
-    pub(super) fn restore_api_sockets(&self, owner: ContainerOwner, containers: &[ObservedContainer]) {
+    pub(super) fn restore_api_sockets(
+        &self,
+        owner: ContainerOwner,
+        containers: &[ObservedContainer],
+    ) {
         let sockets = &self.inner.api_sockets;
-        let Some(agent_socket) = sockets.agent_socket.get() else { return };
+        let Some(agent_socket) = sockets.agent_socket.get() else {
+            return;
+        };
         if sockets.restored.swap(true, Ordering::Relaxed) {
             return;
         }
         let mut running = Vec::new();
         for ObservedContainer { name, state, .. } in containers {
-            let Ok(dir) = self.inner.files.container_dir(owner, name) else { continue };
-            let mut paths = [READ_ONLY_FILE_NAME, FILE_NAME].into_iter().map(|file| dir.join(file));
-            let Some(path) = paths.find(|path| path.exists()) else { continue };
+            let Ok(dir) = self.inner.files.container_dir(owner, name) else {
+                continue;
+            };
+            let mut paths = [READ_ONLY_FILE_NAME, FILE_NAME]
+                .into_iter()
+                .map(|file| dir.join(file));
+            let Some(path) = paths.find(|path| path.exists()) else {
+                continue;
+            };
             // The old file is the template, because the container may have changed its mode.
             match sockets.open(name, &path, &path, agent_socket) {
-                Ok(()) if matches!(state, ContainerState::Running { .. }) => running.push((name.clone(), path)),
+                Ok(()) if matches!(state, ContainerState::Running { .. }) => {
+                    running.push((name.clone(), path))
+                }
                 Ok(()) => {}
-                Err(error) => tracing::warn!(container = name, %error, "cannot restore a container's API socket"),
+                Err(error) => {
+                    tracing::warn!(container = name, %error, "cannot restore a container's API socket")
+                }
             }
         }
         if running.is_empty() {
@@ -203,7 +260,9 @@ impl DockerEngine {
 /// Adds advice to the error of an engine that cannot see a container's API socket.
 pub(super) fn explain_missing_socket(error: OpError) -> OpError {
     match error {
-        OpError::Refused(message) if message.contains("does not exist") && message.ends_with(FILE_NAME) => {
+        OpError::Refused(message)
+            if message.contains("does not exist") && message.ends_with(FILE_NAME) =>
+        {
             refused(format!(
                 "the engine cannot see the agent's files, so a mounted Docker socket cannot provide the cluster's API: \
                  run the agent on the engine's host, or set the label {DOCKER_SOCKET_LABEL}=engine ({message})"
@@ -219,14 +278,22 @@ async fn is_one_of(source: &Path, paths: &[&Path]) -> bool {
     if paths.contains(&source) {
         return true;
     }
-    let Ok(source) = tokio::fs::canonicalize(source).await else { return false };
-    paths.iter().any(|path| fs::canonicalize(path).is_ok_and(|path| path == source))
+    let Ok(source) = tokio::fs::canonicalize(source).await else {
+        return false;
+    };
+    paths
+        .iter()
+        .any(|path| fs::canonicalize(path).is_ok_and(|path| path == source))
 }
 
 /// Returns true if the directory `source` contains one of `paths`, at any depth.
 async fn contains_one_of(source: &Path, paths: &[&Path]) -> bool {
-    let Ok(source) = tokio::fs::canonicalize(source).await else { return false };
-    paths.iter().any(|path| fs::canonicalize(path).is_ok_and(|path| path != source && path.starts_with(&source)))
+    let Ok(source) = tokio::fs::canonicalize(source).await else {
+        return false;
+    };
+    paths.iter().any(|path| {
+        fs::canonicalize(path).is_ok_and(|path| path != source && path.starts_with(&source))
+    })
 }
 
 /// Binds a socket and moves it to `path`, so that a file exists there at all times.
@@ -276,7 +343,13 @@ async fn pass_on(listener: UnixListener, container: String, sink: ConnectionSink
         let sink = sink.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(sink) = sink {
             // If the API has stopped, the connection is closed.
-            let _ = sink.send(TaskConnection { container: container.clone(), stream, permit }).await;
+            let _ = sink
+                .send(TaskConnection {
+                    container: container.clone(),
+                    stream,
+                    permit,
+                })
+                .await;
         }
     }
 }
@@ -301,24 +374,42 @@ mod tests {
             ("other.sock", false),
             ("link", false),
         ] {
-            assert_eq!(is_one_of(&path(source), &[&configured, &missing]).await, expected, "{source}");
+            assert_eq!(
+                is_one_of(&path(source), &[&configured, &missing]).await,
+                expected,
+                "{source}"
+            );
         }
-        for (source, expected) in [("link", true), ("..", true), ("engine.sock", false), ("other.sock", false)] {
-            assert_eq!(contains_one_of(&path(source), &[&configured, &missing]).await, expected, "{source}");
+        for (source, expected) in [
+            ("link", true),
+            ("..", true),
+            ("engine.sock", false),
+            ("other.sock", false),
+        ] {
+            assert_eq!(
+                contains_one_of(&path(source), &[&configured, &missing]).await,
+                expected,
+                "{source}"
+            );
         }
     }
 
     #[tokio::test]
     async fn reopened_socket_with_a_long_path_keeps_its_mode_and_relays() {
         let root = tempfile::tempdir().unwrap();
-        let (dir, agent_socket) = (root.path().join("d".repeat(200)), root.path().join("peer.sock"));
+        let (dir, agent_socket) = (
+            root.path().join("d".repeat(200)),
+            root.path().join("peer.sock"),
+        );
         let (path, short_path) = (dir.join(FILE_NAME), root.path().join("short"));
         fs::create_dir(&dir).unwrap();
         std::os::unix::fs::symlink(&path, &short_path).unwrap();
         let agent = UnixListener::bind(&agent_socket).unwrap();
         fs::set_permissions(&agent_socket, Permissions::from_mode(0o640)).unwrap();
         let sockets = ApiSockets::default();
-        sockets.open("web", &path, &agent_socket, &agent_socket).unwrap();
+        sockets
+            .open("web", &path, &agent_socket, &agent_socket)
+            .unwrap();
         sockets.open("web", &path, &path, &agent_socket).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o640);
 

@@ -40,13 +40,20 @@ struct BridgeSpec {
 }
 
 fn parse(network: &ResolvedNetwork, spec: &str) -> Result<BridgeSpec, OpError> {
-    serde_json::from_str(spec)
-        .map_err(|error| refused(format!("network {}: cannot parse its spec: {error}", network.name)))
+    serde_json::from_str(spec).map_err(|error| {
+        refused(format!(
+            "network {}: cannot parse its spec: {error}",
+            network.name
+        ))
+    })
 }
 
 /// Returns the name of the configuration network that a spec refers to.
 pub fn config_from(network: &ResolvedNetwork, spec: &str) -> Result<Option<String>, OpError> {
-    Ok(parse(network, spec)?.config_from.and_then(|from| from.network).filter(|name| !name.is_empty()))
+    Ok(parse(network, spec)?
+        .config_from
+        .and_then(|from| from.network)
+        .filter(|name| !name.is_empty()))
 }
 
 /// Builds the request that creates a node-local network. As in Swarm, its subnets and options come
@@ -78,7 +85,12 @@ pub fn node_local_request(
         enable_ipv6,
         ipam: config.ipam,
         options: config.options,
-        labels: Some(labels(config.labels.or(spec.labels), cluster, network, &settings)),
+        labels: Some(labels(
+            config.labels.or(spec.labels),
+            cluster,
+            network,
+            &settings,
+        )),
         ..Default::default()
     })
 }
@@ -99,25 +111,43 @@ fn labels(
 }
 
 /// Builds the request that creates the bridge for the overlay `network`.
-pub fn request(cluster: ClusterId, network: &ResolvedNetwork, spec: &str) -> Result<NetworkCreateRequest, OpError> {
+pub fn request(
+    cluster: ClusterId,
+    network: &ResolvedNetwork,
+    spec: &str,
+) -> Result<NetworkCreateRequest, OpError> {
     let spec = parse(network, spec)?;
     let mut ipam = spec.ipam.unwrap_or_default();
     if let Some(configs) = &mut ipam.config {
         // A bridge has at most one subnet of each IP version.
         let mut versions = HashSet::new();
         configs.retain(|config| {
-            config.subnet.as_ref().is_none_or(|subnet| subnet.is_empty() || versions.insert(subnet.contains(':')))
+            config
+                .subnet
+                .as_ref()
+                .is_none_or(|subnet| subnet.is_empty() || versions.insert(subnet.contains(':')))
         });
     }
-    let mut options: HashMap<String, String> =
-        spec.options.into_iter().flatten().filter(|(key, _)| key == MTU).collect();
+    let mut options: HashMap<String, String> = spec
+        .options
+        .into_iter()
+        .flatten()
+        .filter(|(key, _)| key == MTU)
+        .collect();
     if let Some(overlay) = &network.overlay {
         // IPv6 subnets stay local to each node.
         let configs = ipam.config.get_or_insert_default();
-        configs.retain(|config| config.subnet.as_ref().is_some_and(|subnet| subnet.contains(':')));
+        configs.retain(|config| {
+            config
+                .subnet
+                .as_ref()
+                .is_some_and(|subnet| subnet.contains(':'))
+        });
         configs.insert(0, ipv4_config(&overlay.subnet));
         let requested_mtu = options.get(MTU).and_then(|text| text.parse().ok());
-        let mtu = requested_mtu.filter(|mtu| (1..NETWORK_MTU).contains(mtu)).unwrap_or(NETWORK_MTU);
+        let mtu = requested_mtu
+            .filter(|mtu| (1..NETWORK_MTU).contains(mtu))
+            .unwrap_or(NETWORK_MTU);
         options.insert(MTU.to_owned(), mtu.to_string());
         options.insert(BRIDGE_NAME.to_owned(), bridge_name(network.id));
     }
@@ -130,13 +160,23 @@ pub fn request(cluster: ClusterId, network: &ResolvedNetwork, spec: &str) -> Res
     });
     let mut labels = labels(spec.labels, cluster, network, &settings);
     // The block is not part of the settings, because tasks can use a bridge with an outdated block.
-    if let Some((overlay, config)) = network.overlay.as_ref().zip(ipam.config.iter_mut().flatten().next()) {
+    if let Some((overlay, config)) = network
+        .overlay
+        .as_ref()
+        .zip(ipam.config.iter_mut().flatten().next())
+    {
         // With a range that holds only the gateway, the engine accepts only static addresses.
-        let range = overlay.block.unwrap_or(Ipv4Net::from(overlay.subnet.gateway)).to_string();
+        let range = overlay
+            .block
+            .unwrap_or(Ipv4Net::from(overlay.subnet.gateway))
+            .to_string();
         labels.insert(LABEL_BLOCK.to_owned(), range.clone());
         config.ip_range = Some(range);
     }
-    let has_subnets = ipam.config.as_ref().is_some_and(|config| !config.is_empty());
+    let has_subnets = ipam
+        .config
+        .as_ref()
+        .is_some_and(|config| !config.is_empty());
     Ok(NetworkCreateRequest {
         name: network.name.clone(),
         driver: Some("bridge".to_owned()),
@@ -145,7 +185,10 @@ pub fn request(cluster: ClusterId, network: &ResolvedNetwork, spec: &str) -> Res
         // them from every network that has this flag.
         attachable: Some(false),
         enable_ipv6: spec.enable_ipv6,
-        ipam: has_subnets.then(|| Ipam { driver: Some("default".to_owned()), ..ipam }),
+        ipam: has_subnets.then(|| Ipam {
+            driver: Some("default".to_owned()),
+            ..ipam
+        }),
         options: Some(options),
         labels: Some(labels),
         ..Default::default()
@@ -153,13 +196,20 @@ pub fn request(cluster: ClusterId, network: &ResolvedNetwork, spec: &str) -> Res
 }
 
 fn ipv4_config(subnet: &Subnet) -> IpamConfig {
-    let reserved = subnet.reserved.iter().filter(|address| ![subnet.gateway, subnet.router].contains(address));
+    let reserved = subnet
+        .reserved
+        .iter()
+        .filter(|address| ![subnet.gateway, subnet.router].contains(address));
     let reserved = reserved.map(|address| (format!("reserved-{address}"), address.to_string()));
     IpamConfig {
         subnet: Some(subnet.prefix.to_string()),
         ip_range: None,
         gateway: Some(subnet.gateway.to_string()),
-        auxiliary_addresses: Some(reserved.chain([("router".to_owned(), subnet.router.to_string())]).collect()),
+        auxiliary_addresses: Some(
+            reserved
+                .chain([("router".to_owned(), subnet.router.to_string())])
+                .collect(),
+        ),
     }
 }
 
@@ -174,7 +224,9 @@ pub mod tests {
 
     /// Returns the network `10.0.NUMBER.0/24`, on which a task has the address that ends in 5.
     pub fn overlay(name: &str, number: u8, internal: bool) -> ResolvedNetwork {
-        let (id, host) = (ObjectId::from_u128(number.into()), |last| Ipv4Addr::new(10, 0, number, last));
+        let (id, host) = (ObjectId::from_u128(number.into()), |last| {
+            Ipv4Addr::new(10, 0, number, last)
+        });
         let prefix = Ipv4Net::new_assert(host(0), 24);
         let subnet = Subnet {
             network: id,
@@ -188,7 +240,11 @@ pub mod tests {
             internal,
             attachable: true,
         };
-        let overlay = Some(OverlayAttachment { subnet, block: None, address: Some(host(5)) });
+        let overlay = Some(OverlayAttachment {
+            subnet,
+            block: None,
+            address: Some(host(5)),
+        });
         ResolvedNetwork {
             id,
             name: name.to_owned(),
@@ -204,7 +260,13 @@ pub mod tests {
     }
 
     fn sent(spec: &str) -> Value {
-        sent_for(&ResolvedNetwork { overlay: None, ..overlay("st_front", 9, false) }, spec)
+        sent_for(
+            &ResolvedNetwork {
+                overlay: None,
+                ..overlay("st_front", 9, false)
+            },
+            spec,
+        )
     }
 
     #[test]
@@ -215,16 +277,31 @@ pub mod tests {
         let sent = sent_for(&network, spec);
         let ipv4 = json!({"Subnet": "10.0.9.0/24", "Gateway": "10.0.9.1", "IPRange": "10.0.9.1/32",
             "AuxiliaryAddresses": {"router": "10.0.9.254", "reserved-10.0.9.7": "10.0.9.7"}});
-        assert_eq!(sent["IPAM"]["Config"], json!([ipv4, {"Subnet": "fd00::/64"}]));
-        assert_eq!(sent["Options"], json!({MTU: "1400", BRIDGE_NAME: bridge_name(network.id)}));
+        assert_eq!(
+            sent["IPAM"]["Config"],
+            json!([ipv4, {"Subnet": "fd00::/64"}])
+        );
+        assert_eq!(
+            sent["Options"],
+            json!({MTU: "1400", BRIDGE_NAME: bridge_name(network.id)})
+        );
         assert_eq!(sent["EnableIPv6"], true);
     }
 
     #[test]
     fn routed_bridge_keeps_only_a_lower_mtu() {
-        for (requested, expected) in [("1300", "1300"), ("9000", "1400"), ("0", "1400"), ("many", "1400")] {
+        for (requested, expected) in [
+            ("1300", "1300"),
+            ("9000", "1400"),
+            ("0", "1400"),
+            ("many", "1400"),
+        ] {
             let spec = json!({"Options": {MTU: requested}}).to_string();
-            assert_eq!(sent_for(&overlay("front", 9, false), &spec)["Options"][MTU], expected, "{requested}");
+            assert_eq!(
+                sent_for(&overlay("front", 9, false), &spec)["Options"][MTU],
+                expected,
+                "{requested}"
+            );
         }
     }
 
@@ -236,9 +313,15 @@ pub mod tests {
         let after = sent_for(&network, "{}");
         assert_eq!(after["IPAM"]["Config"][0]["IPRange"], "10.0.9.224/28");
         assert_eq!(after["Labels"][LABEL_BLOCK], "10.0.9.224/28");
-        assert_eq!(after["Labels"][LABEL_SETTINGS], before["Labels"][LABEL_SETTINGS]);
+        assert_eq!(
+            after["Labels"][LABEL_SETTINGS],
+            before["Labels"][LABEL_SETTINGS]
+        );
         network.overlay.as_mut().unwrap().subnet.router = Ipv4Addr::new(10, 0, 9, 2);
-        assert_ne!(sent_for(&network, "{}")["Labels"][LABEL_SETTINGS], before["Labels"][LABEL_SETTINGS]);
+        assert_ne!(
+            sent_for(&network, "{}")["Labels"][LABEL_SETTINGS],
+            before["Labels"][LABEL_SETTINGS]
+        );
     }
 
     #[test]
@@ -247,34 +330,59 @@ pub mod tests {
             "IPAM":{"Driver":"default","Config":[{"Subnet":"10.9.0.0/24"}]},
             "Labels":{"com.docker.stack.namespace":"st","peer.network":"forged"}}"#;
         let sent = sent(spec);
-        assert_eq!((&sent["Driver"], &sent["Internal"]), (&json!("bridge"), &json!(true)));
+        assert_eq!(
+            (&sent["Driver"], &sent["Internal"]),
+            (&json!("bridge"), &json!(true))
+        );
         assert_eq!(sent["IPAM"]["Config"][0]["Subnet"], "10.9.0.0/24");
-        assert_eq!(sent["Labels"]["peer.network"], ObjectId::from_u128(9).to_string());
+        assert_eq!(
+            sent["Labels"]["peer.network"],
+            ObjectId::from_u128(9).to_string()
+        );
         assert_eq!(sent["Labels"]["com.docker.stack.namespace"], "st");
-        assert_eq!(sent["Options"], json!({ "com.docker.network.driver.mtu": "1400" }));
+        assert_eq!(
+            sent["Options"],
+            json!({ "com.docker.network.driver.mtu": "1400" })
+        );
     }
 
     #[test]
     fn bridge_gets_first_subnet_and_default_ipam_driver() {
-        let sent = sent(r#"{"IPAM":{"Driver":"x","Config":[{"Subnet":"10.9.0.0/24"},{"Subnet":"10.8.0.0/24"}]}}"#);
-        assert_eq!(sent["IPAM"], json!({ "Driver": "default", "Config": [{ "Subnet": "10.9.0.0/24" }] }));
+        let sent = sent(
+            r#"{"IPAM":{"Driver":"x","Config":[{"Subnet":"10.9.0.0/24"},{"Subnet":"10.8.0.0/24"}]}}"#,
+        );
+        assert_eq!(
+            sent["IPAM"],
+            json!({ "Driver": "default", "Config": [{ "Subnet": "10.9.0.0/24" }] })
+        );
     }
 
     #[test]
     fn node_local_network_copies_the_configuration_network() {
-        let network = ResolvedNetwork { overlay: None, ..overlay("lan", 9, false) };
+        let network = ResolvedNetwork {
+            overlay: None,
+            ..overlay("lan", 9, false)
+        };
         let spec = r#"{"Driver":"macvlan","Internal":true,"ConfigFrom":{"Network":"conf"}}"#;
         let config = json!({ "IPAM": { "Config": [{ "Subnet": "10.9.0.0/24" }] }, "Options": { "parent": "eth0" } });
         let inspected = serde_json::from_value(config.clone()).unwrap();
-        let sent = json!(node_local_request(ClusterId::from_u128(7), &network, spec, inspected).unwrap());
-        assert_eq!((&sent["Driver"], &sent["Internal"]), (&json!("macvlan"), &json!(true)));
-        assert_eq!((&sent["IPAM"], &sent["Options"]), (&config["IPAM"], &config["Options"]));
+        let sent =
+            json!(node_local_request(ClusterId::from_u128(7), &network, spec, inspected).unwrap());
+        assert_eq!(
+            (&sent["Driver"], &sent["Internal"]),
+            (&json!("macvlan"), &json!(true))
+        );
+        assert_eq!(
+            (&sent["IPAM"], &sent["Options"]),
+            (&config["IPAM"], &config["Options"])
+        );
         assert_eq!(sent["Labels"][LABEL_NETWORK], network.id.to_string());
     }
 
     #[test]
     fn spec_without_subnet_omits_ipam() {
-        let sent = sent(r#"{"Name":"n","Driver":"overlay","IPAM":null,"Options":null,"Labels":null}"#);
+        let sent =
+            sent(r#"{"Name":"n","Driver":"overlay","IPAM":null,"Options":null,"Labels":null}"#);
         assert_eq!(sent.get("IPAM"), None);
         assert_eq!(sent["Name"], "st_front");
     }

@@ -49,15 +49,25 @@ impl EngineRoot {
         let Self { path, engine_id } = self.clone();
         let measure = move || {
             // The path may name another directory for the agent. Docker has this file since version 23.
-            if std::fs::read_to_string(path.join("engine-id")).is_ok_and(|id| id.trim() != engine_id) {
+            if std::fs::read_to_string(path.join("engine-id"))
+                .is_ok_and(|id| id.trim() != engine_id)
+            {
                 return Err(io::Error::other("it belongs to another engine"));
             }
             let stats = rustix::fs::statvfs(&path)?;
             let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-            Ok(DiskSpace { available_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) })
+            Ok(DiskSpace {
+                available_bytes: bytes(stats.f_bavail),
+                total_bytes: bytes(stats.f_blocks),
+            })
         };
-        let result = tokio::task::spawn_blocking(measure).await.unwrap_or_else(|error| Err(error.into()));
-        result.map_err(|error| DiskSpaceError::Inaccessible { path: self.path.clone(), error })
+        let result = tokio::task::spawn_blocking(measure)
+            .await
+            .unwrap_or_else(|error| Err(error.into()));
+        result.map_err(|error| DiskSpaceError::Inaccessible {
+            path: self.path.clone(),
+            error,
+        })
     }
 }
 
@@ -70,8 +80,15 @@ fn is_recent(image: &DownloadedImage, started: WallTime) -> bool {
 impl DockerEngine {
     /// Returns the directory in which the engine stores its data.
     pub async fn root(&self) -> Result<EngineRoot, OpError> {
-        let info = self.client(CALL_TIMEOUT)?.info().await.map_err(|error| to_op_error(&error))?;
-        Ok(EngineRoot { path: info.docker_root_dir.unwrap_or_default().into(), engine_id: info.id.unwrap_or_default() })
+        let info = self
+            .client(CALL_TIMEOUT)?
+            .info()
+            .await
+            .map_err(|error| to_op_error(&error))?;
+        Ok(EngineRoot {
+            path: info.docker_root_dir.unwrap_or_default().into(),
+            engine_id: info.id.unwrap_or_default(),
+        })
     }
 
     /// Measures the engine's file system once.
@@ -86,13 +103,27 @@ impl DockerEngine {
 
     /// Removes unused images that this agent downloaded, least recently used first, until the file
     /// system has enough space. `kept` has the references of the images that must stay.
-    pub async fn remove_unused_images(&self, root: &EngineRoot, kept: &BTreeSet<String>) -> Result<(), OpError> {
+    pub async fn remove_unused_images(
+        &self,
+        root: &EngineRoot,
+        kept: &BTreeSet<String>,
+    ) -> Result<(), OpError> {
         let started = wall();
-        let mut candidates: Vec<(String, DownloadedImage)> =
-            self.inner.ledger.lock().await.images.clone().into_iter().collect();
+        let mut candidates: Vec<(String, DownloadedImage)> = self
+            .inner
+            .ledger
+            .lock()
+            .await
+            .images
+            .clone()
+            .into_iter()
+            .collect();
         // Only the engine can resolve a tag, because it may have moved to another image.
-        let (pinned, tags): (Vec<&String>, Vec<&String>) = kept.iter().partition(|reference| reference.contains('@'));
-        candidates.retain(|(_, image)| !is_recent(image, started) && !pinned.iter().any(|kept| image.matches(kept)));
+        let (pinned, tags): (Vec<&String>, Vec<&String>) =
+            kept.iter().partition(|reference| reference.contains('@'));
+        candidates.retain(|(_, image)| {
+            !is_recent(image, started) && !pinned.iter().any(|kept| image.matches(kept))
+        });
         if candidates.is_empty() {
             return Ok(());
         }
@@ -113,25 +144,48 @@ impl DockerEngine {
     /// Returns the image ids of all containers, including stopped ones and those of users.
     async fn images_of_containers(&self) -> Result<BTreeSet<String>, OpError> {
         let options = ListContainersOptionsBuilder::default().all(true).build();
-        let containers = self.client(CALL_TIMEOUT)?.list_containers(Some(options)).await;
-        Ok(containers.map_err(|e| to_op_error(&e))?.into_iter().filter_map(|container| container.image_id).collect())
+        let containers = self
+            .client(CALL_TIMEOUT)?
+            .list_containers(Some(options))
+            .await;
+        Ok(containers
+            .map_err(|e| to_op_error(&e))?
+            .into_iter()
+            .filter_map(|container| container.image_id)
+            .collect())
     }
 
     /// Removes an image, unless a task has needed it since the cleanup `started` or a user has named it.
     async fn remove_if_unclaimed(&self, id: &str, started: WallTime) -> Result<(), OpError> {
         // Pulls wait for this lock, so none of them finds an image that is about to be removed.
         let mut ledger = self.inner.ledger.lock().await;
-        let Some(image) = ledger.images.get(id).filter(|image| !is_recent(image, started)) else { return Ok(()) };
+        let Some(image) = ledger
+            .images
+            .get(id)
+            .filter(|image| !is_recent(image, started))
+        else {
+            return Ok(());
+        };
         if let Some((_, names)) = self.image_names(id).await? {
             if !names.is_subset(&image.names) {
                 return Ok(());
             }
-            let targets: Vec<&str> =
-                if names.is_empty() { vec![id] } else { names.iter().map(String::as_str).collect() };
+            let targets: Vec<&str> = if names.is_empty() {
+                vec![id]
+            } else {
+                names.iter().map(String::as_str).collect()
+            };
             for target in &targets {
                 // Without `noprune`, the engine would also delete untagged parents.
-                let options = RemoveImageOptionsBuilder::default().force(false).noprune(true).build();
-                match self.client(CALL_TIMEOUT)?.remove_image(target, Some(options), None).await {
+                let options = RemoveImageOptionsBuilder::default()
+                    .force(false)
+                    .noprune(true)
+                    .build();
+                match self
+                    .client(CALL_TIMEOUT)?
+                    .remove_image(target, Some(options), None)
+                    .await
+                {
                     // A new container or another image uses it.
                     Err(error) if status(&error) == Some(409) => return Ok(()),
                     // The engine removes a repository's digest references together with its last tag.
@@ -139,7 +193,10 @@ impl DockerEngine {
                     _ => {}
                 }
             }
-            tracing::info!(image = targets.first(), "removed an unused image to free disk space");
+            tracing::info!(
+                image = targets.first(),
+                "removed an unused image to free disk space"
+            );
         }
         ledger.images.remove(id);
         ledger.is_dirty = true;
@@ -154,10 +211,27 @@ mod tests {
     #[tokio::test]
     async fn missing_or_foreign_directory_is_not_measured() {
         let dir = tempfile::tempdir().unwrap();
-        let root = EngineRoot { path: dir.path().to_owned(), engine_id: "one".to_owned() };
+        let root = EngineRoot {
+            path: dir.path().to_owned(),
+            engine_id: "one".to_owned(),
+        };
         assert!(root.measure().await.unwrap().total_bytes > 0);
         std::fs::write(dir.path().join("engine-id"), "two").unwrap();
-        assert!(root.measure().await.unwrap_err().to_string().ends_with("it belongs to another engine"));
-        assert!(EngineRoot { path: dir.path().join("missing"), ..root }.measure().await.is_err());
+        assert!(
+            root.measure()
+                .await
+                .unwrap_err()
+                .to_string()
+                .ends_with("it belongs to another engine")
+        );
+        assert!(
+            EngineRoot {
+                path: dir.path().join("missing"),
+                ..root
+            }
+            .measure()
+            .await
+            .is_err()
+        );
     }
 }

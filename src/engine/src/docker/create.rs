@@ -2,17 +2,19 @@
 
 use super::{drift, refused};
 use bollard::models::{
-    ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointIpamConfig, EndpointSettings, HealthConfig, HostConfig,
-    HostConfigLogConfig, NetworkingConfig, PortBinding, PortMap, ResourcesUlimits, RestartPolicy,
-    RestartPolicyNameEnum,
+    ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointIpamConfig, EndpointSettings,
+    HealthConfig, HostConfig, HostConfigLogConfig, NetworkingConfig, PortBinding, PortMap,
+    ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
 use peer_model::engine::{
-    ContainerOwner, ContainerPlan, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_SERVICE, LABEL_TASK, OpError,
+    ContainerOwner, ContainerPlan, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_SERVICE,
+    LABEL_TASK, OpError,
 };
 use peer_model::object::ResolvedNetwork;
 use peer_model::spec::devices::{Device, Gpus};
 use peer_model::spec::{
-    ContainerSpec, HOST_NETWORK, Healthcheck, Mount, MountKind, PublishedPort, Resources, Seccomp, SecurityOptions,
+    ContainerSpec, HOST_NETWORK, Healthcheck, Mount, MountKind, PublishedPort, Resources, Seccomp,
+    SecurityOptions,
 };
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
@@ -51,13 +53,25 @@ pub(super) fn body(
 /// or else any overlay, or else the first network. Published ports and the container's reported
 /// address use it.
 pub(super) fn primary_network(networks: &[ResolvedNetwork]) -> Option<&ResolvedNetwork> {
-    networks.iter().min_by_key(|network| network.overlay.as_ref().map_or((true, false), |o| (false, o.subnet.internal)))
+    networks.iter().min_by_key(|network| {
+        network
+            .overlay
+            .as_ref()
+            .map_or((true, false), |o| (false, o.subnet.internal))
+    })
 }
 
 /// Returns true if the plan has a mount, a secret or a config at `path`.
 pub(super) fn has_mount_at(plan: &ContainerPlan, path: &str) -> bool {
-    plan.spec.container.mounts.iter().any(|mount| mount.target == path)
-        || plan.files.iter().any(|resolved| resolved.file.target == path)
+    plan.spec
+        .container
+        .mounts
+        .iter()
+        .any(|mount| mount.target == path)
+        || plan
+            .files
+            .iter()
+            .any(|resolved| resolved.file.target == path)
 }
 
 /// Configures only the primary network, because engines before API 1.44 accept just one here.
@@ -65,14 +79,18 @@ pub(super) fn has_mount_at(plan: &ContainerPlan, path: &str) -> bool {
 fn networking(plan: &ContainerPlan) -> Option<NetworkingConfig> {
     let primary = primary_network(&plan.networks)?;
     let endpoints = HashMap::from([(primary.name.clone(), endpoint(primary))]);
-    Some(NetworkingConfig { endpoints_config: Some(endpoints) })
+    Some(NetworkingConfig {
+        endpoints_config: Some(endpoints),
+    })
 }
 
 /// Returns the settings for connecting a container to `network`.
 pub(super) fn endpoint(network: &ResolvedNetwork) -> EndpointSettings {
     let address = network.overlay.as_ref().and_then(|overlay| overlay.address);
-    let ipam_config =
-        address.map(|address| EndpointIpamConfig { ipv4_address: Some(address.to_string()), ..Default::default() });
+    let ipam_config = address.map(|address| EndpointIpamConfig {
+        ipv4_address: Some(address.to_string()),
+        ..Default::default()
+    });
     EndpointSettings {
         ipam_config,
         aliases: non_empty(network.aliases.clone()),
@@ -81,28 +99,51 @@ pub(super) fn endpoint(network: &ResolvedNetwork) -> EndpointSettings {
     }
 }
 
-fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Result<HostConfig, OpError> {
-    let mut mounts = plan.spec.container.mounts.iter().map(mount).collect::<Result<Vec<_>, _>>()?;
+fn host_config(
+    plan: &ContainerPlan,
+    files: Vec<bollard::models::Mount>,
+) -> Result<HostConfig, OpError> {
+    let mut mounts = plan
+        .spec
+        .container
+        .mounts
+        .iter()
+        .map(mount)
+        .collect::<Result<Vec<_>, _>>()?;
     mounts.extend(files);
     let spec = &plan.spec.container;
-    let Resources { limit_nano_cpus, limit_memory, limit_pids, .. } = plan.spec.resources;
+    let Resources {
+        limit_nano_cpus,
+        limit_memory,
+        limit_pids,
+        ..
+    } = plan.spec.resources;
     let log = plan.spec.log_driver.as_ref();
     Ok(HostConfig {
         nano_cpus: non_zero(limit_nano_cpus),
         memory: non_zero(limit_memory),
         pids_limit: non_zero(limit_pids),
-        log_config: log
-            .map(|log| HostConfigLogConfig { typ: Some(log.name.clone()), config: non_empty_map(&log.options) }),
+        log_config: log.map(|log| HostConfigLogConfig {
+            typ: Some(log.name.clone()),
+            config: non_empty_map(&log.options),
+        }),
         port_bindings: bindings(bound_ports(plan)),
         // The worker handles restarts. An engine restart policy would conflict with it.
-        restart_policy: Some(RestartPolicy { name: Some(RestartPolicyNameEnum::NO), maximum_retry_count: None }),
+        restart_policy: Some(RestartPolicy {
+            name: Some(RestartPolicyNameEnum::NO),
+            maximum_retry_count: None,
+        }),
         mounts: non_empty(mounts),
         network_mode: match primary_network(&plan.networks) {
             Some(network) => Some(network.name.clone()),
             None => spec.host_network.then(|| HOST_NETWORK.to_owned()),
         },
         devices: non_empty(spec.hardware.devices.iter().map(device).collect()),
-        device_requests: spec.hardware.gpus.as_ref().map(|gpus| vec![gpu_request(gpus)]),
+        device_requests: spec
+            .hardware
+            .gpus
+            .as_ref()
+            .map(|gpus| vec![gpu_request(gpus)]),
         privileged: spec.hardware.privileged.then_some(true),
         shm_size: spec.hardware.shm_bytes.and_then(non_zero),
         cap_add: non_empty(spec.cap_add.clone()),
@@ -111,7 +152,12 @@ fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Resu
         dns: non_empty(super::dns::servers(&plan.networks, &spec.dns.servers)),
         dns_search: non_empty(spec.dns.search.clone()),
         dns_options: non_empty(spec.dns.options.clone()),
-        extra_hosts: non_empty(spec.hosts.iter().flat_map(|line| extra_hosts(line)).collect()),
+        extra_hosts: non_empty(
+            spec.hosts
+                .iter()
+                .flat_map(|line| extra_hosts(line))
+                .collect(),
+        ),
         group_add: non_empty(spec.groups.clone()),
         init: spec.init,
         oom_score_adj: Some(spec.oom_score_adj),
@@ -124,10 +170,24 @@ fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Resu
 
 /// Converts the options to the syntax of `docker run --security-opt`, as Swarm does.
 fn security_options(security: &SecurityOptions) -> Vec<String> {
-    let SecurityOptions { no_new_privileges, seccomp, apparmor_disabled, selinux } = security;
+    let SecurityOptions {
+        no_new_privileges,
+        seccomp,
+        apparmor_disabled,
+        selinux,
+    } = security;
     let mut options = Vec::from_iter(selinux.disabled.then(|| "label=disable".to_owned()));
-    let parts = [("user", &selinux.user), ("role", &selinux.role), ("level", &selinux.level), ("type", &selinux.kind)];
-    options.extend(parts.into_iter().filter_map(|(part, value)| Some(format!("label={part}:{}", value.as_ref()?))));
+    let parts = [
+        ("user", &selinux.user),
+        ("role", &selinux.role),
+        ("level", &selinux.level),
+        ("type", &selinux.kind),
+    ];
+    options.extend(
+        parts
+            .into_iter()
+            .filter_map(|(part, value)| Some(format!("label={part}:{}", value.as_ref()?))),
+    );
     options.extend(match seccomp {
         Seccomp::Default => None,
         Seccomp::Unconfined => Some("seccomp=unconfined".to_owned()),
@@ -140,7 +200,11 @@ fn security_options(security: &SecurityOptions) -> Vec<String> {
 
 /// Returns the ports to bind. A container on the host network binds its ports itself.
 fn bound_ports(plan: &ContainerPlan) -> &[PublishedPort] {
-    if plan.spec.container.host_network { &[] } else { &plan.host_ports }
+    if plan.spec.container.host_network {
+        &[]
+    } else {
+        &plan.host_ports
+    }
 }
 
 fn device(device: &Device) -> DeviceMapping {
@@ -159,7 +223,12 @@ fn gpu_request(gpus: &Gpus) -> DeviceRequest {
         Gpus::Named(ids) => (None, Some(ids.clone())),
     };
     let capabilities = Some(vec![vec!["gpu".to_owned()]]);
-    DeviceRequest { count, device_ids, capabilities, ..Default::default() }
+    DeviceRequest {
+        count,
+        device_ids,
+        capabilities,
+        ..Default::default()
+    }
 }
 
 /// Returns the container's labels. The ownership labels override spec labels with the same key.
@@ -173,14 +242,20 @@ fn labels(owner: ContainerOwner, plan: &ContainerPlan) -> HashMap<String, String
         (drift::LABEL_NAME, plan.name.clone()),
         (drift::LABEL_NETWORKS, drift::networks_label(&plan.networks)),
     ];
-    let spec = plan.labels.iter().map(|(key, value)| (key.clone(), value.clone()));
-    spec.chain(ownership.map(|(key, value)| (key.to_owned(), value))).collect()
+    let spec = plan
+        .labels
+        .iter()
+        .map(|(key, value)| (key.clone(), value.clone()));
+    spec.chain(ownership.map(|(key, value)| (key.to_owned(), value)))
+        .collect()
 }
 
 /// Converts "IP host alias" to "host:IP" and "alias:IP".
 fn extra_hosts(line: &str) -> Vec<String> {
     let mut fields = line.split_whitespace();
-    let Some(ip) = fields.next() else { return Vec::new() };
+    let Some(ip) = fields.next() else {
+        return Vec::new();
+    };
     fields.map(|name| format!("{name}:{ip}")).collect()
 }
 
@@ -192,8 +267,11 @@ fn mount(mount: &Mount) -> Result<bollard::models::Mount, OpError> {
         MountKind::Tmpfs => "tmpfs",
     };
     let base_fields = json!({ "Type": kind, "Target": mount.target, "ReadOnly": mount.read_only });
-    let mut fields: serde_json::Map<String, Value> =
-        mount.options.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
+    let mut fields: serde_json::Map<String, Value> = mount
+        .options
+        .iter()
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect();
     if let Value::Object(base_fields) = base_fields {
         fields.extend(base_fields);
     }
@@ -232,11 +310,26 @@ fn port_key(port: &PublishedPort) -> String {
 fn bindings(ports: &[PublishedPort]) -> Option<PortMap> {
     let mut bindings = PortMap::new();
     for port in ports {
-        let number = if port.published == 0 { String::new() } else { port.published.to_string() };
-        let binding = PortBinding { host_ip: None, host_port: Some(number) };
-        bindings.entry(port_key(port)).or_default().get_or_insert_default().push(binding);
+        let number = if port.published == 0 {
+            String::new()
+        } else {
+            port.published.to_string()
+        };
+        let binding = PortBinding {
+            host_ip: None,
+            host_port: Some(number),
+        };
+        bindings
+            .entry(port_key(port))
+            .or_default()
+            .get_or_insert_default()
+            .push(binding);
     }
-    if bindings.is_empty() { None } else { Some(bindings) }
+    if bindings.is_empty() {
+        None
+    } else {
+        Some(bindings)
+    }
 }
 
 /// Rounds up to whole seconds, the unit of Docker's stop timeout.
@@ -246,7 +339,11 @@ fn whole_seconds(grace: Duration) -> i64 {
 
 /// Converts zero to `None`. Zero means "not set" both in the spec and in Docker.
 fn non_zero(value: u64) -> Option<i64> {
-    if value == 0 { None } else { Some(i64::try_from(value).unwrap_or(i64::MAX)) }
+    if value == 0 {
+        None
+    } else {
+        Some(i64::try_from(value).unwrap_or(i64::MAX))
+    }
 }
 
 fn nanos(d: Duration) -> Option<i64> {
@@ -258,7 +355,11 @@ fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
 }
 
 fn non_empty_map(from: &BTreeMap<String, String>) -> Option<HashMap<String, String>> {
-    if from.is_empty() { None } else { Some(from.iter().map(|(k, v)| (k.clone(), v.clone())).collect()) }
+    if from.is_empty() {
+        None
+    } else {
+        Some(from.iter().map(|(k, v)| (k.clone(), v.clone())).collect())
+    }
 }
 
 #[cfg(test)]
@@ -267,8 +368,8 @@ mod tests {
     use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, ServiceId, TaskId};
     use peer_model::spec::template::TemplateContext;
     use peer_model::spec::{
-        DnsConfig, HardwareAccess, LogDriver, Placement, Protocol, PublishMode, RestartPolicy as SpecRestart, TaskSpec,
-        Ulimit,
+        DnsConfig, HardwareAccess, LogDriver, Placement, Protocol, PublishMode,
+        RestartPolicy as SpecRestart, TaskSpec, Ulimit,
     };
     use peer_model::task::Slot;
     use std::sync::Arc;
@@ -304,7 +405,10 @@ mod tests {
                 source: Some("data".into()),
                 target: "/data".into(),
                 read_only: true,
-                options: BTreeMap::from([("VolumeOptions".to_owned(), json!({"NoCopy": true, "Labels": {"a": "b"}}))]),
+                options: BTreeMap::from([(
+                    "VolumeOptions".to_owned(),
+                    json!({"NoCopy": true, "Labels": {"a": "b"}}),
+                )]),
             }],
             stop_signal: Some("SIGINT".into()),
             stop_grace: Some(Duration::from_millis(1_500)),
@@ -315,19 +419,33 @@ mod tests {
                 ..Default::default()
             }),
             hosts: strings(&["10.0.0.9 db database"]),
-            dns: DnsConfig { servers: strings(&["9.9.9.9"]), ..Default::default() },
+            dns: DnsConfig {
+                servers: strings(&["9.9.9.9"]),
+                ..Default::default()
+            },
             sysctls: BTreeMap::from([("net.core.somaxconn".to_owned(), "1024".to_owned())]),
             cap_add: strings(&["NET_ADMIN"]),
-            ulimits: vec![Ulimit { name: "nofile".into(), soft: 10, hard: 20 }],
+            ulimits: vec![Ulimit {
+                name: "nofile".into(),
+                soft: 10,
+                hard: 20,
+            }],
             ..Default::default()
         };
-        let resources = Resources { limit_nano_cpus: 500_000_000, limit_memory: 64 << 20, ..Default::default() };
+        let resources = Resources {
+            limit_nano_cpus: 500_000_000,
+            limit_memory: 64 << 20,
+            ..Default::default()
+        };
         let spec = TaskSpec {
             container,
             resources,
             restart: SpecRestart::default(),
             placement: Placement::default(),
-            log_driver: Some(LogDriver { name: "json-file".into(), options: BTreeMap::new() }),
+            log_driver: Some(LogDriver {
+                name: "json-file".into(),
+                options: BTreeMap::new(),
+            }),
             force_update: 0,
         };
         let host_port = |published| PublishedPort {
@@ -351,7 +469,10 @@ mod tests {
             env: strings(&["A=1"]),
             host_ports: vec![host_port(8080), host_port(0)],
             files: Vec::new(),
-            networks: vec![network("front", &["web", "tasks.web"]), network("back", &["web"])],
+            networks: vec![
+                network("front", &["web", "tasks.web"]),
+                network("back", &["web"]),
+            ],
             context: TemplateContext {
                 service_id: PublicId::from_u128(1),
                 service_name: "web".into(),
@@ -369,8 +490,14 @@ mod tests {
 
     #[test]
     fn create_body_includes_every_field() {
-        let owner = ContainerOwner { cluster: ClusterId::from_u128(7), node: NodeId::from_u128(8) };
-        let bind = bollard::models::Mount { target: Some("/run/secrets/x".to_owned()), ..Default::default() };
+        let owner = ContainerOwner {
+            cluster: ClusterId::from_u128(7),
+            node: NodeId::from_u128(8),
+        };
+        let bind = bollard::models::Mount {
+            target: Some("/run/secrets/x".to_owned()),
+            ..Default::default()
+        };
         let sent = serde_json::to_value(body(owner, &full_plan(), vec![bind]).unwrap()).unwrap();
         let expected = json!({
             "Image": "app:1", "Hostname": "web-1", "User": "1000", "Env": ["A=1"], "Entrypoint": ["/bin/app"],
@@ -400,31 +527,62 @@ mod tests {
         let endpoints = json!({"front": {"Aliases": ["web", "tasks.web"]}});
         assert_eq!(sent["NetworkingConfig"]["EndpointsConfig"], endpoints);
         assert_eq!(sent["Labels"]["com.example"], "yes");
-        assert_eq!(sent["Labels"][LABEL_NODE], owner.node.to_string(), "a spec must not override ownership labels");
+        assert_eq!(
+            sent["Labels"][LABEL_NODE],
+            owner.node.to_string(),
+            "a spec must not override ownership labels"
+        );
         assert_eq!(sent["Labels"][LABEL_ATTEMPT], "3");
     }
 
     #[test]
     fn task_is_created_on_first_ordinary_network_with_static_address_and_router_as_dns() {
         use super::super::bridge_spec::tests::overlay;
-        let networks = vec![overlay("back", 1, true), overlay("front", 2, false), overlay("admin", 3, false)];
-        let host = host_config(&ContainerPlan { networks: networks.clone(), ..full_plan() }, Vec::new()).unwrap();
+        let networks = vec![
+            overlay("back", 1, true),
+            overlay("front", 2, false),
+            overlay("admin", 3, false),
+        ];
+        let host = host_config(
+            &ContainerPlan {
+                networks: networks.clone(),
+                ..full_plan()
+            },
+            Vec::new(),
+        )
+        .unwrap();
         assert_eq!(host.network_mode.as_deref(), Some("front"));
         assert_eq!(host.dns, Some(strings(&["10.0.2.254", "9.9.9.9"])));
-        let sent = serde_json::to_value(networking(&ContainerPlan { networks, ..full_plan() })).unwrap();
-        assert_eq!(sent["EndpointsConfig"], json!({"front": {"IPAMConfig": {"IPv4Address": "10.0.2.5"}}}));
+        let sent = serde_json::to_value(networking(&ContainerPlan {
+            networks,
+            ..full_plan()
+        }))
+        .unwrap();
+        assert_eq!(
+            sent["EndpointsConfig"],
+            json!({"front": {"IPAMConfig": {"IPv4Address": "10.0.2.5"}}})
+        );
     }
 
     #[test]
     fn network_driver_options_reach_endpoint() {
-        let options = BTreeMap::from([("com.docker.network.endpoint.ifname".to_owned(), "front0".to_owned())]);
-        let settings = endpoint(&ResolvedNetwork { driver_options: options.clone(), ..network("front", &[]) });
+        let options = BTreeMap::from([(
+            "com.docker.network.endpoint.ifname".to_owned(),
+            "front0".to_owned(),
+        )]);
+        let settings = endpoint(&ResolvedNetwork {
+            driver_options: options.clone(),
+            ..network("front", &[])
+        });
         assert_eq!(json!(settings)["DriverOpts"], json!(options));
     }
 
     #[test]
     fn host_network_and_devices_match_docker_run() {
-        let owner = ContainerOwner { cluster: ClusterId::from_u128(7), node: NodeId::from_u128(8) };
+        let owner = ContainerOwner {
+            cluster: ClusterId::from_u128(7),
+            node: NodeId::from_u128(8),
+        };
         let mut plan = full_plan();
         plan.networks.clear();
         let spec = Arc::make_mut(&mut plan.spec);
@@ -462,16 +620,28 @@ mod tests {
         security.seccomp = Seccomp::Custom("{}".into());
         security.apparmor_disabled = true;
         security.no_new_privileges = true;
-        let expected = ["label=type:svirt_t", "seccomp={}", "apparmor=unconfined", "no-new-privileges=true"];
-        assert_eq!(host_config(&plan, Vec::new()).unwrap().security_opt, Some(strings(&expected)));
+        let expected = [
+            "label=type:svirt_t",
+            "seccomp={}",
+            "apparmor=unconfined",
+            "no-new-privileges=true",
+        ];
+        assert_eq!(
+            host_config(&plan, Vec::new()).unwrap().security_opt,
+            Some(strings(&expected))
+        );
     }
 
     #[test]
     fn invalid_mount_options_error_names_the_mount() {
         let mut plan = full_plan();
         let spec = Arc::make_mut(&mut plan.spec);
-        spec.container.mounts[0].options = BTreeMap::from([("VolumeOptions".to_owned(), json!({"NoCopy": "maybe"}))]);
-        let owner = ContainerOwner { cluster: ClusterId::from_u128(7), node: NodeId::from_u128(8) };
+        spec.container.mounts[0].options =
+            BTreeMap::from([("VolumeOptions".to_owned(), json!({"NoCopy": "maybe"}))]);
+        let owner = ContainerOwner {
+            cluster: ClusterId::from_u128(7),
+            node: NodeId::from_u128(8),
+        };
         let error = body(owner, &plan, Vec::new()).unwrap_err().to_string();
         assert!(error.starts_with("invalid mount of /data"), "{error}");
     }

@@ -25,10 +25,15 @@ pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// Returns a container's DNS servers: the router on one of `networks`, followed by `own`.
 pub fn servers(networks: &[ResolvedNetwork], own: &[String]) -> Vec<String> {
-    let overlay = super::create::primary_network(networks).and_then(|network| network.overlay.as_ref());
+    let overlay =
+        super::create::primary_network(networks).and_then(|network| network.overlay.as_ref());
     let router = overlay.map(|overlay| overlay.subnet.router.to_string());
     // A tool that copies a container's settings also copies the router's address.
-    router.iter().chain(own.iter().filter(|server| Some(*server) != router.as_ref())).cloned().collect()
+    router
+        .iter()
+        .chain(own.iter().filter(|server| Some(*server) != router.as_ref()))
+        .cloned()
+        .collect()
 }
 
 impl DockerEngine {
@@ -38,14 +43,26 @@ impl DockerEngine {
         networks: &[ResolvedNetwork],
         own: &DnsConfig,
     ) -> Result<Option<Mount>, OpError> {
-        let Some(router) = self.router() else { return Ok(None) };
+        let Some(router) = self.router() else {
+            return Ok(None);
+        };
         // Without this file, the engine has no settings to pass on either.
         let host = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-        let version = self.inner.version.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let Some(text) = resolv_conf(networks, own, &host, &version) else { return Ok(None) };
+        let version = self
+            .inner
+            .version
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let Some(text) = resolv_conf(networks, own, &host, &version) else {
+            return Ok(None);
+        };
         let dir = &router.resolv_conf_dir;
         let path = store(dir, &text).map_err(|error| {
-            refused(format!("cannot store the container's resolv.conf in {}: {error}", dir.display()))
+            refused(format!(
+                "cannot store the container's resolv.conf in {}: {error}",
+                dir.display()
+            ))
         })?;
         Ok(Some(Mount {
             typ: Some(MountType::BIND),
@@ -59,28 +76,50 @@ impl DockerEngine {
 
 /// Returns the container's `resolv.conf`, or `None` if the engine's file works. As in the engine,
 /// search domains and options default to those in `host`, the node's own file.
-fn resolv_conf(networks: &[ResolvedNetwork], own: &DnsConfig, host: &str, version: &str) -> Option<String> {
+fn resolv_conf(
+    networks: &[ResolvedNetwork],
+    own: &DnsConfig,
+    host: &str,
+    version: &str,
+) -> Option<String> {
     super::create::primary_network(networks)?.overlay.as_ref()?;
     let values = |key: &str, own: &[String]| -> Vec<String> {
         let lines = host.lines().map(str::split_whitespace);
-        let inherited = lines.filter_map(|mut words| (words.next() == Some(key)).then_some(words)).flatten();
-        let words: Vec<&str> =
-            if own.is_empty() { inherited.collect() } else { own.iter().flat_map(|v| v.split_whitespace()).collect() };
-        words.into_iter().filter(|word| *word != ".").map(str::to_owned).collect()
+        let inherited = lines
+            .filter_map(|mut words| (words.next() == Some(key)).then_some(words))
+            .flatten();
+        let words: Vec<&str> = if own.is_empty() {
+            inherited.collect()
+        } else {
+            own.iter().flat_map(|v| v.split_whitespace()).collect()
+        };
+        words
+            .into_iter()
+            .filter(|word| *word != ".")
+            .map(str::to_owned)
+            .collect()
     };
     let options = values("options", &own.options);
     let has_ndots = options.iter().any(|option| option.starts_with("ndots:"));
     let is_internal = |network: &ResolvedNetwork| match &network.overlay {
         Some(overlay) => overlay.subnet.internal,
-        None => network.spec_json.as_deref().is_some_and(|json| NetworkSpec::parse(json).is_ok_and(|s| s.internal)),
+        None => network
+            .spec_json
+            .as_deref()
+            .is_some_and(|json| NetworkSpec::parse(json).is_ok_and(|s| s.internal)),
     };
     let is_isolated = networks.iter().all(is_internal) && isolates_internal_networks(version);
     if !has_ndots && !is_isolated {
         return None;
     }
-    let mut lines: Vec<String> =
-        servers(networks, &own.servers).iter().map(|server| format!("nameserver {server}\n")).collect();
-    for (key, values) in [("search", values("search", &own.search)), ("options", options)] {
+    let mut lines: Vec<String> = servers(networks, &own.servers)
+        .iter()
+        .map(|server| format!("nameserver {server}\n"))
+        .collect();
+    for (key, values) in [
+        ("search", values("search", &own.search)),
+        ("options", options),
+    ] {
         if !values.is_empty() {
             lines.push(format!("{key} {}\n", values.join(" ")));
         }
@@ -90,8 +129,14 @@ fn resolv_conf(networks: &[ResolvedNetwork], own: &DnsConfig, host: &str, versio
 
 /// Returns true for the engine versions that forward no query from an internal network.
 fn isolates_internal_networks(version: &str) -> bool {
-    let numbers: Vec<u32> = version.split(|c: char| !c.is_ascii_digit()).map_while(|n| n.parse().ok()).collect();
-    matches!(numbers[..], [23, 0, 11, ..] | [25, 0, 5..=6, ..] | [26, 0, ..] | [26, 1, 0..=2, ..])
+    let numbers: Vec<u32> = version
+        .split(|c: char| !c.is_ascii_digit())
+        .map_while(|n| n.parse().ok())
+        .collect();
+    matches!(
+        numbers[..],
+        [23, 0, 11, ..] | [25, 0, 5..=6, ..] | [26, 0, ..] | [26, 1, 0..=2, ..]
+    )
 }
 
 /// Stores `text` under a name derived from it. Containers with equal settings share one file, which
@@ -119,22 +164,48 @@ mod tests {
     fn ndots_option_needs_own_resolv_conf() {
         let networks = [overlay("front", 1, false)];
         let file = |own: &DnsConfig, host: &str| resolv_conf(&networks, own, host, "28.5.2");
-        let own = DnsConfig { servers: vec!["9.9.9.9".into()], options: vec!["ndots:0".into()], ..Default::default() };
+        let own = DnsConfig {
+            servers: vec!["9.9.9.9".into()],
+            options: vec!["ndots:0".into()],
+            ..Default::default()
+        };
         let expected = "nameserver 10.0.1.254\nnameserver 9.9.9.9\nsearch lan\noptions ndots:0\n";
-        assert_eq!(file(&own, "nameserver 127.0.0.53\nsearch lan\noptions edns0\n").unwrap(), expected);
+        assert_eq!(
+            file(&own, "nameserver 127.0.0.53\nsearch lan\noptions edns0\n").unwrap(),
+            expected
+        );
         let inherited = file(&DnsConfig::default(), "search .\noptions edns0 ndots:2\n");
-        assert_eq!(inherited.unwrap(), "nameserver 10.0.1.254\noptions edns0 ndots:2\n");
-        assert_eq!(file(&DnsConfig::default(), "# options ndots:2\noptions edns0\n"), None);
-        assert_eq!(file(&DnsConfig { options: vec!["rotate".into()], ..own.clone() }, "options ndots:2"), None);
+        assert_eq!(
+            inherited.unwrap(),
+            "nameserver 10.0.1.254\noptions edns0 ndots:2\n"
+        );
+        assert_eq!(
+            file(&DnsConfig::default(), "# options ndots:2\noptions edns0\n"),
+            None
+        );
+        assert_eq!(
+            file(
+                &DnsConfig {
+                    options: vec!["rotate".into()],
+                    ..own.clone()
+                },
+                "options ndots:2"
+            ),
+            None
+        );
         assert_eq!(resolv_conf(&[], &own, "", "28.5.2"), None);
     }
 
     #[test]
     fn internal_networks_need_own_resolv_conf_on_some_versions() {
         let networks = [overlay("back", 1, true), overlay("front", 2, false)];
-        let needs_file = |networks, version| resolv_conf(networks, &DnsConfig::default(), "", version).is_some();
+        let needs_file =
+            |networks, version| resolv_conf(networks, &DnsConfig::default(), "", version).is_some();
         for version in ["23.0.11", "25.0.5", "25.0.6-ce", "26.0.2", "26.1.2+dfsg1"] {
-            assert!(needs_file(&networks[..1], version) && !needs_file(&networks, version), "{version}");
+            assert!(
+                needs_file(&networks[..1], version) && !needs_file(&networks, version),
+                "{version}"
+            );
         }
         for version in ["20.10.24+dfsg1", "23.0.1", "25.0.7", "26.1.3", "28.5.2", ""] {
             assert!(!needs_file(&networks[..1], version), "{version}");
@@ -144,9 +215,13 @@ mod tests {
     #[test]
     fn stored_file_is_shared_and_readable_by_all() {
         let dir = tempfile::tempdir().unwrap();
-        let [first, second, other] = ["a", "a", "b"].map(|text| store(&dir.path().join("dns"), text).unwrap());
+        let [first, second, other] =
+            ["a", "a", "b"].map(|text| store(&dir.path().join("dns"), text).unwrap());
         assert!(first == second && first != other);
         assert_eq!(fs::read(&first).unwrap(), b"a");
-        assert_eq!(fs::metadata(&first).unwrap().permissions().mode() & 0o777, 0o644);
+        assert_eq!(
+            fs::metadata(&first).unwrap().permissions().mode() & 0o777,
+            0o644
+        );
     }
 }

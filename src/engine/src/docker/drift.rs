@@ -34,7 +34,13 @@ const RENAME_TIMEOUT: Duration = Duration::from_secs(1);
 pub fn networks_label(networks: &[ResolvedNetwork]) -> String {
     let entry = |network: &ResolvedNetwork| {
         let address = network.overlay.as_ref().and_then(|overlay| overlay.address);
-        format!("{}={}", network.name, address.map(|address| address.to_string()).unwrap_or_default())
+        format!(
+            "{}={}",
+            network.name,
+            address
+                .map(|address| address.to_string())
+                .unwrap_or_default()
+        )
     };
     networks.iter().map(entry).collect::<Vec<_>>().join(",")
 }
@@ -84,8 +90,16 @@ impl DriftTracker {
         let (mut unlisted, mut drift) = (std::mem::take(&mut *histories), Drift::default());
         for summary in listed {
             // A link from another container adds a name of the form `/OTHER/ALIAS`.
-            let mut names = summary.names.iter().flatten().filter_map(|name| name.strip_prefix('/'));
-            let (Some(id), Some(listed_name)) = (&summary.id, names.find(|name| !name.contains('/'))) else { continue };
+            let mut names = summary
+                .names
+                .iter()
+                .flatten()
+                .filter_map(|name| name.strip_prefix('/'));
+            let (Some(id), Some(listed_name)) =
+                (&summary.id, names.find(|name| !name.contains('/')))
+            else {
+                continue;
+            };
             let container = label(summary, LABEL_NAME).unwrap_or(listed_name);
             let mut history = unlisted.remove(id).unwrap_or_default();
             container.clone_into(&mut history.name);
@@ -94,13 +108,20 @@ impl DriftTracker {
             if history.is_renamed {
                 drift.renamed.insert(id.clone(), container.to_owned());
                 if !was_renamed {
-                    tracing::warn!(container, "a task's container was renamed to {listed_name}; restoring its name");
+                    tracing::warn!(
+                        container,
+                        "a task's container was renamed to {listed_name}; restoring its name"
+                    );
                 }
             }
 
             let is_paused = summary.state == Some(ListState::PAUSED);
             history.paused_since = is_paused.then(|| history.paused_since.unwrap_or(now));
-            if history.paused_since.take_if(|since| now - *since >= MAX_PAUSE).is_some() {
+            if history
+                .paused_since
+                .take_if(|since| now - *since >= MAX_PAUSE)
+                .is_some()
+            {
                 tracing::warn!(
                     container,
                     "a task's container was paused for over {} s; resuming it",
@@ -122,7 +143,9 @@ impl DriftTracker {
             histories.insert(id.clone(), history);
         }
         drift.removed = unlisted.into_values().map(|history| history.name).collect();
-        drift.removed.retain(|name| histories.values().all(|history| history.name != *name));
+        drift
+            .removed
+            .retain(|name| histories.values().all(|history| history.name != *name));
         drift
     }
 }
@@ -132,19 +155,39 @@ fn label<'a>(summary: &'a ContainerSummary, key: &str) -> Option<&'a str> {
 }
 
 /// Returns a network that a running container has left, or on which it has the wrong address.
-fn lost_network<'a>(summary: &'a ContainerSummary, history: &mut ContainerHistory) -> Option<&'a str> {
-    let settings = summary.network_settings.as_ref().filter(|_| summary.state == Some(ListState::RUNNING))?;
-    let endpoints = settings.networks.as_ref().filter(|endpoints| !endpoints.is_empty());
+fn lost_network<'a>(
+    summary: &'a ContainerSummary,
+    history: &mut ContainerHistory,
+) -> Option<&'a str> {
+    let settings = summary
+        .network_settings
+        .as_ref()
+        .filter(|_| summary.state == Some(ListState::RUNNING))?;
+    let endpoints = settings
+        .networks
+        .as_ref()
+        .filter(|endpoints| !endpoints.is_empty());
     history.had_network |= endpoints.is_some();
-    let is_lost = |(name, expected): &(&str, &str)| match endpoints.and_then(|endpoints| endpoints.get(*name)) {
+    let is_lost = |(name, expected): &(&str, &str)| match endpoints
+        .and_then(|endpoints| endpoints.get(*name))
+    {
         // The address of a container that is exiting is empty.
         Some(endpoint) => {
-            !expected.is_empty() && endpoint.ip_address.as_ref().is_some_and(|ip| !ip.is_empty() && ip != expected)
+            !expected.is_empty()
+                && endpoint
+                    .ip_address
+                    .as_ref()
+                    .is_some_and(|ip| !ip.is_empty() && ip != expected)
         }
         None => true,
     };
-    let entries = label(summary, LABEL_NETWORKS).unwrap_or_default().split(',');
-    let lost = entries.filter_map(|entry| entry.split_once('=')).find(is_lost).map(|(name, _)| name);
+    let entries = label(summary, LABEL_NETWORKS)
+        .unwrap_or_default()
+        .split(',');
+    let lost = entries
+        .filter_map(|entry| entry.split_once('='))
+        .find(is_lost)
+        .map(|(name, _)| name);
     // The label omits the engine's default network, because an engine may have none.
     lost.or((history.had_network && endpoints.is_none()).then_some("default"))
 }
@@ -172,7 +215,13 @@ impl DockerEngine {
         }
         let deadline = Instant::now() + RENAME_TIMEOUT;
         for summary in listed {
-            let Some((id, name)) = summary.id.as_ref().and_then(|id| drift.renamed.get_key_value(id)) else { continue };
+            let Some((id, name)) = summary
+                .id
+                .as_ref()
+                .and_then(|id| drift.renamed.get_key_value(id))
+            else {
+                continue;
+            };
             // After a failure, the worker uses the listed name, and the next list tries again.
             if timeout_at(deadline, self.rename(id, name)).await == Ok(Ok(())) {
                 summary.names = Some(vec![format!("/{name}")]);
@@ -183,12 +232,18 @@ impl DockerEngine {
     }
 
     async fn unpause(&self, id: &str) -> Result<(), OpError> {
-        self.client(CALL_TIMEOUT)?.unpause_container(id).await.map_err(|error| to_op_error(&error))
+        self.client(CALL_TIMEOUT)?
+            .unpause_container(id)
+            .await
+            .map_err(|error| to_op_error(&error))
     }
 
     async fn rename(&self, id: &str, name: &str) -> Result<(), OpError> {
         let options = RenameContainerOptionsBuilder::default().name(name).build();
-        self.client(CALL_TIMEOUT)?.rename_container(id, options).await.map_err(|error| to_op_error(&error))
+        self.client(CALL_TIMEOUT)?
+            .rename_container(id, options)
+            .await
+            .map_err(|error| to_op_error(&error))
     }
 }
 
@@ -200,13 +255,19 @@ mod tests {
 
     /// Returns a list with one running container on the networks `front` and `local`.
     fn list(changes: Value) -> [ContainerSummary; 1] {
-        let local = ResolvedNetwork { overlay: None, ..overlay("local", 2, false) };
+        let local = ResolvedNetwork {
+            overlay: None,
+            ..overlay("local", 2, false)
+        };
         let mut summary = json!({
             "Id": "1", "Names": ["/other/link", "/web.1"], "State": "running",
             "Labels": {LABEL_NAME: "web.1", LABEL_NETWORKS: networks_label(&[overlay("front", 1, false), local])},
             "NetworkSettings": {"Networks": {"front": {"IPAddress": "10.0.1.5"}, "local": {"IPAddress": "172.18.0.2"}}},
         });
-        summary.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        summary
+            .as_object_mut()
+            .unwrap()
+            .extend(changes.as_object().unwrap().clone());
         [serde_json::from_value(summary).unwrap()]
     }
 
@@ -214,7 +275,9 @@ mod tests {
     fn renamed_container_is_tracked_by_its_original_name() {
         let (tracker, now) = (DriftTracker::default(), Instant::now());
         assert_eq!(tracker.detect(&list(json!({})), now), Drift::default());
-        let renamed = tracker.detect(&list(json!({"Names": ["/mine"]})), now).renamed;
+        let renamed = tracker
+            .detect(&list(json!({"Names": ["/mine"]})), now)
+            .renamed;
         assert_eq!(renamed, [("1".to_owned(), "web.1".to_owned())].into());
         assert_eq!(tracker.detect(&[], now).removed, ["web.1"]);
     }
@@ -223,7 +286,10 @@ mod tests {
     fn files_are_kept_when_the_name_is_reused() {
         let (tracker, now) = (DriftTracker::default(), Instant::now());
         tracker.detect(&list(json!({})), now);
-        assert_eq!(tracker.detect(&list(json!({"Id": "2"})), now), Drift::default());
+        assert_eq!(
+            tracker.detect(&list(json!({"Id": "2"})), now),
+            Drift::default()
+        );
         tracker.forget("web.1");
         assert_eq!(tracker.detect(&[], now), Drift::default());
     }
@@ -232,21 +298,48 @@ mod tests {
     fn only_a_long_pause_is_ended() {
         let (tracker, start) = (DriftTracker::default(), Instant::now());
         let resumes = |state: &str, seconds| {
-            !tracker.detect(&list(json!({"State": state})), start + Duration::from_secs(seconds)).paused.is_empty()
+            !tracker
+                .detect(
+                    &list(json!({"State": state})),
+                    start + Duration::from_secs(seconds),
+                )
+                .paused
+                .is_empty()
         };
-        let steps = [("paused", 0), ("running", 5), ("paused", 11), ("paused", 20), ("paused", 21)];
-        assert_eq!(steps.map(|(state, seconds)| resumes(state, seconds)), [false, false, false, false, true]);
+        let steps = [
+            ("paused", 0),
+            ("running", 5),
+            ("paused", 11),
+            ("paused", 20),
+            ("paused", 21),
+        ];
+        assert_eq!(
+            steps.map(|(state, seconds)| resumes(state, seconds)),
+            [false, false, false, false, true]
+        );
     }
 
     #[test]
     fn missing_network_or_wrong_address_is_a_disconnect() {
         let is_disconnected = |state: &str, networks: Value| {
             let listed = list(json!({"State": state, "NetworkSettings": {"Networks": networks}}));
-            !DriftTracker::default().detect(&listed, Instant::now()).disconnected.is_empty()
+            !DriftTracker::default()
+                .detect(&listed, Instant::now())
+                .disconnected
+                .is_empty()
         };
-        assert!(is_disconnected("running", json!({"front": {"IPAddress": "10.0.1.5"}})));
-        assert!(is_disconnected("running", json!({"front": {"IPAddress": "10.0.1.6"}, "local": {}})));
-        assert!(!is_disconnected("running", json!({"front": {"IPAddress": ""}, "local": {}, "extra": {}})));
+        assert!(is_disconnected(
+            "running",
+            json!({"front": {"IPAddress": "10.0.1.5"}})
+        ));
+        assert!(is_disconnected(
+            "running",
+            json!({"front": {"IPAddress": "10.0.1.6"}, "local": {}})
+        ));
+        assert!(!is_disconnected(
+            "running",
+            json!({"front": {"IPAddress": ""}, "local": {}, "extra": {}})
+        ));
         assert!(!is_disconnected("created", json!({})));
     }
 
@@ -255,8 +348,14 @@ mod tests {
         let tracker = DriftTracker::default();
         let is_disconnected = |networks: Value| {
             let listed = list(json!({"Labels": {}, "NetworkSettings": {"Networks": networks}}));
-            !tracker.detect(&listed, Instant::now()).disconnected.is_empty()
+            !tracker
+                .detect(&listed, Instant::now())
+                .disconnected
+                .is_empty()
         };
-        assert_eq!([json!({}), json!({"bridge": {}}), json!({})].map(is_disconnected), [false, false, true]);
+        assert_eq!(
+            [json!({}), json!({"bridge": {}}), json!({})].map(is_disconnected),
+            [false, false, true]
+        );
     }
 }

@@ -38,7 +38,10 @@ const EVENTS: [&str; 12] = [
 
 /// Returns the `since` parameter of a new event stream.
 pub(super) fn replay_start() -> String {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(REPLAY_WINDOW);
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .saturating_sub(REPLAY_WINDOW);
     format!("{}.{:09}", since.as_secs(), since.subsec_nanos())
 }
 
@@ -50,7 +53,10 @@ impl DockerEngine {
         let mut filters = owner_filter(owner);
         filters.insert("type".to_owned(), vec!["container".to_owned()]);
         filters.insert("event".to_owned(), EVENTS.map(str::to_owned).to_vec());
-        let options = EventsOptionsBuilder::default().since(&replay_start()).filters(&filters).build();
+        let options = EventsOptionsBuilder::default()
+            .since(&replay_start())
+            .filters(&filters)
+            .build();
         let events = match self.client(LIST_TIMEOUT) {
             Ok(client) => client.events(Some(options)).boxed(),
             Err(error) => return stream::once(async { Err(error) }).boxed(),
@@ -61,7 +67,11 @@ impl DockerEngine {
         });
         let (change_tx, mut change_rx) = mpsc::channel(1);
         tokio::spawn(async move { engine.read_events(events, change_tx).await });
-        stream::select(stream::poll_fn(move |context| change_rx.poll_recv(context)), late_inspections).boxed()
+        stream::select(
+            stream::poll_fn(move |context| change_rx.poll_recv(context)),
+            late_inspections,
+        )
+        .boxed()
     }
 
     /// Reads events in a separate task. A stop waits for its `die` event, which must be processed
@@ -113,8 +123,12 @@ struct ContainerExit {
 impl ExitTracker {
     /// Records a `die` event. A `start` event clears the record.
     pub fn record_event(&self, event: &EventMessage) {
-        let Some(actor) = event.actor.as_ref() else { return };
-        let Some(id) = actor.id.as_deref() else { return };
+        let Some(actor) = event.actor.as_ref() else {
+            return;
+        };
+        let Some(id) = actor.id.as_deref() else {
+            return;
+        };
         match event.action.as_deref() {
             Some("die") => {
                 let code = actor
@@ -122,7 +136,8 @@ impl ExitTracker {
                     .as_ref()
                     .and_then(|attributes| attributes.get("exitCode")?.parse().ok())
                     .unwrap_or(0);
-                let at = WallTime(u64::try_from(event.time_nano.unwrap_or(0) / 1_000_000).unwrap_or(0));
+                let at =
+                    WallTime(u64::try_from(event.time_nano.unwrap_or(0) / 1_000_000).unwrap_or(0));
                 self.0.send_modify(|exits| {
                     let reported = exits.get(id).is_some_and(|exit| exit.reported);
                     exits.insert(id.to_owned(), ContainerExit { code, at, reported });
@@ -138,11 +153,15 @@ impl ExitTracker {
     /// Waits for a `die` event at or after `since`, the container's start time. Older events may be
     /// replays. If the stream breaks, this may never return.
     pub async fn wait_for_exit(&self, id: &str, since: WallTime) {
-        let has_exited = |exits: &BTreeMap<String, ContainerExit>| exits.get(id).is_some_and(|exit| exit.at >= since);
+        let has_exited = |exits: &BTreeMap<String, ContainerExit>| {
+            exits.get(id).is_some_and(|exit| exit.at >= since)
+        };
         // Cannot fail, because `self` owns the sender.
         let _ = self.0.subscribe().wait_for(has_exited).await;
         self.0.send_if_modified(|exits| {
-            exits.entry(id.to_owned()).and_modify(|exit| exit.reported = true);
+            exits
+                .entry(id.to_owned())
+                .and_modify(|exit| exit.reported = true);
             false
         });
     }
@@ -150,10 +169,24 @@ impl ExitTracker {
     /// Marks a listed container as exited if its exit was already reported. Docker's list lags
     /// behind its events.
     pub fn apply_reported_exit(&self, container: ObservedContainer) -> ObservedContainer {
-        match self.0.borrow().get(&container.id).filter(|exit| exit.reported) {
+        match self
+            .0
+            .borrow()
+            .get(&container.id)
+            .filter(|exit| exit.reported)
+        {
             Some(ContainerExit { code, at, .. }) => {
-                let state = ContainerState::Exited { code: *code, error: String::new(), at: *at };
-                ObservedContainer { state, pid: None, address: None, ..container }
+                let state = ContainerState::Exited {
+                    code: *code,
+                    error: String::new(),
+                    at: *at,
+                };
+                ObservedContainer {
+                    state,
+                    pid: None,
+                    address: None,
+                    ..container
+                }
             }
             None => container,
         }
@@ -171,8 +204,12 @@ impl ExitTracker {
 /// Returns whether the container has a published port or a volume. The engine releases those only
 /// after the `die` event, and the replacement may need them.
 pub(super) fn holds_resources_after_exit(inspect: &ContainerInspectResponse) -> bool {
-    let bindings = inspect.host_config.as_ref().and_then(|host| host.port_bindings.as_ref());
+    let bindings = inspect
+        .host_config
+        .as_ref()
+        .and_then(|host| host.port_bindings.as_ref());
     let is_volume = |kind: Option<&str>| !matches!(kind, Some("bind" | "tmpfs"));
     let mut mounts = inspect.mounts.iter().flatten();
-    bindings.is_some_and(|bindings| !bindings.is_empty()) || mounts.any(|mount| is_volume(mount.typ.as_deref()))
+    bindings.is_some_and(|bindings| !bindings.is_empty())
+        || mounts.any(|mount| is_volume(mount.typ.as_deref()))
 }

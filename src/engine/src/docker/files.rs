@@ -34,7 +34,10 @@ pub(super) enum MountError {
     #[error("cannot store the container's secrets in {}: {error}", dir.display())]
     CreateDir { dir: PathBuf, error: io::Error },
     #[error("cannot write {} {} for user {} and group {}: {error}", file.kind.as_str(), file.name, file.uid, file.gid)]
-    Write { file: Box<FileRef>, error: io::Error },
+    Write {
+        file: Box<FileRef>,
+        error: io::Error,
+    },
 }
 
 /// None of the candidates for the base directory is usable.
@@ -69,22 +72,41 @@ pub(super) struct MountedFiles {
 
 impl MountedFiles {
     /// Writes the plan's files and returns their bind mounts. Idempotent.
-    pub fn write_files(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<Vec<Mount>, OpError> {
+    pub fn write_files(
+        &self,
+        owner: ContainerOwner,
+        plan: &ContainerPlan,
+    ) -> Result<Vec<Mount>, OpError> {
         if plan.files.is_empty() {
             return Ok(Vec::new());
         }
-        let dir = self.create_container_dir(owner, &plan.name).map_err(refused)?;
-        let written = plan.files.iter().enumerate().map(|(number, file)| write_resolved_file(&dir, number, file));
+        let dir = self
+            .create_container_dir(owner, &plan.name)
+            .map_err(refused)?;
+        let written = plan
+            .files
+            .iter()
+            .enumerate()
+            .map(|(number, file)| write_resolved_file(&dir, number, file));
         let mounts: Result<Vec<Mount>, OpError> = written.collect();
         mounts.inspect_err(|_| self.remove(owner, &plan.name))
     }
 
     /// Creates an empty directory for the container, replacing any existing one.
-    fn create_container_dir(&self, owner: ContainerOwner, name: &str) -> Result<PathBuf, MountError> {
+    fn create_container_dir(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<PathBuf, MountError> {
         let dir = self.container_dir(owner, name)?;
-        let create_dir_error = |error| MountError::CreateDir { dir: dir.clone(), error };
+        let create_dir_error = |error| MountError::CreateDir {
+            dir: dir.clone(),
+            error,
+        };
         match fs::remove_dir_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(create_dir_error(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(create_dir_error(error));
+            }
             _ => {}
         }
         self.ensure_dir(&dir).map_err(create_dir_error)?;
@@ -132,7 +154,9 @@ impl MountedFiles {
         }
         let Ok(base) = self.base() else { return };
         let known: BTreeSet<&str> = containers.iter().map(|c| c.name.as_str()).collect();
-        let Ok(entries) = fs::read_dir(base.join(owner.node.to_string())) else { return };
+        let Ok(entries) = fs::read_dir(base.join(owner.node.to_string())) else {
+            return;
+        };
         for entry in entries.flatten() {
             if let Some(name) = entry.file_name().to_str()
                 && !known.contains(name)
@@ -143,7 +167,10 @@ impl MountedFiles {
     }
 
     fn base(&self) -> Result<&Path, MountError> {
-        self.base.get_or_init(find_base).as_deref().map_err(|error| MountError::NoBase(error.clone()))
+        self.base
+            .get_or_init(find_base)
+            .as_deref()
+            .map_err(|error| MountError::NoBase(error.clone()))
     }
 }
 
@@ -151,14 +178,21 @@ impl MountedFiles {
 /// comes from a record written by another node.
 fn is_single_component(name: &str) -> bool {
     let mut components = Path::new(name).components();
-    matches!((components.next(), components.next()), (Some(Component::Normal(_)), None)) && !name.contains('/')
+    matches!(
+        (components.next(), components.next()),
+        (Some(Component::Normal(_)), None)
+    ) && !name.contains('/')
 }
 
 /// Returns a private directory in the first usable memory-backed location.
 fn find_base() -> Result<PathBuf, NoBaseDir> {
     let user = rustix::process::geteuid().as_raw();
     let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let candidates = [Some(PathBuf::from("/run")), runtime, Some(PathBuf::from("/dev/shm"))];
+    let candidates = [
+        Some(PathBuf::from("/run")),
+        runtime,
+        Some(PathBuf::from("/dev/shm")),
+    ];
     let mut failures = Vec::new();
     for parent in candidates.into_iter().flatten() {
         let base = parent.join(format!("peer-files-{user}"));
@@ -190,12 +224,20 @@ fn ensure_private_dir(parent: &Path, base: &Path, user: u32) -> Result<(), Unusa
     Ok(())
 }
 
-fn write_resolved_file(dir: &Path, number: usize, resolved: &ResolvedFile) -> Result<Mount, OpError> {
+fn write_resolved_file(
+    dir: &Path,
+    number: usize,
+    resolved: &ResolvedFile,
+) -> Result<Mount, OpError> {
     let file = &resolved.file;
     let bytes = resolved.bytes().map_err(refused)?;
     let path = dir.join(number.to_string());
-    write(&path, bytes, file.uid, file.gid, file.mode)
-        .map_err(|error| refused(MountError::Write { file: Box::new(file.clone()), error }))?;
+    write(&path, bytes, file.uid, file.gid, file.mode).map_err(|error| {
+        refused(MountError::Write {
+            file: Box::new(file.clone()),
+            error,
+        })
+    })?;
     Ok(Mount {
         typ: Some(MountType::BIND),
         source: Some(path.display().to_string()),
@@ -206,7 +248,11 @@ fn write_resolved_file(dir: &Path, number: usize, resolved: &ResolvedFile) -> Re
 }
 
 fn write(path: &Path, bytes: &[u8], uid: u32, gid: u32, mode: u32) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
     file.write_all(bytes)?;
     let metadata = file.metadata()?;
     if (metadata.uid(), metadata.gid()) != (uid, gid)
@@ -241,23 +287,44 @@ mod tests {
             gid: group,
             mode: 0o440,
         };
-        ResolvedFile { file, content, is_template: false }
+        ResolvedFile {
+            file,
+            content,
+            is_template: false,
+        }
     }
 
     #[test]
     fn file_has_requested_mode_and_read_only_mount() {
         let dir = tempfile::tempdir().unwrap();
-        let mount = write_resolved_file(dir.path(), 0, &resolved(FileContent::Plain(b"hush".to_vec()))).unwrap();
+        let mount = write_resolved_file(
+            dir.path(),
+            0,
+            &resolved(FileContent::Plain(b"hush".to_vec())),
+        )
+        .unwrap();
         let path = dir.path().join("0");
         assert_eq!(fs::read(&path).unwrap(), b"hush");
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o7777, 0o440);
-        assert_eq!((mount.source, mount.read_only), (Some(path.display().to_string()), Some(true)));
+        assert_eq!(
+            (mount.source, mount.read_only),
+            (Some(path.display().to_string()), Some(true))
+        );
         assert_eq!(mount.target.as_deref(), Some("/run/secrets/token"));
     }
 
     #[test]
     fn container_name_with_path_traversal_is_rejected() {
-        for name in ["..", ".", "", "/etc", "../../etc/cron.d/x.1.id", "a/..", "a/b", "a/"] {
+        for name in [
+            "..",
+            ".",
+            "",
+            "/etc",
+            "../../etc/cron.d/x.1.id",
+            "a/..",
+            "a/b",
+            "a/",
+        ] {
             assert!(!is_single_component(name), "{name}");
         }
         assert!(is_single_component("web.1.abc") && is_single_component("..web"));
@@ -277,14 +344,21 @@ mod tests {
     #[test]
     fn sealed_or_removed_secret_is_not_mounted() {
         let dir = tempfile::tempdir().unwrap();
-        let removed_error =
-            write_resolved_file(dir.path(), 0, &resolved(FileContent::Removed)).unwrap_err().to_string();
+        let removed_error = write_resolved_file(dir.path(), 0, &resolved(FileContent::Removed))
+            .unwrap_err()
+            .to_string();
         assert_eq!(removed_error, "secret token was removed");
-        let template_error =
-            write_resolved_file(dir.path(), 0, &resolved(FileContent::TemplateError("no secret x".into())))
-                .unwrap_err()
-                .to_string();
-        assert_eq!(template_error, "failed to expand the template in secret token: no secret x");
+        let template_error = write_resolved_file(
+            dir.path(),
+            0,
+            &resolved(FileContent::TemplateError("no secret x".into())),
+        )
+        .unwrap_err()
+        .to_string();
+        assert_eq!(
+            template_error,
+            "failed to expand the template in secret token: no secret x"
+        );
         assert!(
             write_resolved_file(dir.path(), 0, &resolved(FileContent::Encrypted(vec![1])))
                 .unwrap_err()
@@ -309,8 +383,16 @@ mod tests {
         );
         fs::set_permissions(&base, Permissions::from_mode(0o755)).unwrap();
         assert!(
-            ensure_private_dir(shm.path(), &base, user).unwrap_err().to_string().contains("not private to this user")
+            ensure_private_dir(shm.path(), &base, user)
+                .unwrap_err()
+                .to_string()
+                .contains("not private to this user")
         );
-        assert_eq!(ensure_private_dir(Path::new("/proc"), &base, user).unwrap_err().to_string(), "not in memory");
+        assert_eq!(
+            ensure_private_dir(Path::new("/proc"), &base, user)
+                .unwrap_err()
+                .to_string(),
+            "not in memory"
+        );
     }
 }

@@ -33,7 +33,11 @@ pub(super) struct PeerFetches {
 
 impl PeerFetches {
     fn peers(&self) -> Option<Arc<dyn PeerImages>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.upgrade()
+        self.peers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .as_ref()?
+            .upgrade()
     }
 
     pub fn progress(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
@@ -51,26 +55,54 @@ impl Drop for ProgressGuard<'_> {
 }
 
 fn local_tag(pinned: &str) -> Result<String, OpError> {
-    ImageRef::parse(pinned).local_tag().ok_or_else(|| refused(format!("image {pinned} has no SHA-256 digest")))
+    ImageRef::parse(pinned)
+        .local_tag()
+        .ok_or_else(|| refused(format!("image {pinned} has no SHA-256 digest")))
 }
 
 impl DockerEngine {
     /// Lets pulls use the images of other nodes for as long as `peers` exists.
     pub fn use_peer_images(&self, peers: Weak<dyn PeerImages>) {
-        *self.inner.fetches.peers.lock().unwrap_or_else(PoisonError::into_inner) = Some(peers);
+        *self
+            .inner
+            .fetches
+            .peers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(peers);
     }
 
     /// Returns the engine's operating system and architecture, in the spelling of images.
     pub async fn image_platform(&self) -> Result<(String, String), OpError> {
-        let version = self.client(CALL_TIMEOUT)?.version().await.map_err(|error| to_op_error(&error))?;
-        Ok((version.os.unwrap_or_default(), version.arch.unwrap_or_default()))
+        let version = self
+            .client(CALL_TIMEOUT)?
+            .version()
+            .await
+            .map_err(|error| to_op_error(&error))?;
+        Ok((
+            version.os.unwrap_or_default(),
+            version.arch.unwrap_or_default(),
+        ))
     }
 
     /// Returns the engine's own id of a pinned image with its details, if the engine has the image.
-    pub async fn find_image(&self, pinned: &str) -> Result<Option<(String, ImageDetails)>, OpError> {
-        let Some(image) = self.inspect_pinned(pinned).await? else { return Ok(None) };
-        let info = self.client(CALL_TIMEOUT)?.info().await.map_err(|error| to_op_error(&error))?;
-        let uses_containerd = info.driver_status.iter().flatten().flatten().any(|text| text.contains("snapshotter"));
+    pub async fn find_image(
+        &self,
+        pinned: &str,
+    ) -> Result<Option<(String, ImageDetails)>, OpError> {
+        let Some(image) = self.inspect_pinned(pinned).await? else {
+            return Ok(None);
+        };
+        let info = self
+            .client(CALL_TIMEOUT)?
+            .info()
+            .await
+            .map_err(|error| to_op_error(&error))?;
+        let uses_containerd = info
+            .driver_status
+            .iter()
+            .flatten()
+            .flatten()
+            .any(|text| text.contains("snapshotter"));
         let details = ImageDetails {
             id: image.id.clone().filter(|_| !uses_containerd),
             size: u64::try_from(image.size.unwrap_or(0)).unwrap_or(0),
@@ -83,7 +115,11 @@ impl DockerEngine {
     /// Looks for an image that was pulled, copied or built, in this order.
     async fn inspect_pinned(&self, pinned: &str) -> Result<Option<ImageInspect>, OpError> {
         let image = ImageRef::parse(pinned);
-        for name in [local_name(image), local_tag(pinned)?, image.version().to_owned()] {
+        for name in [
+            local_name(image),
+            local_tag(pinned)?,
+            image.version().to_owned(),
+        ] {
             match self.client(CALL_TIMEOUT)?.inspect_image(&name).await {
                 Ok(image) => return Ok(Some(image)),
                 Err(error) if matches!(status(&error), Some(400 | 404)) => {}
@@ -95,15 +131,26 @@ impl DockerEngine {
 
     /// Gives a pinned image its local tag. Returns false if the engine does not have the image.
     pub async fn tag_if_present(&self, pinned: &str) -> Result<bool, OpError> {
-        let Some(ImageInspect { id: Some(id), repo_tags, .. }) = self.inspect_pinned(pinned).await? else {
+        let Some(ImageInspect {
+            id: Some(id),
+            repo_tags,
+            ..
+        }) = self.inspect_pinned(pinned).await?
+        else {
             return Ok(false);
         };
         let tag = local_tag(pinned)?;
         self.mark_image_used(pinned).await;
         if !repo_tags.is_some_and(|tags| tags.contains(&tag)) {
             let (download, parts) = (self.begin_download().await, ImageRef::parse(&tag));
-            let options = TagImageOptionsBuilder::default().repo(parts.name).tag(parts.version()).build();
-            self.client(CALL_TIMEOUT)?.tag_image(&id, Some(options)).await.map_err(|error| to_op_error(&error))?;
+            let options = TagImageOptionsBuilder::default()
+                .repo(parts.name)
+                .tag(parts.version())
+                .build();
+            self.client(CALL_TIMEOUT)?
+                .tag_image(&id, Some(options))
+                .await
+                .map_err(|error| to_op_error(&error))?;
             self.finish_download(download, &tag, pinned).await;
         }
         Ok(true)
@@ -149,18 +196,27 @@ impl DockerEngine {
         let files = match copied {
             // The engine's response has the reason.
             Err(ImageError::LoadEnded) => {
-                return Err(loading.await.map_or_else(Into::into, |()| ImageError::LoadEnded));
+                return Err(loading
+                    .await
+                    .map_or_else(Into::into, |()| ImageError::LoadEnded));
             }
             copied => copied?,
         };
         let (id, reference) = (files.id.clone(), ImageRef::parse(image));
-        let pinned = ImageRef { digest: reference.digest.or(Some(&id)), ..reference }.to_string();
+        let pinned = ImageRef {
+            digest: reference.digest.or(Some(&id)),
+            ..reference
+        }
+        .to_string();
         let tag = local_tag(&pinned)?;
         let was_present = self.has_image(&tag).await?;
         let (finished, loaded) = tokio::join!(filter.finish(files, tag.clone()), loading);
         if loaded.is_err() && !was_present {
             // The containerd store keeps an image whose layers it has rejected. Others have no such tag.
-            let _ = self.client(CALL_TIMEOUT)?.remove_image(&tag, None::<RemoveImageOptions>, None).await;
+            let _ = self
+                .client(CALL_TIMEOUT)?
+                .remove_image(&tag, None::<RemoveImageOptions>, None)
+                .await;
         }
         loaded?;
         finished?;
@@ -168,13 +224,26 @@ impl DockerEngine {
         Ok(id)
     }
 
-    async fn load_archive(&self, mut parts: mpsc::Receiver<hyper::body::Bytes>) -> Result<(), OpError> {
-        let body = stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok::<_, Infallible>);
-        let mut lines =
-            self.client(PULL_TIMEOUT)?.import_image_stream(ImportImageOptions::default(), body, None).boxed();
-        while let Some(line) = lines.try_next().await.map_err(|error| to_op_error(&error))? {
+    async fn load_archive(
+        &self,
+        mut parts: mpsc::Receiver<hyper::body::Bytes>,
+    ) -> Result<(), OpError> {
+        let body =
+            stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok::<_, Infallible>);
+        let mut lines = self
+            .client(PULL_TIMEOUT)?
+            .import_image_stream(ImportImageOptions::default(), body, None)
+            .boxed();
+        while let Some(line) = lines
+            .try_next()
+            .await
+            .map_err(|error| to_op_error(&error))?
+        {
             // The containerd store reports a corrupt layer as ordinary output.
-            if let Some(text) = line.stream.filter(|text| text.starts_with("Error unpacking")) {
+            if let Some(text) = line
+                .stream
+                .filter(|text| text.starts_with("Error unpacking"))
+            {
                 return Err(refused(text));
             }
         }
@@ -188,15 +257,27 @@ impl DockerEngine {
 
     /// Returns the reference to use for a spec's image. A pushed name means its latest push.
     pub(super) async fn resolve_image(&self, image: &str) -> String {
-        let pinned = if ImageRef::parse(image).digest.is_none() { self.pin_pushed(image).await } else { None };
+        let pinned = if ImageRef::parse(image).digest.is_none() {
+            self.pin_pushed(image).await
+        } else {
+            None
+        };
         pinned.unwrap_or_else(|| image.to_owned())
     }
 
     /// Loads `pinned` from another node. `image` is the reference in the spec.
-    pub(super) async fn fetch_from_peers(&self, image: &str, pinned: &str) -> Result<(), ImageError> {
+    pub(super) async fn fetch_from_peers(
+        &self,
+        image: &str,
+        pinned: &str,
+    ) -> Result<(), ImageError> {
         let fetches = &self.inner.fetches;
         let peers = fetches.peers().ok_or(ImageError::NoSource)?;
         let _guard = ProgressGuard(fetches, image);
-        peers.fetch(pinned, &|text| drop(fetches.progress().insert(image.to_owned(), text))).await
+        peers
+            .fetch(pinned, &|text| {
+                drop(fetches.progress().insert(image.to_owned(), text))
+            })
+            .await
     }
 }

@@ -20,7 +20,9 @@ impl DockerEngine {
         out: &mpsc::Sender<LogItem>,
     ) -> Result<(), OpError> {
         let is_running = matches!(container.state, ContainerState::Running { .. });
-        let tail = query.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
+        let tail = query
+            .tail
+            .map_or_else(|| "all".to_owned(), |lines| lines.to_string());
         let options = LogsOptionsBuilder::default()
             .follow(query.follow && is_running)
             .stdout(query.stdout)
@@ -42,7 +44,9 @@ impl DockerEngine {
                 Some(Err(error)) if status(&error) == Some(404) => return Ok(()),
                 Some(Err(error)) => return Err(to_op_error(&error)),
                 Some(Ok(LogOutput::StdErr { message })) => (true, message),
-                Some(Ok(LogOutput::StdOut { message } | LogOutput::Console { message })) => (false, message),
+                Some(Ok(LogOutput::StdOut { message } | LogOutput::Console { message })) => {
+                    (false, message)
+                }
                 Some(Ok(LogOutput::StdIn { .. })) => continue,
             };
             let line = parse_line(container.task, stderr, &message);
@@ -58,12 +62,20 @@ impl DockerEngine {
 fn parse_line(task: TaskId, stderr: bool, message: &[u8]) -> LogLine {
     let space = message.iter().position(|byte| *byte == b' ');
     let stamped = space.and_then(|at| {
-        let (stamp, text) = (std::str::from_utf8(&message[..at]).ok()?, &message[at + 1..]);
+        let (stamp, text) = (
+            std::str::from_utf8(&message[..at]).ok()?,
+            &message[at + 1..],
+        );
         let stamp: jiff::Timestamp = stamp.parse().ok()?;
         Some((u64::try_from(stamp.as_nanosecond()).ok()?, text))
     });
     let (at_ns, text) = stamped.unwrap_or((0, message));
-    LogLine { task, stderr, at_ns, text: text.to_vec() }
+    LogLine {
+        task,
+        stderr,
+        at_ns,
+        text: text.to_vec(),
+    }
 }
 
 #[cfg(test)]

@@ -36,14 +36,18 @@ use super::{ChangeStream, Engine, not_owned_error, owned_task, refused, truncate
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{
-    ContainerCreateBody, ContainerInspectResponse, GenericResourcesInner, GenericResourcesInnerDiscreteResourceSpec,
+    ContainerCreateBody, ContainerInspectResponse, GenericResourcesInner,
+    GenericResourcesInnerDiscreteResourceSpec,
 };
 use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, InspectContainerOptions, KillContainerOptionsBuilder, RemoveContainerOptionsBuilder,
-    StartContainerOptions, StopContainerOptionsBuilder, WaitContainerOptions,
+    CreateContainerOptionsBuilder, InspectContainerOptions, KillContainerOptionsBuilder,
+    RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
+    WaitContainerOptions,
 };
 use futures_util::StreamExt;
-use peer_model::engine::{ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError};
+use peer_model::engine::{
+    ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError,
+};
 use peer_model::generic_resources::{self, GenericResources, ResourceNames};
 use peer_model::limits::CREATE_TIMEOUT;
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,7 +111,9 @@ impl DockerEngine {
             version: Mutex::default(),
             unstarted: Mutex::default(),
         };
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     /// Returns a client with the given timeout for response headers.
@@ -118,8 +124,12 @@ impl DockerEngine {
             // restarts.
             None => {
                 let path = self.inner.socket.to_string_lossy();
-                let new_client = Docker::connect_with_unix(&path, CALL_TIMEOUT.as_secs(), bollard::API_DEFAULT_VERSION)
-                    .map_err(|error| to_op_error(&error))?;
+                let new_client = Docker::connect_with_unix(
+                    &path,
+                    CALL_TIMEOUT.as_secs(),
+                    bollard::API_DEFAULT_VERSION,
+                )
+                .map_err(|error| to_op_error(&error))?;
                 self.inner.client.get_or_init(|| new_client).clone()
             }
         };
@@ -127,12 +137,18 @@ impl DockerEngine {
     }
 
     fn unstarted(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.inner.unstarted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner
+            .unstarted
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn inspect(&self, name_or_id: &str) -> Result<Option<ContainerInspectResponse>, OpError> {
         let client = self.client(CALL_TIMEOUT)?;
-        match client.inspect_container(name_or_id, None::<InspectContainerOptions>).await {
+        match client
+            .inspect_container(name_or_id, None::<InspectContainerOptions>)
+            .await
+        {
             Ok(container) => Ok(Some(container)),
             Err(error) if status(&error) == Some(404) => Ok(None),
             Err(error) => Err(to_op_error(&error)),
@@ -140,28 +156,49 @@ impl DockerEngine {
     }
 
     /// Returns the named container, if it exists. Fails if it does not belong to `owner`.
-    async fn find(&self, owner: ContainerOwner, name: &str) -> Result<Option<OwnedContainer>, OpError> {
-        let Some(inspect) = self.inspect(name).await? else { return Ok(None) };
+    async fn find(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<Option<OwnedContainer>, OpError> {
+        let Some(inspect) = self.inspect(name).await? else {
+            return Ok(None);
+        };
         let labels = inspect.config.as_ref().and_then(|c| c.labels.as_ref());
-        let (task, attempt) =
-            owned_task(owner, |key| labels?.get(key).map(String::as_str)).ok_or_else(|| not_owned_error(name))?;
-        let id =
-            inspect.id.clone().ok_or_else(|| refused(format!("the engine returned no id for container {name:?}")))?;
-        Ok(Some(OwnedContainer { id, task, attempt, inspect }))
+        let (task, attempt) = owned_task(owner, |key| labels?.get(key).map(String::as_str))
+            .ok_or_else(|| not_owned_error(name))?;
+        let id = inspect
+            .id
+            .clone()
+            .ok_or_else(|| refused(format!("the engine returned no id for container {name:?}")))?;
+        Ok(Some(OwnedContainer {
+            id,
+            task,
+            attempt,
+            inspect,
+        }))
     }
 
     async fn create(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<(), OpError> {
         let created = self.create_with_networks(owner, plan).await;
         if created.is_err() {
             // When these requests end, the bridges are removed unless a retry has used them.
-            for network in plan.networks.iter().filter(|network| network.overlay.is_some()) {
+            for network in plan
+                .networks
+                .iter()
+                .filter(|network| network.overlay.is_some())
+            {
                 drop(NetworkRequest::new(self.clone(), network.id));
             }
         }
         created
     }
 
-    async fn create_with_networks(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<(), OpError> {
+    async fn create_with_networks(
+        &self,
+        owner: ContainerOwner,
+        plan: &ContainerPlan,
+    ) -> Result<(), OpError> {
         self.prepare_volumes(owner, plan).await?;
         let network_guard = self.reserve_networks(owner, &plan.networks).await?;
         let mut plan = plan.clone();
@@ -172,7 +209,9 @@ impl DockerEngine {
         let resolv_conf = self.resolv_conf_mount(&plan.networks, &plan.spec.container.dns)?;
         let mut files = self.inner.files.write_files(owner, plan)?;
         files.extend(resolv_conf.filter(|_| !create::has_mount_at(plan, dns::RESOLV_CONF)));
-        let created = self.create_container(owner, plan, create::body(owner, plan, files)?).await;
+        let created = self
+            .create_container(owner, plan, create::body(owner, plan, files)?)
+            .await;
         if created.is_err() {
             self.inner.api_sockets.close(&plan.name);
             self.inner.files.remove(owner, &plan.name);
@@ -189,13 +228,18 @@ impl DockerEngine {
     ) -> Result<(), OpError> {
         self.redirect_socket_mounts(owner, plan, &mut body).await?;
         let client = self.client(CREATE_TIMEOUT)?;
-        let options = CreateContainerOptionsBuilder::default().name(&plan.name).build();
+        let options = CreateContainerOptionsBuilder::default()
+            .name(&plan.name)
+            .build();
         let image = self.resolve_image(&plan.spec.container.image).await;
         let mut local_tag = peer_model::image::ImageRef::parse(&image).local_tag();
         body.image = Some(image.clone());
         let mut backoff = POLL_INTERVAL;
         loop {
-            let error = match client.create_container(Some(options.clone()), body.clone()).await {
+            let error = match client
+                .create_container(Some(options.clone()), body.clone())
+                .await
+            {
                 Ok(response) => {
                     self.unstarted().insert(plan.name.clone(), response.id);
                     return Ok(());
@@ -217,7 +261,11 @@ impl DockerEngine {
                 return Err(api_socket::explain_missing_socket(to_op_error(&error)));
             }
             match self.find(owner, &plan.name).await? {
-                Some(container) if container.task == plan.task && container.attempt == plan.attempt => return Ok(()),
+                Some(container)
+                    if container.task == plan.task && container.attempt == plan.attempt =>
+                {
+                    return Ok(());
+                }
                 Some(_) => return Err(to_op_error(&error)),
                 // The name is reserved by a container that cannot be inspected. That container is
                 // being removed, or an earlier request is still creating the container, which lasts
@@ -232,10 +280,17 @@ impl DockerEngine {
         let cached_id = self.unstarted().remove(name);
         let id = match cached_id {
             Some(id) => id,
-            None => self.find(owner, name).await?.ok_or_else(|| refused(format!("No such container: {name}")))?.id,
+            None => {
+                self.find(owner, name)
+                    .await?
+                    .ok_or_else(|| refused(format!("No such container: {name}")))?
+                    .id
+            }
         };
         let client = self.client(CALL_TIMEOUT)?;
-        let result = client.start_container(&id, None::<StartContainerOptions>).await;
+        let result = client
+            .start_container(&id, None::<StartContainerOptions>)
+            .await;
         self.inner.cache.invalidate(&id);
         match result {
             // Already running.
@@ -251,11 +306,15 @@ impl DockerEngine {
         signal: Option<&str>,
         grace: Duration,
     ) -> Result<(), OpError> {
-        let Some(container) = self.find(owner, name).await? else { return Ok(()) };
+        let Some(container) = self.find(owner, name).await? else {
+            return Ok(());
+        };
         if !container.is_running() {
             return Ok(());
         }
-        let signal = signal.filter(|requested| !container.has_stop_signal(requested)).map(str::to_owned);
+        let signal = signal
+            .filter(|requested| !container.has_stop_signal(requested))
+            .map(str::to_owned);
         let (engine, id) = (self.clone(), container.id.clone());
         let stop = async move { engine.stop_and_wait(&id, signal.as_deref(), grace).await };
         let result = if events::holds_resources_after_exit(&container.inspect) {
@@ -274,11 +333,20 @@ impl DockerEngine {
     }
 
     /// Stops a container and waits until the engine has finished its cleanup.
-    async fn stop_and_wait(&self, id: &str, signal: Option<&str>, grace: Duration) -> Result<(), OpError> {
+    async fn stop_and_wait(
+        &self,
+        id: &str,
+        signal: Option<&str>,
+        grace: Duration,
+    ) -> Result<(), OpError> {
         match signal {
             Some(signal) => self.stop_with_signal(id, signal, grace).await?,
             None => {
-                let seconds = grace.as_millis().div_ceil(1000).try_into().unwrap_or(i32::MAX);
+                let seconds = grace
+                    .as_millis()
+                    .div_ceil(1000)
+                    .try_into()
+                    .unwrap_or(i32::MAX);
                 let options = StopContainerOptionsBuilder::default().t(seconds).build();
                 let client = self.client(grace + STOP_MARGIN)?;
                 ignore_already_done(client.stop_container(id, Some(options)).await)?;
@@ -289,12 +357,19 @@ impl DockerEngine {
 
     /// Stops a container with a signal other than its configured one. The stop endpoint supports
     /// this only since API 1.42.
-    async fn stop_with_signal(&self, id: &str, signal: &str, grace: Duration) -> Result<(), OpError> {
+    async fn stop_with_signal(
+        &self,
+        id: &str,
+        signal: &str,
+        grace: Duration,
+    ) -> Result<(), OpError> {
         self.kill(id, signal).await?;
         let client = self.client(grace + STOP_MARGIN)?;
         // The stream yields an error for a non-zero exit code, so any item means that the container
         // has exited.
-        let mut exit = client.wait_container(id, None::<WaitContainerOptions>).boxed();
+        let mut exit = client
+            .wait_container(id, None::<WaitContainerOptions>)
+            .boxed();
         if timeout(grace, exit.next()).await.is_err() {
             self.kill(id, "SIGKILL").await?;
         }
@@ -302,8 +377,14 @@ impl DockerEngine {
     }
 
     async fn kill(&self, id: &str, signal: &str) -> Result<(), OpError> {
-        let options = KillContainerOptionsBuilder::default().signal(signal).build();
-        match self.client(CALL_TIMEOUT)?.kill_container(id, Some(options)).await {
+        let options = KillContainerOptionsBuilder::default()
+            .signal(signal)
+            .build();
+        match self
+            .client(CALL_TIMEOUT)?
+            .kill_container(id, Some(options))
+            .await
+        {
             // No longer running.
             Err(error) if status(&error) == Some(409) => Ok(()),
             other => ignore_already_done(other),
@@ -320,7 +401,9 @@ impl DockerEngine {
                 _ => return Ok(()),
             }
             if Instant::now() >= deadline {
-                return Err(OpError::TimedOut("the container is still running after SIGKILL".to_owned()));
+                return Err(OpError::TimedOut(
+                    "the container is still running after SIGKILL".to_owned(),
+                ));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -336,14 +419,29 @@ impl DockerEngine {
     }
 
     /// Removes a container and returns the networks that it was connected to.
-    async fn remove_container(&self, owner: ContainerOwner, name: &str) -> Result<Vec<String>, OpError> {
+    async fn remove_container(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<Vec<String>, OpError> {
         self.unstarted().remove(name);
-        let Some(container) = self.find(owner, name).await? else { return Ok(Vec::new()) };
+        let Some(container) = self.find(owner, name).await? else {
+            return Ok(Vec::new());
+        };
         let settings = container.inspect.network_settings.as_ref();
-        let networks = settings.and_then(|s| s.networks.as_ref()).map(|n| n.keys().cloned().collect());
+        let networks = settings
+            .and_then(|s| s.networks.as_ref())
+            .map(|n| n.keys().cloned().collect());
         let networks = networks.unwrap_or_default();
-        let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
-        match self.client(CALL_TIMEOUT)?.remove_container(&container.id, Some(options)).await {
+        let options = RemoveContainerOptionsBuilder::default()
+            .force(true)
+            .v(true)
+            .build();
+        match self
+            .client(CALL_TIMEOUT)?
+            .remove_container(&container.id, Some(options))
+            .await
+        {
             // Another removal is already in progress.
             Err(error) if status(&error) == Some(409) => {
                 while self.inspect(&container.id).await?.is_some() {
@@ -379,7 +477,11 @@ impl Engine for DockerEngine {
     }
 
     async fn info(&self) -> Result<EngineInfo, OpError> {
-        let info = self.client(CALL_TIMEOUT)?.info().await.map_err(|error| to_op_error(&error))?;
+        let info = self
+            .client(CALL_TIMEOUT)?
+            .info()
+            .await
+            .map_err(|error| to_op_error(&error))?;
         let labels = info.labels.unwrap_or_default();
         let mut labels: BTreeMap<String, String> = labels
             .iter()
@@ -390,20 +492,31 @@ impl Engine for DockerEngine {
         let resources = info.generic_resources.unwrap_or_default();
         let counts = count_resources(&resources);
         if !counts.is_empty() {
-            labels
-                .insert(generic_resources::RESOURCE_COUNTS_LABEL.to_owned(), generic_resources::format_counts(&counts));
+            labels.insert(
+                generic_resources::RESOURCE_COUNTS_LABEL.to_owned(),
+                generic_resources::format_counts(&counts),
+            );
         }
         let names = named_resources(&resources);
         if !names.is_empty() {
-            labels.insert(generic_resources::RESOURCE_NAMES_LABEL.to_owned(), generic_resources::format_names(&names));
+            labels.insert(
+                generic_resources::RESOURCE_NAMES_LABEL.to_owned(),
+                generic_resources::format_names(&names),
+            );
         }
         let version = info.server_version.unwrap_or_default();
-        self.inner.version.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&version);
+        self.inner
+            .version
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone_from(&version);
         Ok(EngineInfo {
             version,
             os: info.os_type.unwrap_or_default(),
             arch: info.architecture.unwrap_or_default(),
-            nano_cpus: u64::try_from(info.ncpu.unwrap_or(0)).unwrap_or(0).saturating_mul(1_000_000_000),
+            nano_cpus: u64::try_from(info.ncpu.unwrap_or(0))
+                .unwrap_or(0)
+                .saturating_mul(1_000_000_000),
             memory_bytes: u64::try_from(info.mem_total.unwrap_or(0)).unwrap_or(0),
             labels,
         })
@@ -414,9 +527,17 @@ impl Engine for DockerEngine {
             EngineOp::Pull { image, auth } => self.pull(&image, auth).await,
             EngineOp::Create(plan) => self.create(owner, &plan).await,
             EngineOp::Start { name } => self.start(owner, &name).await,
-            EngineOp::Stop { name, signal, grace } => self.stop(owner, &name, signal.as_deref(), grace).await,
+            EngineOp::Stop {
+                name,
+                signal,
+                grace,
+            } => self.stop(owner, &name, signal.as_deref(), grace).await,
             EngineOp::Remove { name } => self.remove(owner, &name).await,
-            EngineOp::Probe { name, ports, timeout: max_wait } => self.probe(owner, &name, &ports, max_wait).await,
+            EngineOp::Probe {
+                name,
+                ports,
+                timeout: max_wait,
+            } => self.probe(owner, &name, &ports, max_wait).await,
             EngineOp::List => self.list(owner).await.map(drop),
         }
     }
@@ -452,7 +573,12 @@ impl OwnedContainer {
 
     /// Returns whether `signal` is the container's configured stop signal.
     fn has_stop_signal(&self, signal: &str) -> bool {
-        let configured = self.inspect.config.as_ref().and_then(|c| c.stop_signal.as_deref()).filter(|s| !s.is_empty());
+        let configured = self
+            .inspect
+            .config
+            .as_ref()
+            .and_then(|c| c.stop_signal.as_deref())
+            .filter(|s| !s.is_empty());
         signal_name(configured.unwrap_or("SIGTERM")) == signal_name(signal)
     }
 }
@@ -494,12 +620,17 @@ fn status(error: &Error) -> Option<u16> {
 /// unreachable, with an unknown outcome.
 fn to_op_error(error: &Error) -> OpError {
     match error {
-        Error::DockerResponseServerError { status_code: 502..=504, message } => {
-            OpError::Unreachable(truncate_message(message))
-        }
+        Error::DockerResponseServerError {
+            status_code: 502..=504,
+            message,
+        } => OpError::Unreachable(truncate_message(message)),
         Error::DockerResponseServerError { message, .. } => refused(message),
-        Error::DockerStreamError { error } | Error::DockerContainerWaitError { error, .. } => refused(error),
-        Error::JsonDataError { message, .. } => refused(format!("cannot parse the engine's response: {message}")),
+        Error::DockerStreamError { error } | Error::DockerContainerWaitError { error, .. } => {
+            refused(error)
+        }
+        Error::JsonDataError { message, .. } => {
+            refused(format!("cannot parse the engine's response: {message}"))
+        }
         Error::RequestTimeoutError => OpError::Unreachable("the request timed out".to_owned()),
         Error::SocketNotFoundError(path) => OpError::Unreachable(format!("no socket at {path}")),
         other => OpError::Unreachable(truncate_message(&root_cause(other))),
@@ -520,12 +651,18 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 fn count_resources(resources: &[GenericResourcesInner]) -> GenericResources {
     let mut out = GenericResources::new();
     for resource in resources {
-        if let Some(GenericResourcesInnerDiscreteResourceSpec { kind: Some(kind), value: Some(value) }) =
-            &resource.discrete_resource_spec
+        if let Some(GenericResourcesInnerDiscreteResourceSpec {
+            kind: Some(kind),
+            value: Some(value),
+        }) = &resource.discrete_resource_spec
         {
             *out.entry(kind.clone()).or_default() += u64::try_from(*value).unwrap_or(0);
         }
-        if let Some(kind) = resource.named_resource_spec.as_ref().and_then(|named| named.kind.clone()) {
+        if let Some(kind) = resource
+            .named_resource_spec
+            .as_ref()
+            .and_then(|named| named.kind.clone())
+        {
             *out.entry(kind).or_default() += 1;
         }
     }
@@ -534,7 +671,10 @@ fn count_resources(resources: &[GenericResourcesInner]) -> GenericResources {
 
 fn named_resources(resources: &[GenericResourcesInner]) -> ResourceNames {
     let mut out = ResourceNames::new();
-    for named in resources.iter().filter_map(|resource| resource.named_resource_spec.as_ref()) {
+    for named in resources
+        .iter()
+        .filter_map(|resource| resource.named_resource_spec.as_ref())
+    {
         if let (Some(kind), Some(name)) = (&named.kind, &named.value) {
             out.entry(kind.clone()).or_default().push(name.clone());
         }
@@ -563,9 +703,20 @@ mod tests {
             }),
             discrete_resource_spec: None,
         };
-        let resources = [discrete("ssd", 3), named("gpu", "UUID1"), named("gpu", "UUID2"), discrete("bad", -1)];
-        assert_eq!(generic_resources::format_counts(&count_resources(&resources)), "bad=0,gpu=2,ssd=3");
-        assert_eq!(generic_resources::format_names(&super::named_resources(&resources)), "gpu=UUID1,gpu=UUID2");
+        let resources = [
+            discrete("ssd", 3),
+            named("gpu", "UUID1"),
+            named("gpu", "UUID2"),
+            discrete("bad", -1),
+        ];
+        assert_eq!(
+            generic_resources::format_counts(&count_resources(&resources)),
+            "bad=0,gpu=2,ssd=3"
+        );
+        assert_eq!(
+            generic_resources::format_names(&super::named_resources(&resources)),
+            "gpu=UUID1,gpu=UUID2"
+        );
     }
 
     #[test]
@@ -578,11 +729,26 @@ mod tests {
 
     #[test]
     fn error_response_is_refusal_and_timeout_is_unreachable() {
-        let server_error = |status_code| Error::DockerResponseServerError { status_code, message: "no".to_owned() };
-        assert_eq!(to_op_error(&server_error(404)), OpError::Refused("no".to_owned()));
-        assert_eq!(to_op_error(&server_error(500)), OpError::Refused("no".to_owned()));
-        assert_eq!(to_op_error(&server_error(503)), OpError::Unreachable("no".to_owned()));
-        assert!(matches!(to_op_error(&Error::RequestTimeoutError), OpError::Unreachable(_)));
+        let server_error = |status_code| Error::DockerResponseServerError {
+            status_code,
+            message: "no".to_owned(),
+        };
+        assert_eq!(
+            to_op_error(&server_error(404)),
+            OpError::Refused("no".to_owned())
+        );
+        assert_eq!(
+            to_op_error(&server_error(500)),
+            OpError::Refused("no".to_owned())
+        );
+        assert_eq!(
+            to_op_error(&server_error(503)),
+            OpError::Unreachable("no".to_owned())
+        );
+        assert!(matches!(
+            to_op_error(&Error::RequestTimeoutError),
+            OpError::Unreachable(_)
+        ));
         assert!(ignore_already_done(Err(server_error(404))).is_ok());
         assert!(ignore_already_done(Err(server_error(409))).is_err());
     }
@@ -590,6 +756,11 @@ mod tests {
     #[tokio::test]
     async fn missing_socket_reports_unreachable() {
         let engine = DockerEngine::new("/nonexistent/docker.sock");
-        assert_eq!(engine.ping().await, Err(OpError::Unreachable("no socket at /nonexistent/docker.sock".to_owned())));
+        assert_eq!(
+            engine.ping().await,
+            Err(OpError::Unreachable(
+                "no socket at /nonexistent/docker.sock".to_owned()
+            ))
+        );
     }
 }

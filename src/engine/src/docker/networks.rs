@@ -16,12 +16,16 @@ use super::attachments::{self, NetworkRequest};
 use super::bridge_spec::{self, LABEL_BLOCK, LABEL_SETTINGS};
 use super::{CALL_TIMEOUT, DockerEngine, create, refused, routes, status, to_op_error};
 use bollard::models::{
-    ContainerSummary, ContainerSummaryStateEnum as ListState, LocalNodeState, Mount, Network, NetworkConnectRequest,
-    NetworkCreateRequest, NetworkDisconnectRequest, NetworkInspect,
+    ContainerSummary, ContainerSummaryStateEnum as ListState, LocalNodeState, Mount, Network,
+    NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest, NetworkInspect,
 };
-use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptions};
+use bollard::query_parameters::{
+    InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptions,
+};
 use futures_util::future::{BoxFuture, try_join_all};
-use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError};
+use peer_model::engine::{
+    ContainerOwner, ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError,
+};
 use peer_model::ids::ObjectId;
 use peer_model::network::{Attachments, Ipv4Net, is_node_local, overlaps};
 use peer_model::object::ResolvedNetwork;
@@ -73,13 +77,22 @@ impl NetworkGuard {
     /// Returns the name under which the engine has the cluster network `name`. Returns other names
     /// unchanged.
     pub fn engine_name<'a>(&'a self, name: &'a str) -> &'a str {
-        self.names.iter().find(|(cluster, _)| cluster == name).map_or(name, |(_, engine)| engine)
+        self.names
+            .iter()
+            .find(|(cluster, _)| cluster == name)
+            .map_or(name, |(_, engine)| engine)
     }
 }
 
 impl Drop for NetworkGuard {
     fn drop(&mut self) {
-        let mut reservations = self.engine.inner.networks.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reservations = self
+            .engine
+            .inner
+            .networks
+            .reserved
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         for (_, name) in &self.names {
             if let Some(index) = reservations.iter().position(|reserved| reserved == name) {
                 reservations.swap_remove(index);
@@ -104,10 +117,25 @@ impl Bridges {
 
     /// Sets the node's router, and sends the node's standalone containers to `reports` until `stop`
     /// is cancelled. Call this before any container is created.
-    pub fn start(&self, router: Option<Router>, reports: mpsc::Sender<Attachments>, stop: CancellationToken) {
-        *self.engine.inner.networks.router.lock().unwrap_or_else(PoisonError::into_inner) = router.map(Arc::new);
+    pub fn start(
+        &self,
+        router: Option<Router>,
+        reports: mpsc::Sender<Attachments>,
+        stop: CancellationToken,
+    ) {
+        *self
+            .engine
+            .inner
+            .networks
+            .router
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = router.map(Arc::new);
         if self.has_router() {
-            tokio::spawn(stop.run_until_cancelled_owned(attachments::watch(self.engine.clone(), self.owner, reports)));
+            tokio::spawn(stop.run_until_cancelled_owned(attachments::watch(
+                self.engine.clone(),
+                self.owner,
+                reports,
+            )));
         } else {
             // An earlier run may have had a router. Fails only if the agent has exited.
             let _ = reports.try_send(Attachments::default());
@@ -131,30 +159,51 @@ impl Bridges {
 
     /// Returns the mount of a `resolv.conf` if a container with the settings `own` needs one to
     /// resolve the names on `networks`.
-    pub fn resolv_conf_mount(&self, networks: &[ResolvedNetwork], own: &DnsConfig) -> Result<Option<Mount>, OpError> {
+    pub fn resolv_conf_mount(
+        &self,
+        networks: &[ResolvedNetwork],
+        own: &DnsConfig,
+    ) -> Result<Option<Mount>, OpError> {
         self.engine.resolv_conf_mount(networks, own)
     }
 
     /// Returns the name of the existing bridge of the cluster network `name`, or else `name`.
     pub async fn engine_name(&self, name: &str) -> String {
-        let bridge = self.engine.network(&name_beside_swarm(name)).await.ok().flatten();
-        bridge.filter(|bridge| bridge.belongs_to(self.owner)).map_or_else(|| name.to_owned(), |bridge| bridge.name)
+        let bridge = self
+            .engine
+            .network(&name_beside_swarm(name))
+            .await
+            .ok()
+            .flatten();
+        bridge
+            .filter(|bridge| bridge.belongs_to(self.owner))
+            .map_or_else(|| name.to_owned(), |bridge| bridge.name)
     }
 
     /// Removes the network if no local container uses it.
     pub async fn remove_if_unused(&self, name: &str) {
-        self.engine.remove_unused_networks(self.owner, vec![name.to_owned(), name_beside_swarm(name)]).await;
+        self.engine
+            .remove_unused_networks(self.owner, vec![name.to_owned(), name_beside_swarm(name)])
+            .await;
     }
 
     /// Disconnects all containers from the cluster's bridges and removes those. Does nothing without
     /// a router, because other agents may then share the engine.
     pub async fn remove_all(&self) -> Result<(), OpError> {
-        let Some(router) = self.engine.router() else { return Ok(()) };
+        let Some(router) = self.engine.router() else {
+            return Ok(());
+        };
         // The directory exists only if a container has needed it.
         let _ = std::fs::remove_dir_all(&router.resolv_conf_dir);
         let _lock = self.engine.inner.networks.change_lock.lock().await;
         let mut result = Ok(());
-        for network in self.engine.list_networks().await?.iter().filter(|network| network.belongs_to(self.owner)) {
+        for network in self
+            .engine
+            .list_networks()
+            .await?
+            .iter()
+            .filter(|network| network.belongs_to(self.owner))
+        {
             result = result.and(self.engine.disconnect_and_remove(network).await);
         }
         result
@@ -179,7 +228,8 @@ pub(super) struct EngineNetwork {
 impl EngineNetwork {
     /// Returns true if this is a bridge of `owner`'s cluster.
     pub fn belongs_to(&self, owner: ContainerOwner) -> bool {
-        self.labels.contains_key(LABEL_NETWORK) && self.labels.get(LABEL_CLUSTER) == Some(&owner.cluster.to_string())
+        self.labels.contains_key(LABEL_NETWORK)
+            && self.labels.get(LABEL_CLUSTER) == Some(&owner.cluster.to_string())
     }
 
     fn has_label_of(&self, request: &NetworkCreateRequest, key: &str) -> bool {
@@ -189,13 +239,19 @@ impl EngineNetwork {
 
 impl From<Network> for EngineNetwork {
     fn from(network: Network) -> Self {
-        let configs = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
+        let configs = network
+            .ipam
+            .and_then(|ipam| ipam.config)
+            .unwrap_or_default();
         Self {
             id: network.id.unwrap_or_default(),
             name: network.name.unwrap_or_default(),
             internal: network.internal.unwrap_or_default(),
             labels: network.labels.unwrap_or_default(),
-            subnets: configs.into_iter().filter_map(|config| config.subnet?.parse().ok()).collect(),
+            subnets: configs
+                .into_iter()
+                .filter_map(|config| config.subnet?.parse().ok())
+                .collect(),
         }
     }
 }
@@ -212,7 +268,12 @@ enum Removal {
 
 impl DockerEngine {
     pub(super) fn router(&self) -> Option<Arc<Router>> {
-        self.inner.networks.router.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inner
+            .networks
+            .router
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Creates the missing networks, waits for the router to connect to them, and returns a guard
@@ -223,7 +284,10 @@ impl DockerEngine {
         networks: &[ResolvedNetwork],
     ) -> Result<NetworkGuard, OpError> {
         let state = &self.inner.networks;
-        let mut guard = NetworkGuard { engine: self.clone(), names: Vec::new() };
+        let mut guard = NetworkGuard {
+            engine: self.clone(),
+            names: Vec::new(),
+        };
         if networks.is_empty() {
             return Ok(guard);
         }
@@ -231,8 +295,19 @@ impl DockerEngine {
         let lock = state.change_lock.lock().await;
         for network in networks {
             let name = self.choose_name(&network.name).await?;
-            self.ensure_network(owner, &ResolvedNetwork { name: name.clone(), ..network.clone() }).await?;
-            state.reserved.lock().unwrap_or_else(PoisonError::into_inner).push(name.clone());
+            self.ensure_network(
+                owner,
+                &ResolvedNetwork {
+                    name: name.clone(),
+                    ..network.clone()
+                },
+            )
+            .await?;
+            state
+                .reserved
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .push(name.clone());
             guard.names.push((network.name.clone(), name));
         }
         drop(lock);
@@ -251,21 +326,41 @@ impl DockerEngine {
         if self.network(&suffixed).await?.is_some_and(is_bridge) {
             return Ok(suffixed);
         }
-        let info = self.client(CALL_TIMEOUT)?.info().await.map_err(|error| to_op_error(&error))?;
+        let info = self
+            .client(CALL_TIMEOUT)?
+            .info()
+            .await
+            .map_err(|error| to_op_error(&error))?;
         let state = info.swarm.and_then(|swarm| swarm.local_node_state);
-        let is_in_swarm = !matches!(state, None | Some(LocalNodeState::EMPTY | LocalNodeState::INACTIVE));
-        Ok(if is_in_swarm { suffixed } else { name.to_owned() })
+        let is_in_swarm = !matches!(
+            state,
+            None | Some(LocalNodeState::EMPTY | LocalNodeState::INACTIVE)
+        );
+        Ok(if is_in_swarm {
+            suffixed
+        } else {
+            name.to_owned()
+        })
     }
 
     /// Fails with a timeout, which the worker retries.
     async fn connect_router(&self, network: &ResolvedNetwork) -> Result<(), OpError> {
-        let Some(router) = self.router() else { return Ok(()) };
+        let Some(router) = self.router() else {
+            return Ok(());
+        };
         (router.connect)(network.id).await.map_err(|error| {
-            OpError::TimedOut(format!("the router has not connected to network {}: {error}", network.name))
+            OpError::TimedOut(format!(
+                "the router has not connected to network {}: {error}",
+                network.name
+            ))
         })
     }
 
-    async fn ensure_network(&self, owner: ContainerOwner, network: &ResolvedNetwork) -> Result<(), OpError> {
+    async fn ensure_network(
+        &self,
+        owner: ContainerOwner,
+        network: &ResolvedNetwork,
+    ) -> Result<(), OpError> {
         let Some(spec) = &network.spec_json else {
             return Err(refused(format!("network {} was removed", network.name)));
         };
@@ -287,7 +382,11 @@ impl DockerEngine {
             if let Some(overlay) = &network.overlay {
                 self.make_room(&network.name, overlay.subnet.prefix).await?;
             }
-            match self.client(CALL_TIMEOUT)?.create_network(request.clone()).await {
+            match self
+                .client(CALL_TIMEOUT)?
+                .create_network(request.clone())
+                .await
+            {
                 Ok(_) => return Ok(()),
                 // Another agent on this engine created the network first. Inspect the network
                 // again.
@@ -300,10 +399,18 @@ impl DockerEngine {
 
     /// Returns the engine's configuration network with this name.
     async fn config_network(&self, name: &str) -> Result<Network, OpError> {
-        let is_match = |found: &Network| found.config_only == Some(true) && found.name.as_deref() == Some(name);
+        let is_match = |found: &Network| {
+            found.config_only == Some(true) && found.name.as_deref() == Some(name)
+        };
         // The name is not validated, so it must not become a part of a request's path.
-        let listed = self.client(CALL_TIMEOUT)?.list_networks(None::<ListNetworksOptions>).await;
-        let found = listed.map_err(|error| to_op_error(&error))?.into_iter().find(is_match);
+        let listed = self
+            .client(CALL_TIMEOUT)?
+            .list_networks(None::<ListNetworksOptions>)
+            .await;
+        let found = listed
+            .map_err(|error| to_op_error(&error))?
+            .into_iter()
+            .find(is_match);
         found.ok_or_else(|| {
             refused(format!(
                 "configuration network {name:?} does not exist: create it on this node with `docker network create --config-only`"
@@ -321,11 +428,14 @@ impl DockerEngine {
         let name = &network.name;
         let reason = if !existing.has_label_of(request, LABEL_NETWORK) {
             // A node with a router has the engine to itself, so this bridge is an earlier cluster's.
-            let is_leftover = network.overlay.is_some() && existing.labels.contains_key(LABEL_NETWORK);
+            let is_leftover =
+                network.overlay.is_some() && existing.labels.contains_key(LABEL_NETWORK);
             if is_leftover && self.remove_if_idle(existing, Removal::Obsolete).await? {
                 return Ok(false);
             }
-            format!("a local network named {name} conflicts with the cluster network: remove or rename it")
+            format!(
+                "a local network named {name} conflicts with the cluster network: remove or rename it"
+            )
         } else if !existing.has_label_of(request, LABEL_SETTINGS) {
             if self.remove_if_idle(existing, Removal::Obsolete).await? {
                 return Ok(false);
@@ -338,7 +448,11 @@ impl DockerEngine {
                 return Ok(false);
             }
             // A static address does not depend on the block.
-            if network.overlay.as_ref().is_none_or(|overlay| overlay.address.is_some()) {
+            if network
+                .overlay
+                .as_ref()
+                .is_none_or(|overlay| overlay.address.is_some())
+            {
                 return Ok(true);
             }
             format!(
@@ -356,10 +470,20 @@ impl DockerEngine {
             return Ok(());
         }
         for other in self.list_networks().await? {
-            let Some(prefix) = other.subnets.iter().find(|prefix| overlaps(**prefix, subnet)) else { continue };
+            let Some(prefix) = other
+                .subnets
+                .iter()
+                .find(|prefix| overlaps(**prefix, subnet))
+            else {
+                continue;
+            };
             let is_cluster_bridge = other.labels.contains_key(LABEL_NETWORK);
             if !is_cluster_bridge || !self.remove_if_idle(&other, Removal::Obsolete).await? {
-                let error = if is_cluster_bridge { OpError::Busy } else { OpError::Refused };
+                let error = if is_cluster_bridge {
+                    OpError::Busy
+                } else {
+                    OpError::Refused
+                };
                 return Err(error(format!(
                     "subnet {subnet} of network {name} overlaps {prefix} of network {} on this node: remove that network, or choose another subnet",
                     other.name
@@ -374,10 +498,27 @@ impl DockerEngine {
     }
 
     async fn network(&self, name: &str) -> Result<Option<EngineNetwork>, OpError> {
-        match self.client(CALL_TIMEOUT)?.inspect_network(name, None::<InspectNetworkOptions>).await {
-            Ok(NetworkInspect { id, name: found, internal, labels, ipam, .. }) => {
-                let network =
-                    EngineNetwork::from(Network { id, name: found, internal, labels, ipam, ..Default::default() });
+        match self
+            .client(CALL_TIMEOUT)?
+            .inspect_network(name, None::<InspectNetworkOptions>)
+            .await
+        {
+            Ok(NetworkInspect {
+                id,
+                name: found,
+                internal,
+                labels,
+                ipam,
+                ..
+            }) => {
+                let network = EngineNetwork::from(Network {
+                    id,
+                    name: found,
+                    internal,
+                    labels,
+                    ipam,
+                    ..Default::default()
+                });
                 // The engine also matches id prefixes, so check the name.
                 Ok(Some(network).filter(|network| network.name == name))
             }
@@ -387,17 +528,35 @@ impl DockerEngine {
     }
 
     pub(super) async fn list_networks(&self) -> Result<Vec<EngineNetwork>, OpError> {
-        let listed = self.client(CALL_TIMEOUT)?.list_networks(None::<ListNetworksOptions>).await;
-        Ok(listed.map_err(|error| to_op_error(&error))?.into_iter().map(EngineNetwork::from).collect())
+        let listed = self
+            .client(CALL_TIMEOUT)?
+            .list_networks(None::<ListNetworksOptions>)
+            .await;
+        Ok(listed
+            .map_err(|error| to_op_error(&error))?
+            .into_iter()
+            .map(EngineNetwork::from)
+            .collect())
     }
 
     /// Connects the container to all its networks except the one that was set at creation.
     pub(super) async fn connect_networks(&self, plan: &ContainerPlan) -> Result<(), OpError> {
         let primary = create::primary_network(&plan.networks).map(|network| &network.name);
-        for network in plan.networks.iter().filter(|network| Some(&network.name) != primary) {
+        for network in plan
+            .networks
+            .iter()
+            .filter(|network| Some(&network.name) != primary)
+        {
             let endpoint_config = Some(create::endpoint(network));
-            let request = NetworkConnectRequest { container: plan.name.clone(), endpoint_config };
-            match self.client(CALL_TIMEOUT)?.connect_network(&network.name, request).await {
+            let request = NetworkConnectRequest {
+                container: plan.name.clone(),
+                endpoint_config,
+            };
+            match self
+                .client(CALL_TIMEOUT)?
+                .connect_network(&network.name, request)
+                .await
+            {
                 Err(error) if is_connected_already(&error) => {}
                 other => other.map_err(|error| to_op_error(&error))?,
             }
@@ -416,47 +575,101 @@ impl DockerEngine {
         }
     }
 
-    async fn remove_unused_network(&self, owner: ContainerOwner, name: &str) -> Result<(), OpError> {
-        match self.network(name).await?.filter(|network| network.belongs_to(owner)) {
-            Some(network) => self.remove_if_idle(&network, Removal::Optional).await.map(drop),
+    async fn remove_unused_network(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<(), OpError> {
+        match self
+            .network(name)
+            .await?
+            .filter(|network| network.belongs_to(owner))
+        {
+            Some(network) => self
+                .remove_if_idle(&network, Removal::Optional)
+                .await
+                .map(drop),
             None => Ok(()),
         }
     }
 
     /// Removes the network. Returns `false` if a container uses it or is about to. The caller must
     /// hold the change lock.
-    async fn remove_if_idle(&self, network: &EngineNetwork, removal: Removal) -> Result<bool, OpError> {
-        if self.inner.networks.reserved.lock().unwrap_or_else(PoisonError::into_inner).contains(&network.name) {
+    async fn remove_if_idle(
+        &self,
+        network: &EngineNetwork,
+        removal: Removal,
+    ) -> Result<bool, OpError> {
+        if self
+            .inner
+            .networks
+            .reserved
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .contains(&network.name)
+        {
             return Ok(false);
         }
-        if self.containers_on(network).await?.iter().any(|container| keeps_bridge(container, removal)) {
+        if self
+            .containers_on(network)
+            .await?
+            .iter()
+            .any(|container| keeps_bridge(container, removal))
+        {
             return Ok(false);
         }
-        self.client(CALL_TIMEOUT)?.remove_network(&network.id).await.map_err(|error| to_op_error(&error))?;
+        self.client(CALL_TIMEOUT)?
+            .remove_network(&network.id)
+            .await
+            .map_err(|error| to_op_error(&error))?;
         Ok(true)
     }
 
     async fn disconnect_and_remove(&self, network: &EngineNetwork) -> Result<(), OpError> {
         let client = self.client(CALL_TIMEOUT)?;
         let containers = self.containers_on(network).await?;
-        for container in containers.into_iter().filter(|c| keeps_bridge(c, Removal::Optional)).filter_map(|c| c.id) {
-            let request = NetworkDisconnectRequest { container, force: Some(true) };
+        for container in containers
+            .into_iter()
+            .filter(|c| keeps_bridge(c, Removal::Optional))
+            .filter_map(|c| c.id)
+        {
+            let request = NetworkDisconnectRequest {
+                container,
+                force: Some(true),
+            };
             // The removal below fails if the container is still connected.
             let _ = client.disconnect_network(&network.name, request).await;
         }
-        client.remove_network(&network.id).await.map_err(|error| to_op_error(&error))
+        client
+            .remove_network(&network.id)
+            .await
+            .map_err(|error| to_op_error(&error))
     }
 
     /// Lists a network's containers, including the stopped ones that network inspection omits.
-    async fn containers_on(&self, network: &EngineNetwork) -> Result<Vec<ContainerSummary>, OpError> {
+    async fn containers_on(
+        &self,
+        network: &EngineNetwork,
+    ) -> Result<Vec<ContainerSummary>, OpError> {
         // A container that has never started refers to its networks only by name.
-        let filters = HashMap::from([("network", vec![network.id.as_str(), network.name.as_str()])]);
-        let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        let listed = self.client(CALL_TIMEOUT)?.list_containers(Some(options)).await;
+        let filters =
+            HashMap::from([("network", vec![network.id.as_str(), network.name.as_str()])]);
+        let options = ListContainersOptionsBuilder::default()
+            .all(true)
+            .filters(&filters)
+            .build();
+        let listed = self
+            .client(CALL_TIMEOUT)?
+            .list_containers(Some(options))
+            .await;
         let mut listed = listed.map_err(|error| to_op_error(&error))?;
         // The engine also matches the name as a prefix of network ids.
         listed.retain(|container| {
-            let mut endpoints = container.network_settings.iter().flat_map(|settings| &settings.networks).flatten();
+            let mut endpoints = container
+                .network_settings
+                .iter()
+                .flat_map(|settings| &settings.networks)
+                .flatten();
             endpoints.any(|(name, _)| [&network.name, &network.id].contains(&name))
         });
         Ok(listed)
@@ -465,13 +678,18 @@ impl DockerEngine {
 
 /// Returns true if the container belongs to a task.
 pub(super) fn is_task(container: &ContainerSummary) -> bool {
-    container.labels.as_ref().is_some_and(|labels| labels.contains_key(LABEL_TASK))
+    container
+        .labels
+        .as_ref()
+        .is_some_and(|labels| labels.contains_key(LABEL_TASK))
 }
 
 fn keeps_bridge(container: &ContainerSummary, removal: Removal) -> bool {
     match container.state {
         // An exited task container is kept only for its logs.
-        Some(ListState::EXITED | ListState::DEAD) => !is_task(container) && removal == Removal::Optional,
+        Some(ListState::EXITED | ListState::DEAD) => {
+            !is_task(container) && removal == Removal::Optional
+        }
         Some(ListState::CREATED) => is_task(container) || removal == Removal::Optional,
         _ => true,
     }
@@ -481,11 +699,16 @@ fn keeps_bridge(container: &ContainerSummary, removal: Removal) -> bool {
 /// its default pools hold only about 30.
 fn creation_error(name: &str, error: &bollard::errors::Error) -> OpError {
     // The engine has no code for this error. The second text is that of Docker 27 and later.
-    const POOLS_EXHAUSTED: [&str; 2] = ["non-overlapping IPv4 address pool", "address pools have been fully subnetted"];
+    const POOLS_EXHAUSTED: [&str; 2] = [
+        "non-overlapping IPv4 address pool",
+        "address pools have been fully subnetted",
+    ];
     match to_op_error(error) {
-        OpError::Refused(message) if POOLS_EXHAUSTED.iter().any(|text| message.contains(text)) => refused(format!(
-            "cannot create network {name}: the Docker Engine on this node has no free subnet; set smaller subnets with default-address-pools in its daemon.json, or create the network with --subnet"
-        )),
+        OpError::Refused(message) if POOLS_EXHAUSTED.iter().any(|text| message.contains(text)) => {
+            refused(format!(
+                "cannot create network {name}: the Docker Engine on this node has no free subnet; set smaller subnets with default-address-pools in its daemon.json, or create the network with --subnet"
+            ))
+        }
         other => other,
     }
 }
@@ -503,13 +726,21 @@ mod tests {
     fn exhausted_pools_error_names_the_engine_setting() {
         let convert = |message: &str| {
             let message = message.to_owned();
-            creation_error("front", &bollard::errors::Error::DockerResponseServerError { status_code: 404, message })
+            creation_error(
+                "front",
+                &bollard::errors::Error::DockerResponseServerError {
+                    status_code: 404,
+                    message,
+                },
+            )
         };
         for message in [
             "could not find an available, non-overlapping IPv4 address pool among the defaults to assign to the network",
             "all predefined address pools have been fully subnetted",
         ] {
-            assert!(matches!(convert(message), OpError::Refused(text) if text.contains("default-address-pools")));
+            assert!(
+                matches!(convert(message), OpError::Refused(text) if text.contains("default-address-pools"))
+            );
         }
         assert_eq!(convert("no"), OpError::Refused("no".to_owned()));
     }

@@ -12,12 +12,14 @@ use super::{DockerEngine, owned_task, to_op_error};
 use crate::readiness::ProbeTarget;
 use crate::truncate_message;
 use bollard::models::{
-    ContainerInspectResponse, ContainerState as DockerState, ContainerStateStatusEnum as Status, ContainerSummary,
-    ContainerSummaryStateEnum as ListState, EndpointSettings, HealthStatusEnum, PortBinding,
+    ContainerInspectResponse, ContainerState as DockerState, ContainerStateStatusEnum as Status,
+    ContainerSummary, ContainerSummaryStateEnum as ListState, EndpointSettings, HealthStatusEnum,
+    PortBinding,
 };
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use peer_model::engine::{
-    BoundPort, ContainerOwner, ContainerState, Health, LABEL_CLUSTER, LABEL_NODE, ObservedContainer, OpError,
+    BoundPort, ContainerOwner, ContainerState, Health, LABEL_CLUSTER, LABEL_NODE,
+    ObservedContainer, OpError,
 };
 use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::spec::{HOST_NETWORK, Protocol};
@@ -104,22 +106,41 @@ impl InspectionCache {
 
     fn get(&self, id: &str, list_status: ListStatus) -> Option<ObservedContainer> {
         self.with_state(|state| {
-            state.entries.get(id).filter(|e| e.fresh && e.list_status == list_status).map(|e| e.observed.clone())
+            state
+                .entries
+                .get(id)
+                .filter(|e| e.fresh && e.list_status == list_status)
+                .map(|e| e.observed.clone())
         })
     }
 
     /// Adds the last known pid to a list entry of a running container.
     fn with_cached_pid(&self, partial: ObservedContainer) -> ObservedContainer {
-        let pid = self.with_state(|state| state.entries.get(&partial.id).and_then(|e| e.observed.pid));
-        ObservedContainer { pid: pid.filter(|_| running(&partial.state)), ..partial }
+        let pid =
+            self.with_state(|state| state.entries.get(&partial.id).and_then(|e| e.observed.pid));
+        ObservedContainer {
+            pid: pid.filter(|_| running(&partial.state)),
+            ..partial
+        }
     }
 
     /// Caches an inspection, unless the container was invalidated after `requested_at`. In that
     /// case the result may be stale.
     fn insert(&self, requested_at: u64, list_status: ListStatus, observed: ObservedContainer) {
         self.with_state(|state| {
-            if state.invalidated_at.get(&observed.id).is_none_or(|invalidated_at| *invalidated_at <= requested_at) {
-                state.entries.insert(observed.id.clone(), Entry { fresh: true, list_status, observed });
+            if state
+                .invalidated_at
+                .get(&observed.id)
+                .is_none_or(|invalidated_at| *invalidated_at <= requested_at)
+            {
+                state.entries.insert(
+                    observed.id.clone(),
+                    Entry {
+                        fresh: true,
+                        list_status,
+                        observed,
+                    },
+                );
             }
         });
     }
@@ -127,24 +148,35 @@ impl InspectionCache {
     fn retain_listed(&self, listed: &BTreeSet<&str>, requested_at: u64) {
         self.with_state(|state| {
             state.entries.retain(|id, _| listed.contains(id.as_str()));
-            state
-                .invalidated_at
-                .retain(|id, invalidated_at| listed.contains(id.as_str()) || *invalidated_at > requested_at);
+            state.invalidated_at.retain(|id, invalidated_at| {
+                listed.contains(id.as_str()) || *invalidated_at > requested_at
+            });
         });
     }
 }
 
 impl DockerEngine {
     /// Returns the owner's containers, sorted by name.
-    pub(super) async fn observe(&self, owner: ContainerOwner) -> Result<Vec<ObservedContainer>, OpError> {
+    pub(super) async fn observe(
+        &self,
+        owner: ContainerOwner,
+    ) -> Result<Vec<ObservedContainer>, OpError> {
         let requested_at = self.inner.cache.clock();
-        let options = ListContainersOptionsBuilder::default().all(true).filters(&owner_filter(owner)).build();
+        let options = ListContainersOptionsBuilder::default()
+            .all(true)
+            .filters(&owner_filter(owner))
+            .build();
         let client = self.client(LIST_TIMEOUT)?;
-        let mut listed = client.list_containers(Some(options)).await.map_err(|error| to_op_error(&error))?;
+        let mut listed = client
+            .list_containers(Some(options))
+            .await
+            .map_err(|error| to_op_error(&error))?;
         listed.retain(|summary| from_list_entry(owner, summary).is_some());
         let disconnected = self.repair_drift(owner, &mut listed).await;
-        let owned: Vec<(ListStatus, ObservedContainer)> =
-            listed.iter().filter_map(|summary| from_list_entry(owner, summary)).collect();
+        let owned: Vec<(ListStatus, ObservedContainer)> = listed
+            .iter()
+            .filter_map(|summary| from_list_entry(owner, summary))
+            .collect();
         let ids = owned.iter().map(|(_, c)| c.id.as_str()).collect();
         self.inner.cache.retain_listed(&ids, requested_at);
         self.inner.exits.retain_listed(&ids);
@@ -163,8 +195,13 @@ impl DockerEngine {
             }
         }
         containers.extend(self.inspect_all(owner, requested_at, uncached).await?);
-        for container in containers.iter_mut().filter(|c| running(&c.state) && disconnected.contains(&c.id)) {
-            container.state = ContainerState::Running { health: Health::Unhealthy };
+        for container in containers
+            .iter_mut()
+            .filter(|c| running(&c.state) && disconnected.contains(&c.id))
+        {
+            container.state = ContainerState::Running {
+                health: Health::Unhealthy,
+            };
         }
         containers.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(containers)
@@ -199,14 +236,25 @@ impl DockerEngine {
         while !uncached.is_empty() {
             // The list entry is a good enough fallback only for running containers. An exited one
             // needs its exit code.
-            let can_time_out = uncached.values().all(|(_, partial)| running(&partial.state));
-            let result =
-                if can_time_out { timeout_at(deadline, result_rx.recv()).await } else { Ok(result_rx.recv().await) };
-            let Ok(Some((id, result))) = result else { break };
+            let can_time_out = uncached
+                .values()
+                .all(|(_, partial)| running(&partial.state));
+            let result = if can_time_out {
+                timeout_at(deadline, result_rx.recv()).await
+            } else {
+                Ok(result_rx.recv().await)
+            };
+            let Ok(Some((id, result))) = result else {
+                break;
+            };
             uncached.remove(&id);
             observed.extend(result?);
         }
-        let fallback = |(_, partial)| self.inner.exits.apply_reported_exit(self.inner.cache.with_cached_pid(partial));
+        let fallback = |(_, partial)| {
+            self.inner
+                .exits
+                .apply_reported_exit(self.inner.cache.with_cached_pid(partial))
+        };
         observed.extend(uncached.into_values().map(fallback));
         Ok(observed)
     }
@@ -225,9 +273,15 @@ async fn inspect_one(
 ) {
     // Cannot fail, because the semaphore is never closed.
     let _permit = semaphore.acquire().await;
-    let result = engine.inspect(&id).await.map(|found| found.and_then(|inspect| from_inspection(owner, &inspect)));
+    let result = engine
+        .inspect(&id)
+        .await
+        .map(|found| found.and_then(|inspect| from_inspection(owner, &inspect)));
     if let Ok(Some(observed)) = &result {
-        engine.inner.cache.insert(requested_at, list_status, observed.clone());
+        engine
+            .inner
+            .cache
+            .insert(requested_at, list_status, observed.clone());
     }
     if result_tx.send((id, result)).is_err() {
         engine.inner.cache.late_result.notify_one();
@@ -236,25 +290,45 @@ async fn inspect_one(
 
 /// Returns a Docker filter that matches the owner's containers.
 pub(super) fn owner_filter(owner: ContainerOwner) -> HashMap<String, Vec<String>> {
-    let labels = vec![format!("{LABEL_CLUSTER}={}", owner.cluster), format!("{LABEL_NODE}={}", owner.node)];
+    let labels = vec![
+        format!("{LABEL_CLUSTER}={}", owner.cluster),
+        format!("{LABEL_NODE}={}", owner.node),
+    ];
     HashMap::from([("label".to_owned(), labels)])
 }
 
 /// Converts a list entry, which lacks the pid and exit details. Returns `None` for other owners'
 /// containers.
-fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<(ListStatus, ObservedContainer)> {
+fn from_list_entry(
+    owner: ContainerOwner,
+    summary: &ContainerSummary,
+) -> Option<(ListStatus, ObservedContainer)> {
     let labels = summary.labels.as_ref();
     let (task, attempt) = owned_task(owner, |key| labels?.get(key).map(String::as_str))?;
-    let networks = summary.network_settings.as_ref().and_then(|n| n.networks.as_ref());
-    let primary = summary.host_config.as_ref().and_then(|host| host.network_mode.as_deref());
+    let networks = summary
+        .network_settings
+        .as_ref()
+        .and_then(|n| n.networks.as_ref());
+    let primary = summary
+        .host_config
+        .as_ref()
+        .and_then(|host| host.network_mode.as_deref());
     let health = parse_health(summary.status.as_deref().unwrap_or_default());
-    let list_status = ListStatus { state: summary.state?, health, address: address(networks, primary) };
+    let list_status = ListStatus {
+        state: summary.state?,
+        health,
+        address: address(networks, primary),
+    };
     let state = match list_status.state {
         ListState::CREATED => ContainerState::Created,
-        ListState::RUNNING | ListState::PAUSED | ListState::STOPPING => {
-            ContainerState::Running { health: list_status.health }
-        }
-        _ => ContainerState::Exited { code: 0, error: String::new(), at: WallTime(0) },
+        ListState::RUNNING | ListState::PAUSED | ListState::STOPPING => ContainerState::Running {
+            health: list_status.health,
+        },
+        _ => ContainerState::Exited {
+            code: 0,
+            error: String::new(),
+            at: WallTime(0),
+        },
     };
     let observed = ObservedContainer {
         name: bare_name(summary.names.as_ref()?.first()?),
@@ -271,7 +345,10 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
 }
 
 fn named_resources(labels: Option<&HashMap<String, String>>) -> String {
-    labels.and_then(|labels| labels.get(RESOURCE_NAMES_LABEL)).cloned().unwrap_or_default()
+    labels
+        .and_then(|labels| labels.get(RESOURCE_NAMES_LABEL))
+        .cloned()
+        .unwrap_or_default()
 }
 
 /// Parses the health from a status such as "Up 5 seconds (health: starting)" or "Up 2 minutes
@@ -288,7 +365,10 @@ fn parse_health(status: &str) -> Health {
     }
 }
 
-fn from_inspection(owner: ContainerOwner, inspect: &ContainerInspectResponse) -> Option<ObservedContainer> {
+fn from_inspection(
+    owner: ContainerOwner,
+    inspect: &ContainerInspectResponse,
+) -> Option<ObservedContainer> {
     let labels = inspect.config.as_ref().and_then(|c| c.labels.as_ref());
     let (task, attempt) = owned_task(owner, |key| labels?.get(key).map(String::as_str))?;
     let docker = inspect.state.as_ref()?;
@@ -312,12 +392,26 @@ fn from_inspection(owner: ContainerOwner, inspect: &ContainerInspectResponse) ->
 fn bound_ports(inspect: &ContainerInspectResponse) -> Vec<BoundPort> {
     let parse = |key: &str, binding: &PortBinding| {
         let (target, protocol) = key.split_once('/')?;
-        let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|p| p.as_str() == protocol)?;
-        Some(BoundPort { protocol, target: target.parse().ok()?, published: binding.host_port.as_ref()?.parse().ok()? })
+        let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
+            .into_iter()
+            .find(|p| p.as_str() == protocol)?;
+        Some(BoundPort {
+            protocol,
+            target: target.parse().ok()?,
+            published: binding.host_port.as_ref()?.parse().ok()?,
+        })
     };
     let mut ports = Vec::new();
-    for (key, bindings) in inspect.network_settings.iter().flat_map(|settings| &settings.ports).flatten() {
-        let ipv4 = bindings.iter().flatten().filter(|b| !b.host_ip.as_ref().is_some_and(|ip| ip.contains(':')));
+    for (key, bindings) in inspect
+        .network_settings
+        .iter()
+        .flat_map(|settings| &settings.ports)
+        .flatten()
+    {
+        let ipv4 = bindings
+            .iter()
+            .flatten()
+            .filter(|b| !b.host_ip.as_ref().is_some_and(|ip| ip.contains(':')));
         ports.extend(ipv4.filter_map(|binding| parse(key, binding)));
     }
     ports.sort();
@@ -328,7 +422,9 @@ fn bound_ports(inspect: &ContainerInspectResponse) -> Vec<BoundPort> {
 /// resources and will be resumed. Restarting, dead and partly removed containers count as exited.
 fn state(docker: &DockerState) -> ContainerState {
     match docker.status {
-        Some(Status::RUNNING | Status::PAUSED | Status::STOPPING) => ContainerState::Running { health: health(docker) },
+        Some(Status::RUNNING | Status::PAUSED | Status::STOPPING) => ContainerState::Running {
+            health: health(docker),
+        },
         Some(Status::CREATED) => ContainerState::Created,
         _ => {
             let error = docker.error.as_deref().unwrap_or_default();
@@ -336,8 +432,15 @@ fn state(docker: &DockerState) -> ContainerState {
                 ("", Some(true)) => "killed: out of memory",
                 (error, _) => error,
             };
-            let at = docker.finished_at.as_deref().map_or(WallTime(0), parse_time);
-            ContainerState::Exited { code: docker.exit_code.unwrap_or(0), error: truncate_message(error), at }
+            let at = docker
+                .finished_at
+                .as_deref()
+                .map_or(WallTime(0), parse_time);
+            ContainerState::Exited {
+                code: docker.exit_code.unwrap_or(0),
+                error: truncate_message(error),
+                at,
+            }
         }
     }
 }
@@ -357,12 +460,19 @@ fn running(state: &ContainerState) -> bool {
 
 /// Returns whether the container is running or paused.
 pub(super) fn is_running(inspect: &ContainerInspectResponse) -> bool {
-    inspect.state.as_ref().is_some_and(|docker| running(&state(docker)))
+    inspect
+        .state
+        .as_ref()
+        .is_some_and(|docker| running(&state(docker)))
 }
 
 /// Returns the container's most recent start time.
 pub(super) fn started_at(inspect: &ContainerInspectResponse) -> WallTime {
-    inspect.state.as_ref().and_then(|docker| docker.started_at.as_deref()).map_or(WallTime(0), parse_time)
+    inspect
+        .state
+        .as_ref()
+        .and_then(|docker| docker.started_at.as_deref())
+        .map_or(WallTime(0), parse_time)
 }
 
 /// Returns the container's state for the readiness probe.
@@ -383,28 +493,56 @@ pub(super) fn probe_target(inspect: &ContainerInspectResponse) -> ProbeTarget {
 }
 
 fn address_of(inspect: &ContainerInspectResponse) -> Option<IpAddr> {
-    let primary = inspect.host_config.as_ref().and_then(|host| host.network_mode.as_deref());
-    address(inspect.network_settings.as_ref().and_then(|settings| settings.networks.as_ref()), primary)
+    let primary = inspect
+        .host_config
+        .as_ref()
+        .and_then(|host| host.network_mode.as_deref());
+    address(
+        inspect
+            .network_settings
+            .as_ref()
+            .and_then(|settings| settings.networks.as_ref()),
+        primary,
+    )
 }
 
 /// Returns the container's address on the default bridge, on the `primary` network that it was
 /// created with, or else on any network. A container on the host network is reached through
 /// loopback.
-fn address(networks: Option<&HashMap<String, EndpointSettings>>, primary: Option<&str>) -> Option<IpAddr> {
+fn address(
+    networks: Option<&HashMap<String, EndpointSettings>>,
+    primary: Option<&str>,
+) -> Option<IpAddr> {
     let networks: BTreeMap<&String, &EndpointSettings> = networks?.iter().collect();
     if networks.keys().any(|name| *name == HOST_NETWORK) {
         return Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
     }
-    let named = |wanted: &str| networks.iter().find(|(name, _)| name.as_str() == wanted).map(|(_, network)| *network);
-    named("bridge").into_iter().chain(primary.and_then(named)).chain(networks.values().copied()).find_map(|network| {
-        let v4 = network.ip_address.as_deref().and_then(|ip| ip.parse().ok());
-        v4.or_else(|| network.global_ipv6_address.as_deref().and_then(|ip| ip.parse().ok()))
-    })
+    let named = |wanted: &str| {
+        networks
+            .iter()
+            .find(|(name, _)| name.as_str() == wanted)
+            .map(|(_, network)| *network)
+    };
+    named("bridge")
+        .into_iter()
+        .chain(primary.and_then(named))
+        .chain(networks.values().copied())
+        .find_map(|network| {
+            let v4 = network.ip_address.as_deref().and_then(|ip| ip.parse().ok());
+            v4.or_else(|| {
+                network
+                    .global_ipv6_address
+                    .as_deref()
+                    .and_then(|ip| ip.parse().ok())
+            })
+        })
 }
 
 /// Parses a timestamp. Docker's zero time (the year 1) and invalid text become 0.
 fn parse_time(text: &str) -> WallTime {
-    let ms = text.parse::<jiff::Timestamp>().map_or(0, |at| at.as_millisecond());
+    let ms = text
+        .parse::<jiff::Timestamp>()
+        .map_or(0, |at| at.as_millisecond());
     WallTime(u64::try_from(ms).unwrap_or(0))
 }
 
@@ -420,25 +558,42 @@ mod tests {
     #[test]
     fn host_network_container_has_loopback_address() {
         let address_on = |name: &str, ip: &str| {
-            let endpoint = EndpointSettings { ip_address: Some(ip.to_owned()), ..Default::default() };
+            let endpoint = EndpointSettings {
+                ip_address: Some(ip.to_owned()),
+                ..Default::default()
+            };
             address(Some(&HashMap::from([(name.to_owned(), endpoint)])), None)
         };
         assert_eq!(address_on("host", ""), Some([127, 0, 0, 1].into()));
-        assert_eq!(address_on("front", "172.18.0.2"), Some([172, 18, 0, 2].into()));
+        assert_eq!(
+            address_on("front", "172.18.0.2"),
+            Some([172, 18, 0, 2].into())
+        );
         assert_eq!(address_on("front", ""), None);
     }
 
     #[test]
     fn address_on_primary_network_is_preferred() {
-        let endpoint = |ip: &str| EndpointSettings { ip_address: Some(ip.to_owned()), ..Default::default() };
-        let networks =
-            HashMap::from([("back".to_owned(), endpoint("10.0.1.5")), ("front".to_owned(), endpoint("10.0.2.5"))]);
-        assert_eq!(address(Some(&networks), Some("front")), Some([10, 0, 2, 5].into()));
+        let endpoint = |ip: &str| EndpointSettings {
+            ip_address: Some(ip.to_owned()),
+            ..Default::default()
+        };
+        let networks = HashMap::from([
+            ("back".to_owned(), endpoint("10.0.1.5")),
+            ("front".to_owned(), endpoint("10.0.2.5")),
+        ]);
+        assert_eq!(
+            address(Some(&networks), Some("front")),
+            Some([10, 0, 2, 5].into())
+        );
     }
 
     #[test]
     fn health_is_parsed_from_list_status() {
-        assert_eq!(parse_health("Up 5 seconds (health: starting)"), Health::Starting);
+        assert_eq!(
+            parse_health("Up 5 seconds (health: starting)"),
+            Health::Starting
+        );
         assert_eq!(parse_health("Up About a minute (healthy)"), Health::Healthy);
         assert_eq!(parse_health("Up 3 days (unhealthy)"), Health::Unhealthy);
         assert_eq!(parse_health("Up 3 days"), Health::None);
@@ -453,14 +608,41 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(state(&docker(Status::CREATED, 0)), ContainerState::Created);
-        assert_eq!(state(&docker(Status::PAUSED, 0)), ContainerState::Running { health: Health::None });
+        assert_eq!(
+            state(&docker(Status::PAUSED, 0)),
+            ContainerState::Running {
+                health: Health::None
+            }
+        );
         let at = WallTime(1_714_557_600_500);
-        for status in [Status::EXITED, Status::DEAD, Status::REMOVING, Status::RESTARTING] {
-            assert_eq!(state(&docker(status, 3)), ContainerState::Exited { code: 3, error: String::new(), at });
+        for status in [
+            Status::EXITED,
+            Status::DEAD,
+            Status::REMOVING,
+            Status::RESTARTING,
+        ] {
+            assert_eq!(
+                state(&docker(status, 3)),
+                ContainerState::Exited {
+                    code: 3,
+                    error: String::new(),
+                    at
+                }
+            );
         }
-        let oom = DockerState { oom_killed: Some(true), ..docker(Status::EXITED, 137) };
+        let oom = DockerState {
+            oom_killed: Some(true),
+            ..docker(Status::EXITED, 137)
+        };
         let error = "killed: out of memory".to_owned();
-        assert_eq!(state(&oom), ContainerState::Exited { code: 137, error, at });
+        assert_eq!(
+            state(&oom),
+            ContainerState::Exited {
+                code: 137,
+                error,
+                at
+            }
+        );
     }
 
     #[test]
@@ -472,13 +654,19 @@ mod tests {
     #[test]
     fn inspection_older_than_event_is_not_cached() {
         let cache = InspectionCache::default();
-        let list_status = ListStatus { state: ListState::RUNNING, health: Health::None, address: None };
+        let list_status = ListStatus {
+            state: ListState::RUNNING,
+            health: Health::None,
+            address: None,
+        };
         let container = ObservedContainer {
             name: "a".into(),
             id: "1".into(),
             task: TaskId::from_u128(1),
             attempt: 0,
-            state: ContainerState::Running { health: Health::None },
+            state: ContainerState::Running {
+                health: Health::None,
+            },
             pid: Some(1),
             address: None,
             named_resources: String::new(),
@@ -490,7 +678,14 @@ mod tests {
         assert_eq!(cache.get("1", list_status), None);
         cache.insert(cache.clock(), list_status, container.clone());
         assert_eq!(cache.get("1", list_status), Some(container));
-        let other = ListStatus { health: Health::Healthy, ..list_status };
-        assert_eq!(cache.get("1", other), None, "a different list status must miss the cache");
+        let other = ListStatus {
+            health: Health::Healthy,
+            ..list_status
+        };
+        assert_eq!(
+            cache.get("1", other),
+            None,
+            "a different list status must miss the cache"
+        );
     }
 }

@@ -25,7 +25,10 @@ pub async fn ping(socket: &Path) -> Result<(), OpError> {
     if status.starts_with(b"HTTP/1.") && status.ends_with(b" 200") {
         return Ok(());
     }
-    Err(OpError::Unreachable(format!("unexpected ping response {:?}", String::from_utf8_lossy(&status))))
+    Err(OpError::Unreachable(format!(
+        "unexpected ping response {:?}",
+        String::from_utf8_lossy(&status)
+    )))
 }
 
 async fn read_status(socket: &Path) -> Result<[u8; STATUS_LEN], Error> {
@@ -46,10 +49,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("docker.sock");
         let unreachable = |reason: &str| Err(OpError::Unreachable(reason.to_owned()));
-        assert_eq!(ping(&path).await, unreachable(&format!("no socket at {}", path.display())));
+        assert_eq!(
+            ping(&path).await,
+            unreachable(&format!("no socket at {}", path.display()))
+        );
         let listener = UnixListener::bind(&path).unwrap();
-        let responses: [&[u8]; 3] =
-            [b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nOK", b"HTTP/1.1 503 Service Unavailable\r\n\r\n", b"HTTP"];
+        let responses: [&[u8]; 3] = [
+            b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nOK",
+            b"HTTP/1.1 503 Service Unavailable\r\n\r\n",
+            b"HTTP",
+        ];
         tokio::spawn(async move {
             for response in responses {
                 let (mut stream, _) = listener.accept().await.unwrap();
@@ -60,7 +69,10 @@ mod tests {
             }
         });
         assert_eq!(ping(&path).await, Ok(()));
-        assert_eq!(ping(&path).await, unreachable(r#"unexpected ping response "HTTP/1.1 503""#));
+        assert_eq!(
+            ping(&path).await,
+            unreachable(r#"unexpected ping response "HTTP/1.1 503""#)
+        );
         assert!(matches!(ping(&path).await, Err(OpError::Unreachable(_))));
     }
 }

@@ -57,16 +57,24 @@ type ResolvedAt = Arc<Mutex<Option<Instant>>>;
 
 impl PullCache {
     fn last_progress(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.last_progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_progress
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn entry(&self, image: &str, auth: Option<&str>) -> ResolvedAt {
         let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop entries that are unused and expired.
         images.retain(|_, resolved_at| {
-            Arc::strong_count(resolved_at) > 1 || resolved_at.try_lock().is_ok_and(|at| at.is_some_and(is_fresh))
+            Arc::strong_count(resolved_at) > 1
+                || resolved_at
+                    .try_lock()
+                    .is_ok_and(|at| at.is_some_and(is_fresh))
         });
-        images.entry((image.to_owned(), auth.map(str::to_owned))).or_default().clone()
+        images
+            .entry((image.to_owned(), auth.map(str::to_owned)))
+            .or_default()
+            .clone()
     }
 
     /// Discards the cached result, so that the next pull checks again whether the image is present.
@@ -108,22 +116,41 @@ impl DockerEngine {
         // Cannot fail, because the semaphore is never closed.
         let _permit = self.inner.pulls.fetches.acquire().await;
         if can_copy && self.pin_pushed(image).await.is_some() {
-            return self.fetch_from_peers(spec_image, image).await.map_err(|error| match error {
-                ImageError::Engine(error @ OpError::Unreachable(_)) => error,
-                ImageError::NoSource => refused(format!("{error}; push it again with: peer image push")),
-                error => refused(format!("cannot fetch the pushed image: {error}")),
-            });
+            return self
+                .fetch_from_peers(spec_image, image)
+                .await
+                .map_err(|error| match error {
+                    ImageError::Engine(error @ OpError::Unreachable(_)) => error,
+                    ImageError::NoSource => {
+                        refused(format!("{error}; push it again with: peer image push"))
+                    }
+                    error => refused(format!("cannot fetch the pushed image: {error}")),
+                });
         }
-        let (first_response_timeout, progress_timeout) =
-            if present { (FIRST_RESPONSE_TIMEOUT, PROGRESS_TIMEOUT) } else { (STALL_TIMEOUT, STALL_TIMEOUT) };
+        let (first_response_timeout, progress_timeout) = if present {
+            (FIRST_RESPONSE_TIMEOUT, PROGRESS_TIMEOUT)
+        } else {
+            (STALL_TIMEOUT, STALL_TIMEOUT)
+        };
         let download = self.begin_download().await;
-        match self.fetch(reference, auth, first_response_timeout, progress_timeout).await {
-            Ok(()) => self.finish_download(download, &local_name(reference), image).await,
-            Err(error) if present => tracing::warn!(image, %error, "pull failed; using the local image"),
+        match self
+            .fetch(reference, auth, first_response_timeout, progress_timeout)
+            .await
+        {
+            Ok(()) => {
+                self.finish_download(download, &local_name(reference), image)
+                    .await
+            }
+            Err(error) if present => {
+                tracing::warn!(image, %error, "pull failed; using the local image")
+            }
             Err(error) if can_copy => {
                 tracing::warn!(image, %error, "pull failed; looking for the image on other nodes");
                 // The fetch logs its own failures. The registry's error is the one to fix.
-                return self.fetch_from_peers(spec_image, image).await.map_err(|_| error);
+                return self
+                    .fetch_from_peers(spec_image, image)
+                    .await
+                    .map_err(|_| error);
             }
             Err(error) => return Err(error),
         }
@@ -158,14 +185,22 @@ impl DockerEngine {
                 request
             });
         }
-        let mut progress = client.create_image(Some(pull_options(reference)), None, None).boxed();
+        let mut progress = client
+            .create_image(Some(pull_options(reference)), None, None)
+            .boxed();
         let mut current_timeout = first_response_timeout;
         loop {
             let Ok(line) = timeout(current_timeout, progress.next()).await else {
-                let all_pulls_stalled =
-                    self.inner.pulls.last_progress().is_none_or(|at| at.elapsed() >= current_timeout);
+                let all_pulls_stalled = self
+                    .inner
+                    .pulls
+                    .last_progress()
+                    .is_none_or(|at| at.elapsed() >= current_timeout);
                 if all_pulls_stalled || current_timeout < progress_timeout {
-                    let error = format!("no response from the registry within {} s", current_timeout.as_secs());
+                    let error = format!(
+                        "no response from the registry within {} s",
+                        current_timeout.as_secs()
+                    );
                     return Err(OpError::TimedOut(error));
                 }
                 continue;
@@ -184,13 +219,21 @@ impl DockerEngine {
 
 /// Returns the name for a local lookup. A digest takes precedence over the tag.
 pub(super) fn local_name(image: ImageRef<'_>) -> String {
-    ImageRef { tag: image.tag.filter(|_| image.digest.is_none()), ..image }.with_default_tag().to_string()
+    ImageRef {
+        tag: image.tag.filter(|_| image.digest.is_none()),
+        ..image
+    }
+    .with_default_tag()
+    .to_string()
 }
 
 /// Returns the pull options. They always include a tag, because the engine would otherwise pull all
 /// tags.
 fn pull_options(image: ImageRef<'_>) -> CreateImageOptions {
-    CreateImageOptionsBuilder::default().from_image(image.name).tag(image.version()).build()
+    CreateImageOptionsBuilder::default()
+        .from_image(image.name)
+        .tag(image.version())
+        .build()
 }
 
 #[cfg(test)]
@@ -201,17 +244,30 @@ mod tests {
     #[test]
     fn tag_defaults_to_latest_and_digest_takes_precedence() {
         assert_eq!(local_name(ImageRef::parse("nginx")), "nginx:latest");
-        assert_eq!(local_name(ImageRef::parse("app:v2@sha256:ab")), "app@sha256:ab");
+        assert_eq!(
+            local_name(ImageRef::parse("app:v2@sha256:ab")),
+            "app@sha256:ab"
+        );
         let options = pull_options(ImageRef::parse("h:1/app:v2@sha256:ab"));
-        assert_eq!((options.from_image.as_deref(), options.tag.as_deref()), (Some("h:1/app"), Some("sha256:ab")));
-        assert_eq!(pull_options(ImageRef::parse("app")).tag.as_deref(), Some("latest"));
+        assert_eq!(
+            (options.from_image.as_deref(), options.tag.as_deref()),
+            (Some("h:1/app"), Some("sha256:ab"))
+        );
+        assert_eq!(
+            pull_options(ImageRef::parse("app")).tag.as_deref(),
+            Some("latest")
+        );
     }
 
     type RequestHeads = Arc<StdMutex<Vec<String>>>;
 
     /// Starts a fake engine that handles image inspections and pulls, and records the request
     /// heads.
-    fn fake_engine(dir: &std::path::Path, present: bool, pull_response: &'static str) -> (DockerEngine, RequestHeads) {
+    fn fake_engine(
+        dir: &std::path::Path,
+        present: bool,
+        pull_response: &'static str,
+    ) -> (DockerEngine, RequestHeads) {
         let socket = dir.join("s");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let heads = RequestHeads::default();
@@ -268,24 +324,42 @@ mod tests {
         }
     }
 
-    const PULLED: &str = "{\"status\":\"Pulling from app\"}\r\n{\"status\":\"Status: Image is up to date\"}\r\n";
-    const UNKNOWN: &str = "{\"errorDetail\":{\"message\":\"manifest unknown\"},\"error\":\"manifest unknown\"}\r\n";
+    const PULLED: &str =
+        "{\"status\":\"Pulling from app\"}\r\n{\"status\":\"Status: Image is up to date\"}\r\n";
+    const UNKNOWN: &str =
+        "{\"errorDetail\":{\"message\":\"manifest unknown\"},\"error\":\"manifest unknown\"}\r\n";
 
     #[tokio::test]
     async fn credentials_are_forwarded_unchanged() {
         let auth = "eyJ1c2VybmFtZSI6Ij8_In0-_=";
         let (result, heads) = pull_from("h:5000/app:v1", Some(auth), false, PULLED).await;
         assert_eq!(result, Ok(()));
-        assert!(heads[0].starts_with("GET /images/h:5000/app:v1/json"), "{}", heads[0]);
-        assert!(heads[1].starts_with("POST /images/create?fromImage=h%3A5000%2Fapp&tag=v1"), "{}", heads[1]);
-        assert!(heads[1].contains(&format!("x-registry-auth: {auth}\r\n")), "{}", heads[1]);
+        assert!(
+            heads[0].starts_with("GET /images/h:5000/app:v1/json"),
+            "{}",
+            heads[0]
+        );
+        assert!(
+            heads[1].starts_with("POST /images/create?fromImage=h%3A5000%2Fapp&tag=v1"),
+            "{}",
+            heads[1]
+        );
+        assert!(
+            heads[1].contains(&format!("x-registry-auth: {auth}\r\n")),
+            "{}",
+            heads[1]
+        );
     }
 
     #[tokio::test]
     async fn local_image_with_digest_is_not_pulled() {
         let (result, heads) = pull_from("app:v1@sha256:ab", None, true, PULLED).await;
         assert_eq!((result, heads.len()), (Ok(()), 1));
-        assert!(heads[0].starts_with("GET /images/app@sha256:ab/json"), "{}", heads[0]);
+        assert!(
+            heads[0].starts_with("GET /images/app@sha256:ab/json"),
+            "{}",
+            heads[0]
+        );
     }
 
     #[tokio::test]
@@ -293,7 +367,11 @@ mod tests {
         let (result, _) = pull_from("app:v1", None, false, UNKNOWN).await;
         assert_eq!(result, Err(OpError::Refused("manifest unknown".to_owned())));
         let (result, heads) = pull_from("app:v1", None, true, UNKNOWN).await;
-        assert_eq!((result, heads.len()), (Ok(()), 2), "the registry must be queried, because the tag may have moved");
+        assert_eq!(
+            (result, heads.len()),
+            (Ok(()), 2),
+            "the registry must be queried, because the tag may have moved"
+        );
     }
 
     #[test]
@@ -302,7 +380,13 @@ mod tests {
         let in_use = pulls.entry("a:1", None);
         drop(pulls.entry("b:1", None));
         drop(pulls.entry("c:1", None));
-        let names: Vec<String> = pulls.images.lock().unwrap().keys().map(|(image, _)| image.clone()).collect();
+        let names: Vec<String> = pulls
+            .images
+            .lock()
+            .unwrap()
+            .keys()
+            .map(|(image, _)| image.clone())
+            .collect();
         assert_eq!(names, ["a:1", "c:1"]);
         drop(in_use);
     }

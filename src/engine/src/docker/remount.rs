@@ -16,13 +16,19 @@ use std::path::PathBuf;
 #[cfg(target_os = "linux")]
 pub(super) fn replace_mounts(files: &[PathBuf]) -> Vec<io::Result<()>> {
     let stale_mounts = linux::find_stale_mounts();
-    files.iter().map(|file| linux::replace(file, &stale_mounts)).collect()
+    files
+        .iter()
+        .map(|file| linux::replace(file, &stale_mounts))
+        .collect()
 }
 
 /// Fails for each of `files`, because other systems have no mount namespaces.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn replace_mounts(files: &[PathBuf]) -> Vec<io::Result<()>> {
-    files.iter().map(|_| Err(io::ErrorKind::Unsupported.into())).collect()
+    files
+        .iter()
+        .map(|_| Err(io::ErrorKind::Unsupported.into()))
+        .collect()
 }
 
 #[cfg(target_os = "linux")]
@@ -30,8 +36,8 @@ mod linux {
     use nix::sched::{CloneFlags, setns, unshare};
     use rustix::fs::{CWD, Mode, OFlags, openat};
     use rustix::mount::{
-        MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount_change, mount_remount,
-        move_mount, open_tree, unmount,
+        MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags,
+        mount_change, mount_remount, move_mount, open_tree, unmount,
     };
     use std::collections::BTreeSet;
     use std::ffi::OsString;
@@ -66,8 +72,15 @@ mod linux {
         let mut inspect = |process: &Path| -> io::Result<Vec<StaleMount>> {
             // The descriptor keeps referring to this process even if its id is reused.
             let process = File::open(process)?;
-            let open =
-                |name: &str| openat(&process, name, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()).map(File::from);
+            let open = |name: &str| {
+                openat(
+                    &process,
+                    name,
+                    OFlags::RDONLY | OFlags::CLOEXEC,
+                    Mode::empty(),
+                )
+                .map(File::from)
+            };
             let namespace = Arc::new(open("ns/mnt")?);
             let id = namespace.metadata()?.ino();
             if visited.contains(&id) {
@@ -76,51 +89,92 @@ mod linux {
             let mounts = read_mounts(open("mountinfo")?)?;
             visited.insert(id);
             let deleted = mounts.into_iter().filter(|mount| mount.is_deleted);
-            Ok(deleted.map(|mount| StaleMount { namespace: namespace.clone(), mount }).collect())
+            Ok(deleted
+                .map(|mount| StaleMount {
+                    namespace: namespace.clone(),
+                    mount,
+                })
+                .collect())
         };
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let processes = entries.filter(|entry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit));
+        let processes = entries.filter(|entry| {
+            entry
+                .file_name()
+                .as_encoded_bytes()
+                .iter()
+                .all(u8::is_ascii_digit)
+        });
         // A process may have exited, or may belong to another user.
-        processes.flat_map(|process| inspect(&process.path()).unwrap_or_default()).collect()
+        processes
+            .flat_map(|process| inspect(&process.path()).unwrap_or_default())
+            .collect()
     }
 
     /// Mounts `file` in place of those `stale_mounts` that had the same path.
     pub(super) fn replace(file: &Path, stale_mounts: &[StaleMount]) -> io::Result<()> {
         let file = fs::canonicalize(file)?;
         let own_mounts = read_mounts(File::open("/proc/self/mountinfo")?)?;
-        let (device, root) = locate(&file, &own_mounts).ok_or_else(|| io::Error::other("the file is on no mount"))?;
-        let matching = stale_mounts.iter().filter(|stale| stale.mount.device == device && stale.mount.root == root);
+        let (device, root) = locate(&file, &own_mounts)
+            .ok_or_else(|| io::Error::other("the file is on no mount"))?;
+        let matching = stale_mounts
+            .iter()
+            .filter(|stale| stale.mount.device == device && stale.mount.root == root);
         // A thread cannot return from a container's namespace, so each mount gets its own.
         let results = matching.map(|stale| {
             std::thread::scope(|scope| {
-                let thread = std::thread::Builder::new().spawn_scoped(scope, || enter_and_mount(&file, stale))?;
-                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                let thread = std::thread::Builder::new()
+                    .spawn_scoped(scope, || enter_and_mount(&file, stale))?;
+                thread
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             })
         });
-        results
-            .reduce(Result::and)
-            .unwrap_or_else(|| Err(io::Error::other("the container's mounts are not accessible")))
+        results.reduce(Result::and).unwrap_or_else(|| {
+            Err(io::Error::other(
+                "the container's mounts are not accessible",
+            ))
+        })
     }
 
     /// Moves the calling thread into the namespace of `stale`, and mounts `file` in its place.
     fn enter_and_mount(file: &Path, stale: &StaleMount) -> io::Result<()> {
         let device = fs::metadata(file)?.dev();
-        let new_mount = open_tree(CWD, file, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
+        let new_mount = open_tree(
+            CWD,
+            file,
+            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC,
+        )?;
         // Gives the thread its own root and working directory.
         unshare(CloneFlags::CLONE_FS)?;
         setns(&*stale.namespace, CloneFlags::CLONE_NEWNS)?;
 
         // The container can rename directories, but not the mount point within its directory.
-        let Mount { mount_point, is_read_only, .. } = &stale.mount;
-        let (dir, name) = mount_point.parent().zip(mount_point.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+        let Mount {
+            mount_point,
+            is_read_only,
+            ..
+        } = &stale.mount;
+        let (dir, name) = mount_point
+            .parent()
+            .zip(mount_point.file_name())
+            .ok_or(io::ErrorKind::InvalidInput)?;
         rustix::process::chdir(dir)?;
         let old = fs::symlink_metadata(name)?;
         if (old.dev(), old.nlink()) != (device, 0) {
-            return Err(io::Error::other(format!("another file is now at {}", mount_point.display())));
+            return Err(io::Error::other(format!(
+                "another file is now at {}",
+                mount_point.display()
+            )));
         }
         // The kernel does not mount anything on top of a deleted file.
         unmount(name, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
-        move_mount(&new_mount, "", CWD, name, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+        move_mount(
+            &new_mount,
+            "",
+            CWD,
+            name,
+            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+        )?;
         mount_change(name, MountPropagationFlags::PRIVATE)?;
         if *is_read_only {
             mount_remount(name, MountFlags::BIND | MountFlags::RDONLY, "")?;
@@ -130,21 +184,34 @@ mod linux {
 
     /// Returns the device of the canonical path `file`, and its path within that file system.
     fn locate<'a>(file: &Path, mounts: &'a [Mount]) -> Option<(&'a [u8], PathBuf)> {
-        let containing = mounts.iter().filter(|mount| file.starts_with(&mount.mount_point));
+        let containing = mounts
+            .iter()
+            .filter(|mount| file.starts_with(&mount.mount_point));
         // Of several mounts on one directory, the last is visible.
         let mount = containing.max_by_key(|mount| mount.mount_point.as_os_str().len())?;
-        Some((&mount.device, mount.root.join(file.strip_prefix(&mount.mount_point).ok()?)))
+        Some((
+            &mount.device,
+            mount.root.join(file.strip_prefix(&mount.mount_point).ok()?),
+        ))
     }
 
     fn read_mounts(mut mountinfo: impl Read) -> io::Result<Vec<Mount>> {
         let mut text = Vec::new();
         mountinfo.read_to_end(&mut text)?;
-        Ok(text.split(|byte| *byte == b'\n').filter_map(parse_mount).collect())
+        Ok(text
+            .split(|byte| *byte == b'\n')
+            .filter_map(parse_mount)
+            .collect())
     }
 
     fn parse_mount(line: &[u8]) -> Option<Mount> {
         let mut fields = line.split(|byte| *byte == b' ').skip(2);
-        let (device, root, mount_point, options) = (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
+        let (device, root, mount_point, options) = (
+            fields.next()?,
+            fields.next()?,
+            fields.next()?,
+            fields.next()?,
+        );
         let deleted = root.strip_suffix(b"//deleted");
         Some(Mount {
             device: device.to_vec(),
@@ -180,7 +247,13 @@ mod linux {
             let mounts = read_mounts(text.as_bytes()).unwrap();
             let (device, root) = locate(Path::new("/run/a/api.sock"), &mounts).unwrap();
             let mount_point = "/my dir/docker.sock".into();
-            let expected = Mount { device: device.to_vec(), root, is_deleted: true, mount_point, is_read_only: true };
+            let expected = Mount {
+                device: device.to_vec(),
+                root,
+                is_deleted: true,
+                mount_point,
+                is_read_only: true,
+            };
             assert_eq!(mounts[3], expected);
             assert!(!mounts[2].is_deleted && !mounts[2].is_read_only);
         }

@@ -11,14 +11,24 @@ pub fn find_overlap(subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {
 fn find_in(table: &str, subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {
     // Shorter prefixes are default routes. A VPN often installs one as two halves.
     let is_specific = |route: Ipv4Net| route.prefix_len() >= *SUBNET_PREFIX_LENGTHS.start();
-    table.lines().filter_map(parse).find(|(route, _)| is_specific(*route) && overlaps(*route, subnet))
+    table
+        .lines()
+        .filter_map(parse)
+        .find(|(route, _)| is_specific(*route) && overlaps(*route, subnet))
 }
 
 fn parse(line: &str) -> Option<(Ipv4Net, String)> {
-    let address = |hex| Some(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?.to_ne_bytes()));
+    let address = |hex| {
+        Some(Ipv4Addr::from(
+            u32::from_str_radix(hex, 16).ok()?.to_ne_bytes(),
+        ))
+    };
     let mut fields = line.split_whitespace();
     let (interface, destination, mask) = (fields.next()?, fields.next()?, fields.nth(5)?);
-    Some((Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok()?, interface.to_owned()))
+    Some((
+        Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok()?,
+        interface.to_owned(),
+    ))
 }
 
 #[cfg(all(test, target_endian = "little"))]

@@ -8,14 +8,14 @@
 
 use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
 use crate::volumes::{
-    ArchiveStream, CopyState, LocalVolume, RootDirectory, SERVICE_NAME_LABEL, VolumeSettings, VolumeUser, marked_error,
-    marker_name, named_mounts,
+    ArchiveStream, CopyState, LocalVolume, RootDirectory, SERVICE_NAME_LABEL, VolumeSettings,
+    VolumeUser, marked_error, marker_name, named_mounts,
 };
 use crate::{owned_task, refused};
 use bollard::errors::Error;
 use bollard::models::{
-    ContainerCreateBody, ContainerSummary, ContainerSummaryStateEnum, HostConfig, Mount, MountType, MountVolumeOptions,
-    MountVolumeOptionsDriverConfig, Volume,
+    ContainerCreateBody, ContainerSummary, ContainerSummaryStateEnum, HostConfig, Mount, MountType,
+    MountVolumeOptions, MountVolumeOptionsDriverConfig, Volume,
 };
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, CreateImageOptionsBuilder, DownloadFromContainerOptionsBuilder,
@@ -38,7 +38,8 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The engine responds to an upload only at its end. The caller detects an upload that stalls.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The states that a helper container can record. A reader's container records none.
-const HELPER_STATES: [Option<CopyState>; 3] = [None, Some(CopyState::Unused), Some(CopyState::Incomplete)];
+const HELPER_STATES: [Option<CopyState>; 3] =
+    [None, Some(CopyState::Unused), Some(CopyState::Incomplete)];
 
 fn helper_name(volume: &str, state: Option<CopyState>) -> String {
     let role = match state {
@@ -51,7 +52,11 @@ fn helper_name(volume: &str, state: Option<CopyState>) -> String {
 
 impl DockerEngine {
     /// Checks the existing volumes that `plan` mounts, and marks copies among them as used.
-    pub(super) async fn prepare_volumes(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<(), OpError> {
+    pub(super) async fn prepare_volumes(
+        &self,
+        owner: ContainerOwner,
+        plan: &ContainerPlan,
+    ) -> Result<(), OpError> {
         for (name, mount) in named_mounts(plan) {
             // A marker is in force as long as it has its helper container.
             if !self.containers(Some(&marker_name(name))).await?.is_empty() {
@@ -61,7 +66,9 @@ impl DockerEngine {
                 Ok(volume) => describe(owner, volume, &self.containers(Some(name)).await?),
                 // The client cannot parse the status that some plugins add. If the volume is
                 // missing or its plugin fails, creating the container has the right outcome.
-                Err(Error::JsonDataError { .. } | Error::DockerResponseServerError { .. }) => continue,
+                Err(Error::JsonDataError { .. } | Error::DockerResponseServerError { .. }) => {
+                    continue;
+                }
                 Err(error) => return Err(to_op_error(&error)),
             };
             volume.check_mount(mount, &plan.context.node_hostname)?;
@@ -72,18 +79,40 @@ impl DockerEngine {
         Ok(())
     }
 
-    pub(crate) async fn list_volumes(&self, owner: ContainerOwner) -> Result<Vec<LocalVolume>, OpError> {
-        let listed = self.client(CALL_TIMEOUT)?.list_volumes(None::<ListVolumesOptions>).await;
-        let volumes = listed.map_err(|error| to_op_error(&error))?.volumes.unwrap_or_default();
+    pub(crate) async fn list_volumes(
+        &self,
+        owner: ContainerOwner,
+    ) -> Result<Vec<LocalVolume>, OpError> {
+        let listed = self
+            .client(CALL_TIMEOUT)?
+            .list_volumes(None::<ListVolumesOptions>)
+            .await;
+        let volumes = listed
+            .map_err(|error| to_op_error(&error))?
+            .volumes
+            .unwrap_or_default();
         let containers = self.containers(None).await?;
-        let is_anonymous = |name: &str| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let named = volumes.into_iter().filter(|volume| !is_anonymous(&volume.name));
-        Ok(named.map(|volume| describe(owner, volume, &containers)).collect())
+        let is_anonymous =
+            |name: &str| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let named = volumes
+            .into_iter()
+            .filter(|volume| !is_anonymous(&volume.name));
+        Ok(named
+            .map(|volume| describe(owner, volume, &containers))
+            .collect())
     }
 
-    pub(crate) async fn find_volume(&self, owner: ContainerOwner, name: &str) -> Result<Option<LocalVolume>, OpError> {
+    pub(crate) async fn find_volume(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+    ) -> Result<Option<LocalVolume>, OpError> {
         match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
-            Ok(volume) => Ok(Some(describe(owner, volume, &self.containers(Some(name)).await?))),
+            Ok(volume) => Ok(Some(describe(
+                owner,
+                volume,
+                &self.containers(Some(name)).await?,
+            ))),
             Err(error) if status(&error) == Some(404) => Ok(None),
             Err(error) => Err(to_op_error(&error)),
         }
@@ -91,9 +120,18 @@ impl DockerEngine {
 
     /// Lists the containers that mount `volume`, or all containers.
     async fn containers(&self, volume: Option<&str>) -> Result<Vec<ContainerSummary>, OpError> {
-        let filters: HashMap<_, _> = volume.map(|name| ("volume", vec![name])).into_iter().collect();
-        let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        self.client(CALL_TIMEOUT)?.list_containers(Some(options)).await.map_err(|error| to_op_error(&error))
+        let filters: HashMap<_, _> = volume
+            .map(|name| ("volume", vec![name]))
+            .into_iter()
+            .collect();
+        let options = ListContainersOptionsBuilder::default()
+            .all(true)
+            .filters(&filters)
+            .build();
+        self.client(CALL_TIMEOUT)?
+            .list_containers(Some(options))
+            .await
+            .map_err(|error| to_op_error(&error))
     }
 
     /// Starts to read a volume. [`Self::close_volume`] must follow.
@@ -101,8 +139,12 @@ impl DockerEngine {
         // A crash may have left the container behind.
         self.close_volume(name).await?;
         self.create_helper(name, None, None).await?;
-        let options = DownloadFromContainerOptionsBuilder::default().path(&format!("/{MOUNT_DIR}/.")).build();
-        let archive = self.client(CALL_TIMEOUT)?.download_from_container(&helper_name(name, None), Some(options));
+        let options = DownloadFromContainerOptionsBuilder::default()
+            .path(&format!("/{MOUNT_DIR}/."))
+            .build();
+        let archive = self
+            .client(CALL_TIMEOUT)?
+            .download_from_container(&helper_name(name, None), Some(options));
         Ok(archive.map_err(|error| to_op_error(&error)).boxed())
     }
 
@@ -111,22 +153,40 @@ impl DockerEngine {
     }
 
     /// Creates an empty volume in the state [`CopyState::Incomplete`].
-    pub(crate) async fn create_copy(&self, name: &str, settings: &VolumeSettings) -> Result<(), OpError> {
-        self.create_helper(name, Some(CopyState::Incomplete), Some(settings)).await
+    pub(crate) async fn create_copy(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+    ) -> Result<(), OpError> {
+        self.create_helper(name, Some(CopyState::Incomplete), Some(settings))
+            .await
     }
 
     /// Extracts an archive into an incomplete copy.
-    pub(crate) async fn extract(&self, name: &str, mut parts: mpsc::Receiver<Bytes>) -> Result<(), OpError> {
-        let options = UploadToContainerOptionsBuilder::default().path(&format!("/{MOUNT_DIR}")).build();
+    pub(crate) async fn extract(
+        &self,
+        name: &str,
+        mut parts: mpsc::Receiver<Bytes>,
+    ) -> Result<(), OpError> {
+        let options = UploadToContainerOptionsBuilder::default()
+            .path(&format!("/{MOUNT_DIR}"))
+            .build();
         let body = bollard::body_stream(stream::poll_fn(move |context| parts.poll_recv(context)));
         let helper = helper_name(name, Some(CopyState::Incomplete));
-        let uploaded = self.client(UPLOAD_TIMEOUT)?.upload_to_container(&helper, Some(options), body).await;
+        let uploaded = self
+            .client(UPLOAD_TIMEOUT)?
+            .upload_to_container(&helper, Some(options), body)
+            .await;
         uploaded.map_err(|error| to_op_error(&error))
     }
 
     /// Sets the owner and the mode of an incomplete copy's top directory. The engine does that only
     /// for an archive that is extracted into the parent directory.
-    pub(crate) async fn set_root_directory(&self, name: &str, root: RootDirectory) -> Result<(), OpError> {
+    pub(crate) async fn set_root_directory(
+        &self,
+        name: &str,
+        root: RootDirectory,
+    ) -> Result<(), OpError> {
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(tar::EntryType::Directory);
         header.set_size(0);
@@ -135,23 +195,42 @@ impl DockerEngine {
         header.set_mode(root.mode);
         header.set_mtime(root.mtime);
         let mut builder = tar::Builder::new(Vec::new());
-        builder.append_data(&mut header, MOUNT_DIR, std::io::empty()).map_err(refused)?;
+        builder
+            .append_data(&mut header, MOUNT_DIR, std::io::empty())
+            .map_err(refused)?;
         let body = bollard::body_full(builder.into_inner().map_err(refused)?.into());
         let options = UploadToContainerOptionsBuilder::default().path("/").build();
         let helper = helper_name(name, Some(CopyState::Incomplete));
-        let uploaded = self.client(CALL_TIMEOUT)?.upload_to_container(&helper, Some(options), body).await;
+        let uploaded = self
+            .client(CALL_TIMEOUT)?
+            .upload_to_container(&helper, Some(options), body)
+            .await;
         uploaded.map_err(|error| to_op_error(&error))
     }
 
     pub(crate) async fn complete_copy(&self, name: &str) -> Result<(), OpError> {
         let client = self.client(CALL_TIMEOUT)?;
-        let directory = client.inspect_volume(name).await.map_err(|error| to_op_error(&error))?.mountpoint;
-        let flushed = timeout(DISK_TIMEOUT, tokio::task::spawn_blocking(move || flush(&directory))).await;
-        let flushed = flushed.map_err(|_| OpError::TimedOut("flushing the volume to disk".to_owned()))?;
-        flushed.map_err(refused)?.map_err(|error| refused(format!("cannot flush the volume to disk: {error}")))?;
-        let options =
-            RenameContainerOptionsBuilder::default().name(&helper_name(name, Some(CopyState::Unused))).build();
-        let renamed = client.rename_container(&helper_name(name, Some(CopyState::Incomplete)), options).await;
+        let directory = client
+            .inspect_volume(name)
+            .await
+            .map_err(|error| to_op_error(&error))?
+            .mountpoint;
+        let flushed = timeout(
+            DISK_TIMEOUT,
+            tokio::task::spawn_blocking(move || flush(&directory)),
+        )
+        .await;
+        let flushed =
+            flushed.map_err(|_| OpError::TimedOut("flushing the volume to disk".to_owned()))?;
+        flushed
+            .map_err(refused)?
+            .map_err(|error| refused(format!("cannot flush the volume to disk: {error}")))?;
+        let options = RenameContainerOptionsBuilder::default()
+            .name(&helper_name(name, Some(CopyState::Unused)))
+            .build();
+        let renamed = client
+            .rename_container(&helper_name(name, Some(CopyState::Incomplete)), options)
+            .await;
         renamed.map_err(|error| to_op_error(&error))
     }
 
@@ -159,14 +238,22 @@ impl DockerEngine {
         self.remove_helper(name, Some(CopyState::Unused)).await
     }
 
-    pub(crate) async fn remove_volume(&self, owner: ContainerOwner, volume: &LocalVolume) -> Result<(), OpError> {
+    pub(crate) async fn remove_volume(
+        &self,
+        owner: ContainerOwner,
+        volume: &LocalVolume,
+    ) -> Result<(), OpError> {
         for user in &volume.users {
             self.remove(owner, &user.container).await?;
         }
         for state in HELPER_STATES {
             self.remove_helper(&volume.name, state).await?;
         }
-        ignore_already_done(self.client(DISK_TIMEOUT)?.remove_volume(&volume.name, None::<RemoveVolumeOptions>).await)
+        ignore_already_done(
+            self.client(DISK_TIMEOUT)?
+                .remove_volume(&volume.name, None::<RemoveVolumeOptions>)
+                .await,
+        )
     }
 
     /// Creates a helper container. The engine creates a missing volume in the same call.
@@ -192,18 +279,28 @@ impl DockerEngine {
             volume_options: Some(volume_options),
             ..Default::default()
         };
-        let host_config =
-            HostConfig { mounts: Some(vec![mount]), network_mode: Some("none".to_owned()), ..Default::default() };
+        let host_config = HostConfig {
+            mounts: Some(vec![mount]),
+            network_mode: Some("none".to_owned()),
+            ..Default::default()
+        };
         let body = ContainerCreateBody {
             image: Some(HELPER_IMAGE.to_owned()),
             cmd: Some(vec!["/never-started".to_owned()]),
             host_config: Some(host_config),
             ..Default::default()
         };
-        let options = CreateContainerOptionsBuilder::default().name(&helper_name(volume, state)).build();
+        let options = CreateContainerOptionsBuilder::default()
+            .name(&helper_name(volume, state))
+            .build();
         let client = self.client(CALL_TIMEOUT)?;
-        let mut created = client.create_container(Some(options.clone()), body.clone()).await;
-        if created.as_ref().is_err_and(|error| status(error) == Some(404)) {
+        let mut created = client
+            .create_container(Some(options.clone()), body.clone())
+            .await;
+        if created
+            .as_ref()
+            .is_err_and(|error| status(error) == Some(404))
+        {
             self.import_helper_image().await?;
             created = client.create_container(Some(options), body).await;
         }
@@ -211,17 +308,31 @@ impl DockerEngine {
     }
 
     async fn import_helper_image(&self) -> Result<(), OpError> {
-        let options = CreateImageOptionsBuilder::default().from_src("-").repo(HELPER_IMAGE).build();
+        let options = CreateImageOptionsBuilder::default()
+            .from_src("-")
+            .repo(HELPER_IMAGE)
+            .build();
         let empty_archive = bollard::body_full(Bytes::from_static(&[0; 1024]));
-        let progress = self.client(CALL_TIMEOUT)?.create_image(Some(options), Some(empty_archive), None);
-        let imported = timeout(CALL_TIMEOUT, progress.try_for_each(|_| std::future::ready(Ok(())))).await;
-        let imported = imported.map_err(|_| OpError::TimedOut(format!("importing the image {HELPER_IMAGE}")))?;
+        let progress =
+            self.client(CALL_TIMEOUT)?
+                .create_image(Some(options), Some(empty_archive), None);
+        let imported = timeout(
+            CALL_TIMEOUT,
+            progress.try_for_each(|_| std::future::ready(Ok(()))),
+        )
+        .await;
+        let imported = imported
+            .map_err(|_| OpError::TimedOut(format!("importing the image {HELPER_IMAGE}")))?;
         imported.map_err(|error| to_op_error(&error))
     }
 
     async fn remove_helper(&self, volume: &str, state: Option<CopyState>) -> Result<(), OpError> {
         let helper = helper_name(volume, state);
-        match self.client(CALL_TIMEOUT)?.remove_container(&helper, None::<RemoveContainerOptions>).await {
+        match self
+            .client(CALL_TIMEOUT)?
+            .remove_container(&helper, None::<RemoveContainerOptions>)
+            .await
+        {
             // Another removal is already in progress.
             Err(error) if status(&error) == Some(409) => Ok(()),
             other => ignore_already_done(other),
@@ -245,11 +356,24 @@ fn describe(owner: ContainerOwner, volume: Volume, containers: &[ContainerSummar
     use ContainerSummaryStateEnum::{PAUSED, RESTARTING, RUNNING};
     let (mut copy, mut users) = (None, Vec::new());
     for container in containers {
-        if !container.mounts.iter().flatten().any(|mount| mount.name.as_ref() == Some(&volume.name)) {
+        if !container
+            .mounts
+            .iter()
+            .flatten()
+            .any(|mount| mount.name.as_ref() == Some(&volume.name))
+        {
             continue;
         }
-        let name = container.names.iter().flatten().next().map_or("", |name| name.trim_start_matches('/'));
-        if let Some(state) = HELPER_STATES.into_iter().find(|state| helper_name(&volume.name, *state) == name) {
+        let name = container
+            .names
+            .iter()
+            .flatten()
+            .next()
+            .map_or("", |name| name.trim_start_matches('/'));
+        if let Some(state) = HELPER_STATES
+            .into_iter()
+            .find(|state| helper_name(&volume.name, *state) == name)
+        {
             copy = copy.or(state);
             continue;
         }
@@ -257,7 +381,9 @@ fn describe(owner: ContainerOwner, volume: Volume, containers: &[ContainerSummar
         users.push(VolumeUser {
             container: name.to_owned(),
             is_running: matches!(container.state, Some(RUNNING | PAUSED | RESTARTING)),
-            service: owned_task(owner, label).and(label(SERVICE_NAME_LABEL)).map(str::to_owned),
+            service: owned_task(owner, label)
+                .and(label(SERVICE_NAME_LABEL))
+                .map(str::to_owned),
         });
     }
     let settings = VolumeSettings {
@@ -265,5 +391,10 @@ fn describe(owner: ContainerOwner, volume: Volume, containers: &[ContainerSummar
         options: volume.options.into_iter().collect(),
         labels: volume.labels.into_iter().collect(),
     };
-    LocalVolume { name: volume.name, settings, copy, users }
+    LocalVolume {
+        name: volume.name,
+        settings,
+        copy,
+        users,
+    }
 }

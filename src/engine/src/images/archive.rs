@@ -69,7 +69,10 @@ fn invalid(reason: impl ToString) -> ImageError {
 
 /// Returns a path relative to the archive's root. The target of a link starts with `../`.
 fn relative_path(path: &[u8]) -> String {
-    String::from_utf8_lossy(path).trim_start_matches("../").trim_start_matches("./").to_owned()
+    String::from_utf8_lossy(path)
+        .trim_start_matches("../")
+        .trim_start_matches("./")
+        .to_owned()
 }
 
 fn padding(size: u64) -> usize {
@@ -80,23 +83,41 @@ impl<'a> ArchiveFilter<'a> {
     /// Creates a filter that reads at most `max_bytes` of `input`.
     pub fn new(input: ImageArchive<'a>, max_bytes: u64, output: mpsc::Sender<Bytes>) -> Self {
         let (files, links) = Default::default();
-        Self { input, unread: Bytes::new(), remaining_bytes: max_bytes, output, files, links }
+        Self {
+            input,
+            unread: Bytes::new(),
+            remaining_bytes: max_bytes,
+            output,
+            files,
+            links,
+        }
     }
 
     /// Copies all files, and returns those of the archive's first image. Fails if `expected_id` is
     /// set and the image has another one.
-    pub async fn copy_files(&mut self, expected_id: Option<&str>) -> Result<ImageFiles, ImageError> {
+    pub async fn copy_files(
+        &mut self,
+        expected_id: Option<&str>,
+    ) -> Result<ImageFiles, ImageError> {
         let (mut manifest, mut extended_size) = (None::<Vec<u8>>, None);
         for index in 0..MAX_ENTRIES {
             let block = self.read_exact(BLOCK).await?;
             if block.iter().all(|byte| *byte == 0) {
-                return self.select_image(&manifest.ok_or_else(|| invalid("it has no manifest"))?, expected_id);
+                return self.select_image(
+                    &manifest.ok_or_else(|| invalid("it has no manifest"))?,
+                    expected_id,
+                );
             }
             let header = Header::from_byte_slice(&block);
-            let size = extended_size.take().map_or_else(|| header.entry_size(), Ok).map_err(invalid)?;
+            let size = extended_size
+                .take()
+                .map_or_else(|| header.entry_size(), Ok)
+                .map_err(invalid)?;
             let path = relative_path(&header.path_bytes());
             match header.entry_type() {
-                EntryType::Regular if path == MANIFEST => manifest = Some(self.read_metadata(size).await?),
+                EntryType::Regular if path == MANIFEST => {
+                    manifest = Some(self.read_metadata(size).await?)
+                }
                 EntryType::Regular => {
                     let file = self.copy_file(format!("{index}.blob"), size).await?;
                     self.files.insert(path, file);
@@ -106,13 +127,21 @@ impl<'a> ArchiveFilter<'a> {
                     let data = self.read_metadata(size).await?;
                     let mut records = PaxExtensions::new(&data).map_while(Result::ok);
                     let record = records.find(|record| record.key() == Ok("size"));
-                    extended_size = record.and_then(|record| record.value().ok()?.parse::<u64>().ok());
+                    extended_size =
+                        record.and_then(|record| record.value().ok()?.parse::<u64>().ok());
                 }
                 EntryType::Symlink | EntryType::Link if size == 0 => {
-                    self.links.insert(path, relative_path(&header.link_name_bytes().unwrap_or_default()));
+                    self.links.insert(
+                        path,
+                        relative_path(&header.link_name_bytes().unwrap_or_default()),
+                    );
                 }
                 EntryType::Directory if size == 0 => {}
-                other => return Err(invalid(format!("it has an unexpected entry of the type {other:?}"))),
+                other => {
+                    return Err(invalid(format!(
+                        "it has an unexpected entry of the type {other:?}"
+                    )));
+                }
             }
         }
         Err(invalid(format!("it has more than {MAX_ENTRIES} entries")))
@@ -120,7 +149,11 @@ impl<'a> ArchiveFilter<'a> {
 
     /// Ends the new archive with a manifest that gives the image this one tag.
     pub async fn finish(mut self, files: ImageFiles, tag: String) -> Result<(), ImageError> {
-        let entry = ManifestEntry { config: files.config, layers: Some(files.layers), repo_tags: vec![tag] };
+        let entry = ManifestEntry {
+            config: files.config,
+            layers: Some(files.layers),
+            repo_tags: vec![tag],
+        };
         let mut manifest = serde_json::to_vec(&[entry]).map_err(invalid)?;
         let size = manifest.len() as u64;
         self.write_header(MANIFEST, size).await?;
@@ -128,20 +161,42 @@ impl<'a> ArchiveFilter<'a> {
         self.write(manifest.into()).await
     }
 
-    fn select_image(&self, manifest: &[u8], expected_id: Option<&str>) -> Result<ImageFiles, ImageError> {
+    fn select_image(
+        &self,
+        manifest: &[u8],
+        expected_id: Option<&str>,
+    ) -> Result<ImageFiles, ImageError> {
         let entries: Vec<ManifestEntry> = serde_json::from_slice(manifest).map_err(invalid)?;
-        let entry = entries.into_iter().next().ok_or_else(|| invalid("it has no image"))?;
+        let entry = entries
+            .into_iter()
+            .next()
+            .ok_or_else(|| invalid("it has no image"))?;
         let find = |path: &String| {
-            let file = self.files.get(self.links.get(path).unwrap_or(path)).cloned();
+            let file = self
+                .files
+                .get(self.links.get(path).unwrap_or(path))
+                .cloned();
             file.ok_or_else(|| invalid(format!("it lacks the file {path:?}")))
         };
         let config = find(&entry.config)?;
-        let id = config.digest.ok_or_else(|| invalid("the image's config is too large"))?;
+        let id = config
+            .digest
+            .ok_or_else(|| invalid("the image's config is too large"))?;
         if let Some(expected) = expected_id.filter(|expected| *expected != id) {
-            return Err(invalid(format!("it contains the image {id} instead of {expected}")));
+            return Err(invalid(format!(
+                "it contains the image {id} instead of {expected}"
+            )));
         }
-        let layers = entry.layers.iter().flatten().map(|path| find(path).map(|file| file.name));
-        Ok(ImageFiles { id, config: config.name, layers: layers.collect::<Result<_, _>>()? })
+        let layers = entry
+            .layers
+            .iter()
+            .flatten()
+            .map(|path| find(path).map(|file| file.name));
+        Ok(ImageFiles {
+            id,
+            config: config.name,
+            layers: layers.collect::<Result<_, _>>()?,
+        })
     }
 
     async fn copy_file(&mut self, name: String, size: u64) -> Result<CopiedFile, ImageError> {
@@ -149,19 +204,26 @@ impl<'a> ArchiveFilter<'a> {
         let mut hasher = (size <= MAX_CONFIG_BYTES).then(|| digest::Context::new(&digest::SHA256));
         let mut remaining = size;
         while remaining > 0 {
-            let part = self.read(usize::try_from(remaining).unwrap_or(usize::MAX)).await?;
+            let part = self
+                .read(usize::try_from(remaining).unwrap_or(usize::MAX))
+                .await?;
             remaining -= part.len() as u64;
             hasher.iter_mut().for_each(|hasher| hasher.update(&part));
             self.write(part).await?;
         }
         self.read_exact(padding(size)).await?;
         self.write(vec![0; padding(size)].into()).await?;
-        Ok(CopiedFile { name, digest: hasher.map(|hasher| format!("sha256:{}", hex::encode(hasher.finish()))) })
+        Ok(CopiedFile {
+            name,
+            digest: hasher.map(|hasher| format!("sha256:{}", hex::encode(hasher.finish()))),
+        })
     }
 
     async fn read_metadata(&mut self, size: u64) -> Result<Vec<u8>, ImageError> {
         if size > MAX_METADATA_BYTES {
-            return Err(invalid(format!("it has {size} bytes of metadata, more than {MAX_METADATA_BYTES}")));
+            return Err(invalid(format!(
+                "it has {size} bytes of metadata, more than {MAX_METADATA_BYTES}"
+            )));
         }
         let data = self.read_exact(size as usize).await?;
         self.read_exact(padding(size)).await?;
@@ -180,9 +242,14 @@ impl<'a> ArchiveFilter<'a> {
     /// Returns between 1 and `max_length` bytes.
     async fn read(&mut self, max_length: usize) -> Result<Bytes, ImageError> {
         while self.unread.is_empty() {
-            self.unread = self.input.next().await.ok_or_else(|| invalid("it is incomplete"))??;
+            self.unread = self
+                .input
+                .next()
+                .await
+                .ok_or_else(|| invalid("it is incomplete"))??;
             let remaining = self.remaining_bytes.checked_sub(self.unread.len() as u64);
-            self.remaining_bytes = remaining.ok_or_else(|| invalid("it is much larger than the image"))?;
+            self.remaining_bytes =
+                remaining.ok_or_else(|| invalid("it is much larger than the image"))?;
         }
         Ok(self.unread.split_to(max_length.min(self.unread.len())))
     }
@@ -201,7 +268,10 @@ impl<'a> ArchiveFilter<'a> {
         if part.is_empty() {
             return Ok(());
         }
-        self.output.send(part).await.map_err(|_| ImageError::LoadEnded)
+        self.output
+            .send(part)
+            .await
+            .map_err(|_| ImageError::LoadEnded)
     }
 }
 
@@ -218,7 +288,10 @@ mod tests {
     ]"#;
 
     fn config_id() -> String {
-        format!("sha256:{}", hex::encode(digest::digest(&digest::SHA256, CONFIG.as_bytes())))
+        format!(
+            "sha256:{}",
+            hex::encode(digest::digest(&digest::SHA256, CONFIG.as_bytes()))
+        )
     }
 
     fn archive(config: &str) -> Vec<u8> {
@@ -226,9 +299,13 @@ mod tests {
         let mut link = Header::new_gnu();
         link.set_entry_type(EntryType::Symlink);
         link.set_size(0);
-        builder.append_link(&mut link, "b/layer.tar", "../a/layer.tar").unwrap();
+        builder
+            .append_link(&mut link, "b/layer.tar", "../a/layer.tar")
+            .unwrap();
         // The header of the first file has the size 0, as it would for a very large layer.
-        builder.append_pax_extensions([("size", b"5".as_slice())]).unwrap();
+        builder
+            .append_pax_extensions([("size", b"5".as_slice())])
+            .unwrap();
         for (path, content) in [
             ("a/layer.tar", "layer"),
             ("config.json", config),
@@ -238,8 +315,14 @@ mod tests {
             ("repositories", "{}"),
         ] {
             let mut header = Header::new_gnu();
-            header.set_size(if content == "layer" { 0 } else { content.len() as u64 });
-            builder.append_data(&mut header, path, content.as_bytes()).unwrap();
+            header.set_size(if content == "layer" {
+                0
+            } else {
+                content.len() as u64
+            });
+            builder
+                .append_data(&mut header, path, content.as_bytes())
+                .unwrap();
         }
         builder.into_inner().unwrap()
     }
@@ -247,14 +330,24 @@ mod tests {
     /// Returns the result and the new archive.
     async fn filter(input: &[u8], max_bytes: u64) -> (Result<(), ImageError>, Vec<u8>) {
         let (sender, mut receiver) = mpsc::channel(10_000);
-        let chunks = stream::iter(input.chunks(100).map(|chunk| Ok(Bytes::copy_from_slice(chunk)))).boxed();
+        let chunks = stream::iter(
+            input
+                .chunks(100)
+                .map(|chunk| Ok(Bytes::copy_from_slice(chunk))),
+        )
+        .boxed();
         let result = async {
             let mut filter = ArchiveFilter::new(chunks, max_bytes, sender);
             let files = filter.copy_files(Some(&config_id())).await?;
             filter.finish(files, "own:tag".to_owned()).await
         };
         let result = result.await;
-        (result, std::iter::from_fn(|| receiver.try_recv().ok()).flatten().collect())
+        (
+            result,
+            std::iter::from_fn(|| receiver.try_recv().ok())
+                .flatten()
+                .collect(),
+        )
     }
 
     async fn assert_rejected(input: &[u8], max_bytes: u64, reason: &str) {
@@ -276,12 +369,27 @@ mod tests {
         }
         let manifest = r#"manifest.json [{"Config":"3.blob","Layers":["2.blob","2.blob"],"RepoTags":["own:tag"]}]"#;
         let config = format!("3.blob {CONFIG}");
-        assert_eq!(files, ["2.blob layer", &config, "4.blob {}", "6.blob {}", "7.blob {}", manifest]);
+        assert_eq!(
+            files,
+            [
+                "2.blob layer",
+                &config,
+                "4.blob {}",
+                "6.blob {}",
+                "7.blob {}",
+                manifest
+            ]
+        );
     }
 
     #[tokio::test]
     async fn other_image_gets_no_manifest() {
-        assert_rejected(&archive(r#"{"os":"other"}"#), u64::MAX, &format!("instead of {}", config_id())).await;
+        assert_rejected(
+            &archive(r#"{"os":"other"}"#),
+            u64::MAX,
+            &format!("instead of {}", config_id()),
+        )
+        .await;
     }
 
     #[tokio::test]
@@ -296,6 +404,11 @@ mod tests {
     #[tokio::test]
     async fn endless_entries_are_rejected() {
         let link = &archive(CONFIG)[..BLOCK];
-        assert_rejected(&link.repeat(MAX_ENTRIES + 1), u64::MAX, "more than 4096 entries").await;
+        assert_rejected(
+            &link.repeat(MAX_ENTRIES + 1),
+            u64::MAX,
+            "more than 4096 entries",
+        )
+        .await;
     }
 }

@@ -60,5 +60,9 @@ pub trait PeerImages: Send + Sync {
     fn pin_pushed<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Option<String>>;
 
     /// Loads the image from another node. `pinned` has a digest.
-    fn fetch<'a>(&'a self, pinned: &'a str, progress: ReportProgress<'a>) -> BoxFuture<'a, Result<(), ImageError>>;
+    fn fetch<'a>(
+        &'a self,
+        pinned: &'a str,
+        progress: ReportProgress<'a>,
+    ) -> BoxFuture<'a, Result<(), ImageError>>;
 }

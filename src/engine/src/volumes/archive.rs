@@ -11,8 +11,12 @@ const MAX_PAX_BYTES: u64 = 1024 * 1024;
 /// An archive ends with this many blocks of zeros.
 const END_BLOCKS: u8 = 2;
 /// The first bytes of compressed data, and the program that writes them.
-const COMPRESSION_FORMATS: [(&[u8], &str); 4] =
-    [(b"\x1f\x8b", "gzip"), (b"\x28\xb5\x2f\xfd", "zstd"), (b"\xfd7zXZ", "xz"), (b"BZh", "bzip2")];
+const COMPRESSION_FORMATS: [(&[u8], &str); 4] = [
+    (b"\x1f\x8b", "gzip"),
+    (b"\x28\xb5\x2f\xfd", "zstd"),
+    (b"\xfd7zXZ", "xz"),
+    (b"BZh", "bzip2"),
+];
 
 /// The reason why the data is not a complete tar archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +34,9 @@ pub enum ArchiveError {
     #[error("the tar archive is incomplete")]
     Truncated,
     /// The end marker is followed by more than padding. Disk images start with such a marker.
-    #[error("the data is not a single tar archive: other data follows the end marker, as in a disk image")]
+    #[error(
+        "the data is not a single tar archive: other data follows the end marker, as in a disk image"
+    )]
     TrailingData,
 }
 
@@ -40,11 +46,19 @@ pub fn check_archive_start(bytes: &[u8], is_complete: bool) -> Result<(), Archiv
     // A file name can start with the same bytes as compressed data, so the header decides first.
     let (first, rest) = bytes.split_at(BLOCK_BYTES.min(bytes.len()));
     if scanner.scan(first).is_err() || is_complete && first.len() < BLOCK_BYTES {
-        let format = COMPRESSION_FORMATS.iter().find(|(magic, _)| bytes.starts_with(magic));
-        return Err(format.map_or(ArchiveError::InvalidHeader, |(_, program)| ArchiveError::Compressed { program }));
+        let format = COMPRESSION_FORMATS
+            .iter()
+            .find(|(magic, _)| bytes.starts_with(magic));
+        return Err(format.map_or(ArchiveError::InvalidHeader, |(_, program)| {
+            ArchiveError::Compressed { program }
+        }));
     }
     scanner.scan(rest)?;
-    if is_complete { scanner.finish().map(drop) } else { Ok(()) }
+    if is_complete {
+        scanner.finish().map(drop)
+    } else {
+        Ok(())
+    }
 }
 
 /// The attributes of an archive's top directory, `./`.
@@ -76,7 +90,9 @@ impl ArchiveScanner {
     pub fn scan(&mut self, mut bytes: &[u8]) -> Result<(), ArchiveError> {
         while !bytes.is_empty() && !self.has_ended() {
             if self.remaining > 0 {
-                let length = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(bytes.len());
+                let length = usize::try_from(self.remaining)
+                    .unwrap_or(usize::MAX)
+                    .min(bytes.len());
                 let pax_length = self.pax_remaining.min(length);
                 self.pax.extend_from_slice(&bytes[..pax_length]);
                 self.pax_remaining -= pax_length;
@@ -92,7 +108,11 @@ impl ArchiveScanner {
                 self.header.clear();
             }
         }
-        if bytes.iter().all(|byte| *byte == 0) { Ok(()) } else { Err(ArchiveError::TrailingData) }
+        if bytes.iter().all(|byte| *byte == 0) {
+            Ok(())
+        } else {
+            Err(ArchiveError::TrailingData)
+        }
     }
 
     /// Returns whether the end marker has arrived.
@@ -102,7 +122,11 @@ impl ArchiveScanner {
 
     /// Checks that the archive is complete. Returns its top directory, if it has such an entry.
     pub fn finish(&self) -> Result<Option<RootDirectory>, ArchiveError> {
-        if self.has_ended() { Ok(self.root) } else { Err(ArchiveError::Truncated) }
+        if self.has_ended() {
+            Ok(self.root)
+        } else {
+            Err(ArchiveError::Truncated)
+        }
     }
 
     /// Handles a complete header. Returns `None` if it is invalid.
@@ -119,18 +143,27 @@ impl ArchiveScanner {
         }
         let size = match header.entry_type() {
             EntryType::XHeader => {
-                let size = header.entry_size().ok().filter(|size| *size <= MAX_PAX_BYTES)?;
+                let size = header
+                    .entry_size()
+                    .ok()
+                    .filter(|size| *size <= MAX_PAX_BYTES)?;
                 self.pax.clear();
                 self.pax_remaining = usize::try_from(size).ok()?;
                 size
             }
             EntryType::GNULongName | EntryType::GNULongLink => header.entry_size().ok()?,
             kind => {
-                let number = |key: &str, field: std::io::Result<u64>| pax_number(&self.pax, key).or(field.ok());
+                let number = |key: &str, field: std::io::Result<u64>| {
+                    pax_number(&self.pax, key).or(field.ok())
+                };
                 if kind.is_dir() && matches!(&*header.path_bytes(), b"." | b"./") {
                     let (uid, gid) = (number("uid", header.uid())?, number("gid", header.gid())?);
-                    self.root =
-                        Some(RootDirectory { uid, gid, mode: header.mode().ok()?, mtime: header.mtime().ok()? });
+                    self.root = Some(RootDirectory {
+                        uid,
+                        gid,
+                        mode: header.mode().ok()?,
+                        mtime: header.mtime().ok()?,
+                    });
                 }
                 let size = number("size", header.entry_size())?;
                 self.pax.clear();
@@ -144,7 +177,13 @@ impl ArchiveScanner {
 
 /// Returns a numeric PAX record. It overrides a header field that is too small for the value.
 fn pax_number(records: &[u8], key: &str) -> Option<u64> {
-    PaxExtensions::new(records).flatten().find(|record| record.key() == Ok(key))?.value().ok()?.parse().ok()
+    PaxExtensions::new(records)
+        .flatten()
+        .find(|record| record.key() == Ok(key))?
+        .value()
+        .ok()?
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]
@@ -166,24 +205,49 @@ mod tests {
     /// more than 8 GiB do.
     fn archive() -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
-        builder.append_pax_extensions([("uid", b"3000000".as_slice())]).unwrap();
-        builder.append_data(&mut header(EntryType::Directory, 0), "./", std::io::empty()).unwrap();
-        builder.append_pax_extensions([("size", b"1500".as_slice())]).unwrap();
-        builder.append_data(&mut header(EntryType::Regular, 0), "zeros", [0; 1500].as_slice()).unwrap();
-        builder.append_data(&mut header(EntryType::Regular, 2), "x".repeat(300), b"hi".as_slice()).unwrap();
+        builder
+            .append_pax_extensions([("uid", b"3000000".as_slice())])
+            .unwrap();
+        builder
+            .append_data(&mut header(EntryType::Directory, 0), "./", std::io::empty())
+            .unwrap();
+        builder
+            .append_pax_extensions([("size", b"1500".as_slice())])
+            .unwrap();
+        builder
+            .append_data(
+                &mut header(EntryType::Regular, 0),
+                "zeros",
+                [0; 1500].as_slice(),
+            )
+            .unwrap();
+        builder
+            .append_data(
+                &mut header(EntryType::Regular, 2),
+                "x".repeat(300),
+                b"hi".as_slice(),
+            )
+            .unwrap();
         builder.into_inner().unwrap()
     }
 
     fn scan(bytes: &[u8], part_size: usize) -> Result<Option<RootDirectory>, ArchiveError> {
         let mut scanner = ArchiveScanner::default();
-        bytes.chunks(part_size).try_for_each(|part| scanner.scan(part))?;
+        bytes
+            .chunks(part_size)
+            .try_for_each(|part| scanner.scan(part))?;
         scanner.finish()
     }
 
     #[test]
     fn complete_archive_in_parts_of_any_size_yields_top_directory() {
         for part_size in [1, 511, 512, 513, 1 << 20] {
-            let root = RootDirectory { uid: 3_000_000, gid: 71, mode: 0o700, mtime: 5 };
+            let root = RootDirectory {
+                uid: 3_000_000,
+                gid: 71,
+                mode: 0o700,
+                mtime: 5,
+            };
             assert_eq!(scan(&archive(), part_size), Ok(Some(root)), "{part_size}");
         }
     }
@@ -192,7 +256,11 @@ mod tests {
     fn archive_cut_at_any_point_is_incomplete() {
         let archive = archive();
         for length in 0..archive.len() {
-            assert_eq!(scan(&archive[..length], 700), Err(ArchiveError::Truncated), "{length}");
+            assert_eq!(
+                scan(&archive[..length], 700),
+                Err(ArchiveError::Truncated),
+                "{length}"
+            );
         }
     }
 
@@ -208,10 +276,19 @@ mod tests {
     #[test]
     fn start_of_other_format_is_rejected() {
         assert_eq!(check_archive_start(&archive()[..2000], false), Ok(()));
-        assert_eq!(check_archive_start(&archive()[..2000], true), Err(ArchiveError::Truncated));
-        assert_eq!(check_archive_start(b"text", true), Err(ArchiveError::InvalidHeader));
+        assert_eq!(
+            check_archive_start(&archive()[..2000], true),
+            Err(ArchiveError::Truncated)
+        );
+        assert_eq!(
+            check_archive_start(b"text", true),
+            Err(ArchiveError::InvalidHeader)
+        );
         let zstd = [b"\x28\xb5\x2f\xfd".to_vec(), vec![7; 600]].concat();
-        assert_eq!(check_archive_start(&zstd, false), Err(ArchiveError::Compressed { program: "zstd" }));
+        assert_eq!(
+            check_archive_start(&zstd, false),
+            Err(ArchiveError::Compressed { program: "zstd" })
+        );
     }
 
     #[test]
@@ -221,6 +298,9 @@ mod tests {
         assert_eq!(scan(&damaged, 700), Err(ArchiveError::InvalidHeader));
         let mut oversized = header(EntryType::XHeader, MAX_PAX_BYTES + 1);
         oversized.set_cksum();
-        assert_eq!(scan(oversized.as_bytes(), 700), Err(ArchiveError::InvalidHeader));
+        assert_eq!(
+            scan(oversized.as_bytes(), 700),
+            Err(ArchiveError::InvalidHeader)
+        );
     }
 }

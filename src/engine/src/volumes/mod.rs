@@ -65,7 +65,11 @@ pub struct VolumeSettings {
 
 impl Default for VolumeSettings {
     fn default() -> Self {
-        Self { driver: LOCAL_DRIVER.to_owned(), options: BTreeMap::new(), labels: BTreeMap::new() }
+        Self {
+            driver: LOCAL_DRIVER.to_owned(),
+            options: BTreeMap::new(),
+            labels: BTreeMap::new(),
+        }
     }
 }
 
@@ -89,8 +93,13 @@ impl VolumeSettings {
             name: Option<String>,
             options: Option<BTreeMap<String, String>>,
         }
-        let config = VolumeOptions::deserialize(mount.options.get("VolumeOptions")?).ok()?.driver_config;
-        let (driver, options) = (config.name.filter(|name| !name.is_empty()), config.options.unwrap_or_default());
+        let config = VolumeOptions::deserialize(mount.options.get("VolumeOptions")?)
+            .ok()?
+            .driver_config;
+        let (driver, options) = (
+            config.name.filter(|name| !name.is_empty()),
+            config.options.unwrap_or_default(),
+        );
         (driver.is_some() || !options.is_empty()).then(|| Self {
             driver: driver.unwrap_or_else(|| LOCAL_DRIVER.to_owned()),
             options,
@@ -101,15 +110,25 @@ impl VolumeSettings {
     /// Describes how `requested` differs from these settings. Omits the values of options.
     fn difference(&self, requested: &Self) -> Option<String> {
         if self.driver.trim_end_matches(":latest") != requested.driver.trim_end_matches(":latest") {
-            return Some(format!("the driver {} instead of {}", self.driver, requested.driver));
+            return Some(format!(
+                "the driver {} instead of {}",
+                self.driver, requested.driver
+            ));
         }
         // An engine does not know the options of a plugin's volume that another node created.
         if requested.options.is_empty() || self.driver != LOCAL_DRIVER && self.options.is_empty() {
             return None;
         }
-        let keys: BTreeSet<&str> = self.options.keys().chain(requested.options.keys()).map(String::as_str).collect();
-        let changed =
-            Vec::from_iter(keys.into_iter().filter(|key| self.options.get(*key) != requested.options.get(*key)));
+        let keys: BTreeSet<&str> = self
+            .options
+            .keys()
+            .chain(requested.options.keys())
+            .map(String::as_str)
+            .collect();
+        let changed = Vec::from_iter(
+            keys.into_iter()
+                .filter(|key| self.options.get(*key) != requested.options.get(*key)),
+        );
         (!changed.is_empty()).then(|| format!("other options ({})", changed.join(", ")))
     }
 }
@@ -145,7 +164,9 @@ impl LocalVolume {
                  or remove the volume from that node"
             )));
         }
-        match VolumeSettings::requested_by(mount).and_then(|requested| self.settings.difference(&requested)) {
+        match VolumeSettings::requested_by(mount)
+            .and_then(|requested| self.settings.difference(&requested))
+        {
             Some(difference) => Err(refused(format!(
                 "volume {name} already exists on {host} with {difference}, and a volume cannot be changed: use a new \
                  volume name, or remove the volume from that node"
@@ -170,8 +191,9 @@ pub(crate) fn marked_error(volume: &str, host: &str) -> OpError {
 
 /// Replaces each marker in `volumes` with the incomplete volume that it stands for.
 fn apply_markers(volumes: Vec<LocalVolume>) -> Vec<LocalVolume> {
-    let (markers, mut volumes): (Vec<_>, Vec<_>) =
-        volumes.into_iter().partition(|volume| volume.name.starts_with(MARKER_PREFIX) && volume.copy.is_some());
+    let (markers, mut volumes): (Vec<_>, Vec<_>) = volumes
+        .into_iter()
+        .partition(|volume| volume.name.starts_with(MARKER_PREFIX) && volume.copy.is_some());
     for mut marker in markers {
         marker.name = marker.name.split_off(MARKER_PREFIX.len());
         match volumes.iter_mut().find(|volume| volume.name == marker.name) {
@@ -184,7 +206,12 @@ fn apply_markers(volumes: Vec<LocalVolume>) -> Vec<LocalVolume> {
 
 /// Returns the mounts of named volumes in `plan`, each with the volume's name.
 pub(crate) fn named_mounts(plan: &ContainerPlan) -> impl Iterator<Item = (&str, &Mount)> {
-    let volumes = plan.spec.container.mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
+    let volumes = plan
+        .spec
+        .container
+        .mounts
+        .iter()
+        .filter(|mount| mount.kind == MountKind::Volume);
     volumes.filter_map(|mount| Some((mount.source.as_deref()?, mount)))
 }
 
@@ -214,15 +241,24 @@ impl Volumes {
 
     /// Returns a volume, if it exists.
     pub async fn find(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
-        let found = [self.find_in_engine(name).await?, self.find_in_engine(&marker_name(name)).await?];
-        Ok(apply_markers(found.into_iter().flatten().collect()).into_iter().find(|volume| volume.name == name))
+        let found = [
+            self.find_in_engine(name).await?,
+            self.find_in_engine(&marker_name(name)).await?,
+        ];
+        Ok(apply_markers(found.into_iter().flatten().collect())
+            .into_iter()
+            .find(|volume| volume.name == name))
     }
 
     /// Returns a volume as the engine reports it, regardless of a marker.
     async fn find_in_engine(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => engine.find_volume(self.owner, name).await,
-            AnyEngine::Demo(engine) => Ok(engine.list_volumes().await?.into_iter().find(|volume| volume.name == name)),
+            AnyEngine::Demo(engine) => Ok(engine
+                .list_volumes()
+                .await?
+                .into_iter()
+                .find(|volume| volume.name == name)),
         }
     }
 
@@ -231,7 +267,8 @@ impl Volumes {
     pub async fn read(&self, name: &str, out: mpsc::Sender<Bytes>) -> Result<(), OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => {
-                let result = async { forward_archive(engine.open_volume(name).await?, out).await }.await;
+                let result =
+                    async { forward_archive(engine.open_volume(name).await?, out).await }.await;
                 result.and(engine.close_volume(name).await)
             }
             AnyEngine::Demo(engine) => forward_archive(engine.open_volume(name).await?, out).await,
@@ -257,7 +294,9 @@ impl Volumes {
                 }
             }
             AnyEngine::Demo(engine) => {
-                extract_while_scanning(engine.write_volume(name, settings, parts), scanning).await.map(drop)
+                extract_while_scanning(engine.write_volume(name, settings, parts), scanning)
+                    .await
+                    .map(drop)
             }
         }
     }
@@ -267,7 +306,9 @@ impl Volumes {
         match &self.engine {
             AnyEngine::Docker(engine) => engine.complete_copy(name).await?,
             AnyEngine::Demo(engine) => {
-                engine.change_copy_state(name, CopyState::Incomplete, Some(CopyState::Unused)).await?;
+                engine
+                    .change_copy_state(name, CopyState::Incomplete, Some(CopyState::Unused))
+                    .await?;
             }
         }
         self.remove_marker(name).await
@@ -277,32 +318,52 @@ impl Volumes {
     pub async fn commit_copy(&self, name: &str) -> Result<(), OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => engine.commit_copy(name).await,
-            AnyEngine::Demo(engine) => engine.change_copy_state(name, CopyState::Unused, None).await,
+            AnyEngine::Demo(engine) => {
+                engine
+                    .change_copy_state(name, CopyState::Unused, None)
+                    .await
+            }
         }
     }
 
     /// Removes a volume, and the stopped containers of this node's tasks that mount it. Fails if
     /// any other container mounts it. A missing volume is not an error.
     pub async fn remove(&self, name: &str) -> Result<(), OpError> {
-        let Some(volume) = self.find_removable(name).await? else { return Ok(()) };
+        let Some(volume) = self.find_removable(name).await? else {
+            return Ok(());
+        };
         // The engine removes the state before the data.
-        let has_new_marker = volume.copy == Some(CopyState::Incomplete) && self.create_marker(&volume).await?;
+        let has_new_marker =
+            volume.copy == Some(CopyState::Incomplete) && self.create_marker(&volume).await?;
         self.remove_from_engine(&volume).await?;
-        if has_new_marker { self.remove_marker(name).await } else { Ok(()) }
+        if has_new_marker {
+            self.remove_marker(name).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Removes a volume like [`Self::remove`], but keeps tasks from starting without it. It counts
     /// as incomplete until [`Self::complete_copy`], even after a crash.
     pub async fn remove_for_replacement(&self, name: &str) -> Result<(), OpError> {
-        let Some(volume) = self.find_removable(name).await? else { return Ok(()) };
+        let Some(volume) = self.find_removable(name).await? else {
+            return Ok(());
+        };
         self.create_marker(&volume).await?;
         self.remove_from_engine(&volume).await
     }
 
     async fn find_removable(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
         let volume = self.find_in_engine(name).await?;
-        match volume.iter().flat_map(|volume| &volume.users).find(|user| user.is_running || user.service.is_none()) {
-            Some(user) => Err(refused(format!("container {} mounts volume {name}", user.container))),
+        match volume
+            .iter()
+            .flat_map(|volume| &volume.users)
+            .find(|user| user.is_running || user.service.is_none())
+        {
+            Some(user) => Err(refused(format!(
+                "container {} mounts volume {name}",
+                user.container
+            ))),
             None => Ok(volume),
         }
     }
@@ -317,7 +378,11 @@ impl Volumes {
     /// Creates the marker for `volume`, with the same settings. Returns false if it already exists.
     async fn create_marker(&self, volume: &LocalVolume) -> Result<bool, OpError> {
         let name = marker_name(&volume.name);
-        if self.find_in_engine(&name).await?.is_some_and(|marker| marker.copy.is_some()) {
+        if self
+            .find_in_engine(&name)
+            .await?
+            .is_some_and(|marker| marker.copy.is_some())
+        {
             return Ok(false);
         }
         match &self.engine {
@@ -328,17 +393,25 @@ impl Volumes {
     }
 
     async fn remove_marker(&self, volume: &str) -> Result<(), OpError> {
-        let Some(marker) = self.find_removable(&marker_name(volume)).await? else { return Ok(()) };
+        let Some(marker) = self.find_removable(&marker_name(volume)).await? else {
+            return Ok(());
+        };
         self.remove_from_engine(&marker).await
     }
 }
 
 fn stalled() -> OpError {
-    OpError::TimedOut(format!("the engine made no progress for {} s", STALL_TIMEOUT.as_secs()))
+    OpError::TimedOut(format!(
+        "the engine made no progress for {} s",
+        STALL_TIMEOUT.as_secs()
+    ))
 }
 
 /// Sends an archive to `out`, and checks that it is complete.
-async fn forward_archive(mut archive: ArchiveStream, out: mpsc::Sender<Bytes>) -> Result<(), OpError> {
+async fn forward_archive(
+    mut archive: ArchiveStream,
+    out: mpsc::Sender<Bytes>,
+) -> Result<(), OpError> {
     let cancelled = || refused("the transfer was cancelled");
     let mut scanner = ArchiveScanner::default();
     loop {
@@ -346,7 +419,9 @@ async fn forward_archive(mut archive: ArchiveStream, out: mpsc::Sender<Bytes>) -
             part = timeout(STALL_TIMEOUT, archive.next()) => part.map_err(|_| stalled())?,
             () = out.closed() => return Err(cancelled()),
         };
-        let Some(part) = part.transpose()? else { return scanner.finish().map(drop).map_err(refused) };
+        let Some(part) = part.transpose()? else {
+            return scanner.finish().map(drop).map_err(refused);
+        };
         scanner.scan(&part).map_err(refused)?;
         out.send(part).await.map_err(|_| cancelled())?;
     }
@@ -363,7 +438,9 @@ async fn scan_archive(
     {
         scanner.scan(&part).map_err(refused)?;
         // If the extraction has ended, its own result reports the reason.
-        let _ = timeout(STALL_TIMEOUT, out.send(part)).await.map_err(|_| stalled())?;
+        let _ = timeout(STALL_TIMEOUT, out.send(part))
+            .await
+            .map_err(|_| stalled())?;
     }
     drop(out);
     while let Some(part) = input.recv().await {
@@ -400,35 +477,84 @@ mod tests {
 
     fn check(driver: &str, options: Value, requested: Value) -> Result<(), String> {
         let options = serde_json::from_value(options).unwrap();
-        let settings = VolumeSettings { driver: driver.to_owned(), options, ..VolumeSettings::default() };
-        let volume = LocalVolume { name: "data".to_owned(), settings, copy: None, users: Vec::new() };
+        let settings = VolumeSettings {
+            driver: driver.to_owned(),
+            options,
+            ..VolumeSettings::default()
+        };
+        let volume = LocalVolume {
+            name: "data".to_owned(),
+            settings,
+            copy: None,
+            users: Vec::new(),
+        };
         let mount = Mount {
             kind: MountKind::Volume,
             source: Some("data".to_owned()),
             target: "/data".to_owned(),
             read_only: false,
-            options: BTreeMap::from([("VolumeOptions".to_owned(), json!({ "DriverConfig": requested }))]),
+            options: BTreeMap::from([(
+                "VolumeOptions".to_owned(),
+                json!({ "DriverConfig": requested }),
+            )]),
         };
-        volume.check_mount(&mount, "node3").map_err(|error| error.to_string())
+        volume
+            .check_mount(&mount, "node3")
+            .map_err(|error| error.to_string())
     }
 
     #[test]
     fn changed_options_are_refused_without_their_values() {
         let old = json!({ "type": "cifs", "o": "password=old" });
-        let error = check("local", old, json!({ "Options": { "type": "cifs", "o": "password=new" } })).unwrap_err();
-        assert!(error.starts_with("volume data already exists on node3 with other options (o)"), "{error}");
+        let error = check(
+            "local",
+            old,
+            json!({ "Options": { "type": "cifs", "o": "password=new" } }),
+        )
+        .unwrap_err();
+        assert!(
+            error.starts_with("volume data already exists on node3 with other options (o)"),
+            "{error}"
+        );
         assert!(!error.contains("password"), "{error}");
-        assert!(check("local", json!({}), json!({ "Options": { "device": "/srv" } })).is_err());
+        assert!(
+            check(
+                "local",
+                json!({}),
+                json!({ "Options": { "device": "/srv" } })
+            )
+            .is_err()
+        );
         let error = check("local", json!({}), json!({ "Name": "ceph" })).unwrap_err();
-        assert!(error.contains("the driver local instead of ceph"), "{error}");
+        assert!(
+            error.contains("the driver local instead of ceph"),
+            "{error}"
+        );
     }
 
     #[test]
     fn equal_or_unknown_options_are_accepted() {
         let options = json!({ "device": "/srv" });
-        assert_eq!(check("local", options.clone(), json!({ "Name": "", "Options": options })), Ok(()));
-        assert_eq!(check("local", options.clone(), json!({ "Name": "local" })), Ok(()));
+        assert_eq!(
+            check(
+                "local",
+                options.clone(),
+                json!({ "Name": "", "Options": options })
+            ),
+            Ok(())
+        );
+        assert_eq!(
+            check("local", options.clone(), json!({ "Name": "local" })),
+            Ok(())
+        );
         assert_eq!(check("ceph", options.clone(), Value::Null), Ok(()));
-        assert_eq!(check("ceph:latest", json!({}), json!({ "Name": "ceph", "Options": options })), Ok(()));
+        assert_eq!(
+            check(
+                "ceph:latest",
+                json!({}),
+                json!({ "Name": "ceph", "Options": options })
+            ),
+            Ok(())
+        );
     }
 }

@@ -25,7 +25,11 @@ impl Rng {
 }
 
 fn random_spec(id: u128, rng: &mut Rng) -> ServiceSpec {
-    let mut spec = if rng.next_bool() { publishing(80) } else { spec() };
+    let mut spec = if rng.next_bool() {
+        publishing(80)
+    } else {
+        spec()
+    };
     // The fake engine uses the tag to attribute a pull to its task.
     spec.task.container.image = format!("web:{}", task_id(id));
     spec
@@ -34,7 +38,10 @@ fn random_spec(id: u128, rng: &mut Rng) -> ServiceSpec {
 fn apply_random_event(harness: &mut Harness, rng: &mut Rng) {
     let id = u128::from(rng.below(6));
     let names: Vec<String> = harness.engine.containers.keys().cloned().collect();
-    let victim = names.get(rng.below(names.len().max(1) as u64) as usize).cloned().unwrap_or_default();
+    let victim = names
+        .get(rng.below(names.len().max(1) as u64) as usize)
+        .cloned()
+        .unwrap_or_default();
     let is_running = harness.engine.is_running(&victim);
     let refusal = || Err(OpError::Refused("no".into()));
     match rng.below(22) {
@@ -57,19 +64,35 @@ fn apply_random_event(harness: &mut Harness, rng: &mut Rng) {
         5 => harness.restart_agent(),
         6 => {
             // The agent may have completed operations without storing their statuses.
-            (0..6).filter(|_| rng.next_bool()).for_each(|id| harness.lose_last_status(id));
+            (0..6)
+                .filter(|_| rng.next_bool())
+                .for_each(|id| harness.lose_last_status(id));
             harness.restart_agent();
         }
-        7 | 8 if harness.engine.up => harness.engine.disconnect(harness.mono, rng.next_bool(), rng.next_bool()),
+        7 | 8 if harness.engine.up => {
+            harness
+                .engine
+                .disconnect(harness.mono, rng.next_bool(), rng.next_bool())
+        }
         9..=11 if !harness.engine.up => harness.engine.connect(harness.mono),
-        12 if is_running => harness.engine.exit(&victim, rng.below(3) as i64, harness.mono),
-        13 if is_running => harness.engine.set_health(&victim, Health::Unhealthy, harness.mono),
+        12 if is_running => harness
+            .engine
+            .exit(&victim, rng.below(3) as i64, harness.mono),
+        13 if is_running => harness
+            .engine
+            .set_health(&victim, Health::Unhealthy, harness.mono),
         14 => harness.engine.remove_externally(&victim, harness.mono),
-        15 => harness.engine.behaviour.closed_ports = [80, 5000].into_iter().filter(|_| rng.next_bool()).collect(),
+        15 => {
+            harness.engine.behaviour.closed_ports =
+                [80, 5000].into_iter().filter(|_| rng.next_bool()).collect()
+        }
         16 => harness.engine.behaviour.create = if rng.next_bool() { Ok(()) } else { refusal() },
         17 => {
-            harness.engine.behaviour.start =
-                if rng.next_bool() { Ok(()) } else { Err(OpError::Unreachable("pipe".into())) }
+            harness.engine.behaviour.start = if rng.next_bool() {
+                Ok(())
+            } else {
+                Err(OpError::Unreachable("pipe".into()))
+            }
         }
         18 => harness.engine.behaviour.stop = if rng.next_bool() { Ok(()) } else { refusal() },
         19 => harness.engine.behaviour.drop_responses = rng.below(4) == 0,
@@ -91,28 +114,59 @@ fn check_outcome(harness: &Harness, seed: u64) {
     let running = |id: u128| {
         let of_task = |c: &&ObservedContainer| c.task == task_id(id);
         let is_running = |c: &&ObservedContainer| matches!(c.state, ContainerState::Running { .. });
-        harness.engine.containers.values().filter(of_task).filter(is_running).count()
+        harness
+            .engine
+            .containers
+            .values()
+            .filter(of_task)
+            .filter(is_running)
+            .count()
     };
     for id in 0..6u128 {
-        let container_count = harness.engine.containers.values().filter(|c| c.task == task_id(id)).count();
+        let container_count = harness
+            .engine
+            .containers
+            .values()
+            .filter(|c| c.task == task_id(id))
+            .count();
         let Some(assignment) = harness.assignments.get(&task_id(id)) else {
             continue;
         };
-        let status =
-            harness.worker.status(task_id(id)).unwrap_or_else(|| panic!("seed {seed}: task {id} has no status"));
-        let context = format!("seed {seed}: task {id} has desired state {:?}: {status:?}", assignment.task.desired);
+        let status = harness
+            .worker
+            .status(task_id(id))
+            .unwrap_or_else(|| panic!("seed {seed}: task {id} has no status"));
+        let context = format!(
+            "seed {seed}: task {id} has desired state {:?}: {status:?}",
+            assignment.task.desired
+        );
         // The previous attempt's container may be kept for its logs.
         assert!(container_count <= 2, "{context}");
         match assignment.task.desired {
-            DesiredState::Ready => assert!(running(id) == 0 && status.phase >= TaskPhase::Ready, "{context}"),
-            DesiredState::Running => assert!(status.phase == TaskPhase::Running && running(id) == 1, "{context}"),
+            DesiredState::Ready => assert!(
+                running(id) == 0 && status.phase >= TaskPhase::Ready,
+                "{context}"
+            ),
+            DesiredState::Running => assert!(
+                status.phase == TaskPhase::Running && running(id) == 1,
+                "{context}"
+            ),
             DesiredState::Shutdown => assert!(running(id) == 0 && status.has_ended(), "{context}"),
-            DesiredState::Remove => assert!(container_count == 0 && status.has_ended(), "{context}"),
+            DesiredState::Remove => {
+                assert!(container_count == 0 && status.has_ended(), "{context}")
+            }
         }
     }
     let known: usize = harness.assignments.len();
-    assert_eq!(harness.worker.tasks.len(), known, "seed {seed}: removed tasks must be dropped");
-    assert!(harness.worker.statuses().all(|s| s.retry_at.is_none()), "seed {seed}");
+    assert_eq!(
+        harness.worker.tasks.len(),
+        known,
+        "seed {seed}: removed tasks must be dropped"
+    );
+    assert!(
+        harness.worker.statuses().all(|s| s.retry_at.is_none()),
+        "seed {seed}"
+    );
 }
 
 fn run_scenario(seed: u64) {

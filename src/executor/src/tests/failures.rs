@@ -30,7 +30,10 @@ fn spec_that_cannot_run_is_rejected_without_engine_operation() {
     let mut harness = Harness::new();
     harness.assign(assignment(1, DesiredState::Running, spec));
     harness.run(secs(20));
-    assert_eq!((harness.phase(1), harness.status(1).error.as_str()), (Rejected, "Dir: not absolute"));
+    assert_eq!(
+        (harness.phase(1), harness.status(1).error.as_str()),
+        (Rejected, "Dir: not absolute")
+    );
     assert!(harness.status(1).attempt < 20, "the attempts back off");
     assert!(harness.ops.is_empty());
 }
@@ -46,22 +49,34 @@ fn engine_state_is_reported_once_per_change() {
     harness.run(secs(1));
     assert_eq!(
         harness.engine_states,
-        [EngineState::Ready, EngineState::Unreachable("connection refused".into()), EngineState::Ready]
+        [
+            EngineState::Ready,
+            EngineState::Unreachable("connection refused".into()),
+            EngineState::Ready
+        ]
     );
 }
 
 #[test]
 fn outage_in_any_step_does_not_fail_task() {
     for elapsed_ms in STEPS_MS {
-        for (apply_effects, send_errors) in [(false, false), (false, true), (true, false), (true, true)] {
+        for (apply_effects, send_errors) in
+            [(false, false), (false, true), (true, false), (true, true)]
+        {
             let mut harness = Harness::new();
             harness.assign(assignment(1, DesiredState::Running, publishing(80)));
             harness.run(Duration::from_millis(elapsed_ms));
-            harness.engine.disconnect(harness.mono, apply_effects, send_errors);
+            harness
+                .engine
+                .disconnect(harness.mono, apply_effects, send_errors);
             harness.run(Duration::from_millis(1));
             let before = harness.phase(1);
             harness.run(secs(300));
-            assert_eq!(harness.phase(1), before, "the status does not change during an engine outage");
+            assert_eq!(
+                harness.phase(1),
+                before,
+                "the status does not change during an engine outage"
+            );
             harness.engine.connect(harness.mono);
             harness.run(secs(5));
             let status = harness.status(1);
@@ -80,15 +95,22 @@ fn outage_in_any_step_does_not_fail_task() {
 fn exit_during_outage_is_reported_as_outage() {
     let mut harness = Harness::running(spec());
     harness.engine.disconnect(harness.mono, false, false);
-    harness.engine.exit(&harness.container_name(1, 0), 255, harness.mono);
+    harness
+        .engine
+        .exit(&harness.container_name(1, 0), 255, harness.mono);
     harness.run(secs(1));
     harness.engine.connect(harness.mono);
     harness.run(secs(5));
     let status = harness.status(1);
     assert_eq!((status.attempt, status.phase), (1, Running));
-    assert_eq!(status.past_attempts[0].error, format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code 255)"));
+    assert_eq!(
+        status.past_attempts[0].error,
+        format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code 255)")
+    );
     assert_eq!(status.crash_count(), 0);
-    harness.engine.exit(&harness.container_name(1, 1), 255, harness.mono);
+    harness
+        .engine
+        .exit(&harness.container_name(1, 1), 255, harness.mono);
     harness.run(secs(1));
     assert_eq!(harness.status(1).crash_count(), 1);
 }
@@ -97,7 +119,9 @@ fn exit_during_outage_is_reported_as_outage() {
 fn restart_pulls_removed_image_without_failing_again() {
     let mut harness = Harness::running(spec());
     harness.engine.image_removed = true;
-    harness.engine.remove_externally(&harness.container_name(1, 0), harness.mono);
+    harness
+        .engine
+        .remove_externally(&harness.container_name(1, 0), harness.mono);
     harness.run(secs(60));
     assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running));
 }
@@ -108,7 +132,9 @@ fn stop_completes_after_outage() {
         let mut harness = Harness::running(publishing(80));
         harness.set_desired(1, DesiredState::Remove);
         harness.run(Duration::from_millis(1));
-        harness.engine.disconnect(harness.mono, apply_effects, send_errors);
+        harness
+            .engine
+            .disconnect(harness.mono, apply_effects, send_errors);
         harness.run(secs(50));
         harness.engine.connect(harness.mono);
         harness.run(secs(5));
@@ -124,7 +150,14 @@ fn deregistration_proceeds_during_outage() {
     harness.run(secs(1));
     harness.set_desired(1, DesiredState::Shutdown);
     harness.run(secs(20));
-    assert_eq!((harness.deregistrations.len(), harness.drains.len(), harness.first_op_time("stop")), (1, 1, None));
+    assert_eq!(
+        (
+            harness.deregistrations.len(),
+            harness.drains.len(),
+            harness.first_op_time("stop")
+        ),
+        (1, 1, None)
+    );
     harness.engine.connect(harness.mono);
     harness.run(secs(1));
     assert_eq!(harness.phase(1), Shutdown);
@@ -144,7 +177,11 @@ fn lost_responses_are_resolved_by_listing() {
         let (attempt, phase) = (harness.status(1).attempt, harness.phase(1));
         // A pull has a longer timeout, so it is still pending.
         let pulling = elapsed_ms == 10;
-        assert_eq!((attempt, phase), (0, if pulling { Preparing } else { Running }), "at {elapsed_ms} ms");
+        assert_eq!(
+            (attempt, phase),
+            (0, if pulling { Preparing } else { Running }),
+            "at {elapsed_ms} ms"
+        );
         assert!(harness.listings() > 0 || pulling);
     }
 }
@@ -155,8 +192,15 @@ fn task_is_rejected_when_every_create_is_interrupted() {
     harness.engine.behaviour.create = Err(OpError::Unreachable("broken pipe".into()));
     harness.assign(assignment(1, DesiredState::Running, spec()));
     harness.run(secs(60));
-    let first = harness.statuses.iter().find(|s| s.phase == Rejected).expect("the task is eventually rejected");
-    assert_eq!(first.error, "gave up after 5 tries: engine unreachable: broken pipe");
+    let first = harness
+        .statuses
+        .iter()
+        .find(|s| s.phase == Rejected)
+        .expect("the task is eventually rejected");
+    assert_eq!(
+        first.error,
+        "gave up after 5 tries: engine unreachable: broken pipe"
+    );
     assert!(harness.listings() >= 5);
 }
 
@@ -177,7 +221,13 @@ fn late_response_is_ignored() {
     let mut harness = Harness::running(spec());
     for op in 0..100 {
         let result = Err(OpError::Refused("late".into()));
-        harness.worker.handle_engine(EngineEvent::Done { op: OpId(op), result }, harness.now());
+        harness.worker.handle_engine(
+            EngineEvent::Done {
+                op: OpId(op),
+                result,
+            },
+            harness.now(),
+        );
     }
     harness.run(secs(10));
     assert_eq!((harness.phase(1), harness.ops.len()), (Running, 3));
@@ -189,7 +239,10 @@ fn restarted_agent_adopts_container_without_new_status() {
     let (status_count, op_count) = (harness.statuses.len(), harness.ops.len());
     harness.restart_agent();
     harness.run(secs(100));
-    assert_eq!((harness.statuses.len(), harness.ops.len()), (status_count, op_count));
+    assert_eq!(
+        (harness.statuses.len(), harness.ops.len()),
+        (status_count, op_count)
+    );
     assert_eq!(harness.phase(1), Running);
     assert!(harness.worker.current_container(task_id(1)).is_some());
 }
@@ -206,7 +259,11 @@ fn restarted_agent_resumes_from_any_step() {
             harness.restart_agent();
             harness.run(secs(5));
             let status = harness.status(1);
-            assert_eq!((status.attempt, status.phase), (0, Running), "at {elapsed_ms} ms");
+            assert_eq!(
+                (status.attempt, status.phase),
+                (0, Running),
+                "at {elapsed_ms} ms"
+            );
             assert_eq!(harness.engine.containers.len(), 1);
         }
     }
@@ -230,20 +287,35 @@ fn restarted_agent_resumes_shutdown() {
 fn lost_status_is_rebuilt_from_container() {
     let mut harness = Harness::running(spec());
     let old = harness.stored_statuses.clone();
-    harness.engine.exit(&harness.container_name(1, 0), 1, harness.mono);
+    harness
+        .engine
+        .exit(&harness.container_name(1, 0), 1, harness.mono);
     harness.run(secs(10));
     harness.stored_statuses = old;
     harness.restart_agent();
     harness.run(secs(5));
     let status = harness.status(1);
-    assert_eq!((status.attempt, status.phase, status.past_attempts.len()), (1, Running, 1));
-    assert_eq!(harness.op_names().iter().filter(|op| **op == "start").count(), 2, "nothing is started again");
+    assert_eq!(
+        (status.attempt, status.phase, status.past_attempts.len()),
+        (1, Running, 1)
+    );
+    assert_eq!(
+        harness
+            .op_names()
+            .iter()
+            .filter(|op| **op == "start")
+            .count(),
+        2,
+        "nothing is started again"
+    );
 }
 
 #[test]
 fn restart_delay_survives_agent_restart() {
     let mut harness = Harness::running(spec());
-    harness.engine.exit(&harness.container_name(1, 0), 1, harness.mono);
+    harness
+        .engine
+        .exit(&harness.container_name(1, 0), 1, harness.mono);
     harness.run(secs(1));
     harness.restart_agent();
     harness.run(secs(3));
@@ -260,12 +332,21 @@ fn container_stopped_by_outage_restarts_immediately() {
         let mut harness = Harness::running(on_failure);
         harness.run(secs(60));
         harness.engine.disconnect(harness.mono, false, false);
-        harness.engine.exit(&harness.container_name(1, 0), code, harness.mono);
+        harness
+            .engine
+            .exit(&harness.container_name(1, 0), code, harness.mono);
         harness.run(secs(20));
         harness.engine.connect(harness.mono);
         harness.run(Duration::from_millis(100));
-        assert!(harness.phases(1).contains(&(0, Failed)), "the failure is published");
-        assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running), "exit code {code}");
+        assert!(
+            harness.phases(1).contains(&(0, Failed)),
+            "the failure is published"
+        );
+        assert_eq!(
+            (harness.status(1).attempt, harness.phase(1)),
+            (1, Running),
+            "exit code {code}"
+        );
     }
 }
 
@@ -273,7 +354,9 @@ fn container_stopped_by_outage_restarts_immediately() {
 fn task_restarts_immediately_after_reboot() {
     let mut harness = Harness::running(spec());
     harness.engine.disconnect(harness.mono, false, false);
-    harness.engine.exit(&harness.container_name(1, 0), 0, harness.mono);
+    harness
+        .engine
+        .exit(&harness.container_name(1, 0), 0, harness.mono);
     harness.restart_agent();
     harness.run(secs(5));
     harness.engine.connect(harness.mono);
@@ -288,27 +371,45 @@ fn reboots_do_not_count_toward_max_attempts() {
     let mut harness = Harness::running(flaky);
     for attempt in 0..3 {
         harness.engine.disconnect(harness.mono, false, false);
-        harness.engine.exit(&harness.container_name(1, attempt), 255, harness.mono);
+        harness
+            .engine
+            .exit(&harness.container_name(1, attempt), 255, harness.mono);
         harness.restart_agent();
         harness.engine.connect(harness.mono);
         harness.run(secs(20));
-        assert_eq!((harness.status(1).attempt, harness.phase(1)), (attempt + 1, Running));
+        assert_eq!(
+            (harness.status(1).attempt, harness.phase(1)),
+            (attempt + 1, Running)
+        );
     }
     for attempt in 3..6 {
-        assert_eq!((harness.status(1).attempt, harness.phase(1)), (attempt, Running));
-        harness.engine.exit(&harness.container_name(1, attempt), 1, harness.mono);
+        assert_eq!(
+            (harness.status(1).attempt, harness.phase(1)),
+            (attempt, Running)
+        );
+        harness
+            .engine
+            .exit(&harness.container_name(1, attempt), 1, harness.mono);
         harness.run(secs(20));
     }
-    assert!(harness.status(1).will_not_restart, "two restarts after real failures exhaust the limit");
+    assert!(
+        harness.status(1).will_not_restart,
+        "two restarts after real failures exhaust the limit"
+    );
 }
 
 #[test]
 fn externally_removed_container_is_replaced() {
     let mut harness = Harness::running(spec());
     harness.run(secs(60));
-    harness.engine.remove_externally(&harness.container_name(1, 0), harness.mono);
+    harness
+        .engine
+        .remove_externally(&harness.container_name(1, 0), harness.mono);
     harness.run(secs(1));
-    assert_eq!((harness.phase(1), harness.status(1).error.as_str()), (Failed, "container is gone"));
+    assert_eq!(
+        (harness.phase(1), harness.status(1).error.as_str()),
+        (Failed, "container is gone")
+    );
     harness.run(secs(6));
     assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running));
 
@@ -328,7 +429,9 @@ fn externally_removed_container_is_replaced() {
 #[test]
 fn one_stale_listing_does_not_fail_new_container() {
     let mut harness = Harness::running(spec());
-    harness.worker.handle_engine(EngineEvent::Observed(Vec::new()), harness.now());
+    harness
+        .worker
+        .handle_engine(EngineEvent::Observed(Vec::new()), harness.now());
     harness.run(secs(5));
     assert_eq!((harness.status(1).attempt, harness.phase(1)), (0, Running));
     assert_eq!(harness.listings(), 1);
@@ -342,20 +445,28 @@ fn repeated_listings_change_nothing() {
         harness.engine.send_listing(harness.mono);
         harness.run(secs(1));
     }
-    assert_eq!((harness.statuses.len(), harness.ops.len()), (status_count, op_count));
+    assert_eq!(
+        (harness.statuses.len(), harness.ops.len()),
+        (status_count, op_count)
+    );
 }
 
 #[test]
 fn running_container_of_earlier_attempt_is_removed() {
     let mut harness = Harness::running(spec());
-    harness.engine.exit(&harness.container_name(1, 0), 1, harness.mono);
+    harness
+        .engine
+        .exit(&harness.container_name(1, 0), 1, harness.mono);
     harness.run(secs(10));
     let mut stale = harness.engine.containers[&harness.container_name(1, 1)].clone();
     (stale.name, stale.attempt) = (harness.container_name(1, 0), 0);
     harness.engine.containers.insert(stale.name.clone(), stale);
     harness.engine.send_listing(harness.mono);
     harness.run(secs(1));
-    assert_eq!(harness.engine.containers.keys().collect::<Vec<_>>(), [&harness.container_name(1, 1)]);
+    assert_eq!(
+        harness.engine.containers.keys().collect::<Vec<_>>(),
+        [&harness.container_name(1, 1)]
+    );
     assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running));
 }
 
@@ -367,7 +478,13 @@ fn containers_of_unknown_tasks_are_counted_and_left_alone() {
     harness.engine.containers.insert(other.name.clone(), other);
     harness.engine.send_listing(harness.mono);
     harness.run(secs(1_000));
-    assert_eq!((harness.worker.orphaned_tasks().len(), harness.engine.containers.len()), (1, 2));
+    assert_eq!(
+        (
+            harness.worker.orphaned_tasks().len(),
+            harness.engine.containers.len()
+        ),
+        (1, 2)
+    );
 }
 
 #[test]
@@ -380,7 +497,9 @@ fn worker_requests_listing_when_engine_sends_none() {
 
     let mut harness = Harness::disconnected();
     harness.engine.up = true;
-    harness.worker.handle_engine(EngineEvent::Reachable(EngineInfo::default()), harness.now());
+    harness
+        .worker
+        .handle_engine(EngineEvent::Reachable(EngineInfo::default()), harness.now());
     harness.assign(assignment(1, DesiredState::Running, spec()));
     harness.run(secs(7));
     assert_eq!(harness.phase(1), Running);
@@ -394,7 +513,11 @@ fn successor_starts_after_failed_predecessor_stops() {
     let mut next = assignment(2, DesiredState::Ready, spec());
     next.task.replaces = Some(task_id(1));
     harness.assign(next);
-    harness.engine.set_health(&harness.container_name(1, 0), Health::Unhealthy, harness.mono);
+    harness.engine.set_health(
+        &harness.container_name(1, 0),
+        Health::Unhealthy,
+        harness.mono,
+    );
     harness.run(secs(2));
     assert_eq!((harness.phase(1), harness.phase(2)), (Failed, Ready));
     // The leader considers the old task ended and starts the successor.
@@ -410,7 +533,10 @@ fn successor_starts_after_failed_predecessor_stops() {
 #[test]
 fn task_waits_for_stopping_task_of_other_service_on_its_volume() {
     let mut harness = Harness::running(spec());
-    let with_volume = |assignment| Assignment { volumes: vec!["data".to_owned()], ..assignment };
+    let with_volume = |assignment| Assignment {
+        volumes: vec!["data".to_owned()],
+        ..assignment
+    };
     harness.engine.behaviour.stop = Err(OpError::Unreachable("busy".into()));
     harness.assign(with_volume(assignment(1, DesiredState::Remove, spec())));
     let mut next = with_volume(assignment(2, DesiredState::Running, spec()));

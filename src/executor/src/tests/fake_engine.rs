@@ -71,7 +71,10 @@ impl FakeEngine {
             version: "28.2".into(),
             os: "linux".into(),
             arch: "x86_64".into(),
-            labels: BTreeMap::from([(RESOURCE_NAMES_LABEL.to_owned(), "tpu=UUID1,tpu=UUID2,tpu=UUID3".to_owned())]),
+            labels: BTreeMap::from([(
+                RESOURCE_NAMES_LABEL.to_owned(),
+                "tpu=UUID1,tpu=UUID2,tpu=UUID3".to_owned(),
+            )]),
             ..EngineInfo::default()
         };
         self.enqueue(now, EngineEvent::Reachable(info));
@@ -90,7 +93,13 @@ impl FakeEngine {
             }
             if send_errors && p.agent_alive {
                 let lost = Err(OpError::Unreachable("broken pipe".into()));
-                self.enqueue(now, EngineEvent::Done { op: p.op, result: lost });
+                self.enqueue(
+                    now,
+                    EngineEvent::Done {
+                        op: p.op,
+                        result: lost,
+                    },
+                );
             }
         }
         self.enqueue(now, EngineEvent::Unreachable("connection refused".into()));
@@ -104,17 +113,20 @@ impl FakeEngine {
     pub fn submit(&mut self, op: OpId, operation: EngineOp, now: MonoTime) {
         if !self.up {
             assert!(
-                self.events.iter().any(|(_, e)| matches!(e, EngineEvent::Unreachable(_))),
+                self.events
+                    .iter()
+                    .any(|(_, e)| matches!(e, EngineEvent::Unreachable(_))),
                 "operation sent while the engine is unreachable: {operation:?}"
             );
             return;
         }
         if let Some(task) = task_of(&operation) {
-            let harmless = |operation: &EngineOp| matches!(operation, EngineOp::Probe { .. } | EngineOp::Pull { .. });
-            let busy = self
-                .pending
-                .iter()
-                .find(|p| p.agent_alive && task_of(&p.operation) == Some(task) && !harmless(&p.operation));
+            let harmless = |operation: &EngineOp| {
+                matches!(operation, EngineOp::Probe { .. } | EngineOp::Pull { .. })
+            };
+            let busy = self.pending.iter().find(|p| {
+                p.agent_alive && task_of(&p.operation) == Some(task) && !harmless(&p.operation)
+            });
             assert!(
                 busy.is_none() || self.behaviour.drop_responses,
                 "{operation:?} while {:?} is in flight",
@@ -122,7 +134,10 @@ impl FakeEngine {
             );
         }
         let (duration, probe_timeout) = match &operation {
-            EngineOp::Pull { .. } => (*self.behaviour.pull.as_ref().unwrap_or(&OP_TIME), Duration::ZERO),
+            EngineOp::Pull { .. } => (
+                *self.behaviour.pull.as_ref().unwrap_or(&OP_TIME),
+                Duration::ZERO,
+            ),
             EngineOp::Probe { timeout, .. } => (OP_TIME, *timeout),
             EngineOp::List => (Duration::from_millis(1), Duration::ZERO),
             _ => (OP_TIME, Duration::ZERO),
@@ -138,23 +153,35 @@ impl FakeEngine {
 
     /// Returns the time of the next operation result or event.
     pub fn next_event_time(&self) -> Option<MonoTime> {
-        self.pending.iter().map(|p| p.finishes_at).chain(self.events.front().map(|(at, _)| *at)).min()
+        self.pending
+            .iter()
+            .map(|p| p.finishes_at)
+            .chain(self.events.front().map(|(at, _)| *at))
+            .min()
     }
 
     pub fn poll_event(&mut self, now: MonoTime) -> Option<EngineEvent> {
         self.complete_due_operations(now);
         let due = self.events.front().is_some_and(|(at, _)| *at <= now);
-        if due { self.events.pop_front().map(|(_, event)| event) } else { None }
+        if due {
+            self.events.pop_front().map(|(_, event)| event)
+        } else {
+            None
+        }
     }
 
     fn complete_due_operations(&mut self, now: MonoTime) {
-        let (due, rest): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.pending).into_iter().partition(|p| p.finishes_at <= now);
+        let (due, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.pending)
+            .into_iter()
+            .partition(|p| p.finishes_at <= now);
         self.pending = rest;
         for mut p in due {
             if let EngineOp::Probe { name, ports, .. } = &p.operation {
                 let running = self.is_running(name);
-                if running && ports.is_subset(&self.behaviour.closed_ports) && now < p.probe_deadline {
+                if running
+                    && ports.is_subset(&self.behaviour.closed_ports)
+                    && now < p.probe_deadline
+                {
                     p.finishes_at = (now + Duration::from_millis(500)).min(p.probe_deadline);
                     self.pending.push(p);
                     continue;
@@ -171,7 +198,9 @@ impl FakeEngine {
         let behaviour = self.behaviour.clone();
         match operation {
             EngineOp::Pull { .. } => return behaviour.pull.map(|_| self.image_removed = false),
-            EngineOp::Create(_) if self.image_removed => return Err(OpError::Refused("No such image".into())),
+            EngineOp::Create(_) if self.image_removed => {
+                return Err(OpError::Refused("No such image".into()));
+            }
             EngineOp::Create(plan) => {
                 behaviour.create?;
                 self.create(plan);
@@ -182,9 +211,16 @@ impl FakeEngine {
             }
             EngineOp::Stop { name, .. } => {
                 behaviour.stop?;
-                let container = self.containers.get_mut(name).ok_or_else(|| no_such_container(name))?;
+                let container = self
+                    .containers
+                    .get_mut(name)
+                    .ok_or_else(|| no_such_container(name))?;
                 if matches!(container.state, ContainerState::Running { .. }) {
-                    container.state = ContainerState::Exited { code: 143, error: String::new(), at: WallTime(0) };
+                    container.state = ContainerState::Exited {
+                        code: 143,
+                        error: String::new(),
+                        at: WallTime(0),
+                    };
                 }
             }
             EngineOp::Remove { name } => {
@@ -196,7 +232,11 @@ impl FakeEngine {
             }
             EngineOp::Probe { ports, .. } => {
                 let closed = ports & &behaviour.closed_ports;
-                return if closed.is_empty() { Ok(()) } else { Err(OpError::PortsClosed(closed)) };
+                return if closed.is_empty() {
+                    Ok(())
+                } else {
+                    Err(OpError::PortsClosed(closed))
+                };
             }
             EngineOp::List => {}
         }
@@ -219,7 +259,11 @@ impl FakeEngine {
             state: ContainerState::Created,
             pid: None,
             address: None,
-            named_resources: plan.labels.get(RESOURCE_NAMES_LABEL).cloned().unwrap_or_default(),
+            named_resources: plan
+                .labels
+                .get(RESOURCE_NAMES_LABEL)
+                .cloned()
+                .unwrap_or_default(),
             bound_ports: Vec::new(),
         };
         self.containers.insert(plan.name.clone(), container);
@@ -227,12 +271,22 @@ impl FakeEngine {
 
     fn start(&mut self, name: &str, _: MonoTime) -> Result<(), OpError> {
         let (health, exit_code) = (self.behaviour.health, self.behaviour.exit_code);
-        let container = self.containers.get_mut(name).ok_or_else(|| no_such_container(name))?;
-        assert!(!matches!(container.state, ContainerState::Exited { .. }), "starts {name} a second time");
+        let container = self
+            .containers
+            .get_mut(name)
+            .ok_or_else(|| no_such_container(name))?;
+        assert!(
+            !matches!(container.state, ContainerState::Exited { .. }),
+            "starts {name} a second time"
+        );
         container.pid = Some(4_711);
         container.address = Some(IpAddr::from([172, 17, 0, 9]));
         container.state = match exit_code {
-            Some(code) => ContainerState::Exited { code, error: String::new(), at: WallTime(0) },
+            Some(code) => ContainerState::Exited {
+                code,
+                error: String::new(),
+                at: WallTime(0),
+            },
             None => ContainerState::Running { health },
         };
         Ok(())
@@ -242,7 +296,11 @@ impl FakeEngine {
 
     pub fn exit(&mut self, name: &str, code: i64, now: MonoTime) {
         if let Some(container) = self.containers.get_mut(name) {
-            container.state = ContainerState::Exited { code, error: String::new(), at: WallTime(0) };
+            container.state = ContainerState::Exited {
+                code,
+                error: String::new(),
+                at: WallTime(0),
+            };
         }
         self.send_listing(now);
     }
@@ -260,7 +318,9 @@ impl FakeEngine {
     }
 
     pub fn is_running(&self, name: &str) -> bool {
-        self.containers.get(name).is_some_and(|c| matches!(c.state, ContainerState::Running { .. }))
+        self.containers
+            .get(name)
+            .is_some_and(|c| matches!(c.state, ContainerState::Running { .. }))
     }
 
     pub fn send_listing(&mut self, now: MonoTime) {
@@ -290,7 +350,9 @@ pub(super) fn task_of(operation: &EngineOp) -> Option<TaskId> {
     let text = match operation {
         EngineOp::Create(plan) => return Some(plan.task),
         EngineOp::Pull { image, .. } => image.split(':').nth(1)?,
-        EngineOp::Start { name } | EngineOp::Stop { name, .. } | EngineOp::Remove { name } => name.split('.').nth(2)?,
+        EngineOp::Start { name } | EngineOp::Stop { name, .. } | EngineOp::Remove { name } => {
+            name.split('.').nth(2)?
+        }
         EngineOp::Probe { name, .. } => name.split('.').nth(2)?,
         EngineOp::List => return None,
     };

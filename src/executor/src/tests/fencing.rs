@@ -13,13 +13,16 @@ fn at_most_once_spec() -> ServiceSpec {
 impl Harness {
     /// Grants a permit for a request that was sent `ago` before now.
     fn grant_permit(&mut self, id: u128, ago: Duration) {
-        self.worker.handle_permit(task_id(id), self.mono - ago, self.now());
+        self.worker
+            .handle_permit(task_id(id), self.mono - ago, self.now());
         self.process_outputs();
     }
 
     fn permit_request(&mut self) -> Option<(bool, bool)> {
         let requests: Vec<PermitRequest> = self.worker.permit_requests(self.mono);
-        requests.first().map(|request| (request.may_be_running, request.permit_valid))
+        requests
+            .first()
+            .map(|request| (request.may_be_running, request.permit_valid))
     }
 }
 
@@ -29,17 +32,28 @@ fn task_starts_with_permit_and_stops_when_it_expires() {
     harness.assign(assignment(1, DesiredState::Running, at_most_once_spec()));
     harness.run(secs(100));
     assert_eq!(
-        (harness.op_names(), harness.phase(1), harness.permit_request()),
+        (
+            harness.op_names(),
+            harness.phase(1),
+            harness.permit_request()
+        ),
         (vec!["pull", "create"], Ready, Some((false, false)))
     );
     assert!(harness.status(1).message.contains("waiting for a permit"));
     harness.grant_permit(1, secs(16));
     harness.run(secs(1));
-    assert_eq!(harness.phase(1), Ready, "a permit with less than half of its lifetime left starts nothing");
+    assert_eq!(
+        harness.phase(1),
+        Ready,
+        "a permit with less than half of its lifetime left starts nothing"
+    );
     harness.grant_permit(1, secs(0));
     let granted_at = harness.mono;
     harness.run(secs(20));
-    assert_eq!((harness.phase(1), harness.permit_request()), (Running, Some((true, true))));
+    assert_eq!(
+        (harness.phase(1), harness.permit_request()),
+        (Running, Some((true, true)))
+    );
     // The request was sent 5 s ago, so the permit is valid for another 25 s.
     harness.grant_permit(1, secs(5));
     harness.run(secs(24));
@@ -47,8 +61,15 @@ fn task_starts_with_permit_and_stops_when_it_expires() {
     harness.run(secs(10));
     assert_eq!(harness.first_op_time("stop"), Some(granted_at + secs(45)));
     let status = harness.status(1).clone();
-    assert_eq!((status.attempt, status.phase), (1, Ready), "the next attempt is prepared");
-    assert_eq!(status.past_attempts[0].error, "stopped itself: no contact with the leader for 30 s");
+    assert_eq!(
+        (status.attempt, status.phase),
+        (1, Ready),
+        "the next attempt is prepared"
+    );
+    assert_eq!(
+        status.past_attempts[0].error,
+        "stopped itself: no contact with the leader for 30 s"
+    );
     assert_eq!(harness.permit_request(), Some((false, false)));
     harness.grant_permit(1, secs(0));
     harness.run(secs(1));
@@ -63,9 +84,16 @@ fn stopped_task_releases_permit() {
     harness.grant_permit(1, secs(0));
     harness.run(secs(1));
     harness.set_desired(1, DesiredState::Shutdown);
-    assert_eq!(harness.permit_request(), Some((true, true)), "the permit is held until the task has stopped");
+    assert_eq!(
+        harness.permit_request(),
+        Some((true, true)),
+        "the permit is held until the task has stopped"
+    );
     harness.run(secs(15));
-    assert_eq!((harness.phase(1), harness.permit_request()), (Shutdown, None));
+    assert_eq!(
+        (harness.phase(1), harness.permit_request()),
+        (Shutdown, None)
+    );
     assert!(harness.worker.permit_expiries().is_empty());
 }
 
@@ -80,16 +108,25 @@ fn adopted_container_runs_until_stored_permit_expires() {
         harness.run(secs(10));
         harness.restart_agent();
         if restored {
-            harness.worker.restore_permit(task_id(1), until, harness.now());
+            harness
+                .worker
+                .restore_permit(task_id(1), until, harness.now());
         }
-        assert_eq!(harness.permit_request(), Some((true, restored)), "the containers have not been listed yet");
+        assert_eq!(
+            harness.permit_request(),
+            Some((true, restored)),
+            "the containers have not been listed yet"
+        );
         harness.run(secs(60));
         (harness.first_op_time("stop").unwrap(), until)
     };
     let (stopped, until) = start(true);
     assert_eq!(stopped, until);
     let (stopped, until) = start(false);
-    assert!(stopped < until - secs(19), "without a stored permit, another task may own the slot");
+    assert!(
+        stopped < until - secs(19),
+        "without a stored permit, another task may own the slot"
+    );
 }
 
 #[test]
@@ -98,7 +135,12 @@ fn stored_permit_does_not_start_container() {
     harness.assign(assignment(1, DesiredState::Running, at_most_once_spec()));
     harness.run(secs(1));
     harness.restart_agent();
-    harness.worker.restore_permit(task_id(1), harness.mono + secs(30), harness.now());
+    harness
+        .worker
+        .restore_permit(task_id(1), harness.mono + secs(30), harness.now());
     harness.run(secs(20));
-    assert_eq!((harness.phase(1), harness.first_op_time("start")), (Ready, None));
+    assert_eq!(
+        (harness.phase(1), harness.first_op_time("start")),
+        (Ready, None)
+    );
 }

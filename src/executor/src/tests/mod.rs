@@ -20,7 +20,10 @@ use peer_model::time::WallTime;
 use std::collections::BTreeSet;
 
 pub(super) const LOCAL_NODE: NodeId = NodeId::from_u128(7);
-pub(super) const OWNER: ContainerOwner = ContainerOwner { cluster: ClusterId::from_u128(1), node: LOCAL_NODE };
+pub(super) const OWNER: ContainerOwner = ContainerOwner {
+    cluster: ClusterId::from_u128(1),
+    node: LOCAL_NODE,
+};
 /// The wall-clock time at which the monotonic clock is zero.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
@@ -38,7 +41,10 @@ pub(super) fn spec() -> ServiceSpec {
         labels: BTreeMap::new(),
         mode: Mode::Replicated(1),
         task: TaskSpec {
-            container: ContainerSpec { image: "web:1".to_owned(), ..ContainerSpec::default() },
+            container: ContainerSpec {
+                image: "web:1".to_owned(),
+                ..ContainerSpec::default()
+            },
             resources: Resources::default(),
             restart: RestartPolicy::default(),
             placement: Placement::default(),
@@ -61,7 +67,10 @@ pub(super) fn publishing(port: u16) -> ServiceSpec {
         published: 80,
         mode: PublishMode::Ingress,
     };
-    ServiceSpec { ports: vec![ingress], ..spec() }
+    ServiceSpec {
+        ports: vec![ingress],
+        ..spec()
+    }
 }
 
 pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> Assignment {
@@ -72,7 +81,10 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
             service: ServiceId::from_u128(5),
             slot: Slot::Replica(3),
             node: Some(LOCAL_NODE),
-            revision: RevisionId { hlc: Hlc(1), author: LOCAL_NODE },
+            revision: RevisionId {
+                hlc: Hlc(1),
+                author: LOCAL_NODE,
+            },
             desired,
             created: WallTime(EPOCH_MS),
             updated: WallTime(EPOCH_MS),
@@ -154,11 +166,15 @@ impl Harness {
     }
 
     pub fn now(&self) -> Now {
-        Now { mono: self.mono, wall: WallTime(EPOCH_MS + self.mono.0 / 1_000) }
+        Now {
+            mono: self.mono,
+            wall: WallTime(EPOCH_MS + self.mono.0 / 1_000),
+        }
     }
 
     pub fn assign(&mut self, assignment: Assignment) {
-        self.assignments.insert(assignment.task.id, assignment.clone());
+        self.assignments
+            .insert(assignment.task.id, assignment.clone());
         self.worker.assign(assignment, self.now());
         self.process_outputs();
     }
@@ -178,7 +194,8 @@ impl Harness {
     }
 
     pub fn confirm_deregistered(&mut self, id: u128) {
-        self.worker.handle_deregistered(task_id(id), DRAIN_GRACE, self.now());
+        self.worker
+            .handle_deregistered(task_id(id), DRAIN_GRACE, self.now());
         self.process_outputs();
     }
 
@@ -196,7 +213,13 @@ impl Harness {
         self.engine.agent_died();
         for (task, assignment) in self.assignments.clone() {
             let stored_status = self.stored_statuses.get(&task).cloned();
-            self.worker.assign(Assignment { stored_status, ..assignment }, self.now());
+            self.worker.assign(
+                Assignment {
+                    stored_status,
+                    ..assignment
+                },
+                self.now(),
+            );
         }
         if self.engine.up {
             self.engine.connect(self.mono);
@@ -218,11 +241,22 @@ impl Harness {
         let end = self.mono + time;
         self.process_outputs();
         loop {
-            let next = [self.worker.deadline(), self.engine.next_event_time()].into_iter().flatten().min();
-            let Some(next) = next.filter(|at| *at <= end) else { break };
+            let next = [self.worker.deadline(), self.engine.next_event_time()]
+                .into_iter()
+                .flatten()
+                .min();
+            let Some(next) = next.filter(|at| *at <= end) else {
+                break;
+            };
             self.mono = self.mono.max(next);
-            if self.engine.next_event_time().is_some_and(|at| at <= self.mono) {
-                let Some(event) = self.engine.poll_event(self.mono) else { continue };
+            if self
+                .engine
+                .next_event_time()
+                .is_some_and(|at| at <= self.mono)
+            {
+                let Some(event) = self.engine.poll_event(self.mono) else {
+                    continue;
+                };
                 self.handle_engine(event);
             } else {
                 self.worker.handle_deadline(self.now());
@@ -239,10 +273,16 @@ impl Harness {
     /// Passes an event to the worker, with every other listing as a difference. After a listing,
     /// asserts that the tasks that the worker skipped have nothing to do.
     fn handle_engine(&mut self, event: EngineEvent) {
-        let is_later_listing = matches!(event, EngineEvent::Observed(_)) && self.worker.containers_listed;
-        let (watchers, before) = (self.worker.index.listing_watchers().clone(), self.worker.containers.clone());
+        let is_later_listing =
+            matches!(event, EngineEvent::Observed(_)) && self.worker.containers_listed;
+        let (watchers, before) = (
+            self.worker.index.listing_watchers().clone(),
+            self.worker.containers.clone(),
+        );
         let event = match event {
-            EngineEvent::Observed(containers) if is_later_listing && self.worker.listing_count.is_multiple_of(2) => {
+            EngineEvent::Observed(containers)
+                if is_later_listing && self.worker.listing_count.is_multiple_of(2) =>
+            {
                 let mut last = LastListing::default();
                 last.replace(before.values().flat_map(BTreeMap::values).cloned());
                 EngineEvent::Changed(last.replace(containers))
@@ -252,28 +292,66 @@ impl Harness {
         self.worker.handle_engine(event, self.now());
         let due = self.worker.index.due(self.mono);
         let is_skipped = |task: &TaskId| {
-            !watchers.contains(task) && !due.contains(task) && before.get(task) == self.worker.containers.get(task)
+            !watchers.contains(task)
+                && !due.contains(task)
+                && before.get(task) == self.worker.containers.get(task)
         };
-        let skipped: Vec<_> = self.worker.tasks.keys().copied().filter(|t| is_later_listing && is_skipped(t)).collect();
+        let skipped: Vec<_> = self
+            .worker
+            .tasks
+            .keys()
+            .copied()
+            .filter(|t| is_later_listing && is_skipped(t))
+            .collect();
         for task in skipped {
             let progress = |worker: &Worker| {
-                let state = worker.tasks.get(&task).map(|machine| (machine.step, machine.needs_listing()));
+                let state = worker
+                    .tasks
+                    .get(&task)
+                    .map(|machine| (machine.step, machine.needs_listing()));
                 (state, worker.outbox.queue.len())
             };
             let before = progress(&self.worker);
-            self.worker.advance(task, self.now(), TaskMachine::handle_listing);
-            assert_eq!(progress(&self.worker), before, "the listing should have advanced task {task}");
+            self.worker
+                .advance(task, self.now(), TaskMachine::handle_listing);
+            assert_eq!(
+                progress(&self.worker),
+                before,
+                "the listing should have advanced task {task}"
+            );
         }
     }
 
     /// Asserts that the indexes match a scan of all tasks.
     fn check_indexes(&self) {
-        let Worker { tasks, containers, index, orphans, .. } = &self.worker;
-        assert_eq!(index.next_timer(), tasks.values().filter_map(|machine| machine.next_timer()).min());
-        assert_eq!(index.needs_listing(), tasks.values().any(|machine| machine.needs_listing()));
-        assert!(orphans.iter().eq(containers.keys().filter(|task| !tasks.contains_key(task))));
+        let Worker {
+            tasks,
+            containers,
+            index,
+            orphans,
+            ..
+        } = &self.worker;
+        assert_eq!(
+            index.next_timer(),
+            tasks
+                .values()
+                .filter_map(|machine| machine.next_timer())
+                .min()
+        );
+        assert_eq!(
+            index.needs_listing(),
+            tasks.values().any(|machine| machine.needs_listing())
+        );
+        assert!(
+            orphans
+                .iter()
+                .eq(containers.keys().filter(|task| !tasks.contains_key(task)))
+        );
         for task in tasks.keys().chain(self.addresses.keys()) {
-            assert_eq!(self.addresses.get(task).copied().flatten(), self.worker.address(*task));
+            assert_eq!(
+                self.addresses.get(task).copied().flatten(),
+                self.worker.address(*task)
+            );
         }
     }
 
@@ -289,7 +367,8 @@ impl Harness {
                 Output::Deregister(task) => {
                     self.deregistrations.push((self.mono, task));
                     if self.auto_confirm_routing {
-                        self.worker.handle_deregistered(task, DRAIN_GRACE, self.now());
+                        self.worker
+                            .handle_deregistered(task, DRAIN_GRACE, self.now());
                     }
                 }
                 Output::AwaitDrained { task, .. } => {
@@ -299,7 +378,9 @@ impl Harness {
                     }
                 }
                 Output::EngineState { state, .. } => self.engine_states.push(state),
-                Output::AddressChanged(task) => _ = self.addresses.insert(task, self.worker.address(task)),
+                Output::AddressChanged(task) => {
+                    _ = self.addresses.insert(task, self.worker.address(task))
+                }
             }
         }
         self.check_indexes();
@@ -308,21 +389,31 @@ impl Harness {
     /// Asserts that a serving task with a published port is deregistered and drained before it is
     /// stopped.
     fn check_stop(&self, operation: &EngineOp) {
-        let EngineOp::Stop { .. } = operation else { return };
+        let EngineOp::Stop { .. } = operation else {
+            return;
+        };
         let Some((task, assignment)) =
             fake_engine::task_of(operation).and_then(|task| self.assignments.get_key_value(&task))
         else {
             return;
         };
         let is_routed = |status: &TaskStatus| match status.phase {
-            TaskPhase::Starting => status.open_ports.as_ref().is_some_and(|open| !open.is_empty()),
+            TaskPhase::Starting => status
+                .open_ports
+                .as_ref()
+                .is_some_and(|open| !open.is_empty()),
             phase => phase == TaskPhase::Running,
         };
         if assignment.ingress && is_routed(&self.stored_statuses[task]) {
             let was_requested = |list: &[(MonoTime, TaskId)]| {
-                list.iter().any(|(at, requested_task)| requested_task == task && *at >= self.agent_started_at)
+                list.iter().any(|(at, requested_task)| {
+                    requested_task == task && *at >= self.agent_started_at
+                })
             };
-            assert!(assignment.task.desired >= DesiredState::Shutdown, "stopped although its desired state is live");
+            assert!(
+                assignment.task.desired >= DesiredState::Shutdown,
+                "stopped although its desired state is live"
+            );
             assert!(
                 was_requested(&self.deregistrations) && was_requested(&self.drains),
                 "stopped while other nodes may still route to it"
@@ -331,9 +422,15 @@ impl Harness {
     }
 
     fn record(&mut self, status: TaskStatus) {
-        assert!(self.assignments.contains_key(&status.task), "published a status for a removed task");
+        assert!(
+            self.assignments.contains_key(&status.task),
+            "published a status for a removed task"
+        );
         if let Some(old) = self.stored_statuses.get(&status.task) {
-            assert!(invariants::status_moves_forward(old, &status), "{old:?} to {status:?}");
+            assert!(
+                invariants::status_moves_forward(old, &status),
+                "{old:?} to {status:?}"
+            );
             assert_ne!(old, &status, "published the same status twice");
         }
         let previous = self.stored_statuses.insert(status.task, status.clone());
@@ -344,7 +441,9 @@ impl Harness {
     // ---- Queries
 
     pub fn status(&self, id: u128) -> &TaskStatus {
-        self.worker.status(task_id(id)).expect("the task has a status")
+        self.worker
+            .status(task_id(id))
+            .expect("the task has a status")
     }
 
     pub fn phase(&self, id: u128) -> TaskPhase {
@@ -352,7 +451,11 @@ impl Harness {
     }
 
     pub fn phases(&self, id: u128) -> Vec<(u32, TaskPhase)> {
-        self.statuses.iter().filter(|s| s.task == task_id(id)).map(|s| (s.attempt, s.phase)).collect()
+        self.statuses
+            .iter()
+            .filter(|s| s.task == task_id(id))
+            .map(|s| (s.attempt, s.phase))
+            .collect()
     }
 
     /// Returns the names of all operations sent so far, except listings.
@@ -361,15 +464,25 @@ impl Harness {
     }
 
     pub fn first_op_time(&self, operation: &str) -> Option<MonoTime> {
-        self.ops.iter().find(|(_, op)| op_name(op) == Some(operation)).map(|(at, _)| *at)
+        self.ops
+            .iter()
+            .find(|(_, op)| op_name(op) == Some(operation))
+            .map(|(at, _)| *at)
     }
 
     pub fn listings(&self) -> usize {
-        self.ops.iter().filter(|(_, op)| *op == EngineOp::List).count()
+        self.ops
+            .iter()
+            .filter(|(_, op)| *op == EngineOp::List)
+            .count()
     }
 
     pub fn container_name(&self, id: u128, attempt: u32) -> String {
-        container_config::container_name("web", &assignment(id, DesiredState::Running, spec()).task, attempt)
+        container_config::container_name(
+            "web",
+            &assignment(id, DesiredState::Running, spec()).task,
+            attempt,
+        )
     }
 
     /// Creates a harness in which task 1 is running.

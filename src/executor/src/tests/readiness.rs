@@ -4,25 +4,46 @@ use super::*;
 use TaskPhase::{Running, Shutdown, Starting};
 
 fn publishing_all(ports: impl IntoIterator<Item = u16>) -> ServiceSpec {
-    ServiceSpec { ports: ports.into_iter().flat_map(|port| publishing(port).ports).collect(), ..spec() }
+    ServiceSpec {
+        ports: ports
+            .into_iter()
+            .flat_map(|port| publishing(port).ports)
+            .collect(),
+        ..spec()
+    }
 }
 
 /// Returns the status of another task of the service.
 fn other(phase: TaskPhase, open: &[u16]) -> TaskStatus {
     let open_ports = Some(open.iter().copied().collect());
-    TaskStatus { phase, open_ports, ..TaskStatus::new(task_id(2), LOCAL_NODE, WallTime(0)) }
+    TaskStatus {
+        phase,
+        open_ports,
+        ..TaskStatus::new(task_id(2), LOCAL_NODE, WallTime(0))
+    }
 }
 
-fn assignment_beside(others: &[TaskStatus], desired: DesiredState, spec: ServiceSpec) -> Assignment {
+fn assignment_beside(
+    others: &[TaskStatus],
+    desired: DesiredState,
+    spec: ServiceSpec,
+) -> Assignment {
     let others: Vec<_> = others.iter().filter_map(ServedPorts::of).collect();
-    Assignment { readiness: ReadinessPorts::new(&spec.ports, others.iter()), ..assignment(1, desired, spec) }
+    Assignment {
+        readiness: ReadinessPorts::new(&spec.ports, others.iter()),
+        ..assignment(1, desired, spec)
+    }
 }
 
 /// Starts task 1, which publishes the ports 4000 and 5000, and runs it for a second.
 fn start(closed: &[u16], others: &[TaskStatus]) -> Harness {
     let mut harness = Harness::new();
     harness.engine.behaviour.closed_ports = closed.iter().copied().collect();
-    harness.assign(assignment_beside(others, DesiredState::Running, publishing_all([4000, 5000])));
+    harness.assign(assignment_beside(
+        others,
+        DesiredState::Running,
+        publishing_all([4000, 5000]),
+    ));
     harness.run(secs(1));
     harness
 }
@@ -31,7 +52,11 @@ fn start(closed: &[u16], others: &[TaskStatus]) -> Harness {
 fn state(harness: &Harness) -> (TaskPhase, Vec<u16>, Vec<u16>) {
     let status = harness.status(1);
     assert_eq!(status.attempt, 0);
-    (status.phase, status.open_ports.iter().flatten().copied().collect(), status.closed_ports.iter().copied().collect())
+    (
+        status.phase,
+        status.open_ports.iter().flatten().copied().collect(),
+        status.closed_ports.iter().copied().collect(),
+    )
 }
 
 #[test]
@@ -39,7 +64,10 @@ fn first_task_runs_once_any_port_is_open() {
     for (open, closed) in [(4000, 5000), (5000, 4000)] {
         let mut harness = start(&[4000, 5000], &[]);
         harness.run(secs(20));
-        assert_eq!((harness.phase(1), harness.status(1).message.as_str()), (Starting, "waiting for port 4000, 5000"));
+        assert_eq!(
+            (harness.phase(1), harness.status(1).message.as_str()),
+            (Starting, "waiting for port 4000, 5000")
+        );
         harness.engine.behaviour.closed_ports.remove(&open);
         harness.run(secs(1));
         assert_eq!(state(&harness), (Running, vec![open], vec![closed]));
@@ -55,8 +83,16 @@ fn task_with_only_closed_ports_runs_after_the_wait_and_never_fails() {
     assert_eq!(state(&harness), (Running, vec![], vec![4000, 5000]));
     let (statuses, ops) = (harness.statuses.len(), harness.ops.len());
     harness.run(secs(600));
-    assert_eq!(harness.statuses.len(), statuses, "probes of closed ports write nothing");
-    assert!(harness.ops.len() - ops < 130, "{} operations", harness.ops.len() - ops);
+    assert_eq!(
+        harness.statuses.len(),
+        statuses,
+        "probes of closed ports write nothing"
+    );
+    assert!(
+        harness.ops.len() - ops < 130,
+        "{} operations",
+        harness.ops.len() - ops
+    );
 }
 
 #[test]
@@ -76,8 +112,15 @@ fn port_that_opens_minutes_later_is_reported_also_after_agent_restart() {
 
 #[test]
 fn task_waits_for_ports_that_other_tasks_serve() {
-    let with_health_check = TaskStatus { open_ports: None, ..other(Running, &[]) };
-    for old in [other(Running, &[4000, 5000]), other(Shutdown, &[4000, 5000]), with_health_check] {
+    let with_health_check = TaskStatus {
+        open_ports: None,
+        ..other(Running, &[])
+    };
+    for old in [
+        other(Running, &[4000, 5000]),
+        other(Shutdown, &[4000, 5000]),
+        with_health_check,
+    ] {
         let mut harness = start(&[4000], &[old]);
         harness.run(secs(30));
         assert_eq!(state(&harness), (Starting, vec![5000], vec![4000]));
@@ -97,8 +140,14 @@ fn wait_for_served_port_is_bounded() {
 
 #[test]
 fn ports_that_are_closed_in_running_tasks_cause_no_wait() {
-    assert_eq!(state(&start(&[4000], &[other(Running, &[5000])])), (Running, vec![5000], vec![4000]));
-    assert_eq!(state(&start(&[4000, 5000], &[other(Running, &[])])), (Running, vec![], vec![4000, 5000]));
+    assert_eq!(
+        state(&start(&[4000], &[other(Running, &[5000])])),
+        (Running, vec![5000], vec![4000])
+    );
+    assert_eq!(
+        state(&start(&[4000, 5000], &[other(Running, &[])])),
+        (Running, vec![], vec![4000, 5000])
+    );
     for not_running in [other(Starting, &[]), other(TaskPhase::Failed, &[])] {
         assert_eq!(start(&[4000, 5000], &[not_running]).phase(1), Starting);
     }
@@ -110,7 +159,11 @@ fn task_does_not_wait_for_a_replaced_task_that_has_stopped() {
         let mut harness = Harness::new();
         harness.engine.behaviour.closed_ports = closed.into_iter().collect();
         let spec = || publishing_all([4000, 5000]);
-        harness.assign(assignment_beside(&[other(Running, open_before)], DesiredState::Ready, spec()));
+        harness.assign(assignment_beside(
+            &[other(Running, open_before)],
+            DesiredState::Ready,
+            spec(),
+        ));
         harness.assign(assignment_beside(&[], DesiredState::Running, spec()));
         harness.run(secs(10));
         assert_eq!(state(&harness).0, Running, "{open_before:?}");
@@ -126,7 +179,10 @@ fn starting_task_with_open_port_is_deregistered_before_it_stops() {
         }
         harness.set_desired(1, DesiredState::Shutdown);
         harness.run(secs(1));
-        assert_eq!((harness.phase(1), harness.deregistrations.len()), (Shutdown, 1));
+        assert_eq!(
+            (harness.phase(1), harness.deregistrations.len()),
+            (Shutdown, 1)
+        );
     }
 }
 
@@ -135,8 +191,14 @@ fn ports_published_later_are_probed_at_once() {
     let mut harness = Harness::running(spec());
     harness.engine.behaviour.closed_ports = [4000].into();
     let mut publish = |ports: &[u16]| {
-        let readiness = ReadinessPorts::new(&publishing_all(ports.iter().copied()).ports, std::iter::empty());
-        harness.assign(Assignment { readiness, ..assignment(1, DesiredState::Running, spec()) });
+        let readiness = ReadinessPorts::new(
+            &publishing_all(ports.iter().copied()).ports,
+            std::iter::empty(),
+        );
+        harness.assign(Assignment {
+            readiness,
+            ..assignment(1, DesiredState::Running, spec())
+        });
         harness.run(Duration::from_millis(50));
         let state = state(&harness);
         harness.run(secs(60));
@@ -151,11 +213,18 @@ fn ports_published_later_are_probed_at_once() {
 fn run_of_ports_is_probed_only_at_its_lowest_ports_and_only_during_the_start() {
     let mut harness = Harness::new();
     harness.engine.behaviour.closed_ports = (100..200).collect();
-    harness.assign(assignment(1, DesiredState::Running, publishing_all(100..200)));
+    harness.assign(assignment(
+        1,
+        DesiredState::Running,
+        publishing_all(100..200),
+    ));
     harness.run(secs(30));
     assert_eq!(state(&harness), (Starting, vec![], (100..132).collect()));
     harness.run(secs(31));
     let ops = harness.ops.len();
     harness.run(secs(60));
-    assert_eq!((state(&harness), harness.ops.len()), ((Running, vec![], vec![]), ops));
+    assert_eq!(
+        (state(&harness), harness.ops.len()),
+        ((Running, vec![], vec![]), ops)
+    );
 }

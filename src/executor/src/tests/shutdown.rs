@@ -11,19 +11,46 @@ fn published_task_is_deregistered_and_drained_before_stop() {
     harness.auto_confirm_routing = false;
     harness.set_desired(1, DesiredState::Shutdown);
     harness.run(secs(2));
-    assert_eq!((harness.deregistrations.len(), harness.drains.len(), harness.first_op_time("stop")), (1, 0, None));
+    assert_eq!(
+        (
+            harness.deregistrations.len(),
+            harness.drains.len(),
+            harness.first_op_time("stop")
+        ),
+        (1, 0, None)
+    );
     harness.confirm_drained(1);
-    assert_eq!(harness.first_op_time("stop"), None, "a drain confirmation before deregistration is ignored");
+    assert_eq!(
+        harness.first_op_time("stop"),
+        None,
+        "a drain confirmation before deregistration is ignored"
+    );
     harness.confirm_deregistered(1);
     harness.confirm_deregistered(1);
     harness.run(secs(2));
-    assert_eq!((harness.drains.len(), harness.first_op_time("stop")), (1, None));
+    assert_eq!(
+        (harness.drains.len(), harness.first_op_time("stop")),
+        (1, None)
+    );
     harness.confirm_drained(1);
     assert_eq!(harness.first_op_time("stop"), Some(harness.mono));
-    assert_eq!(harness.phase(1), Running, "the phase changes only after the container has stopped");
+    assert_eq!(
+        harness.phase(1),
+        Running,
+        "the phase changes only after the container has stopped"
+    );
     harness.run(secs(1));
-    assert_eq!((harness.phase(1), harness.status(1).exit_code), (Shutdown, Some(143)));
-    assert!(harness.engine.containers.contains_key(&harness.container_name(1, 0)), "kept for its logs");
+    assert_eq!(
+        (harness.phase(1), harness.status(1).exit_code),
+        (Shutdown, Some(143))
+    );
+    assert!(
+        harness
+            .engine
+            .containers
+            .contains_key(&harness.container_name(1, 0)),
+        "kept for its logs"
+    );
     assert_eq!(harness.worker.deadline(), None);
 }
 
@@ -34,8 +61,17 @@ fn deregistration_and_drain_time_out() {
     let stop_requested_at = harness.mono;
     harness.set_desired(1, DesiredState::Shutdown);
     harness.run(secs(60));
-    assert_eq!(harness.drains[0].0.since(stop_requested_at), DEREGISTER_TIMEOUT);
-    assert_eq!(harness.first_op_time("stop").unwrap().since(stop_requested_at), DEREGISTER_TIMEOUT + DRAIN_GRACE);
+    assert_eq!(
+        harness.drains[0].0.since(stop_requested_at),
+        DEREGISTER_TIMEOUT
+    );
+    assert_eq!(
+        harness
+            .first_op_time("stop")
+            .unwrap()
+            .since(stop_requested_at),
+        DEREGISTER_TIMEOUT + DRAIN_GRACE
+    );
     assert_eq!(harness.phase(1), Shutdown);
 }
 
@@ -50,8 +86,18 @@ fn short_stop_grace_limits_drain_and_is_passed_to_engine() {
     harness.confirm_deregistered(1);
     let deregistered_at = harness.mono;
     harness.run(secs(5));
-    assert_eq!(harness.first_op_time("stop").unwrap().since(deregistered_at), secs(2));
-    let stop = EngineOp::Stop { name: harness.container_name(1, 0), signal: Some("SIGQUIT".into()), grace: secs(2) };
+    assert_eq!(
+        harness
+            .first_op_time("stop")
+            .unwrap()
+            .since(deregistered_at),
+        secs(2)
+    );
+    let stop = EngineOp::Stop {
+        name: harness.container_name(1, 0),
+        signal: Some("SIGQUIT".into()),
+        grace: secs(2),
+    };
     assert!(harness.ops.iter().any(|(_, op)| *op == stop));
 }
 
@@ -77,10 +123,16 @@ fn exit_during_shutdown_is_reported_as_shutdown() {
     let mut harness = Harness::running(publishing(80));
     harness.auto_confirm_routing = false;
     harness.set_desired(1, DesiredState::Shutdown);
-    harness.engine.exit(&harness.container_name(1, 0), 1, harness.mono);
+    harness
+        .engine
+        .exit(&harness.container_name(1, 0), 1, harness.mono);
     harness.run(secs(1));
     assert_eq!(
-        (harness.phase(1), harness.status(1).exit_code, harness.status(1).error.as_str()),
+        (
+            harness.phase(1),
+            harness.status(1).exit_code,
+            harness.status(1).error.as_str()
+        ),
         (Shutdown, Some(1), "")
     );
     assert_eq!(harness.first_op_time("stop"), None);
@@ -127,11 +179,20 @@ fn removal_during_create_or_start_leaves_no_container() {
 #[test]
 fn shutdown_cancels_pending_restart() {
     let mut harness = Harness::running(spec());
-    harness.engine.exit(&harness.container_name(1, 0), 1, harness.mono);
+    harness
+        .engine
+        .exit(&harness.container_name(1, 0), 1, harness.mono);
     harness.run(secs(1));
     harness.set_desired(1, DesiredState::Shutdown);
     harness.run(secs(100));
-    assert_eq!((harness.phase(1), harness.status(1).attempt, harness.status(1).retry_at), (Failed, 0, None));
+    assert_eq!(
+        (
+            harness.phase(1),
+            harness.status(1).attempt,
+            harness.status(1).retry_at
+        ),
+        (Failed, 0, None)
+    );
 }
 
 #[test]
@@ -153,9 +214,16 @@ fn failed_stop_is_reported_and_retried() {
     let status = harness.status(1);
     assert_eq!(
         (status.phase, status.message.as_str()),
-        (Running, "the container can't be stopped yet: permission denied")
+        (
+            Running,
+            "the container can't be stopped yet: permission denied"
+        )
     );
-    let tries = harness.op_names().iter().filter(|op| **op == "stop").count();
+    let tries = harness
+        .op_names()
+        .iter()
+        .filter(|op| **op == "stop")
+        .count();
     assert!((4..20).contains(&tries), "{tries} tries");
     harness.engine.behaviour.stop = Ok(());
     harness.run(secs(40));
@@ -166,14 +234,29 @@ fn failed_stop_is_reported_and_retried() {
 fn failed_removal_does_not_block_next_attempt() {
     let mut harness = Harness::running(spec());
     harness.engine.behaviour.remove = Err(OpError::Refused("device busy".into()));
-    harness.engine.exit(&harness.container_name(1, 0), 1, harness.mono);
+    harness
+        .engine
+        .exit(&harness.container_name(1, 0), 1, harness.mono);
     harness.run(secs(10));
-    harness.engine.exit(&harness.container_name(1, 1), 1, harness.mono);
+    harness
+        .engine
+        .exit(&harness.container_name(1, 1), 1, harness.mono);
     harness.run(secs(10));
-    assert_eq!((harness.status(1).attempt, harness.phase(1), harness.engine.containers.len()), (2, Running, 3));
+    assert_eq!(
+        (
+            harness.status(1).attempt,
+            harness.phase(1),
+            harness.engine.containers.len()
+        ),
+        (2, Running, 3)
+    );
     harness.engine.behaviour.remove = Ok(());
     harness.run(secs(30));
-    assert_eq!(harness.engine.containers.len(), 2, "the last exited container is kept for its logs");
+    assert_eq!(
+        harness.engine.containers.len(),
+        2,
+        "the last exited container is kept for its logs"
+    );
 }
 
 #[test]
@@ -184,7 +267,10 @@ fn remove_task_deletes_container_without_publishing_status() {
     assert!(harness.worker.status(task_id(1)).is_none());
     harness.run(secs(5));
     assert!(harness.engine.containers.is_empty());
-    assert_eq!((harness.deregistrations.len(), harness.statuses.len()), (1, status_count));
+    assert_eq!(
+        (harness.deregistrations.len(), harness.statuses.len()),
+        (1, status_count)
+    );
     assert!(harness.worker.tasks.is_empty());
     assert_eq!(harness.worker.deadline(), None);
 }
@@ -205,11 +291,18 @@ fn task_removed_during_agent_downtime_stops_gracefully() {
     harness.assignments.clear();
     harness.restart_agent();
     harness.run(secs(1));
-    assert_eq!(harness.worker.orphaned_tasks().len(), 1, "the container is left alone until its task is removed");
+    assert_eq!(
+        harness.worker.orphaned_tasks().len(),
+        1,
+        "the container is left alone until its task is removed"
+    );
     harness.auto_confirm_routing = false;
     harness.remove_task(1);
     harness.run(secs(1));
-    assert_eq!((harness.deregistrations.len(), harness.first_op_time("stop")), (1, None));
+    assert_eq!(
+        (harness.deregistrations.len(), harness.first_op_time("stop")),
+        (1, None)
+    );
     harness.confirm_deregistered(1);
     harness.confirm_drained(1);
     harness.run(secs(1));
@@ -252,14 +345,31 @@ fn removed_node_stops_existing_and_late_containers() {
         "all containers are removed and none is created"
     );
     assert!(harness.worker.is_idle());
-    assert_eq!(harness.op_names().iter().filter(|op| **op == "stop").count(), 3, "{:?}", harness.op_names());
+    assert_eq!(
+        harness
+            .op_names()
+            .iter()
+            .filter(|op| **op == "stop")
+            .count(),
+        3,
+        "{:?}",
+        harness.op_names()
+    );
 }
 
 #[test]
 fn removed_node_is_not_idle_before_engine_state_is_known() {
     let mut harness = Harness::disconnected();
     harness.worker.remove_all_tasks(harness.now());
-    assert!(!harness.worker.is_idle(), "the containers have not been listed yet");
-    harness.worker.handle_engine(EngineEvent::Unreachable("gone".into()), harness.now());
-    assert!(harness.worker.is_idle(), "an unreachable engine is not waited for");
+    assert!(
+        !harness.worker.is_idle(),
+        "the containers have not been listed yet"
+    );
+    harness
+        .worker
+        .handle_engine(EngineEvent::Unreachable("gone".into()), harness.now());
+    assert!(
+        harness.worker.is_idle(),
+        "an unreachable engine is not waited for"
+    );
 }

@@ -31,12 +31,23 @@ impl Body for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         match self.get_mut() {
             Self::Buffered(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
-            Self::Stream { body, byte_counter, all_sent } => {
+            Self::Stream {
+                body,
+                byte_counter,
+                all_sent,
+            } => {
                 let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
-                if let Some(data) = frame.as_ref().and_then(|f| f.as_ref().ok()).and_then(Frame::data_ref) {
+                if let Some(data) = frame
+                    .as_ref()
+                    .and_then(|f| f.as_ref().ok())
+                    .and_then(Frame::data_ref)
+                {
                     byte_counter.record_sent(data.len());
                 }
                 if frame.is_none() || body.is_end_stream() {
@@ -56,7 +67,9 @@ impl Body for RequestBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Buffered(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64)),
+            Self::Buffered(bytes) => {
+                SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64))
+            }
             Self::Stream { body, .. } => body.size_hint(),
         }
     }
@@ -87,7 +100,11 @@ impl ProxiedBody {
         permit: OwnedSemaphorePermit,
         attempt: Attempt,
     ) -> Self {
-        let mut proxied = Self { body, in_flight: Some((connection, pooled, permit)), attempt };
+        let mut proxied = Self {
+            body,
+            in_flight: Some((connection, pooled, permit)),
+            attempt,
+        };
         proxied.finish_if_ended();
         proxied
     }
@@ -110,7 +127,10 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         match self.get_mut() {
             Self::Generated(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Self::Proxied(proxied) => {
@@ -118,7 +138,9 @@ impl Body for ResponseBody {
                 record_frame(frame.as_ref(), &mut proxied.attempt);
                 match &frame {
                     Some(Ok(frame)) => {
-                        if let (Some(data), Some((connection, ..))) = (frame.data_ref(), &proxied.in_flight) {
+                        if let (Some(data), Some((connection, ..))) =
+                            (frame.data_ref(), &proxied.in_flight)
+                        {
                             connection.touch();
                             connection.record_received(data.len());
                         }
@@ -142,7 +164,9 @@ impl Body for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Generated(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64)),
+            Self::Generated(bytes) => {
+                SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64))
+            }
             Self::Proxied(proxied) => proxied.body.size_hint(),
         }
     }

@@ -26,14 +26,16 @@ async fn replica(name: &'static str) -> u16 {
     let port = listener.local_addr().unwrap().port();
     let respond = move |request: Request<Incoming>| async move {
         let header = |name| request.headers().get(name).cloned();
-        let trailers = header("trailer-status").map(|status| [("grpc-status".parse().unwrap(), status)]);
+        let trailers =
+            header("trailer-status").map(|status| [("grpc-status".parse().unwrap(), status)]);
         let trailers = trailers.map(|trailers| Ok(HeaderMap::from_iter(trailers)));
         let body = Full::new(Bytes::from(name));
         let mut response = Response::new(match trailers {
             Some(_) => body.with_trailers(std::future::ready(trailers)).boxed(),
             None => body.boxed(),
         });
-        *response.status_mut() = header("status").map_or(StatusCode::OK, |s| s.as_bytes().try_into().unwrap());
+        *response.status_mut() =
+            header("status").map_or(StatusCode::OK, |s| s.as_bytes().try_into().unwrap());
         for name in ["content-type", "grpc-status"] {
             header(name).map(|value| response.headers_mut().insert(name, value));
         }
@@ -43,7 +45,9 @@ async fn replica(name: &'static str) -> u16 {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(async move {
                 let server = auto::Builder::new(TokioExecutor::new());
-                let _ = server.serve_connection(TokioIo::new(stream), service_fn(respond)).await;
+                let _ = server
+                    .serve_connection(TokioIo::new(stream), service_fn(respond))
+                    .await;
             });
         }
     });
@@ -51,18 +55,31 @@ async fn replica(name: &'static str) -> u16 {
 }
 
 fn requests_and_errors(counts: &[TrafficCounts]) -> Vec<(u64, u64)> {
-    assert!(counts.iter().all(|counts| counts.latency.count() == counts.requests), "{counts:?}");
-    counts.iter().map(|counts| (counts.requests, counts.errors)).collect()
+    assert!(
+        counts
+            .iter()
+            .all(|counts| counts.latency.count() == counts.requests),
+        "{counts:?}"
+    );
+    counts
+        .iter()
+        .map(|counts| (counts.requests, counts.errors))
+        .collect()
 }
 
 #[tokio::test]
 async fn keep_alive_client_follows_each_weight_exactly() {
-    let targets = [replica("stable").await, replica("stable").await, replica("canary").await];
+    let targets = [
+        replica("stable").await,
+        replica("stable").await,
+        replica("canary").await,
+    ];
     let (port, mut mesh) = (free_port().await, Mesh::start());
     mesh.activate(1, http_table(port, &targets[..2])).await;
     let mut client = Client::connect(port).await;
     for (version, percent) in (2..).zip([0, 10, 50, 100, 0]) {
-        mesh.activate(version, with_split(http_table(port, &targets), 1, percent)).await;
+        mesh.activate(version, with_split(http_table(port, &targets), 1, percent))
+            .await;
         let mut measured = 0;
         for _ in 0..20 {
             measured += 5 * u8::from(client.get("/").await == "canary");
@@ -88,9 +105,16 @@ async fn switching_between_groups_under_load_fails_no_request() {
         }
     }));
     let switch = async {
-        for (version, (percent, name)) in (2..40).zip([(100, "green"), (0, "blue")].into_iter().cycle()) {
+        for (version, (percent, name)) in
+            (2..40).zip([(100, "green"), (0, "blue")].into_iter().cycle())
+        {
             mesh.activate(version, table(percent)).await;
-            within("the other group to respond", responses.wait_for(|text| text == name)).await.unwrap();
+            within(
+                "the other group to respond",
+                responses.wait_for(|text| text == name),
+            )
+            .await
+            .unwrap();
         }
     };
     tokio::select! {
@@ -112,42 +136,86 @@ async fn server_errors_are_counted_from_http_status_and_grpc_status() {
         (&[GRPC, ("trailer-status", "13")], 1),
     ];
     // Each case goes to its own replica, in round robin.
-    let (targets, port, mut mesh) = ([replica("canary").await; 7], free_port().await, Mesh::start());
-    mesh.activate(1, with_split(table_with_protocol(AppProtocol::H2c, port, &targets), 7, 100)).await;
+    let (targets, port, mut mesh) = (
+        [replica("canary").await; 7],
+        free_port().await,
+        Mesh::start(),
+    );
+    mesh.activate(
+        1,
+        with_split(
+            table_with_protocol(AppProtocol::H2c, port, &targets),
+            7,
+            100,
+        ),
+    )
+    .await;
     let stream = TokioIo::new(TcpStream::connect((LOCALHOST, port)).await.unwrap());
-    let (mut client, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+    let (mut client, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), stream)
+            .await
+            .unwrap();
     tokio::spawn(connection);
     for (headers, _) in cases {
         let mut request = request("POST", "http://shop/", "");
         for (name, value) in headers {
             request.headers_mut().insert(*name, value.parse().unwrap());
         }
-        within("a response", client.send_request(request)).await.unwrap().collect().await.unwrap();
+        within("a response", client.send_request(request))
+            .await
+            .unwrap()
+            .collect()
+            .await
+            .unwrap();
     }
-    assert_eq!(requests_and_errors(&mesh.traffic(7).await), cases.map(|(_, errors)| (1, errors)));
+    assert_eq!(
+        requests_and_errors(&mesh.traffic(7).await),
+        cases.map(|(_, errors)| (1, errors))
+    );
 }
 
 #[tokio::test]
 async fn retried_request_counts_against_the_canary_but_succeeds() {
-    let targets = [replica("stable").await, start_closing_server().await.0, free_port().await];
+    let targets = [
+        replica("stable").await,
+        start_closing_server().await.0,
+        free_port().await,
+    ];
     let (port, mut mesh) = (free_port().await, Mesh::start());
-    mesh.activate(1, with_split(http_table(port, &targets), 2, 50)).await;
+    mesh.activate(1, with_split(http_table(port, &targets), 2, 50))
+        .await;
     let (mut client, mut responses) = (Client::connect(port).await, BTreeSet::new());
     for _ in 0..8 {
         responses.insert(client.get("/").await);
     }
     assert_eq!(responses, BTreeSet::from(["stable".to_owned()]));
-    assert_eq!(requests_and_errors(&mesh.traffic(12).await), [(8, 0), (2, 2), (2, 2)]);
+    assert_eq!(
+        requests_and_errors(&mesh.traffic(12).await),
+        [(8, 0), (2, 2), (2, 2)]
+    );
 }
 
 #[tokio::test]
 async fn request_counts_as_error_when_its_client_gives_up() {
     let hanging = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let (port, mut mesh) = (free_port().await, Mesh::start());
-    mesh.activate(1, with_split(http_table(port, &[hanging.local_addr().unwrap().port()]), 1, 100)).await;
+    mesh.activate(
+        1,
+        with_split(
+            http_table(port, &[hanging.local_addr().unwrap().port()]),
+            1,
+            100,
+        ),
+    )
+    .await;
     let mut client = TcpStream::connect((LOCALHOST, port)).await.unwrap();
-    client.write_all(b"GET / HTTP/1.1\r\nhost: shop\r\n\r\n").await.unwrap();
-    let (mut forwarded, _) = within("the proxy to connect", hanging.accept()).await.unwrap();
+    client
+        .write_all(b"GET / HTTP/1.1\r\nhost: shop\r\n\r\n")
+        .await
+        .unwrap();
+    let (mut forwarded, _) = within("the proxy to connect", hanging.accept())
+        .await
+        .unwrap();
     forwarded.read_u8().await.unwrap();
     drop(client);
     assert_eq!(requests_and_errors(&mesh.traffic(1).await), [(1, 1)]);
@@ -159,15 +227,23 @@ async fn measure_throughput(connections: &mut [TcpStream], duration: Duration) -
     let exchanges = connections.iter_mut().map(|connection| async move {
         let (mut buffer, mut requests) = ([0; 512], 0.0);
         while started.elapsed() < duration {
-            connection.write_all(b"GET / HTTP/1.1\r\nhost: shop\r\n\r\n").await.unwrap();
+            connection
+                .write_all(b"GET / HTTP/1.1\r\nhost: shop\r\n\r\n")
+                .await
+                .unwrap();
             // The response fits in one segment.
             let count = connection.read(&mut buffer).await.unwrap();
-            assert!(buffer[..count].starts_with(b"HTTP/1.1 200") && buffer[..count].ends_with(b"hello"));
+            assert!(
+                buffer[..count].starts_with(b"HTTP/1.1 200") && buffer[..count].ends_with(b"hello")
+            );
             requests += 1.0;
         }
         requests
     });
-    let requests: f64 = futures_util::future::join_all(exchanges).await.into_iter().sum();
+    let requests: f64 = futures_util::future::join_all(exchanges)
+        .await
+        .into_iter()
+        .sum();
     requests / started.elapsed().as_secs_f64()
 }
 
@@ -180,7 +256,9 @@ async fn minimal_replica() -> u16 {
             tokio::spawn(async move {
                 let mut buffer = [0; 512];
                 while let Ok(1..) = stream.read(&mut buffer).await {
-                    let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello").await;
+                    let _ = stream
+                        .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello")
+                        .await;
                 }
             });
         }
@@ -192,17 +270,33 @@ async fn minimal_replica() -> u16 {
 /// without a split alternate on one port, so that other load on the machine affects both alike.
 #[test]
 #[ignore = "a benchmark: run it with --release --ignored --nocapture"]
-#[allow(clippy::print_stdout, reason = "the figures are the benchmark's result")]
+#[allow(
+    clippy::print_stdout,
+    reason = "the figures are the benchmark's result"
+)]
 fn benchmark_throughput_with_and_without_counting() {
     const CONNECTIONS: usize = 32;
     const DURATION: Duration = Duration::from_millis(100);
     const PAIRS: usize = 201;
-    let proxy = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let proxy = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let mut mesh = proxy.block_on(async { Mesh::start() });
-    let load = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let load = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let pairs = load.block_on(async {
-        let (port, targets) = (free_port().await, [minimal_replica().await, minimal_replica().await]);
-        let tables = [http_table(port, &targets), with_split(http_table(port, &targets), 1, 50)];
+        let (port, targets) = (
+            free_port().await,
+            [minimal_replica().await, minimal_replica().await],
+        );
+        let tables = [
+            http_table(port, &targets),
+            with_split(http_table(port, &targets), 1, 50),
+        ];
         mesh.activate(0, tables[0].clone()).await;
         let connect = (0..CONNECTIONS).map(|_| TcpStream::connect((LOCALHOST, port)));
         let mut connections = futures_util::future::try_join_all(connect).await.unwrap();
@@ -222,6 +316,8 @@ fn benchmark_throughput_with_and_without_counting() {
     };
     let ([_, plain, _], [_, counted, _]) = (quartiles(|pair| pair[0]), quartiles(|pair| pair[1]));
     let [low, median, high] = quartiles(|[plain, counted]| 100.0 * (1.0 - counted / plain));
-    println!("without a split: {plain:.0} requests/s; with a split and counting: {counted:.0} requests/s");
+    println!(
+        "without a split: {plain:.0} requests/s; with a split and counting: {counted:.0} requests/s"
+    );
     println!("cost: {median:.1} % (median of {PAIRS} pairs; quartiles {low:.1} % and {high:.1} %)");
 }

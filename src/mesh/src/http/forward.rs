@@ -51,7 +51,10 @@ struct ProxyError {
 
 impl ProxyError {
     fn new(status: StatusCode, reason: impl Into<String>) -> Self {
-        Self { status, reason: reason.into() }
+        Self {
+            status,
+            reason: reason.into(),
+        }
     }
 }
 
@@ -64,13 +67,23 @@ pub async fn handle_request(
     match forward(&context, &client_info, request).await {
         Ok(response) => response,
         Err(ProxyError { status, reason }) => {
-            tracing::debug!(port = client_info.port.1, status = status.as_u16(), reason, "failed to forward request");
+            tracing::debug!(
+                port = client_info.port.1,
+                status = status.as_u16(),
+                reason,
+                "failed to forward request"
+            );
             if status.is_server_error() {
                 context.routing.record_client_failure(client_info.port);
             }
-            let mut response = Response::new(ResponseBody::Generated(Some(Bytes::from(format!("{reason}\n")))));
+            let mut response = Response::new(ResponseBody::Generated(Some(Bytes::from(format!(
+                "{reason}\n"
+            )))));
             *response.status_mut() = status;
-            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+            response.headers_mut().insert(
+                CONTENT_TYPE,
+                HeaderValue::from_static("text/plain; charset=utf-8"),
+            );
             response
         }
     }
@@ -99,19 +112,47 @@ async fn forward(
     let (mut parts, body) = request.into_parts();
     let requested_protocol = requested_upgrade(&parts).filter(|_| !h2);
     let is_upgrade = requested_protocol.is_some();
-    rewrite_request(&mut parts, client_info.remote_addr.ip(), client_info.local_addr, h2, requested_protocol).map_err(
-        |reason| ProxyError::new(StatusCode::BAD_REQUEST, format!("port {port}: invalid request: {reason}")),
-    )?;
+    rewrite_request(
+        &mut parts,
+        client_info.remote_addr.ip(),
+        client_info.local_addr,
+        h2,
+        requested_protocol,
+    )
+    .map_err(|reason| {
+        ProxyError::new(
+            StatusCode::BAD_REQUEST,
+            format!("port {port}: invalid request: {reason}"),
+        )
+    })?;
     let mut client_body = ClientBody::read(context, &mut parts, body).await?;
 
     let mut attempts = Attempts::new();
-    let mut last_error = ProxyError::new(StatusCode::SERVICE_UNAVAILABLE, format!("port {port}: no replica is ready"));
+    let mut last_error = ProxyError::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        format!("port {port}: no replica is ready"),
+    );
     // Count the attempts that sent the request, and limit them: the request itself may crash
     // replicas.
     let (mut failed_attempts, mut stale_retries) = (0, 0);
     while failed_attempts < MAX_ATTEMPTS {
-        let selection = attempts.next(&context.routing, client_info.port, client_info.remote_addr.ip()).await;
-        let Some(Selection { backend, connection, connect_guard, traffic, .. }) = selection else { break };
+        let selection = attempts
+            .next(
+                &context.routing,
+                client_info.port,
+                client_info.remote_addr.ip(),
+            )
+            .await;
+        let Some(Selection {
+            backend,
+            connection,
+            connect_guard,
+            traffic,
+            ..
+        }) = selection
+        else {
+            break;
+        };
         // Every path that neither finishes nor discards the attempt counts it as an error.
         let mut attempt = Attempt::start(traffic);
         connection.set_blocks_drain(true);
@@ -125,9 +166,14 @@ async fn forward(
                         io::ErrorKind::TimedOut => StatusCode::GATEWAY_TIMEOUT,
                         _ => StatusCode::BAD_GATEWAY,
                     };
-                    last_error = ProxyError::new(status, format!("port {port}: no replica could be reached: {error}"));
+                    last_error = ProxyError::new(
+                        status,
+                        format!("port {port}: no replica could be reached: {error}"),
+                    );
                     attempts.record_failure(backend.task);
-                    context.routing.record_replica_failure(client_info.port, backend.task);
+                    context
+                        .routing
+                        .record_replica_failure(client_info.port, backend.task);
                     continue;
                 }
             },
@@ -163,7 +209,10 @@ async fn forward(
             }
             Ok(Err(error)) => error,
             Err(_) => {
-                let reason = format!("port {port}: the replica did not respond within {} s", IDLE_TIMEOUT.as_secs());
+                let reason = format!(
+                    "port {port}: the replica did not respond within {} s",
+                    IDLE_TIMEOUT.as_secs()
+                );
                 return Err(ProxyError::new(StatusCode::GATEWAY_TIMEOUT, reason));
             }
         };
@@ -186,9 +235,13 @@ async fn forward(
             attempt.discard();
             continue;
         }
-        context.routing.record_replica_failure(client_info.port, backend.task);
-        last_error =
-            ProxyError::new(StatusCode::BAD_GATEWAY, format!("port {port}: the replica did not respond: {reason}"));
+        context
+            .routing
+            .record_replica_failure(client_info.port, backend.task);
+        last_error = ProxyError::new(
+            StatusCode::BAD_GATEWAY,
+            format!("port {port}: the replica did not respond: {reason}"),
+        );
         if !can_retry {
             break;
         }
@@ -205,10 +258,16 @@ async fn open_connection(
     h2: bool,
     attempt: &mut Attempt,
 ) -> io::Result<PooledConnection> {
-    let stream = context.connector.connect(backend, TunnelKind::Requests, true).await;
+    let stream = context
+        .connector
+        .connect(backend, TunnelKind::Requests, true)
+        .await;
     let stream = stream.inspect_err(|error| attempt.fail_to_connect(error))?;
-    let pooled = with_handshake_timeout(context.pool.open(client_info.port, backend, h2, stream)).await;
-    pooled.ok_or_else(|| io::Error::other("HTTP handshake failed: the replica does not support the port's protocol"))
+    let pooled =
+        with_handshake_timeout(context.pool.open(client_info.port, backend, h2, stream)).await;
+    pooled.ok_or_else(|| {
+        io::Error::other("HTTP handshake failed: the replica does not support the port's protocol")
+    })
 }
 
 /// The client's request body, either buffered for retries or streamed once.
@@ -220,8 +279,15 @@ enum ClientBody {
 }
 
 impl ClientBody {
-    async fn read(context: &ProxyContext, parts: &mut Parts, body: Incoming) -> Result<Self, ProxyError> {
-        let is_small = body.size_hint().upper().is_some_and(|bytes| bytes <= MAX_BUFFERED_BODY_BYTES);
+    async fn read(
+        context: &ProxyContext,
+        parts: &mut Parts,
+        body: Incoming,
+    ) -> Result<Self, ProxyError> {
+        let is_small = body
+            .size_hint()
+            .upper()
+            .is_some_and(|bytes| bytes <= MAX_BUFFERED_BODY_BYTES);
         if !is_small || !is_idempotent(&parts.method) {
             return Ok(Self::Stream(Some(body)));
         }
@@ -235,9 +301,17 @@ impl ClientBody {
         // again.
         parts.headers.remove(EXPECT);
         match timeout(BODY_TIMEOUT, body.collect()).await {
-            Ok(Ok(body)) => Ok(Self::Buffered(Some((body.to_bytes(), permit)).filter(|(bytes, _)| !bytes.is_empty()))),
-            Ok(Err(_)) => Err(ProxyError::new(StatusCode::BAD_REQUEST, "the request body is incomplete")),
-            Err(_) => Err(ProxyError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body")),
+            Ok(Ok(body)) => Ok(Self::Buffered(
+                Some((body.to_bytes(), permit)).filter(|(bytes, _)| !bytes.is_empty()),
+            )),
+            Ok(Err(_)) => Err(ProxyError::new(
+                StatusCode::BAD_REQUEST,
+                "the request body is incomplete",
+            )),
+            Err(_) => Err(ProxyError::new(
+                StatusCode::REQUEST_TIMEOUT,
+                "timed out reading the request body",
+            )),
         }
     }
 
@@ -261,7 +335,11 @@ impl ClientBody {
                 Some(body) => {
                     let all_sent = pooled.all_sent();
                     all_sent.store(body.is_end_stream(), Ordering::Relaxed);
-                    RequestBody::Stream { body, byte_counter: connection.byte_counter(), all_sent }
+                    RequestBody::Stream {
+                        body,
+                        byte_counter: connection.byte_counter(),
+                        all_sent,
+                    }
                 }
                 None => RequestBody::Buffered(None),
             },

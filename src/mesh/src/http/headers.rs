@@ -2,7 +2,9 @@
 //!
 //! Removes hop-by-hop headers (RFC 9110, 7.6.1) and adds `X-Forwarded-*` headers.
 
-use hyper::header::{CONNECTION, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE};
+use hyper::header::{
+    CONNECTION, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
+};
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
 use hyper::{Method, Uri, Version};
@@ -29,17 +31,32 @@ pub enum InvalidRequest {
 
 /// Returns true if `method` is idempotent (RFC 9110, 9.2.2), so that a request may be retried.
 pub fn is_idempotent(method: &Method) -> bool {
-    [Method::GET, Method::HEAD, Method::OPTIONS, Method::TRACE, Method::PUT, Method::DELETE].contains(method)
+    [
+        Method::GET,
+        Method::HEAD,
+        Method::OPTIONS,
+        Method::TRACE,
+        Method::PUT,
+        Method::DELETE,
+    ]
+    .contains(method)
 }
 
 fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
-    let tokens = headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).flat_map(|v| v.split(','));
-    tokens.map(str::trim).any(|item| item.eq_ignore_ascii_case(token))
+    let tokens = headers
+        .get_all(name)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|v| v.split(','));
+    tokens
+        .map(str::trim)
+        .any(|item| item.eq_ignore_ascii_case(token))
 }
 
 /// Returns the protocol to which the client wants to upgrade, if any.
 pub fn requested_upgrade(parts: &Parts) -> Option<HeaderValue> {
-    let is_requested = parts.version == Version::HTTP_11 && has_token(&parts.headers, &CONNECTION, "upgrade");
+    let is_requested =
+        parts.version == Version::HTTP_11 && has_token(&parts.headers, &CONNECTION, "upgrade");
     parts.headers.get(UPGRADE).filter(|_| is_requested).cloned()
 }
 
@@ -52,7 +69,13 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
         .flat_map(|value| value.split(','))
         .filter_map(|item| item.trim().parse().ok())
         .collect();
-    for name in listed.iter().chain(&[CONNECTION, KEEP_ALIVE, PROXY_CONNECTION, TRANSFER_ENCODING, UPGRADE]) {
+    for name in listed.iter().chain(&[
+        CONNECTION,
+        KEEP_ALIVE,
+        PROXY_CONNECTION,
+        TRANSFER_ENCODING,
+        UPGRADE,
+    ]) {
         headers.remove(name);
     }
 }
@@ -74,7 +97,9 @@ pub fn rewrite_request(
     remove_hop_by_hop(&mut parts.headers);
     parts.headers.remove(TE);
     if trailers {
-        parts.headers.insert(TE, HeaderValue::from_static("trailers"));
+        parts
+            .headers
+            .insert(TE, HeaderValue::from_static("trailers"));
     }
     if let Some(protocol) = upgrade.filter(|_| !h2) {
         set_upgrade_headers(&mut parts.headers, protocol);
@@ -82,16 +107,22 @@ pub fn rewrite_request(
     merge_cookies(&mut parts.headers);
     let authority = resolve_authority(parts, local_addr)?;
     add_forwarded_headers(&mut parts.headers, client_ip, &authority);
-    let path = parts.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
+    let path = parts
+        .uri
+        .path_and_query()
+        .cloned()
+        .unwrap_or_else(|| PathAndQuery::from_static("/"));
     if h2 {
         parts.headers.remove(HOST);
         let mut uri = hyper::http::uri::Parts::default();
-        (uri.scheme, uri.authority, uri.path_and_query) = (Some(Scheme::HTTP), Some(authority), Some(path));
+        (uri.scheme, uri.authority, uri.path_and_query) =
+            (Some(Scheme::HTTP), Some(authority), Some(path));
         parts.uri = Uri::from_parts(uri).map_err(|_| InvalidRequest::Target)?;
         parts.version = Version::HTTP_2;
     } else {
         if !parts.headers.contains_key(HOST) {
-            let host = HeaderValue::from_str(authority.as_str()).map_err(|_| InvalidRequest::Authority)?;
+            let host =
+                HeaderValue::from_str(authority.as_str()).map_err(|_| InvalidRequest::Authority)?;
             parts.headers.insert(HOST, host);
         }
         parts.uri = Uri::from(path);
@@ -102,9 +133,13 @@ pub fn rewrite_request(
 
 /// Returns the request's authority. Uses the URI's authority, then the `Host` header, then the
 /// address to which the client connected.
-fn resolve_authority(parts: &mut Parts, local_addr: SocketAddr) -> Result<Authority, InvalidRequest> {
+fn resolve_authority(
+    parts: &mut Parts,
+    local_addr: SocketAddr,
+) -> Result<Authority, InvalidRequest> {
     if let Some(authority) = parts.uri.authority() {
-        let host = HeaderValue::from_str(authority.as_str()).map_err(|_| InvalidRequest::Authority)?;
+        let host =
+            HeaderValue::from_str(authority.as_str()).map_err(|_| InvalidRequest::Authority)?;
         parts.headers.insert(HOST, host);
         return Ok(authority.clone());
     }
@@ -113,14 +148,21 @@ fn resolve_authority(parts: &mut Parts, local_addr: SocketAddr) -> Result<Author
             let parsed = host.to_str().ok().and_then(|host| host.parse().ok());
             parsed.ok_or(InvalidRequest::Host)
         }
-        None => local_addr.to_string().parse().map_err(|_| InvalidRequest::NoHost),
+        None => local_addr
+            .to_string()
+            .parse()
+            .map_err(|_| InvalidRequest::NoHost),
     }
 }
 
 /// Joins multiple `Cookie` headers. HTTP/2 allows several, but HTTP/1.1 allows only one.
 fn merge_cookies(headers: &mut HeaderMap) {
     if headers.get_all(COOKIE).iter().nth(1).is_some() {
-        let cookies: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        let cookies: Vec<&[u8]> = headers
+            .get_all(COOKIE)
+            .iter()
+            .map(HeaderValue::as_bytes)
+            .collect();
         if let Ok(cookie) = HeaderValue::from_bytes(&cookies.join(&b"; "[..])) {
             headers.insert(COOKIE, cookie);
         }
@@ -139,7 +181,9 @@ fn add_forwarded_headers(headers: &mut HeaderMap, client_ip: IpAddr, authority: 
     if let Ok(chain) = HeaderValue::from_bytes(&chain) {
         headers.insert(FORWARDED_FOR, chain);
     }
-    headers.entry(FORWARDED_PROTO).or_insert(HeaderValue::from_static("http"));
+    headers
+        .entry(FORWARDED_PROTO)
+        .or_insert(HeaderValue::from_static("http"));
     if let Ok(host) = HeaderValue::from_str(authority.as_str()) {
         headers.entry(FORWARDED_HOST).or_insert(host);
     }
@@ -171,7 +215,14 @@ mod tests {
 
     fn rewrite(mut parts: Parts, h2: bool) -> Parts {
         let protocol = requested_upgrade(&parts);
-        rewrite_request(&mut parts, IpAddr::from([1, 2, 3, 4]), LOCAL_ADDR.parse().unwrap(), h2, protocol).unwrap();
+        rewrite_request(
+            &mut parts,
+            IpAddr::from([1, 2, 3, 4]),
+            LOCAL_ADDR.parse().unwrap(),
+            h2,
+            protocol,
+        )
+        .unwrap();
         parts
     }
 
@@ -191,27 +242,54 @@ mod tests {
         let rewritten = rewrite(parts(Version::HTTP_11, "/a?b", &headers), false);
         let mut names: Vec<&str> = rewritten.headers.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
-        assert_eq!(names, ["host", "te", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-kept"]);
         assert_eq!(
-            (&rewritten.headers["x-forwarded-for"], &rewritten.headers["te"]),
-            (&"9.9.9.9, 1.2.3.4".parse().unwrap(), &"trailers".parse().unwrap())
+            names,
+            [
+                "host",
+                "te",
+                "x-forwarded-for",
+                "x-forwarded-host",
+                "x-forwarded-proto",
+                "x-kept"
+            ]
         );
         assert_eq!(
-            (&rewritten.headers["x-forwarded-proto"], rewritten.uri.to_string().as_str()),
+            (
+                &rewritten.headers["x-forwarded-for"],
+                &rewritten.headers["te"]
+            ),
+            (
+                &"9.9.9.9, 1.2.3.4".parse().unwrap(),
+                &"trailers".parse().unwrap()
+            )
+        );
+        assert_eq!(
+            (
+                &rewritten.headers["x-forwarded-proto"],
+                rewritten.uri.to_string().as_str()
+            ),
             (&"https".parse().unwrap(), "/a?b")
         );
     }
 
     #[test]
     fn upgrade_headers_are_kept_when_requested() {
-        let request =
-            parts(Version::HTTP_11, "/", &[("host", "a"), ("connection", "Upgrade"), ("upgrade", "websocket")]);
+        let request = parts(
+            Version::HTTP_11,
+            "/",
+            &[
+                ("host", "a"),
+                ("connection", "Upgrade"),
+                ("upgrade", "websocket"),
+            ],
+        );
         let rewritten = rewrite(request, false);
         assert_eq!(
             (&rewritten.headers[CONNECTION], &rewritten.headers[UPGRADE]),
             (&"upgrade".parse().unwrap(), &"websocket".parse().unwrap())
         );
-        let mut response_headers = HeaderMap::from_iter([(UPGRADE, HeaderValue::from_static("websocket"))]);
+        let mut response_headers =
+            HeaderMap::from_iter([(UPGRADE, HeaderValue::from_static("websocket"))]);
         rewrite_response(&mut response_headers, true);
         assert_eq!(response_headers[CONNECTION], "upgrade");
         rewrite_response(&mut response_headers, false);
@@ -220,18 +298,40 @@ mod tests {
 
     #[test]
     fn authority_is_preserved_across_http_versions() {
-        let h1 = rewrite(parts(Version::HTTP_2, "http://shop/x", &[("cookie", "a=1"), ("cookie", "b=2")]), false);
-        assert_eq!((&h1.headers[HOST], &h1.headers[COOKIE]), (&"shop".parse().unwrap(), &"a=1; b=2".parse().unwrap()));
-        assert_eq!((h1.version, h1.uri.to_string().as_str()), (Version::HTTP_11, "/x"));
+        let h1 = rewrite(
+            parts(
+                Version::HTTP_2,
+                "http://shop/x",
+                &[("cookie", "a=1"), ("cookie", "b=2")],
+            ),
+            false,
+        );
+        assert_eq!(
+            (&h1.headers[HOST], &h1.headers[COOKIE]),
+            (&"shop".parse().unwrap(), &"a=1; b=2".parse().unwrap())
+        );
+        assert_eq!(
+            (h1.version, h1.uri.to_string().as_str()),
+            (Version::HTTP_11, "/x")
+        );
         let h2 = rewrite(parts(Version::HTTP_11, "/x", &[("host", "shop")]), true);
-        assert_eq!((h2.version, h2.uri.to_string().as_str()), (Version::HTTP_2, "http://shop/x"));
+        assert_eq!(
+            (h2.version, h2.uri.to_string().as_str()),
+            (Version::HTTP_2, "http://shop/x")
+        );
         assert!(!h2.headers.contains_key(HOST));
         let http10 = rewrite(parts(Version::HTTP_10, "/", &[]), false);
         assert_eq!(http10.headers[HOST], LOCAL_ADDR);
         let mut invalid = parts(Version::HTTP_11, "/", &[("host", "a b")]);
         assert!(
-            rewrite_request(&mut invalid, IpAddr::from([1, 2, 3, 4]), LOCAL_ADDR.parse().unwrap(), false, None)
-                .is_err()
+            rewrite_request(
+                &mut invalid,
+                IpAddr::from([1, 2, 3, 4]),
+                LOCAL_ADDR.parse().unwrap(),
+                false,
+                None
+            )
+            .is_err()
         );
     }
 }

@@ -85,7 +85,12 @@ pub struct ClientInfo {
 }
 
 /// Serves one client connection. Cancelling `stop` closes it gracefully between requests.
-pub async fn serve(client: TcpStream, context: Arc<ProxyContext>, client_info: ClientInfo, stop: CancellationToken) {
+pub async fn serve(
+    client: TcpStream,
+    context: Arc<ProxyContext>,
+    client_info: ClientInfo,
+    stop: CancellationToken,
+) {
     let activity = Arc::new(ClientActivity {
         started: Instant::now(),
         last_active_ms: AtomicU64::new(0),
@@ -112,7 +117,10 @@ pub async fn serve(client: TcpStream, context: Arc<ProxyContext>, client_info: C
         .max_header_list_size(MAX_HEAD_BYTES as u32)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let io = TokioIo::new(MonitoredStream { inner: client, activity: activity.clone() });
+    let io = TokioIo::new(MonitoredStream {
+        inner: client,
+        activity: activity.clone(),
+    });
     let mut connection = pin!(server.serve_connection_with_upgrades(io, service));
     let mut timer = pin!(tokio::time::sleep(HEAD_TIMEOUT));
     let mut closing = false;
@@ -163,7 +171,9 @@ impl ClientActivity {
     }
 
     fn idle_time(&self) -> Duration {
-        self.started.elapsed().saturating_sub(Duration::from_millis(self.last_active_ms.load(Ordering::Relaxed)))
+        self.started.elapsed().saturating_sub(Duration::from_millis(
+            self.last_active_ms.load(Ordering::Relaxed),
+        ))
     }
 }
 
@@ -182,7 +192,11 @@ impl Drop for MonitoredStream {
 }
 
 impl AsyncRead for MonitoredStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
         let before = buf.filled().len();
         let polled = Pin::new(&mut self.inner).poll_read(cx, buf);
         if buf.filled().len() > before {
@@ -193,7 +207,11 @@ impl AsyncRead for MonitoredStream {
 }
 
 impl AsyncWrite for MonitoredStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
         let polled = Pin::new(&mut self.inner).poll_write(cx, bytes);
         if matches!(polled, Poll::Ready(Ok(_))) {
             self.activity.touch();

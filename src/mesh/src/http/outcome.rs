@@ -19,7 +19,10 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(10);
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// Waits at most [`IDLE_TIMEOUT`] for `response`.
-pub async fn await_response<T>(response: impl Future<Output = T>, attempt: &mut Attempt) -> Result<T, Elapsed> {
+pub async fn await_response<T>(
+    response: impl Future<Output = T>,
+    attempt: &mut Attempt,
+) -> Result<T, Elapsed> {
     let (mut response, mut remaining) = (pin!(response), IDLE_TIMEOUT);
     if attempt.is_pending() {
         if let Ok(response) = timeout(OVERDUE_AFTER, &mut response).await {
@@ -37,7 +40,9 @@ pub fn record_response<B>(response: &Response<B>, attempt: &mut Attempt) {
         return;
     }
     let headers = response.headers();
-    let is_grpc = headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+    let is_grpc = headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     match response.status().as_u16() {
         200 if is_grpc && !headers.contains_key(GRPC_STATUS) => attempt.record_headers(),
         status => attempt.finish(status >= 500 || (is_grpc && has_grpc_server_error(headers))),
@@ -86,12 +91,19 @@ mod tests {
         let (routing, (sender, mut events)) = (RoutingState::new(), tokio::sync::mpsc::channel(1));
         drop(routing.replace_table(with_split(table(80, &[80]), 1, 100)));
         tokio::spawn(crate::traffic::report(routing.clone(), sender));
-        let mut attempt = Attempt::start(routing.select((Protocol::Tcp, 80), LOCALHOST, &[]).unwrap().traffic);
+        let mut attempt = Attempt::start(
+            routing
+                .select((Protocol::Tcp, 80), LOCALHOST, &[])
+                .unwrap()
+                .traffic,
+        );
         let event = tokio::select! {
             _ = await_response(std::future::pending::<()>(), &mut attempt) => None,
             event = events.recv() => event,
         };
-        let Some(MeshEvent::Traffic(report)) = event else { panic!("the request was not reported") };
+        let Some(MeshEvent::Traffic(report)) = event else {
+            panic!("the request was not reported")
+        };
         let (_, counts) = report[0];
         assert_eq!((counts.requests, counts.errors), (1, 1));
         assert!(counts.latency.quantile_ms(0.5).unwrap() > 8_000.0);

@@ -129,7 +129,11 @@ impl PooledConnection {
 impl Pool {
     /// Creates a pool, and spawns a task that closes idle connections until `stop` is cancelled.
     pub fn start(routing: Arc<RoutingState>, stop: CancellationToken) -> Arc<Self> {
-        let pool = Arc::new(Self { routing, connections: Mutex::default(), inserted: Notify::new() });
+        let pool = Arc::new(Self {
+            routing,
+            connections: Mutex::default(),
+            inserted: Notify::new(),
+        });
         let reaper = pool.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -141,11 +145,18 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, Connections> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Checks out an existing connection to `backend`, if one is available.
-    pub async fn take(self: &Arc<Self>, port: Port, backend: &Backend, h2: bool) -> Option<PooledConnection> {
+    pub async fn take(
+        self: &Arc<Self>,
+        port: Port,
+        backend: &Backend,
+        h2: bool,
+    ) -> Option<PooledConnection> {
         let key = (port, backend.task, backend.target);
         let check_out = |sender| PooledConnection {
             sender,
@@ -160,7 +171,9 @@ impl Pool {
             h2_connections.retain(|connection| !connection.sender.is_closed());
             // Use the first connection with capacity, so that later ones become idle and are
             // closed.
-            let available = h2_connections.iter_mut().find(|connection| connection.active_requests() < MAX_STREAMS)?;
+            let available = h2_connections
+                .iter_mut()
+                .find(|connection| connection.active_requests() < MAX_STREAMS)?;
             available.last_used = Instant::now();
             return Some(check_out(RequestSender::H2 {
                 sender: available.sender.clone(),
@@ -170,7 +183,8 @@ impl Pool {
         loop {
             let next = self.lock().idle.get_mut(&key).and_then(Vec::pop);
             let (mut sender, _) = next?;
-            if sender.is_ready() || matches!(timeout(READY_WAIT, sender.ready()).await, Ok(Ok(()))) {
+            if sender.is_ready() || matches!(timeout(READY_WAIT, sender.ready()).await, Ok(Ok(())))
+            {
                 return Some(check_out(RequestSender::H1(sender)));
             }
         }
@@ -197,7 +211,10 @@ impl Pool {
             tokio::spawn(connection);
             let in_use = Arc::new(());
             self.insert_h2(key, sender.clone(), in_use.clone());
-            RequestSender::H2 { sender, _in_use: in_use }
+            RequestSender::H2 {
+                sender,
+                _in_use: in_use,
+            }
         } else {
             let mut client = http1::Builder::new();
             client.max_buf_size(MAX_HEAD_BYTES).max_headers(MAX_HEADERS);
@@ -229,7 +246,11 @@ impl Pool {
     fn insert_h2(&self, key: PoolKey, sender: http2::SendRequest<RequestBody>, in_use: Arc<()>) {
         let mut connections = self.lock();
         if self.routing.may_pool(key.0, key.1, key.2) {
-            connections.h2.entry(key).or_default().push(H2Connection { sender, in_use, last_used: Instant::now() });
+            connections.h2.entry(key).or_default().push(H2Connection {
+                sender,
+                in_use,
+                last_used: Instant::now(),
+            });
             self.inserted.notify_one();
         }
     }
@@ -246,7 +267,8 @@ impl Pool {
     /// Removes the connections to replicas that are not in `table`. Called after every route table
     /// change.
     pub fn retain_routable(&self, table: &RouteTable) {
-        let is_routable = |(port, task, target): &PoolKey| table.allows_keep_alive(*port, *task, *target);
+        let is_routable =
+            |(port, task, target): &PoolKey| table.allows_keep_alive(*port, *task, *target);
         let mut connections = self.lock();
         connections.idle.retain(|key, _| is_routable(key));
         // Requests in progress still finish, because their clones of the sender keep the connection
@@ -277,7 +299,8 @@ impl Pool {
         });
         connections.h2.retain(|_, h2_connections| {
             h2_connections.retain(|connection| {
-                !connection.sender.is_closed() && (is_fresh(&connection.last_used) || connection.active_requests() > 0)
+                !connection.sender.is_closed()
+                    && (is_fresh(&connection.last_used) || connection.active_requests() > 0)
             });
             !h2_connections.is_empty()
         });
@@ -286,6 +309,8 @@ impl Pool {
 }
 
 /// Runs `handshake`. Returns `None` if it fails or exceeds [`HANDSHAKE_TIMEOUT`].
-pub async fn with_handshake_timeout<T>(handshake: impl Future<Output = Result<T, hyper::Error>>) -> Option<T> {
+pub async fn with_handshake_timeout<T>(
+    handshake: impl Future<Output = Result<T, hyper::Error>>,
+) -> Option<T> {
     timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()?.ok()
 }

@@ -48,8 +48,12 @@ async fn server(name: &'static str) -> Server {
     let (released, stopped) = (release.clone(), alive.clone());
     let serve = async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (counter, set_blocked, released, stopped) =
-                (counter.clone(), set_blocked.clone(), released.clone(), stopped.clone());
+            let (counter, set_blocked, released, stopped) = (
+                counter.clone(),
+                set_blocked.clone(),
+                released.clone(),
+                stopped.clone(),
+            );
             tokio::spawn(async move {
                 counter.send_modify(|open| *open += 1);
                 let service = service_fn(|request: Request<Incoming>| {
@@ -78,7 +82,13 @@ async fn server(name: &'static str) -> Server {
             () = stopped.cancelled() => {}
         }
     });
-    Server { port, open, release, is_blocked, _alive: alive.drop_guard() }
+    Server {
+        port,
+        open,
+        release,
+        is_blocked,
+        _alive: alive.drop_guard(),
+    }
 }
 
 async fn echo_request(
@@ -86,16 +96,32 @@ async fn echo_request(
     request: Request<Incoming>,
 ) -> Response<http_body_util::combinators::BoxBody<Bytes, Infallible>> {
     let (parts, body) = request.into_parts();
-    let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-    let mut text = format!("{name} {:?} {} {} {}\n", parts.version, parts.method, parts.uri.path(), body.len());
+    let body = body
+        .collect()
+        .await
+        .map(|body| body.to_bytes())
+        .unwrap_or_default();
+    let mut text = format!(
+        "{name} {:?} {} {} {}\n",
+        parts.version,
+        parts.method,
+        parts.uri.path(),
+        body.len()
+    );
     for (key, value) in &parts.headers {
         text.push_str(&format!("{key}: {}\n", value.to_str().unwrap()));
     }
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", "0".parse().unwrap());
-    let frames = [Ok(Frame::data(Bytes::from(text))), Ok(Frame::trailers(trailers))];
+    let frames = [
+        Ok(Frame::data(Bytes::from(text))),
+        Ok(Frame::trailers(trailers)),
+    ];
     let stream = StreamBody::new(futures_util::stream::iter(frames));
-    Response::builder().header("trailer", "grpc-status").body(BodyExt::boxed(stream)).unwrap()
+    Response::builder()
+        .header("trailer", "grpc-status")
+        .body(BodyExt::boxed(stream))
+        .unwrap()
 }
 
 /// Starts a replica that closes each connection after the first read. Returns its port and a count
@@ -114,9 +140,16 @@ pub async fn start_closing_server() -> (u16, Arc<AtomicUsize>) {
     (port, count)
 }
 
-pub fn table_with_protocol(protocol: AppProtocol, published: u16, targets: &[u16]) -> Arc<RouteTable> {
+pub fn table_with_protocol(
+    protocol: AppProtocol,
+    published: u16,
+    targets: &[u16],
+) -> Arc<RouteTable> {
     let mut table = (*table(published, targets)).clone();
-    let options = PortOptions { protocol, ..PortOptions::default() };
+    let options = PortOptions {
+        protocol,
+        ..PortOptions::default()
+    };
     table.options = BTreeMap::from([((Protocol::Tcp, published), options)]).into();
     Arc::new(table)
 }
@@ -140,7 +173,11 @@ impl Client {
             self.0.ready().await.unwrap();
             let (head, body) = self.0.send_request(request).await.unwrap().into_parts();
             let body = body.collect().await.unwrap().to_bytes();
-            (head.status, head.headers, String::from_utf8(body.into()).unwrap())
+            (
+                head.status,
+                head.headers,
+                String::from_utf8(body.into()).unwrap(),
+            )
         };
         within("a response through the mesh", exchange).await
     }
@@ -153,7 +190,12 @@ impl Client {
 }
 
 pub fn request(method: &str, path: &str, body: &'static str) -> Request<TextBody> {
-    Request::builder().method(method).uri(path).header("host", "shop").body(Full::new(Bytes::from(body))).unwrap()
+    Request::builder()
+        .method(method)
+        .uri(path)
+        .header("host", "shop")
+        .body(Full::new(Bytes::from(body)))
+        .unwrap()
 }
 
 fn replica_name(text: &str) -> &str {
@@ -170,14 +212,26 @@ async fn requests_are_balanced_and_client_connection_survives_deregistration() {
     let mut client = Client::connect(port).await;
     let mut counts = BTreeMap::<String, usize>::new();
     for _ in 0..6 {
-        *counts.entry(replica_name(&client.get("/").await).to_owned()).or_default() += 1;
+        *counts
+            .entry(replica_name(&client.get("/").await).to_owned())
+            .or_default() += 1;
     }
-    assert_eq!(counts, BTreeMap::from([("a".to_owned(), 3), ("b".to_owned(), 3)]));
-    assert_eq!((*a.open.borrow(), *b.open.borrow()), (1, 1), "connections must be reused");
+    assert_eq!(
+        counts,
+        BTreeMap::from([("a".to_owned(), 3), ("b".to_owned(), 3)])
+    );
+    assert_eq!(
+        (*a.open.borrow(), *b.open.borrow()),
+        (1, 1),
+        "connections must be reused"
+    );
     let text = client.get("/some/path?q=1").await;
-    for line in
-        [" HTTP/1.1 GET /some/path 0\n", "host: shop\n", "x-forwarded-for: 127.0.0.1\n", "x-forwarded-host: shop\n"]
-    {
+    for line in [
+        " HTTP/1.1 GET /some/path 0\n",
+        "host: shop\n",
+        "x-forwarded-for: 127.0.0.1\n",
+        "x-forwarded-host: shop\n",
+    ] {
         assert!(text.contains(line), "{line:?} is missing in {text}");
     }
 
@@ -185,9 +239,19 @@ async fn requests_are_balanced_and_client_connection_survives_deregistration() {
     mesh.plane.apply(2, http_table(port, &[a.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     mesh.plane.await_drained(TaskId::from_u128(2), true);
-    assert_eq!(mesh.event().await, MeshEvent::Drained { task: TaskId::from_u128(2) });
+    assert_eq!(
+        mesh.event().await,
+        MeshEvent::Drained {
+            task: TaskId::from_u128(2)
+        }
+    );
     let mut open = b.open.clone();
-    within("the pooled connection to close", open.wait_for(|open| *open == 0)).await.unwrap();
+    within(
+        "the pooled connection to close",
+        open.wait_for(|open| *open == 0),
+    )
+    .await
+    .unwrap();
     drop(b);
     for _ in 0..4 {
         assert_eq!(replica_name(&client.get("/").await), "a");
@@ -215,37 +279,59 @@ async fn replica_crash_fails_no_request() {
             assert_eq!(replica_name(&client.get("/").await), "a");
         }
     }
-    assert_eq!(replica_name(&Client::connect(port).await.get("/").await), "a");
+    assert_eq!(
+        replica_name(&Client::connect(port).await.get("/").await),
+        "a"
+    );
 }
 
 #[tokio::test]
 async fn request_without_response_is_retried_only_when_safe() {
-    let ((faulty, attempts), good, closed_port) =
-        (start_closing_server().await, server("good").await, free_port().await);
+    let ((faulty, attempts), good, closed_port) = (
+        start_closing_server().await,
+        server("good").await,
+        free_port().await,
+    );
     let port = free_port().await;
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, http_table(port, &[faulty, good.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     let mut client = Client::connect(port).await;
-    for (method, body) in [("GET", ""), ("PUT", "some"), ("DELETE", ""), ("OPTIONS", "")] {
+    for (method, body) in [
+        ("GET", ""),
+        ("PUT", "some"),
+        ("DELETE", ""),
+        ("OPTIONS", ""),
+    ] {
         for _ in 0..2 {
             let (status, _, text) = client.send(request(method, "/", body)).await;
-            assert_eq!((status, replica_name(&text)), (StatusCode::OK, "good"), "{method}");
+            assert_eq!(
+                (status, replica_name(&text)),
+                (StatusCode::OK, "good"),
+                "{method}"
+            );
         }
     }
-    assert!(attempts.load(Ordering::Relaxed) >= 4, "the faulty replica must have received requests");
+    assert!(
+        attempts.load(Ordering::Relaxed) >= 4,
+        "the faulty replica must have received requests"
+    );
     // One of two POSTs reaches the faulty replica. It may have been processed, so it is not
     // retried.
     let mut statuses = Vec::new();
     for _ in 0..2 {
         let (status, _, text) = client.send(request("POST", "/", "some")).await;
-        assert!(status == StatusCode::OK || text.ends_with('\n') && text.contains("did not respond"), "{text}");
+        assert!(
+            status == StatusCode::OK || text.ends_with('\n') && text.contains("did not respond"),
+            "{text}"
+        );
         statuses.push(status.as_u16());
     }
     statuses.sort_unstable();
     assert_eq!(statuses, [200, 502]);
     // A POST whose connection is refused was never sent, so it is retried on the other replica.
-    mesh.plane.apply(2, http_table(port, &[closed_port, good.port]));
+    mesh.plane
+        .apply(2, http_table(port, &[closed_port, good.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     for _ in 0..4 {
         let (status, _, text) = client.send(request("POST", "/", "some")).await;
@@ -255,11 +341,20 @@ async fn request_without_response_is_retried_only_when_safe() {
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 3 });
     let (status, _, text) = client.send(request("GET", "/", "")).await;
     assert_eq!(status, StatusCode::BAD_GATEWAY);
-    assert!(text.contains("no replica could be reached") && text.lines().count() == 1, "{text}");
+    assert!(
+        text.contains("no replica could be reached") && text.lines().count() == 1,
+        "{text}"
+    );
     mesh.plane.apply(4, http_table(port, &[]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 4 });
     let (status, _, text) = client.send(request("GET", "/", "")).await;
-    assert_eq!((status, text), (StatusCode::SERVICE_UNAVAILABLE, format!("port {port}: no replica is ready\n")));
+    assert_eq!(
+        (status, text),
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("port {port}: no replica is ready\n")
+        )
+    );
     let view = mesh.plane.view();
     assert_eq!(view.ports[0].totals.failures, 3);
     assert!(view.ports[0].totals.retries >= 4);
@@ -276,17 +371,29 @@ async fn open_request_delays_drain_until_response() {
         let mut client = Client::connect(port).await;
         (client.get("/held").await, client.get("/").await)
     });
-    within("the request to reach its replica", a.is_blocked.wait_for(|is_blocked| *is_blocked)).await.unwrap();
+    within(
+        "the request to reach its replica",
+        a.is_blocked.wait_for(|is_blocked| *is_blocked),
+    )
+    .await
+    .unwrap();
     let mut updated = (*http_table(port, &[a.port, b.port])).clone();
     for (port, backends) in updated.ports.clone() {
-        updated.ports.insert(port, backends.iter().skip(1).cloned().collect());
+        updated
+            .ports
+            .insert(port, backends.iter().skip(1).cloned().collect());
     }
     mesh.plane.apply(2, Arc::new(updated));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     mesh.plane.await_drained(TaskId::from_u128(1), true);
     assert!(!mesh.plane.is_idle(TaskId::from_u128(1)));
     a.release.cancel();
-    assert_eq!(mesh.event().await, MeshEvent::Drained { task: TaskId::from_u128(1) });
+    assert_eq!(
+        mesh.event().await,
+        MeshEvent::Drained {
+            task: TaskId::from_u128(1)
+        }
+    );
     let (held, next) = within("both responses", client_task).await.unwrap();
     assert_eq!((replica_name(&held), replica_name(&next)), ("a", "b"));
 }
@@ -302,12 +409,19 @@ async fn upgraded_connection_forwards_raw_bytes() {
             head.push(stream.read_u8().await.unwrap());
         }
         let head = String::from_utf8(head).unwrap().to_lowercase();
-        assert!(head.contains("connection: upgrade\r\n") && head.contains("upgrade: websocket\r\n"), "{head}");
-        let response = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+        assert!(
+            head.contains("connection: upgrade\r\n") && head.contains("upgrade: websocket\r\n"),
+            "{head}"
+        );
+        let response =
+            "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
         stream.write_all(response.as_bytes()).await.unwrap();
         let mut payload = [0; 5];
         stream.read_exact(&mut payload).await.unwrap();
-        stream.write_all(&payload.map(|byte| byte.to_ascii_uppercase())).await.unwrap();
+        stream
+            .write_all(&payload.map(|byte| byte.to_ascii_uppercase()))
+            .await
+            .unwrap();
     });
     let port = free_port().await;
     let mut mesh = Mesh::start();
@@ -316,8 +430,12 @@ async fn upgraded_connection_forwards_raw_bytes() {
     let exchange = async {
         let mut client = Client::connect(port).await;
         let mut upgrade_request = request("GET", "/chat", "");
-        upgrade_request.headers_mut().insert("connection", "Upgrade".parse().unwrap());
-        upgrade_request.headers_mut().insert("upgrade", "websocket".parse().unwrap());
+        upgrade_request
+            .headers_mut()
+            .insert("connection", "Upgrade".parse().unwrap());
+        upgrade_request
+            .headers_mut()
+            .insert("upgrade", "websocket".parse().unwrap());
         let response = client.0.send_request(upgrade_request).await.unwrap();
         assert_eq!(
             (response.status(), response.headers()["upgrade"].as_bytes()),
@@ -345,21 +463,40 @@ async fn h2c_works_on_both_sides_and_preserves_trailers() {
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     for (port, version) in [(http_port, "HTTP/1.1"), (grpc_port, "HTTP/2.0")] {
         let stream = TcpStream::connect((LOCALHOST, port)).await.unwrap();
-        let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
+        let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
+            .await
+            .unwrap();
         tokio::spawn(connection);
         let requests = (0..20).map(|_| {
             let mut sender = sender.clone();
             async move {
-                let request: Request<TextBody> =
-                    Request::builder().uri("http://shop/x").header("te", "trailers").body(Full::default()).unwrap();
-                sender.send_request(request).await.unwrap().into_body().collect().await.unwrap()
+                let request: Request<TextBody> = Request::builder()
+                    .uri("http://shop/x")
+                    .header("te", "trailers")
+                    .body(Full::default())
+                    .unwrap();
+                sender
+                    .send_request(request)
+                    .await
+                    .unwrap()
+                    .into_body()
+                    .collect()
+                    .await
+                    .unwrap()
             }
         });
         for body in within("all responses", futures_util::future::join_all(requests)).await {
             let trailers = body.trailers().cloned().unwrap_or_default();
             let text = String::from_utf8(body.to_bytes().into()).unwrap();
-            assert!(text.starts_with(&format!("a {version} GET /x 0\n")), "{text}");
-            assert_eq!(trailers.get("grpc-status").map(|v| v.as_bytes()), Some(&b"0"[..]), "{version}");
+            assert!(
+                text.starts_with(&format!("a {version} GET /x 0\n")),
+                "{text}"
+            );
+            assert_eq!(
+                trailers.get("grpc-status").map(|v| v.as_bytes()),
+                Some(&b"0"[..]),
+                "{version}"
+            );
         }
     }
     // An HTTP/1.1 client can use a port whose replicas use h2c.
@@ -376,8 +513,18 @@ async fn shutdown_completes_responses_and_sends_connection_close() {
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     let mut idle = Client::connect(port).await;
     idle.get("/").await;
-    let client_task = tokio::spawn(async move { Client::connect(port).await.send(request("GET", "/held", "")).await });
-    within("the request to reach its replica", a.is_blocked.wait_for(|is_blocked| *is_blocked)).await.unwrap();
+    let client_task = tokio::spawn(async move {
+        Client::connect(port)
+            .await
+            .send(request("GET", "/held", ""))
+            .await
+    });
+    within(
+        "the request to reach its replica",
+        a.is_blocked.wait_for(|is_blocked| *is_blocked),
+    )
+    .await
+    .unwrap();
     let closing = tokio::spawn(mesh.plane.close());
     // A connection between requests is closed immediately.
     within("the idle connection to close", async {
@@ -391,7 +538,10 @@ async fn shutdown_completes_responses_and_sends_connection_close() {
     assert_eq!((status, replica_name(&text)), (StatusCode::OK, "a"));
     assert_eq!(headers["connection"], "close");
     within("the shutdown", closing).await.unwrap();
-    assert!(TcpStream::connect((LOCALHOST, port)).await.is_err(), "the port must be closed");
+    assert!(
+        TcpStream::connect((LOCALHOST, port)).await.is_err(),
+        "the port must be closed"
+    );
 }
 
 #[tokio::test]
@@ -409,5 +559,8 @@ async fn oversized_request_head_is_rejected() {
         while stream.write_all(line.as_bytes()).await.is_ok() {}
     };
     within("the proxy to close the connection", exchange).await;
-    assert_eq!(replica_name(&Client::connect(port).await.get("/").await), "a");
+    assert_eq!(
+        replica_name(&Client::connect(port).await.get("/").await),
+        "a"
+    );
 }

@@ -39,12 +39,19 @@ impl TrafficCounter {
         let increment = |name: &str| {
             let value = values.get(name).copied().unwrap_or(0);
             // A lower value means that another program has reset the counter.
-            value.checked_sub(self.last_read.get(name).copied().unwrap_or(0)).unwrap_or(value)
+            value
+                .checked_sub(self.last_read.get(name).copied().unwrap_or(0))
+                .unwrap_or(value)
         };
         for (_, group, names) in installed.counted_groups() {
-            let (connections, failed_connections) = (increment(&names.attempts), increment(&names.refused));
+            let (connections, failed_connections) =
+                (increment(&names.attempts), increment(&names.refused));
             if connections > 0 || failed_connections > 0 {
-                let counts = TrafficCounts { connections, failed_connections, ..TrafficCounts::default() };
+                let counts = TrafficCounts {
+                    connections,
+                    failed_connections,
+                    ..TrafficCounts::default()
+                };
                 self.unreported.entry(group.task).or_default().add(&counts);
             }
         }
@@ -61,13 +68,28 @@ impl TrafficCounter {
     /// unreplied conntrack entries.
     pub fn add_unanswered(&mut self, installed: &Rules, entries: &[ConntrackEntry], now: Instant) {
         let previous = std::mem::take(&mut self.unanswered);
-        for entry in entries.iter().filter(|entry| entry.state == ConnectionState::SynSent) {
-            let mut groups =
-                installed.port_of(entry).and_then(|port| installed.splits.get(&port)).into_iter().flatten();
-            let Some(group) = groups.find(|group| group.targets.contains(&entry.backend_addr)) else { continue };
+        for entry in entries
+            .iter()
+            .filter(|entry| entry.state == ConnectionState::SynSent)
+        {
+            let mut groups = installed
+                .port_of(entry)
+                .and_then(|port| installed.splits.get(&port))
+                .into_iter()
+                .flatten();
+            let Some(group) = groups.find(|group| group.targets.contains(&entry.backend_addr))
+            else {
+                continue;
+            };
             let mut first_seen = previous.get(entry.key()).copied().unwrap_or(Some(now));
-            if first_seen.take_if(|at| now >= *at + UNANSWERED_AFTER).is_some() {
-                self.unreported.entry(group.task).or_default().failed_connections += 1;
+            if first_seen
+                .take_if(|at| now >= *at + UNANSWERED_AFTER)
+                .is_some()
+            {
+                self.unreported
+                    .entry(group.task)
+                    .or_default()
+                    .failed_connections += 1;
             }
             self.unanswered.insert(entry.key().to_vec(), first_seen);
         }
@@ -94,11 +116,23 @@ pub struct WithdrawnCanaries(BTreeMap<(Port, SocketAddrV4), Instant>);
 impl WithdrawnCanaries {
     /// Records that the rules `new` have replaced `old`.
     pub fn update(&mut self, old: &Rules, new: &Rules, now: Instant) {
-        for (port, groups) in old.splits.iter().filter(|(port, _)| port.0 == Protocol::Udp) {
-            let canaries = groups.iter().filter(|group| group.is_canary).flat_map(|group| &group.targets);
-            self.0.extend(canaries.map(|addr| ((*port, *addr), now + MOVE_FLOWS_AFTER)));
+        for (port, groups) in old
+            .splits
+            .iter()
+            .filter(|(port, _)| port.0 == Protocol::Udp)
+        {
+            let canaries = groups
+                .iter()
+                .filter(|group| group.is_canary)
+                .flat_map(|group| &group.targets);
+            self.0
+                .extend(canaries.map(|addr| ((*port, *addr), now + MOVE_FLOWS_AFTER)));
         }
-        self.0.retain(|(port, addr), _| !new.ports.get(port).is_some_and(|targets| targets.contains(addr)));
+        self.0.retain(|(port, addr), _| {
+            !new.ports
+                .get(port)
+                .is_some_and(|targets| targets.contains(addr))
+        });
     }
 
     /// Returns when [`Self::take_due`] next returns a replica.
@@ -108,6 +142,9 @@ impl WithdrawnCanaries {
 
     /// Removes and returns the replicas whose flows must be deleted now.
     pub fn take_due(&mut self, now: Instant) -> Vec<(Port, SocketAddrV4)> {
-        self.0.extract_if(.., |_, at| *at <= now).map(|(key, _)| key).collect()
+        self.0
+            .extract_if(.., |_, at| *at <= now)
+            .map(|(key, _)| key)
+            .collect()
     }
 }

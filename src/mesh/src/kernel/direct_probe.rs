@@ -37,11 +37,27 @@ impl DirectProbe {
 
     /// Probes the blocked and the `unanswered` addresses for which `is_direct` returns true, and
     /// forgets the others. Does nothing while earlier probes are in progress.
-    pub fn start(&mut self, unanswered: impl Iterator<Item = SocketAddrV4>, is_direct: impl Fn(&SocketAddrV4) -> bool) {
-        let suspects: BTreeSet<SocketAddrV4> =
-            self.blocked.iter().copied().chain(unanswered).filter(is_direct).take(MAX_PROBES).collect();
+    pub fn start(
+        &mut self,
+        unanswered: impl Iterator<Item = SocketAddrV4>,
+        is_direct: impl Fn(&SocketAddrV4) -> bool,
+    ) {
+        let suspects: BTreeSet<SocketAddrV4> = self
+            .blocked
+            .iter()
+            .copied()
+            .chain(unanswered)
+            .filter(is_direct)
+            .take(MAX_PROBES)
+            .collect();
         if self.round.is_empty() && !(suspects.is_empty() && self.blocked.is_empty()) {
-            self.round.spawn(async { join_all(suspects.into_iter().map(probe)).await.into_iter().flatten().collect() });
+            self.round.spawn(async {
+                join_all(suspects.into_iter().map(probe))
+                    .await
+                    .into_iter()
+                    .flatten()
+                    .collect()
+            });
         }
     }
 

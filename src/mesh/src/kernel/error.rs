@@ -34,7 +34,9 @@ pub enum AcquireError {
     #[error("cannot run iptables, which the Docker Engine uses: {0}")]
     Iptables(ToolError),
     /// The Docker Engine would drop the forwarded traffic.
-    #[error("the Docker Engine uses its nftables backend, whose filter cannot be opened for mesh traffic")]
+    #[error(
+        "the Docker Engine uses its nftables backend, whose filter cannot be opened for mesh traffic"
+    )]
     DockerUsesNftables,
 }
 

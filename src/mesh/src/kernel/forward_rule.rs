@@ -43,7 +43,9 @@ async fn commit(commands: &[String]) -> Result<(), ToolError> {
         return Ok(());
     }
     let input = format!("*filter\n{}\nCOMMIT\n", commands.join("\n"));
-    run("iptables-restore", &["-w", "5", "--noflush"], &input).await.map(drop)
+    run("iptables-restore", &["-w", "5", "--noflush"], &input)
+        .await
+        .map(drop)
 }
 
 /// Returns the rules in the output of `iptables -S`. Each starts with the name of its chain.
@@ -61,15 +63,22 @@ fn own_rules(listing: &str) -> impl Iterator<Item = &str> {
 
 /// Returns the rule number that the jump has once the mesh's rules are deleted.
 fn jump_position(listing: &str) -> Option<usize> {
-    forward_rules(listing).filter(|rule| !rule.contains(COMMENT)).position(|rule| rule == JUMP).map(|index| index + 1)
+    forward_rules(listing)
+        .filter(|rule| !rule.contains(COMMENT))
+        .position(|rule| rule == JUMP)
+        .map(|index| index + 1)
 }
 
 fn delete_commands(listing: &str) -> Vec<String> {
-    own_rules(listing).map(|rule| format!("-D {rule}")).collect()
+    own_rules(listing)
+        .map(|rule| format!("-D {rule}"))
+        .collect()
 }
 
 fn install_commands(listing: &str) -> Vec<String> {
-    let after_jump = forward_rules(listing).skip_while(|rule| *rule != JUMP).nth(1);
+    let after_jump = forward_rules(listing)
+        .skip_while(|rule| *rule != JUMP)
+        .nth(1);
     if after_jump.is_some_and(|rule| rule.contains(COMMENT)) && own_rules(listing).count() == 1 {
         return Vec::new();
     }
@@ -90,21 +99,42 @@ fn install_commands(listing: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    const ACCEPT: &str = "-m connmark --mark 0x10000000/0x10000000 -m comment --comment \"peer mesh\" -j ACCEPT";
+    const ACCEPT: &str =
+        "-m connmark --mark 0x10000000/0x10000000 -m comment --comment \"peer mesh\" -j ACCEPT";
 
     fn commands(rules: &[&str]) -> Vec<String> {
-        let listing: String = rules.iter().map(|rule| format!("-A {}\n", rule.replace("OWN", ACCEPT))).collect();
-        install_commands(&listing).iter().map(|command| command.replace(ACCEPT, "OWN")).collect()
+        let listing: String = rules
+            .iter()
+            .map(|rule| format!("-A {}\n", rule.replace("OWN", ACCEPT)))
+            .collect();
+        install_commands(&listing)
+            .iter()
+            .map(|command| command.replace(ACCEPT, "OWN"))
+            .collect()
     }
 
     #[test]
     fn rule_directly_after_jump_is_left_alone() {
-        assert_eq!(commands(&["INPUT -j DROP", JUMP, "FORWARD OWN", "FORWARD -j DOCKER-FORWARD"]), [""; 0]);
+        assert_eq!(
+            commands(&[
+                "INPUT -j DROP",
+                JUMP,
+                "FORWARD OWN",
+                "FORWARD -j DOCKER-FORWARD"
+            ]),
+            [""; 0]
+        );
     }
 
     #[test]
     fn misplaced_rules_move_behind_jump_and_earlier_rules_stay_first() {
-        let listing = ["INPUT -j DROP", "FORWARD OWN", "FORWARD -s 10.0.0.9/32 -j DROP", JUMP, "DOCKER-USER OWN"];
+        let listing = [
+            "INPUT -j DROP",
+            "FORWARD OWN",
+            "FORWARD -s 10.0.0.9/32 -j DROP",
+            JUMP,
+            "DOCKER-USER OWN",
+        ];
         let expected = [
             "-D FORWARD OWN",
             "-D DOCKER-USER OWN",
@@ -117,6 +147,9 @@ mod tests {
 
     #[test]
     fn rule_is_removed_without_jump() {
-        assert_eq!(commands(&["FORWARD OWN", "FORWARD -j DOCKER-FORWARD"]), ["-D FORWARD OWN"]);
+        assert_eq!(
+            commands(&["FORWARD OWN", "FORWARD -j DOCKER-FORWARD"]),
+            ["-D FORWARD OWN"]
+        );
     }
 }

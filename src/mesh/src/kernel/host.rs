@@ -27,7 +27,8 @@ pub struct RulesLock {
 impl RulesLock {
     /// Takes the lock. Fails with `AddrInUse` if another agent holds it.
     pub fn take() -> io::Result<Self> {
-        UnixListener::bind_addr(&SocketAddr::from_abstract_name(LOCK_NAME)?).map(|_socket| Self { _socket })
+        UnixListener::bind_addr(&SocketAddr::from_abstract_name(LOCK_NAME)?)
+            .map(|_socket| Self { _socket })
     }
 }
 
@@ -55,10 +56,18 @@ pub async fn check_support(config: &RuleConfig) -> Result<(), AcquireError> {
         _ => AcquireError::Nftables(error),
     })?;
     conntrack::list(&mut netlink, EntryFilter::Unreplied).map_err(AcquireError::Conntrack)?;
-    nft(&["-c"], &rules::sample().render(config)).await.map_err(AcquireError::InvalidRules)?;
-    run("nft", &["-j", "list", "tables"], "").await.map_err(AcquireError::NoJson)?;
-    run("iptables", &["--version"], "").await.map_err(AcquireError::Iptables)?;
-    run("iptables-restore", &["--version"], "").await.map_err(AcquireError::Iptables)?;
+    nft(&["-c"], &rules::sample().render(config))
+        .await
+        .map_err(AcquireError::InvalidRules)?;
+    run("nft", &["-j", "list", "tables"], "")
+        .await
+        .map_err(AcquireError::NoJson)?;
+    run("iptables", &["--version"], "")
+        .await
+        .map_err(AcquireError::Iptables)?;
+    run("iptables-restore", &["--version"], "")
+        .await
+        .map_err(AcquireError::Iptables)?;
     if has_table("docker-bridges").await {
         return Err(AcquireError::DockerUsesNftables);
     }
@@ -73,8 +82,11 @@ pub async fn has_table(name: &str) -> bool {
 /// Reads the mesh's table. Returns `None` if the table does not exist or `nft` fails. A table whose
 /// listing cannot be parsed is returned as empty, so that the caller still replaces it.
 pub async fn list_rules() -> Option<Listing> {
-    let json = run("nft", &["-j", "list", "table", "ip", TABLE], "").await.ok()?;
-    let listing = Listing::parse(&json).inspect_err(|error| tracing::warn!(%error, "cannot parse the output of nft"));
+    let json = run("nft", &["-j", "list", "table", "ip", TABLE], "")
+        .await
+        .ok()?;
+    let listing = Listing::parse(&json)
+        .inspect_err(|error| tracing::warn!(%error, "cannot parse the output of nft"));
     Some(listing.unwrap_or_default())
 }
 
@@ -86,7 +98,9 @@ pub async fn write_rules(rules: &Rules, config: &RuleConfig) -> Result<(), ToolE
 /// Enables IPv4 forwarding between the host's networks, as the engine also does.
 pub fn enable_ip_forwarding() -> io::Result<()> {
     if std::fs::read_to_string(IP_FORWARD_PATH)?.trim() == "0" {
-        tracing::info!("enabling net.ipv4.ip_forward so that this machine can forward connections to replicas");
+        tracing::info!(
+            "enabling net.ipv4.ip_forward so that this machine can forward connections to replicas"
+        );
         std::fs::write(IP_FORWARD_PATH, "1")?;
     }
     Ok(())

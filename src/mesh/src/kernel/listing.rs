@@ -27,17 +27,28 @@ impl Listing {
         for object in output.nftables.into_iter().filter_map(Entry::known) {
             match object {
                 Object::Set { name, elem } if name == INGRESS_PORTS => {
-                    let target =
-                        |(ip, name, port): (_, String, _)| Some((protocol(&name)?, SocketAddrV4::new(ip, port)));
-                    listing.ingress_ports.extend(elem.into_iter().filter_map(|key| target(key.concat)));
+                    let target = |(ip, name, port): (_, String, _)| {
+                        Some((protocol(&name)?, SocketAddrV4::new(ip, port)))
+                    };
+                    listing
+                        .ingress_ports
+                        .extend(elem.into_iter().filter_map(|key| target(key.concat)));
                 }
                 Object::Set { .. } => {}
                 Object::Rule { chain, expr } => {
-                    let Some(port) = port_of_chain(&chain) else { continue };
-                    let Some(dnat) = expr.into_iter().find_map(Entry::known) else { continue };
-                    let Statement::Dnat { addr: Address::Map { data } } = dnat;
+                    let Some(port) = port_of_chain(&chain) else {
+                        continue;
+                    };
+                    let Some(dnat) = expr.into_iter().find_map(Entry::known) else {
+                        continue;
+                    };
+                    let Statement::Dnat {
+                        addr: Address::Map { data },
+                    } = dnat;
                     let targets = data.set.into_iter().map(|(_, target)| match target {
-                        DnatTarget::Port(Concatenation { concat: (ip, number) }) => SocketAddrV4::new(ip, number),
+                        DnatTarget::Port(Concatenation {
+                            concat: (ip, number),
+                        }) => SocketAddrV4::new(ip, number),
                         DnatTarget::Range(ip) => SocketAddrV4::new(ip, port.1),
                     });
                     // A port with a split has one rule for each group.
@@ -56,7 +67,9 @@ fn port_of_chain(chain: &str) -> Option<Port> {
 }
 
 fn protocol(name: &str) -> Option<Protocol> {
-    [Protocol::Tcp, Protocol::Udp].into_iter().find(|protocol| protocol.as_str() == name)
+    [Protocol::Tcp, Protocol::Udp]
+        .into_iter()
+        .find(|protocol| protocol.as_str() == name)
 }
 
 #[derive(Deserialize)]

@@ -101,14 +101,26 @@ impl KernelDataPlane {
         let netlink = Netlink::open()?;
         let existing_rules = host::list_rules().await;
         let (event_sender, userspace_events) = mpsc::channel(MAX_EVENTS);
-        let userspace = UserspaceDataPlane::start_with(bind, tunnels, event_sender, stop.clone(), true);
+        let userspace =
+            UserspaceDataPlane::start_with(bind, tunnels, event_sender, stop.clone(), true);
         let (tables, latest_table) = watch::channel((0, Arc::default()));
         let (drains, drain_queue) = mpsc::unbounded_channel();
-        let writer = Arc::new(RuleWriter { config, lock: Mutex::new(Some(lock)) });
-        let reconciler = Reconciler::new(&userspace, writer.clone(), netlink, events, existing_rules);
+        let writer = Arc::new(RuleWriter {
+            config,
+            lock: Mutex::new(Some(lock)),
+        });
+        let reconciler =
+            Reconciler::new(&userspace, writer.clone(), netlink, events, existing_rules);
         let (backends_by_port, target_index) = reconciler.shared_state();
         tokio::spawn(reconciler.run(latest_table, drain_queue, userspace_events, stop));
-        Ok(Self { userspace, tables, drains, writer, backends_by_port, target_index })
+        Ok(Self {
+            userspace,
+            tables,
+            drains,
+            writer,
+            backends_by_port,
+            target_index,
+        })
     }
 }
 
@@ -135,16 +147,28 @@ impl DataPlane for KernelDataPlane {
     /// Reads the rules and the connections back from the kernel.
     fn view(&self) -> MeshView {
         let read = || {
-            let rules = tokio::runtime::Handle::current().block_on(host::list_rules()).unwrap_or_default();
+            let rules = tokio::runtime::Handle::current()
+                .block_on(host::list_rules())
+                .unwrap_or_default();
             // If conntrack cannot be read, report no open connections.
-            let entries = Netlink::open().and_then(|mut netlink| conntrack::list(&mut netlink, EntryFilter::All));
+            let entries = Netlink::open()
+                .and_then(|mut netlink| conntrack::list(&mut netlink, EntryFilter::All));
             (rules.ports, entries.unwrap_or_default())
         };
         let (rules, mut entries) = tokio::task::block_in_place(read);
         self.target_index.borrow().normalize(&mut entries);
         let blocked_ranges = ranges::unreachable(&self.userspace.routing().table());
-        let mut backends_by_port = self.backends_by_port.lock().unwrap_or_else(PoisonError::into_inner);
-        view::merge(self.userspace.view(), &mut backends_by_port, &rules, &blocked_ranges, &entries)
+        let mut backends_by_port = self
+            .backends_by_port
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        view::merge(
+            self.userspace.view(),
+            &mut backends_by_port,
+            &rules,
+            &blocked_ranges,
+            &entries,
+        )
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {
@@ -166,7 +190,9 @@ impl RuleWriter {
         if rules.has_targets() {
             host::enable_ip_forwarding().map_err(SyncError::IpForwarding)?;
         }
-        host::write_rules(rules, &self.config).await.map_err(SyncError::Nft)
+        host::write_rules(rules, &self.config)
+            .await
+            .map_err(SyncError::Nft)
     }
 
     async fn install_forward_rule(&self) -> Result<bool, SyncError> {

@@ -171,8 +171,11 @@ impl Reconciler {
     ) -> Self {
         // The targets of the previous agent process's rules may no longer exist.
         let previous_ports = existing_rules.iter().flat_map(|listing| &listing.ports);
-        let previous_targets = previous_ports.flat_map(|(port, addrs)| addrs.iter().map(move |addr| (port.0, *addr)));
-        let removed_targets = previous_targets.map(|target| (target, Instant::now())).collect();
+        let previous_targets =
+            previous_ports.flat_map(|(port, addrs)| addrs.iter().map(move |addr| (port.0, *addr)));
+        let removed_targets = previous_targets
+            .map(|target| (target, Instant::now()))
+            .collect();
         Self {
             backends_by_port: Arc::default(),
             userspace: userspace.routing().clone(),
@@ -195,10 +198,12 @@ impl Reconciler {
             may_have_stale_connects: true,
             has_stale_udp_flows: false,
             needs_rewrite: existing_rules.is_some(),
-            adopted: existing_rules.filter(|rules| *rules != Listing::default()).map(|rules| AdoptedRules {
-                until: Instant::now() + ADOPTION_TIMEOUT,
-                ingress_ports: rules.ingress_ports,
-            }),
+            adopted: existing_rules
+                .filter(|rules| *rules != Listing::default())
+                .map(|rules| AdoptedRules {
+                    until: Instant::now() + ADOPTION_TIMEOUT,
+                    ingress_ports: rules.ingress_ports,
+                }),
             generation: None,
             docker_rule_present: false,
             last_error: String::new(),
@@ -210,7 +215,12 @@ impl Reconciler {
     }
 
     /// Returns the state that maps rules and conntrack entries back to tasks.
-    pub fn shared_state(&self) -> (Arc<std::sync::Mutex<BackendsByPort>>, watch::Receiver<TargetIndex>) {
+    pub fn shared_state(
+        &self,
+    ) -> (
+        Arc<std::sync::Mutex<BackendsByPort>>,
+        watch::Receiver<TargetIndex>,
+    ) {
         (self.backends_by_port.clone(), self.target_index.subscribe())
     }
 
@@ -227,7 +237,9 @@ impl Reconciler {
         let mut traffic_report = aligned_interval(TRAFFIC_INTERVAL);
         let (mut next_poll, mut tick) = (Instant::now(), 0u32);
         loop {
-            let needs_poll = !self.pending_tables.is_empty() || !self.draining.is_empty() || self.has_stale_udp_flows;
+            let needs_poll = !self.pending_tables.is_empty()
+                || !self.draining.is_empty()
+                || self.has_stale_udp_flows;
             let move_flows_at = self.withdrawn_canaries.deadline();
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -284,8 +296,14 @@ impl Reconciler {
         if !self.pending_tables.is_empty() {
             return FAST_POLL_INTERVAL;
         }
-        let waited = self.draining.values().map(|draining| draining.since.elapsed()).min();
-        waited.map_or(SLOW_POLL_INTERVAL, |waited| (waited / 8).clamp(FAST_POLL_INTERVAL, SLOW_POLL_INTERVAL))
+        let waited = self
+            .draining
+            .values()
+            .map(|draining| draining.since.elapsed())
+            .min();
+        waited.map_or(SLOW_POLL_INTERVAL, |waited| {
+            (waited / 8).clamp(FAST_POLL_INTERVAL, SLOW_POLL_INTERVAL)
+        })
     }
 
     async fn apply_table(&mut self, version: u64, table: Arc<RouteTable>) {
@@ -296,29 +314,51 @@ impl Reconciler {
         self.install_rules().await;
         self.report_blocked_ports().await;
         self.delete_dead_entries(&previous);
-        if self.table.ports.keys().any(|(protocol, _)| *protocol == Protocol::Udp) {
+        if self
+            .table
+            .ports
+            .keys()
+            .any(|(protocol, _)| *protocol == Protocol::Udp)
+        {
             self.delete_stale_entries(false);
         }
     }
 
     /// Records the nodes of the route table's remote backends, and forgets unused addresses.
     fn record_remote_nodes(&mut self) {
-        let targets = self.installed.targets().chain(self.removed_targets.keys().copied());
+        let targets = self
+            .installed
+            .targets()
+            .chain(self.removed_targets.keys().copied());
         let in_use: BTreeSet<Ipv4Addr> = targets.map(|(_, addr)| *addr.ip()).collect();
         self.nodes_by_target_ip.retain(|ip, _| in_use.contains(ip));
         self.target_index.send_modify(|index| index.retain(&in_use));
-        for backend in self.table.ports.values().flat_map(|backends| backends.iter()) {
+        for backend in self
+            .table
+            .ports
+            .values()
+            .flat_map(|backends| backends.iter())
+        {
             if let BackendAddress::Remote { ingress_ip, agent } = &backend.address {
                 let direct = rules::as_ipv4(agent).map(|addr| *addr.ip());
                 let direct = direct.filter(|ip| self.table.direct_peers.contains(ip));
-                self.nodes_by_target_ip.extend(direct.into_iter().chain(*ingress_ip).map(|ip| (ip, backend.node)));
+                self.nodes_by_target_ip.extend(
+                    direct
+                        .into_iter()
+                        .chain(*ingress_ip)
+                        .map(|ip| (ip, backend.node)),
+                );
             }
         }
     }
 
     /// Returns the addresses of the current and recent targets on `nodes`.
     fn target_ips_on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<Ipv4Addr> {
-        self.nodes_by_target_ip.iter().filter(|(_, node)| nodes.contains(node)).map(|(ip, _)| *ip).collect()
+        self.nodes_by_target_ip
+            .iter()
+            .filter(|(_, node)| nodes.contains(node))
+            .map(|(ip, _)| *ip)
+            .collect()
     }
 
     async fn on_userspace_event(&mut self, event: MeshEvent) {
@@ -347,7 +387,11 @@ impl Reconciler {
     /// Sends [`MeshEvent::PortsBlocked`] if the blocked ports or ranges have changed.
     async fn report_blocked_ports(&mut self) {
         let mut blocked = self.userspace_blocked.clone();
-        blocked.extend(ranges::unreachable(&self.table).into_iter().map(|(port, reason)| (port.1, reason)));
+        blocked.extend(
+            ranges::unreachable(&self.table)
+                .into_iter()
+                .map(|(port, reason)| (port.1, reason)),
+        );
         if blocked != self.reported_blocked {
             self.reported_blocked.clone_from(&blocked);
             let _ = self.events.send(MeshEvent::PortsBlocked(blocked)).await;
@@ -369,7 +413,11 @@ impl Reconciler {
         let due = self.withdrawn_canaries.take_due(Instant::now());
         let dump = self.dump_entries_for(&due.iter().map(|(_, addr)| *addr.ip()).collect());
         for entry in dump.iter().flat_map(|dump| &dump.entries) {
-            if self.installed.port_of(entry).is_some_and(|port| due.contains(&(port, entry.backend_addr))) {
+            if self
+                .installed
+                .port_of(entry)
+                .is_some_and(|port| due.contains(&(port, entry.backend_addr)))
+            {
                 let _ = conntrack::delete(&mut self.netlink, entry);
             }
         }
@@ -379,16 +427,30 @@ impl Reconciler {
     /// direct ports that have such attempts or were blocked.
     fn check_unanswered_attempts(&mut self) {
         let is_needed = !self.table.direct_peers.is_empty() || self.installed.has_counters();
-        let dump = is_needed.then(|| self.dump_entries(EntryFilter::Unreplied)).flatten();
-        let (table, entries) = (&self.table, dump.map(|dump| dump.entries).unwrap_or_default());
-        self.traffic.add_unanswered(&self.installed, &entries, Instant::now());
+        let dump = is_needed
+            .then(|| self.dump_entries(EntryFilter::Unreplied))
+            .flatten();
+        let (table, entries) = (
+            &self.table,
+            dump.map(|dump| dump.entries).unwrap_or_default(),
+        );
+        self.traffic
+            .add_unanswered(&self.installed, &entries, Instant::now());
         let is_direct = |addr: &SocketAddrV4| {
             let port = (Protocol::Tcp, addr.port());
-            let mut backends = table.ports.get(&port).into_iter().flat_map(|backends| backends.iter());
-            table.direct_peers.contains(addr.ip()) && backends.any(|b| rules::direct_target(port, b) == Some(*addr))
+            let mut backends = table
+                .ports
+                .get(&port)
+                .into_iter()
+                .flat_map(|backends| backends.iter());
+            table.direct_peers.contains(addr.ip())
+                && backends.any(|b| rules::direct_target(port, b) == Some(*addr))
         };
-        let unanswered = entries.iter().filter(|entry| entry.state == ConnectionState::SynSent);
-        self.direct_probe.start(unanswered.map(|entry| entry.backend_addr), is_direct);
+        let unanswered = entries
+            .iter()
+            .filter(|entry| entry.state == ConnectionState::SynSent);
+        self.direct_probe
+            .start(unanswered.map(|entry| entry.backend_addr), is_direct);
     }
 
     /// Routes to the peers with blocked direct ports through the ingress network, and reports them.
@@ -402,7 +464,10 @@ impl Reconciler {
                 blocked.entry(*node).or_default().insert(addr.port());
             }
         }
-        let _ = self.events.send(MeshEvent::DirectPortsBlocked(blocked)).await;
+        let _ = self
+            .events
+            .send(MeshEvent::DirectPortsBlocked(blocked))
+            .await;
     }
 
     /// Refreshes `userspace_ports` if both data planes have the same table version. Called after
@@ -415,11 +480,9 @@ impl Reconciler {
 
     /// Installs the rules for the current route table, unless adopted rules must still be kept.
     async fn install_rules(&mut self) {
-        if self
-            .adopted
-            .as_ref()
-            .is_some_and(|adopted| Instant::now() < adopted.until && !self.can_replace_adopted(adopted))
-        {
+        if self.adopted.as_ref().is_some_and(|adopted| {
+            Instant::now() < adopted.until && !self.can_replace_adopted(adopted)
+        }) {
             return;
         }
         self.adopted = None;
@@ -446,26 +509,42 @@ impl Reconciler {
             // If the generation rose by more than one, another program made a change, possibly to
             // the mesh's table.
             let after = self.netlink.generation().ok();
-            self.generation = after.filter(|after| before.is_some_and(|before| before.wrapping_add(1) == *after));
+            self.generation =
+                after.filter(|after| before.is_some_and(|before| before.wrapping_add(1) == *after));
             self.record_backends(&rules);
             let targets = rules.targets().collect::<BTreeSet<Target>>();
-            for target in self.installed.targets().filter(|target| !targets.contains(target)) {
+            for target in self
+                .installed
+                .targets()
+                .filter(|target| !targets.contains(target))
+            {
                 self.removed_targets.insert(target, Instant::now());
                 self.may_have_stale_connects = true;
             }
             for (protocol, port) in rules.host_ports.difference(&self.installed.host_ports) {
                 let protocol = protocol.as_str();
-                tracing::info!("port {port}/{protocol} is in use on this node, so its published range skips it");
+                tracing::info!(
+                    "port {port}/{protocol} is in use on this node, so its published range skips it"
+                );
             }
-            self.target_index.send_modify(|index| index.update(targets, rules.range_targets()));
+            self.target_index
+                .send_modify(|index| index.update(targets, rules.range_targets()));
             self.traffic.restart_counters();
-            self.withdrawn_canaries.update(&self.installed, &rules, Instant::now());
+            self.withdrawn_canaries
+                .update(&self.installed, &rules, Instant::now());
             self.installed = rules;
             self.needs_rewrite = false;
             self.last_error.clear();
         }
-        if self.pending_tables.last().is_none_or(|last| last.version < self.version) {
-            self.pending_tables.push(PendingTable { version: self.version, since: Instant::now() });
+        if self
+            .pending_tables
+            .last()
+            .is_none_or(|last| last.version < self.version)
+        {
+            self.pending_tables.push(PendingTable {
+                version: self.version,
+                since: Instant::now(),
+            });
         }
     }
 
@@ -473,23 +552,40 @@ impl Reconciler {
     /// ingress port is present, and the userspace data plane has applied it.
     fn can_replace_adopted(&self, adopted: &AdoptedRules) -> bool {
         let ports = &self.table.ports;
-        let all_ports_have_backends = !ports.is_empty() && ports.values().all(|backends| !backends.is_empty());
-        let has_ingress_ports = adopted.ingress_ports.iter().all(|port| self.table.ingress_targets.contains_key(port));
+        let all_ports_have_backends =
+            !ports.is_empty() && ports.values().all(|backends| !backends.is_empty());
+        let has_ingress_ports = adopted
+            .ingress_ports
+            .iter()
+            .all(|port| self.table.ingress_targets.contains_key(port));
         all_ports_have_backends && has_ingress_ports && self.userspace_version == self.version
     }
 
     fn record_backends(&self, rules: &Rules) {
-        let mut backends_by_port = self.backends_by_port.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut backends_by_port = self
+            .backends_by_port
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         backends_by_port.retain(|port, _| self.table.ports.contains_key(port));
         for port in rules.ports.keys() {
             let recorded = backends_by_port.entry(*port).or_default();
-            let backends = self.table.ports.get(port).into_iter().flat_map(|backends| backends.iter());
-            let current: BTreeMap<TaskId, Backend> = backends.map(|backend| (backend.task, backend.clone())).collect();
+            let backends = self
+                .table
+                .ports
+                .get(port)
+                .into_iter()
+                .flat_map(|backends| backends.iter());
+            let current: BTreeMap<TaskId, Backend> = backends
+                .map(|backend| (backend.task, backend.clone()))
+                .collect();
             // Forget a removed backend whose address now belongs to another task.
-            let current_addrs: BTreeSet<_> =
-                current.values().map(|backend| (&backend.address, backend.target)).collect();
+            let current_addrs: BTreeSet<_> = current
+                .values()
+                .map(|backend| (&backend.address, backend.target))
+                .collect();
             recorded.retain(|task, backend| {
-                !current.contains_key(task) && !current_addrs.contains(&(&backend.address, backend.target))
+                !current.contains_key(task)
+                    && !current_addrs.contains(&(&backend.address, backend.target))
             });
             while recorded.len() > MAX_DEREGISTERED_PER_PORT {
                 recorded.pop_first();
@@ -511,7 +607,10 @@ impl Reconciler {
         }
         let error = error.to_string();
         if self.last_error != error {
-            tracing::warn!(error, "failed to synchronize the mesh with the kernel; retrying");
+            tracing::warn!(
+                error,
+                "failed to synchronize the mesh with the kernel; retrying"
+            );
             self.last_error = error;
         }
     }
@@ -519,7 +618,10 @@ impl Reconciler {
     /// Restores the rules and the rule in `FORWARD` if another program changed or flushed them.
     /// Also deletes stale conntrack entries.
     async fn check_rules(&mut self, tick: u32) {
-        let adoption_expired = self.adopted.as_ref().is_some_and(|adopted| adopted.until <= Instant::now());
+        let adoption_expired = self
+            .adopted
+            .as_ref()
+            .is_some_and(|adopted| adopted.until <= Instant::now());
         let rules_changed = match self.netlink.generation() {
             Ok(generation) => self.generation != Some(generation),
             Err(_) => true,
@@ -534,7 +636,11 @@ impl Reconciler {
         {
             self.install_forward_rule().await;
         }
-        if !keep_adopted && (adoption_expired || self.needs_rewrite || rules_changed && !self.installed.is_empty()) {
+        if !keep_adopted
+            && (adoption_expired
+                || self.needs_rewrite
+                || rules_changed && !self.installed.is_empty())
+        {
             self.needs_rewrite = true;
             self.install_rules().await;
         } else if ranges::host_ports(&self.installed.ranges) != self.installed.host_ports {
@@ -559,13 +665,19 @@ impl Reconciler {
         self.has_stale_udp_flows = false;
         let down = self.target_ips_on(&self.table.down_nodes);
         let is_down = |addr: &SocketAddrV4| down.contains(addr.ip());
-        self.removed_targets.retain(|(_, addr), since| since.elapsed() < REMOVED_TARGET_MAX_AGE || is_down(addr));
+        self.removed_targets
+            .retain(|(_, addr), since| since.elapsed() < REMOVED_TARGET_MAX_AGE || is_down(addr));
         let targets: BTreeSet<Target> = self.installed.targets().collect();
-        let to_scan = targets.iter().filter(|(_, addr)| is_down(addr)).chain(self.removed_targets.keys());
+        let to_scan = targets
+            .iter()
+            .filter(|(_, addr)| is_down(addr))
+            .chain(self.removed_targets.keys());
         let to_scan: BTreeSet<Ipv4Addr> = to_scan.map(|(_, addr)| *addr.ip()).collect();
-        let Some(dump) =
-            (if full_scan { self.dump_entries(EntryFilter::All) } else { self.dump_entries_for(&to_scan) })
-        else {
+        let Some(dump) = (if full_scan {
+            self.dump_entries(EntryFilter::All)
+        } else {
+            self.dump_entries_for(&to_scan)
+        }) else {
             return;
         };
         let can_delete = |e: &ConntrackEntry| match e.state {
@@ -575,8 +687,10 @@ impl Reconciler {
             // flow after the drain grace period, because it would otherwise keep sending to the
             // stopped replica forever.
             ConnectionState::Udp => {
-                let grace_expired =
-                    self.removed_targets.get(&e.target()).is_none_or(|since| since.elapsed() >= DRAIN_GRACE);
+                let grace_expired = self
+                    .removed_targets
+                    .get(&e.target())
+                    .is_none_or(|since| since.elapsed() >= DRAIN_GRACE);
                 grace_expired || self.timeouts.is_idle(e)
             }
             _ => false,
@@ -584,21 +698,25 @@ impl Reconciler {
         let mut targets_with_entries = BTreeSet::new();
         for entry in &dump.entries {
             let is_stale = !targets.contains(&entry.target());
-            if is_stale && can_delete(entry) || is_down(&entry.backend_addr) && self.timeouts.is_stuck(entry) {
+            if is_stale && can_delete(entry)
+                || is_down(&entry.backend_addr) && self.timeouts.is_stuck(entry)
+            {
                 let _ = conntrack::delete(&mut self.netlink, entry);
             } else if is_stale && entry.state == ConnectionState::Udp {
                 self.has_stale_udp_flows = true;
             }
             targets_with_entries.insert(entry.target());
         }
-        self.removed_targets
-            .retain(|target, since| targets_with_entries.contains(target) || since.elapsed() < REMOVED_TARGET_MIN_AGE);
+        self.removed_targets.retain(|target, since| {
+            targets_with_entries.contains(target) || since.elapsed() < REMOVED_TARGET_MIN_AGE
+        });
     }
 
     async fn poll_conntrack(&mut self) {
         if !self.pending_tables.is_empty() {
             let pending_connects = if self.may_have_stale_connects {
-                self.dump_entries(EntryFilter::Unreplied).map(|dump| dump.entries)
+                self.dump_entries(EntryFilter::Unreplied)
+                    .map(|dump| dump.entries)
             } else {
                 Some(Vec::new())
             };
@@ -618,7 +736,10 @@ impl Reconciler {
         match tokio::task::block_in_place(|| conntrack::list(&mut self.netlink, selector)) {
             Ok(mut entries) => {
                 self.target_index.borrow().normalize(&mut entries);
-                Some(ConntrackDump { entries, is_atomic: self.netlink.last_dump_was_atomic() })
+                Some(ConntrackDump {
+                    entries,
+                    is_atomic: self.netlink.last_dump_was_atomic(),
+                })
             }
             Err(error) => {
                 self.log_error_once(SyncError::Conntrack(error));
@@ -630,10 +751,14 @@ impl Reconciler {
     /// Dumps the entries that are forwarded to any of `ips`. Uses one full dump if that is cheaper
     /// than one filtered dump per address.
     fn dump_entries_for(&mut self, ips: &BTreeSet<Ipv4Addr>) -> Option<ConntrackDump> {
-        let mut dump = ConntrackDump { entries: Vec::new(), is_atomic: true };
+        let mut dump = ConntrackDump {
+            entries: Vec::new(),
+            is_atomic: true,
+        };
         if ips.len() > 1 + conntrack::count() / FILTERED_DUMP_COST {
             dump = self.dump_entries(EntryFilter::All)?;
-            dump.entries.retain(|entry| ips.contains(entry.backend_addr.ip()));
+            dump.entries
+                .retain(|entry| ips.contains(entry.backend_addr.ip()));
             return Some(dump);
         }
         for ip in ips {
@@ -649,9 +774,14 @@ impl Reconciler {
     async fn report_applied(&mut self, entries: Option<&[ConntrackEntry]>) {
         let dump_succeeded = entries.is_some();
         let targets: BTreeSet<Target> = self.installed.targets().collect();
-        let is_stale =
-            |entry: &&ConntrackEntry| entry.state == ConnectionState::SynSent && !targets.contains(&entry.target());
-        let stale_connects: Vec<&ConntrackEntry> = entries.unwrap_or_default().iter().filter(is_stale).collect();
+        let is_stale = |entry: &&ConntrackEntry| {
+            entry.state == ConnectionState::SynSent && !targets.contains(&entry.target())
+        };
+        let stale_connects: Vec<&ConntrackEntry> = entries
+            .unwrap_or_default()
+            .iter()
+            .filter(is_stale)
+            .collect();
         self.may_have_stale_connects &= !dump_succeeded || !stale_connects.is_empty();
         if let Some(oldest) = self.pending_tables.first()
             && oldest.since.elapsed() >= REROUTE_PENDING_AFTER
@@ -661,7 +791,8 @@ impl Reconciler {
             }
         }
         let is_applied = |table: &PendingTable| {
-            dump_succeeded && stale_connects.is_empty() || table.since.elapsed() >= PENDING_CONNECT_TIMEOUT
+            dump_succeeded && stale_connects.is_empty()
+                || table.since.elapsed() >= PENDING_CONNECT_TIMEOUT
         };
         let userspace_version = self.userspace_version;
         let done = self
@@ -670,7 +801,12 @@ impl Reconciler {
             .take_while(|table| is_applied(table) && table.version <= userspace_version)
             .count();
         if let Some(newest) = self.pending_tables.drain(..done).next_back() {
-            let _ = self.events.send(MeshEvent::Applied { version: newest.version }).await;
+            let _ = self
+                .events
+                .send(MeshEvent::Applied {
+                    version: newest.version,
+                })
+                .await;
         }
     }
 
@@ -681,28 +817,47 @@ impl Reconciler {
     /// original tuple. If a client reuses its source port in between, dockerd deletes the entry of
     /// a different connection, which then breaks or hangs. So dockerd must find no entries.
     async fn report_drained(&mut self) {
-        let local = self.table.local_targets.iter().chain(&self.table.draining_targets);
+        let local = self
+            .table
+            .local_targets
+            .iter()
+            .chain(&self.table.draining_targets);
         let local = local.filter(|((task, _), _)| self.draining.contains_key(task));
-        let tasks_by_addr: BTreeMap<SocketAddrV4, TaskId> =
-            local.filter_map(|((task, _), addr)| Some((rules::as_ipv4(addr)?, *task))).collect();
+        let tasks_by_addr: BTreeMap<SocketAddrV4, TaskId> = local
+            .filter_map(|((task, _), addr)| Some((rules::as_ipv4(addr)?, *task)))
+            .collect();
         // If the dump fails, do not report any task as drained. The worker's drain timeout ends the
         // wait.
-        let Some(dump) = self.dump_entries_for(&tasks_by_addr.keys().map(|addr| *addr.ip()).collect()) else {
+        let Some(dump) =
+            self.dump_entries_for(&tasks_by_addr.keys().map(|addr| *addr.ip()).collect())
+        else {
             return;
         };
-        let recently_finished = dump.entries.iter().filter(|entry| self.timeouts.recently_finished(entry));
-        let recently_finished: BTreeSet<Ipv4Addr> = recently_finished.map(|entry| *entry.backend_addr.ip()).collect();
+        let recently_finished = dump
+            .entries
+            .iter()
+            .filter(|entry| self.timeouts.recently_finished(entry));
+        let recently_finished: BTreeSet<Ipv4Addr> = recently_finished
+            .map(|entry| *entry.backend_addr.ip())
+            .collect();
         let mut busy_tasks = BTreeSet::new();
         for entry in &dump.entries {
-            let Some(task) = tasks_by_addr.get(&entry.backend_addr) else { continue };
+            let Some(task) = tasks_by_addr.get(&entry.backend_addr) else {
+                continue;
+            };
             // While another node still routes to this replica, a new connection may already have
             // replaced an ended entry.
-            let deregistered_everywhere =
-                self.draining.get(task).is_some_and(|draining| draining.deregistered_everywhere);
+            let deregistered_everywhere = self
+                .draining
+                .get(task)
+                .is_some_and(|draining| draining.deregistered_everywhere);
             // A UDP flow never closes, so treat an idle one as ended. The client's next datagram
             // then goes to a routable replica.
-            let has_ended = entry.has_ended() || entry.state == ConnectionState::Udp && !self.timeouts.is_active(entry);
-            if has_ended && (deregistered_everywhere || !recently_finished.contains(entry.backend_addr.ip())) {
+            let has_ended = entry.has_ended()
+                || entry.state == ConnectionState::Udp && !self.timeouts.is_active(entry);
+            if has_ended
+                && (deregistered_everywhere || !recently_finished.contains(entry.backend_addr.ip()))
+            {
                 let _ = conntrack::delete(&mut self.netlink, entry);
             }
             // An ended entry also delays the drain, until a later poll no longer finds it.
@@ -713,11 +868,24 @@ impl Reconciler {
         for (task, draining) in &mut self.draining {
             let is_idle = draining.userspace_drained && !busy_tasks.contains(task);
             // An atomic dump cannot miss an entry, so one idle poll is enough.
-            let polls = if dump.is_atomic { REQUIRED_IDLE_POLLS } else { 1 };
-            draining.idle_polls = if is_idle { draining.idle_polls + polls } else { 0 };
+            let polls = if dump.is_atomic {
+                REQUIRED_IDLE_POLLS
+            } else {
+                1
+            };
+            draining.idle_polls = if is_idle {
+                draining.idle_polls + polls
+            } else {
+                0
+            };
         }
         let is_done = |draining: &DrainState| draining.idle_polls >= REQUIRED_IDLE_POLLS;
-        let drained: Vec<TaskId> = self.draining.iter().filter(|(_, d)| is_done(d)).map(|(task, _)| *task).collect();
+        let drained: Vec<TaskId> = self
+            .draining
+            .iter()
+            .filter(|(_, d)| is_done(d))
+            .map(|(task, _)| *task)
+            .collect();
         for task in drained {
             self.draining.remove(&task);
             let _ = self.events.send(MeshEvent::Drained { task }).await;
@@ -732,16 +900,31 @@ impl Reconciler {
     /// [`Self::delete_stale_entries`] checks them again later.
     fn delete_dead_entries(&mut self, previous: &RouteTable) {
         let local = |table: &RouteTable| -> BTreeSet<SocketAddrV4> {
-            table.local_targets.values().chain(table.draining_targets.values()).filter_map(rules::as_ipv4).collect()
+            table
+                .local_targets
+                .values()
+                .chain(table.draining_targets.values())
+                .filter_map(rules::as_ipv4)
+                .collect()
         };
         let stopped = &local(previous) - &local(&self.table);
         let down = self.target_ips_on(&(&*self.table.down_nodes - &*previous.down_nodes));
         let timeouts = self.timeouts.clone();
         let is_dead = |entry: &ConntrackEntry| {
-            stopped.contains(&entry.backend_addr) || down.contains(entry.backend_addr.ip()) && timeouts.is_stuck(entry)
+            stopped.contains(&entry.backend_addr)
+                || down.contains(entry.backend_addr.ip()) && timeouts.is_stuck(entry)
         };
-        let ips = stopped.iter().map(|addr| *addr.ip()).chain(down.iter().copied()).collect();
-        for entry in self.dump_entries_for(&ips).iter().flat_map(|dump| &dump.entries).filter(|entry| is_dead(entry)) {
+        let ips = stopped
+            .iter()
+            .map(|addr| *addr.ip())
+            .chain(down.iter().copied())
+            .collect();
+        for entry in self
+            .dump_entries_for(&ips)
+            .iter()
+            .flat_map(|dump| &dump.entries)
+            .filter(|entry| is_dead(entry))
+        {
             let _ = conntrack::delete(&mut self.netlink, entry);
         }
     }

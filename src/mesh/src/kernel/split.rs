@@ -35,12 +35,29 @@ impl Group {
     pub fn from_split(split: &Split) -> Vec<Self> {
         let group = |backends: &Backends, is_canary| {
             let targets = backends.iter().filter_map(dnat_target).collect();
-            let task = backends.iter().find(|backend| dnat_target(backend).is_some())?.task;
-            Some(Self { is_canary, percent: None, targets, task })
+            let task = backends
+                .iter()
+                .find(|backend| dnat_target(backend).is_some())?
+                .task;
+            Some(Self {
+                is_canary,
+                percent: None,
+                targets,
+                task,
+            })
         };
-        match (group(&split.canary, true).filter(|_| split.percent > 0), group(&split.stable, false)) {
+        match (
+            group(&split.canary, true).filter(|_| split.percent > 0),
+            group(&split.stable, false),
+        ) {
             (Some(canary), Some(stable)) if split.percent < 100 => {
-                vec![Self { percent: Some(split.percent), ..canary }, stable]
+                vec![
+                    Self {
+                        percent: Some(split.percent),
+                        ..canary
+                    },
+                    stable,
+                ]
             }
             (canary, stable) => canary.or(stable).into_iter().collect(),
         }
@@ -49,8 +66,14 @@ impl Group {
     /// Returns the group's counters on `port`. UDP has none, because it has no handshake that could
     /// fail.
     pub fn counters(&self, port: Port) -> Option<CounterNames> {
-        let prefix = format!("tcp_{}_{}", port.1, if self.is_canary { "canary" } else { "stable" });
-        (port.0 == Protocol::Tcp)
-            .then(|| CounterNames { attempts: format!("{prefix}_attempts"), refused: format!("{prefix}_refused") })
+        let prefix = format!(
+            "tcp_{}_{}",
+            port.1,
+            if self.is_canary { "canary" } else { "stable" }
+        );
+        (port.0 == Protocol::Tcp).then(|| CounterNames {
+            attempts: format!("{prefix}_attempts"),
+            refused: format!("{prefix}_refused"),
+        })
     }
 }

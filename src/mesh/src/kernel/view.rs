@@ -38,20 +38,30 @@ pub fn merge(
             port.path = "kernel";
             port.blocked = blocked_ranges.get(&key).cloned();
         }
-        let Some(targets) = rules.get(&key) else { continue };
+        let Some(targets) = rules.get(&key) else {
+            continue;
+        };
         port.path = "kernel";
-        let Some(backends) = backends_by_port.get_mut(&key) else { continue };
+        let Some(backends) = backends_by_port.get_mut(&key) else {
+            continue;
+        };
         backends.retain(|task, backend| {
-            let (is_routable, counts) = match direct_target(key, backend).filter(|addr| targets.contains(addr)) {
-                // The other node selects the replica, so its first one gets all of its connections.
-                Some(addr) if port.replicas.iter().any(|replica| replica.task == *task) => {
-                    (true, counts_by_addr.remove(&addr).unwrap_or_default())
-                }
-                _ => {
-                    let Some(addr) = dnat_target(backend) else { return false };
-                    (targets.contains(&addr), counts_by_addr.get(&addr).copied().unwrap_or_default())
-                }
-            };
+            let (is_routable, counts) =
+                match direct_target(key, backend).filter(|addr| targets.contains(addr)) {
+                    // The other node selects the replica, so its first one gets all of its connections.
+                    Some(addr) if port.replicas.iter().any(|replica| replica.task == *task) => {
+                        (true, counts_by_addr.remove(&addr).unwrap_or_default())
+                    }
+                    _ => {
+                        let Some(addr) = dnat_target(backend) else {
+                            return false;
+                        };
+                        (
+                            targets.contains(&addr),
+                            counts_by_addr.get(&addr).copied().unwrap_or_default(),
+                        )
+                    }
+                };
             let is_listed = port.replicas.iter().any(|replica| replica.task == *task);
             if !is_listed && !is_routable && counts.open == 0 {
                 return false;
@@ -69,8 +79,16 @@ pub fn merge(
 fn add_counts(port: &mut PortView, backend: &Backend, is_routable: bool, counts: ConnectionCounts) {
     port.totals.open += counts.open;
     port.totals.failures += counts.unreplied;
-    for replica in port.replicas.iter_mut().filter(|replica| replica.task == backend.task) {
-        replica.state = if is_routable { ReplicaState::Routable } else { ReplicaState::Draining };
+    for replica in port
+        .replicas
+        .iter_mut()
+        .filter(|replica| replica.task == backend.task)
+    {
+        replica.state = if is_routable {
+            ReplicaState::Routable
+        } else {
+            ReplicaState::Draining
+        };
         replica.open += counts.open;
         replica.failures += counts.unreplied;
     }

@@ -34,7 +34,9 @@ pub enum StopAfterDisconnectError {
 /// Parses a duration such as `30s`, `5m` or `1m30s`, rounded down to whole seconds. Fails if it is
 /// malformed or outside the allowed range.
 pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, StopAfterDisconnectError> {
-    let Nanos(nanos) = text.parse().map_err(|_| StopAfterDisconnectError::Malformed(text.to_owned()))?;
+    let Nanos(nanos) = text
+        .parse()
+        .map_err(|_| StopAfterDisconnectError::Malformed(text.to_owned()))?;
     let timeout = Duration::from_secs(Duration::from_nanos(nanos).as_secs());
     if !(MIN_STOP_AFTER_DISCONNECT..=MAX_STOP_AFTER_DISCONNECT).contains(&timeout) {
         return Err(StopAfterDisconnectError::OutOfRange(text.to_owned()));
@@ -44,13 +46,23 @@ pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, StopAfterDisc
 
 /// Returns the label's value, if it is set. Fails if the spec also uses start-first, which would
 /// run two tasks in one slot.
-pub(super) fn stop_after_disconnect(root: &JsonCursor<'_>, spec: &ServiceSpec) -> Result<Option<Duration>, SpecError> {
-    let Some(text) = spec.labels.get(STOP_AFTER_DISCONNECT_LABEL) else { return Ok(None) };
+pub(super) fn stop_after_disconnect(
+    root: &JsonCursor<'_>,
+    spec: &ServiceSpec,
+) -> Result<Option<Duration>, SpecError> {
+    let Some(text) = spec.labels.get(STOP_AFTER_DISCONNECT_LABEL) else {
+        return Ok(None);
+    };
     let invalid = |error| SpecError::in_label(STOP_AFTER_DISCONNECT_LABEL, error);
     let timeout = parse_stop_after_disconnect(text).map_err(invalid)?;
-    for (name, config) in [("UpdateConfig", &spec.update), ("RollbackConfig", &spec.rollback)] {
+    for (name, config) in [
+        ("UpdateConfig", &spec.update),
+        ("RollbackConfig", &spec.rollback),
+    ] {
         if config.order == Some(Order::StartFirst) {
-            let reason = format!("a service with {STOP_AFTER_DISCONNECT_LABEL} runs at most once: expected stop-first");
+            let reason = format!(
+                "a service with {STOP_AFTER_DISCONNECT_LABEL} runs at most once: expected stop-first"
+            );
             return Err(root.field(name).field("Order").error(reason));
         }
     }
@@ -64,12 +76,35 @@ mod tests {
     #[test]
     fn duration_parses_only_within_allowed_range() {
         let secs = |text: &str| parse_stop_after_disconnect(text).map(|d| d.as_secs());
-        assert_eq!([secs("10s"), secs("1m30s"), secs("1.5m"), secs("1h")], [Ok(10), Ok(90), Ok(90), Ok(3_600)]);
-        for invalid in ["", "30", "s", "30x", "-5s", "99999999999999999999s", "999999999999999999h"] {
-            assert!(secs(invalid).unwrap_err().to_string().contains("is not a duration"), "{invalid}");
+        assert_eq!(
+            [secs("10s"), secs("1m30s"), secs("1.5m"), secs("1h")],
+            [Ok(10), Ok(90), Ok(90), Ok(3_600)]
+        );
+        for invalid in [
+            "",
+            "30",
+            "s",
+            "30x",
+            "-5s",
+            "99999999999999999999s",
+            "999999999999999999h",
+        ] {
+            assert!(
+                secs(invalid)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("is not a duration"),
+                "{invalid}"
+            );
         }
         for out_of_range in ["9s", "1h1s", "0s"] {
-            assert!(secs(out_of_range).unwrap_err().to_string().contains("expected 10s to 1h"), "{out_of_range}");
+            assert!(
+                secs(out_of_range)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("expected 10s to 1h"),
+                "{out_of_range}"
+            );
         }
     }
 }

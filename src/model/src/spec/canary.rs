@@ -59,7 +59,10 @@ pub struct Thresholds {
 
 impl Default for Thresholds {
     fn default() -> Self {
-        Self { max_error_increase: 0.01, max_latency_ratio: 2.0 }
+        Self {
+            max_error_increase: 0.01,
+            max_latency_ratio: 2.0,
+        }
     }
 }
 
@@ -73,7 +76,9 @@ pub enum CanaryStepsError {
     #[error("{} is not the length of a step: expected manual, or a duration from 1s to 168h such as 30s or 5m", quoted(.0))]
     InvalidDuration(String),
     /// A step does not have a higher percentage than the step before it.
-    #[error("{next}% follows {previous}%: each step must have a higher percentage than the one before")]
+    #[error(
+        "{next}% follows {previous}%: each step must have a higher percentage than the one before"
+    )]
     NotIncreasing {
         /// The percentage of the earlier step.
         previous: u8,
@@ -90,8 +95,14 @@ pub fn parse_canary_steps(text: &str) -> Result<Vec<CanaryStep>, CanaryStepsErro
     let mut steps: Vec<CanaryStep> = Vec::new();
     for item in text.split(',') {
         let step = parse_step(item.trim())?;
-        if let Some(previous) = steps.last().filter(|previous| previous.percent >= step.percent) {
-            return Err(CanaryStepsError::NotIncreasing { previous: previous.percent, next: step.percent });
+        if let Some(previous) = steps
+            .last()
+            .filter(|previous| previous.percent >= step.percent)
+        {
+            return Err(CanaryStepsError::NotIncreasing {
+                previous: previous.percent,
+                next: step.percent,
+            });
         }
         if steps.len() == MAX_STEPS {
             return Err(CanaryStepsError::TooManySteps);
@@ -102,15 +113,26 @@ pub fn parse_canary_steps(text: &str) -> Result<Vec<CanaryStep>, CanaryStepsErro
 }
 
 fn parse_step(text: &str) -> Result<CanaryStep, CanaryStepsError> {
-    let (percent, length) = text.split_once(':').map_or((text, None), |(percent, length)| (percent, Some(length)));
-    let percent = percent.strip_suffix('%').unwrap_or(percent).parse().ok().filter(|percent| *percent <= 100);
+    let (percent, length) = text
+        .split_once(':')
+        .map_or((text, None), |(percent, length)| (percent, Some(length)));
+    let percent = percent
+        .strip_suffix('%')
+        .unwrap_or(percent)
+        .parse()
+        .ok()
+        .filter(|percent| *percent <= 100);
     let percent = percent.ok_or_else(|| CanaryStepsError::InvalidPercent(text.to_owned()))?;
     let duration = match length {
         None => Some(DEFAULT_STEP_DURATION),
         Some("manual") => None,
         Some(length) => {
-            let duration = length.parse().ok().map(|Nanos(nanos)| Duration::from_millis(nanos / 1_000_000));
-            let duration = duration.filter(|duration| (MIN_STEP_DURATION..=MAX_STEP_DURATION).contains(duration));
+            let duration = length
+                .parse()
+                .ok()
+                .map(|Nanos(nanos)| Duration::from_millis(nanos / 1_000_000));
+            let duration = duration
+                .filter(|duration| (MIN_STEP_DURATION..=MAX_STEP_DURATION).contains(duration));
             Some(duration.ok_or_else(|| CanaryStepsError::InvalidDuration(length.to_owned()))?)
         }
     };
@@ -120,15 +142,26 @@ fn parse_step(text: &str) -> Result<CanaryStep, CanaryStepsError> {
 /// Formats the step in the form that [`parse_canary_steps`] reads.
 impl fmt::Display for CanaryStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nanos = self.duration.map(|duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
-        write!(f, "{}:{}", self.percent, nanos.map_or_else(|| "manual".to_owned(), format_duration))
+        let nanos = self
+            .duration
+            .map(|duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
+        write!(
+            f,
+            "{}:{}",
+            self.percent,
+            nanos.map_or_else(|| "manual".to_owned(), format_duration)
+        )
     }
 }
 
 /// Iterates over the labels that start with `peer.canary.`, as their key, setting and value.
 fn settings(labels: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &str, &str)> {
     labels.iter().filter_map(|(key, value)| {
-        Some((key.as_str(), key.strip_prefix(CANARY_LABEL)?.strip_prefix('.')?, value.as_str()))
+        Some((
+            key.as_str(),
+            key.strip_prefix(CANARY_LABEL)?.strip_prefix('.')?,
+            value.as_str(),
+        ))
     })
 }
 
@@ -138,32 +171,53 @@ impl CanaryPolicy {
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Option<Self>, SpecError> {
         let (mut thresholds, mut is_analyzed, mut min_requests) = (Thresholds::default(), true, 0);
         for (key, setting, value) in settings(labels) {
-            let invalid = |expected: &str| SpecError::in_label(key, format!("{}: expected {expected}", quoted(value)));
+            let invalid = |expected: &str| {
+                SpecError::in_label(key, format!("{}: expected {expected}", quoted(value)))
+            };
             let number = |text: &str| text.parse::<f64>().ok();
             match setting {
                 "analysis" if matches!(value, "on" | "off") => is_analyzed = value == "on",
                 "analysis" => return Err(invalid("on or off")),
                 "max-error-increase" => {
-                    let percent = value.strip_suffix('%').and_then(number).filter(|n| (0.0..=100.0).contains(n));
-                    let percent = percent.ok_or_else(|| invalid("a percentage from 0% to 100%, such as 0.5%"))?;
+                    let percent = value
+                        .strip_suffix('%')
+                        .and_then(number)
+                        .filter(|n| (0.0..=100.0).contains(n));
+                    let percent = percent
+                        .ok_or_else(|| invalid("a percentage from 0% to 100%, such as 0.5%"))?;
                     thresholds.max_error_increase = percent / 100.0;
                 }
                 "max-latency-ratio" => {
-                    let ratio = number(value).filter(|ratio| *ratio > 1.0 && *ratio <= MAX_LATENCY_RATIO);
-                    thresholds.max_latency_ratio =
-                        ratio.ok_or_else(|| invalid("a number above 1 and at most 1000, such as 1.5"))?;
+                    let ratio =
+                        number(value).filter(|ratio| *ratio > 1.0 && *ratio <= MAX_LATENCY_RATIO);
+                    thresholds.max_latency_ratio = ratio
+                        .ok_or_else(|| invalid("a number above 1 and at most 1000, such as 1.5"))?;
                 }
-                "min-requests" => min_requests = value.parse().map_err(|_| invalid("a whole number, such as 200"))?,
+                "min-requests" => {
+                    min_requests = value
+                        .parse()
+                        .map_err(|_| invalid("a whole number, such as 200"))?
+                }
                 _ => {
                     let known = "analysis, max-error-increase, max-latency-ratio or min-requests";
-                    let reason = format!("unknown label {}: the settings of a canary are {known}", quoted(key));
+                    let reason = format!(
+                        "unknown label {}: the settings of a canary are {known}",
+                        quoted(key)
+                    );
                     return Err(SpecError::in_label(key, reason));
                 }
             }
         }
-        let Some(text) = labels.get(CANARY_LABEL).filter(|text| *text != "off") else { return Ok(None) };
-        let steps = parse_canary_steps(text).map_err(|error| SpecError::in_label(CANARY_LABEL, error))?;
-        Ok(Some(Self { steps, analysis: is_analyzed.then_some(thresholds), min_requests }))
+        let Some(text) = labels.get(CANARY_LABEL).filter(|text| *text != "off") else {
+            return Ok(None);
+        };
+        let steps =
+            parse_canary_steps(text).map_err(|error| SpecError::in_label(CANARY_LABEL, error))?;
+        Ok(Some(Self {
+            steps,
+            analysis: is_analyzed.then_some(thresholds),
+            min_requests,
+        }))
     }
 }
 
@@ -178,13 +232,23 @@ impl ServiceSpec {
                 "runs at most once (peer.stop-after-disconnect)"
             }
             // Scaling to zero makes every named volume count as bound, but runs no task.
-            Mode::Replicated(1..) if self.binds_volumes() => "writes to a volume that is bound to one task",
+            Mode::Replicated(1..) if self.binds_volumes() => {
+                "writes to a volume that is bound to one task"
+            }
             // A node starts no second user of such a volume, even if both only read it.
-            Mode::Replicated(1..) if !self.volume_claims(self, PublicId::from_u128(0), Slot::Replica(1)).is_empty() => {
+            Mode::Replicated(1..)
+                if !self
+                    .volume_claims(self, PublicId::from_u128(0), Slot::Replica(1))
+                    .is_empty() =>
+            {
                 "reads a volume that belongs to one task"
             }
-            _ if self.host_ports().next().is_some() => "publishes a port with mode=host, whose traffic cannot be split",
-            _ if self.task.container.host_network => "uses the host network, whose traffic cannot be split",
+            _ if self.host_ports().next().is_some() => {
+                "publishes a port with mode=host, whose traffic cannot be split"
+            }
+            _ if self.task.container.host_network => {
+                "uses the host network, whose traffic cannot be split"
+            }
             _ if self.endpoint_mode == EndpointMode::DnsRr => {
                 "has the endpoint mode dnsrr, whose traffic cannot be split"
             }
@@ -203,8 +267,13 @@ impl ServiceSpec {
 
 /// Returns the policy of a spec, and adds warnings about it. Fails if the labels are invalid, or if
 /// the service cannot have a policy.
-pub(super) fn parse_policy(spec: &ServiceSpec, warnings: &mut Vec<Warning>) -> Result<Option<CanaryPolicy>, SpecError> {
-    let Some(policy) = CanaryPolicy::from_labels(&spec.labels)? else { return Ok(None) };
+pub(super) fn parse_policy(
+    spec: &ServiceSpec,
+    warnings: &mut Vec<Warning>,
+) -> Result<Option<CanaryPolicy>, SpecError> {
+    let Some(policy) = CanaryPolicy::from_labels(&spec.labels)? else {
+        return Ok(None);
+    };
     if let Some(obstacle) = spec.canary_obstacle() {
         let reason = format!(
             "a canary release runs two revisions side by side, but this service {obstacle}: change that, or remove the label to use rolling updates"
@@ -217,7 +286,10 @@ pub(super) fn parse_policy(spec: &ServiceSpec, warnings: &mut Vec<Warning>) -> R
     };
     let gets_traffic = policy.steps.iter().any(|step| step.percent > 0);
     if policy.analysis.is_some() && gets_traffic && !spec.ports.iter().any(is_analyzed_http) {
-        let port = spec.ports.iter().find(|port| port.protocol == Protocol::Tcp && !spec.port_options(port).preview);
+        let port = spec
+            .ports
+            .iter()
+            .find(|port| port.protocol == Protocol::Tcp && !spec.port_options(port).preview);
         let advice = port.map_or("publish a port with protocol=http".to_owned(), |port| {
             let name = if port.published == 0 { format!("target.{}", port.target) } else { port.published.to_string() };
             format!("add protocol=http to a published port, for example with the label peer.port.{name}=protocol=http")
@@ -225,7 +297,11 @@ pub(super) fn parse_policy(spec: &ServiceSpec, warnings: &mut Vec<Warning>) -> R
         let reason = format!(
             "the service has no HTTP port, so errors and latency are not analyzed: {advice}, or set peer.canary.analysis=off"
         );
-        warnings.push(Warning::for_field(WarningCode::General, &format!("Labels.{CANARY_LABEL}"), &reason));
+        warnings.push(Warning::for_field(
+            WarningCode::General,
+            &format!("Labels.{CANARY_LABEL}"),
+            &reason,
+        ));
     }
     Ok(Some(policy))
 }

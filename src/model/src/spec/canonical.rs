@@ -15,7 +15,8 @@ use super::error::MAX_WARNINGS;
 use super::json_cursor::quoted;
 use super::schema::{DEFAULT_PROPAGATION, Field, Kind, Matching, Presence, SERVICE_SPEC};
 use super::{
-    DEFAULT_REPLICAS, DEFAULT_STOP_GRACE, SpecError, SwarmError, default_restart_policy, default_update_config,
+    DEFAULT_REPLICAS, DEFAULT_STOP_GRACE, SpecError, SwarmError, default_restart_policy,
+    default_update_config,
 };
 use crate::limits::{MAX_PORTS, MAX_SPEC_BYTES};
 use peer_api_types::{Warning, WarningCode};
@@ -52,10 +53,16 @@ impl CanonicalSpec {
 
     /// Returns the names or ids of the networks that the tasks attach to.
     pub fn network_targets(&mut self) -> Vec<&mut String> {
-        let pointer = if self.0["TaskTemplate"]["Networks"].is_null() { "/Networks" } else { "/TaskTemplate/Networks" };
-        let targets = items_mut(&mut self.0, pointer).filter_map(|network| match network.get_mut("Target")? {
-            Value::String(target) => Some(target),
-            _ => None,
+        let pointer = if self.0["TaskTemplate"]["Networks"].is_null() {
+            "/Networks"
+        } else {
+            "/TaskTemplate/Networks"
+        };
+        let targets = items_mut(&mut self.0, pointer).filter_map(|network| {
+            match network.get_mut("Target")? {
+                Value::String(target) => Some(target),
+                _ => None,
+            }
         });
         targets.collect()
     }
@@ -64,7 +71,11 @@ impl CanonicalSpec {
     pub fn insert_defaults(&mut self) {
         let (update, restart) = (default_update_config(), default_restart_policy());
         let task = &mut self.0["TaskTemplate"];
-        set_default(&mut task["ContainerSpec"], "StopGracePeriod", json!(DEFAULT_STOP_GRACE.as_nanos()));
+        set_default(
+            &mut task["ContainerSpec"],
+            "StopGracePeriod",
+            json!(DEFAULT_STOP_GRACE.as_nanos()),
+        );
         set_default(&mut task["ContainerSpec"], "DNSConfig", json!({}));
         set_default(task, "Resources", json!({}));
         set_default(task, "Placement", json!({}));
@@ -95,9 +106,11 @@ struct InSchemaOrder<'v>(&'v Value, Kind);
 impl Serialize for InSchemaOrder<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match (self.0, self.1) {
-            (Value::Object(map), Kind::Struct(fields)) => serializer.collect_map(
-                fields.iter().filter_map(|field| Some((field.key, InSchemaOrder(map.get(field.key)?, field.kind)))),
-            ),
+            (Value::Object(map), Kind::Struct(fields)) => {
+                serializer.collect_map(fields.iter().filter_map(|field| {
+                    Some((field.key, InSchemaOrder(map.get(field.key)?, field.kind)))
+                }))
+            }
             (Value::Array(items), Kind::List(kind)) => {
                 serializer.collect_seq(items.iter().map(|item| InSchemaOrder(item, *kind)))
             }
@@ -113,8 +126,14 @@ fn set_default(object: &mut Value, key: &str, value: Value) {
 }
 
 /// Iterates over the list at the JSON pointer, if there is one.
-pub(super) fn items_mut<'v>(spec: &'v mut Value, pointer: &str) -> impl Iterator<Item = &'v mut Value> + use<'v> {
-    spec.pointer_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten()
+pub(super) fn items_mut<'v>(
+    spec: &'v mut Value,
+    pointer: &str,
+) -> impl Iterator<Item = &'v mut Value> + use<'v> {
+    spec.pointer_mut(pointer)
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
 }
 
 /// Applies the rules of Swarm's conversion that involve more than one field.
@@ -131,8 +150,13 @@ fn apply_related_defaults(spec: &mut Value) {
         let concurrent = job["MaxConcurrent"].clone();
         set_default(job, "TotalCompletions", concurrent);
     }
-    for mount in items_mut(spec, "/TaskTemplate/ContainerSpec/Mounts").filter_map(Value::as_object_mut) {
-        if let Some(mut options) = mount.remove("BindOptions").filter(|options| !is_empty(options)) {
+    for mount in
+        items_mut(spec, "/TaskTemplate/ContainerSpec/Mounts").filter_map(Value::as_object_mut)
+    {
+        if let Some(mut options) = mount
+            .remove("BindOptions")
+            .filter(|options| !is_empty(options))
+        {
             set_default(&mut options, "Propagation", DEFAULT_PROPAGATION.into());
             mount.insert("BindOptions".to_owned(), options);
         }
@@ -168,10 +192,14 @@ struct Converter {
 impl Converter {
     fn run(mut self, json: &str) -> Result<(CanonicalSpec, Vec<Warning>), SpecError> {
         if json.len() > MAX_SPEC_BYTES {
-            return Err(self.error(format!("{} bytes, more than the {MAX_SPEC_BYTES} allowed", json.len())));
+            return Err(self.error(format!(
+                "{} bytes, more than the {MAX_SPEC_BYTES} allowed",
+                json.len()
+            )));
         }
         // serde_json's message ends with the line and column.
-        let input: Input = serde_json::from_str(json).map_err(|error| self.error(format!("not JSON: {error}")))?;
+        let input: Input =
+            serde_json::from_str(json).map_err(|error| self.error(format!("not JSON: {error}")))?;
         if !matches!(input, Input::Object(_)) {
             return Err(self.error("expected an object"));
         }
@@ -180,18 +208,33 @@ impl Converter {
         let (outer, inner) = (&spec["Networks"], &spec["TaskTemplate"]["Networks"]);
         if !outer.is_null() && !inner.is_null() && outer != inner {
             let reason = "has no effect, because TaskTemplate.Networks is set";
-            self.warnings.push(Warning::for_field(WarningCode::NoEffect, "Networks", reason));
+            self.warnings.push(Warning::for_field(
+                WarningCode::NoEffect,
+                "Networks",
+                reason,
+            ));
         }
         Ok((CanonicalSpec(spec), self.warnings))
     }
 
     fn error(&self, reason: impl ToString) -> SpecError {
-        SpecError::new(if self.path.is_empty() { "ServiceSpec" } else { &self.path }, reason)
+        SpecError::new(
+            if self.path.is_empty() {
+                "ServiceSpec"
+            } else {
+                &self.path
+            },
+            reason,
+        )
     }
 
     fn warn(&mut self, reason: &str) {
         if self.warnings.len() < MAX_WARNINGS {
-            self.warnings.push(Warning::for_field(WarningCode::NoEffect, &self.path, reason));
+            self.warnings.push(Warning::for_field(
+                WarningCode::NoEffect,
+                &self.path,
+                reason,
+            ));
         }
     }
 
@@ -214,19 +257,35 @@ impl Converter {
             _ => &[],
         });
         match (kind, input) {
-            (Kind::Struct(fields), None | Some(Input::Object(_))) => self.convert_struct(members, fields),
+            (Kind::Struct(fields), None | Some(Input::Object(_))) => {
+                self.convert_struct(members, fields)
+            }
             (Kind::TextMap, None | Some(Input::Object(_))) => {
                 let entry = |(key, value): &(String, Input)| {
-                    Ok((key.clone(), self.at(format_args!("[{key:?}]"), |this| this.convert(&[value], Kind::Text))?))
+                    Ok((
+                        key.clone(),
+                        self.at(format_args!("[{key:?}]"), |this| {
+                            this.convert(&[value], Kind::Text)
+                        })?,
+                    ))
                 };
-                members.map(entry).collect::<Result<_, _>>().map(Value::Object)
+                members
+                    .map(entry)
+                    .collect::<Result<_, _>>()
+                    .map(Value::Object)
             }
             (Kind::List(_), None) => Ok(json!([])),
-            (Kind::List(_), Some(Input::List(items))) if items.len() > MAX_ITEMS => {
-                Err(self.error(format!("{} entries, more than the {MAX_ITEMS} allowed", items.len())))
-            }
+            (Kind::List(_), Some(Input::List(items))) if items.len() > MAX_ITEMS => Err(self
+                .error(format!(
+                    "{} entries, more than the {MAX_ITEMS} allowed",
+                    items.len()
+                ))),
             (Kind::List(kind), Some(Input::List(items))) => {
-                let item = |(index, item)| self.at(format_args!("[{index}]"), |this| this.convert(&[item], *kind));
+                let item = |(index, item)| {
+                    self.at(format_args!("[{index}]"), |this| {
+                        this.convert(&[item], *kind)
+                    })
+                };
                 items.iter().enumerate().map(item).collect()
             }
             (Kind::Text, None) => Ok("".into()),
@@ -235,19 +294,24 @@ impl Converter {
             (Kind::Keyword(choices, _), None) => Ok(choices[0].into()),
             (Kind::Text, Some(Input::Scalar(value @ Value::String(_))))
             | (Kind::Flag, Some(Input::Scalar(value @ Value::Bool(_)))) => Ok(value.clone()),
-            (Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Float, Some(Input::Scalar(Value::Number(number)))) => {
-                convert_number(number, kind).map_err(|reason| self.error(reason))
-            }
-            (Kind::Keyword(choices, matching), Some(Input::Scalar(Value::String(text)))) => {
-                self.convert_keyword(text, choices, matching).map(Value::from)
-            }
+            (
+                Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Float,
+                Some(Input::Scalar(Value::Number(number))),
+            ) => convert_number(number, kind).map_err(|reason| self.error(reason)),
+            (Kind::Keyword(choices, matching), Some(Input::Scalar(Value::String(text)))) => self
+                .convert_keyword(text, choices, matching)
+                .map(Value::from),
             (Kind::Discarded, _) => {
                 if input.is_some_and(|input| !input.is_default()) {
                     self.warn("ignored: it has no effect on a service");
                 }
                 Ok(Value::Null)
             }
-            (_, Some(input)) => Err(self.error(format!("expected {}, found {}", expected(kind), input.type_name()))),
+            (_, Some(input)) => Err(self.error(format!(
+                "expected {}, found {}",
+                expected(kind),
+                input.type_name()
+            ))),
         }
     }
 
@@ -259,21 +323,42 @@ impl Converter {
         let dot = if self.path.is_empty() { "" } else { "." };
         let mut inputs: Vec<Vec<&Input>> = vec![Vec::new(); fields.len()];
         for (key, input) in members {
-            match fields.iter().position(|field| field.key.eq_ignore_ascii_case(key)) {
+            match fields
+                .iter()
+                .position(|field| field.key.eq_ignore_ascii_case(key))
+            {
                 // In Go, null resets a pointer, a list or a map, and leaves any other value unchanged.
-                Some(index) if input.is_null() && fields[index].is_nullable() => inputs[index].clear(),
+                Some(index) if input.is_null() && fields[index].is_nullable() => {
+                    inputs[index].clear()
+                }
                 Some(_) if input.is_null() => {}
                 Some(index) => inputs[index].push(input),
                 None if input.is_null() => {}
-                None => self.at(format_args!("{dot}{key:.80}"), |this| this.warn("ignored: unknown field")),
+                None => self.at(format_args!("{dot}{key:.80}"), |this| {
+                    this.warn("ignored: unknown field")
+                }),
             }
         }
         let mut out = Map::new();
-        for (Field { key, kind, presence }, inputs) in fields.iter().zip(inputs) {
+        for (
+            Field {
+                key,
+                kind,
+                presence,
+            },
+            inputs,
+        ) in fields.iter().zip(inputs)
+        {
             let value = match presence {
-                Presence::UnlessEmpty if inputs.last().is_none_or(|input| input.is_empty_text(*kind)) => continue,
+                Presence::UnlessEmpty
+                    if inputs.last().is_none_or(|input| input.is_empty_text(*kind)) =>
+                {
+                    continue;
+                }
                 Presence::IfGiven | Presence::OrNull if inputs.is_empty() => Value::Null,
-                _ => self.at(format_args!("{dot}{key}"), |this| this.convert(&inputs, *kind))?,
+                _ => self.at(format_args!("{dot}{key}"), |this| {
+                    this.convert(&inputs, *kind)
+                })?,
             };
             match presence {
                 Presence::UnlessEmpty if is_empty(&value) => {}
@@ -294,14 +379,22 @@ impl Converter {
             Matching::Exact(_) => text.to_owned(),
             _ => text.to_ascii_lowercase().replace('_', "-"),
         };
-        if let Some(choice) = choices.iter().find(|choice| text.is_empty() || **choice == normalized) {
+        if let Some(choice) = choices
+            .iter()
+            .find(|choice| text.is_empty() || **choice == normalized)
+        {
             return Ok(choice);
         }
-        let reason = format!("unknown value {}: expected {}", quoted(text), choices.join(" or "));
+        let reason = format!(
+            "unknown value {}: expected {}",
+            quoted(text),
+            choices.join(" or ")
+        );
         match matching {
-            Matching::Exact(swarm) | Matching::AnyCase(swarm) => {
-                Err(self.error(reason).in_swarm(SwarmError::Conversion, swarm.replace("{}", &format!("{text:.80}"))))
-            }
+            Matching::Exact(swarm) | Matching::AnyCase(swarm) => Err(self.error(reason).in_swarm(
+                SwarmError::Conversion,
+                swarm.replace("{}", &format!("{text:.80}")),
+            )),
             Matching::OrDefault => {
                 self.warn(&format!("{reason}; {} is used instead", choices[0]));
                 Ok(choices[0])
@@ -326,7 +419,10 @@ fn convert_number(number: &serde_json::Number, kind: Kind) -> Result<Value, Numb
         Kind::Float => {
             // Go prints the shortest text for the 32-bit value, and no fraction for a whole number.
             let rounded = number.as_f64().unwrap_or_default() as f32 + 0.0;
-            return rounded.to_string().parse().map_err(|_| NumberError::TooLarge(number.clone()));
+            return rounded
+                .to_string()
+                .parse()
+                .map_err(|_| NumberError::TooLarge(number.clone()));
         }
         Kind::Int => i64::MAX.unsigned_abs(),
         Kind::Uint32 => u32::MAX.into(),
@@ -428,11 +524,15 @@ impl<'de> Visitor<'de> for InputVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Input, A::Error> {
-        std::iter::from_fn(|| seq.next_element().transpose()).collect::<Result<_, _>>().map(Input::List)
+        std::iter::from_fn(|| seq.next_element().transpose())
+            .collect::<Result<_, _>>()
+            .map(Input::List)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Input, A::Error> {
-        std::iter::from_fn(|| map.next_entry().transpose()).collect::<Result<_, _>>().map(Input::Object)
+        std::iter::from_fn(|| map.next_entry().transpose())
+            .collect::<Result<_, _>>()
+            .map(Input::Object)
     }
 }
 
@@ -443,7 +543,13 @@ mod tests {
 
     fn canonical(text: &str) -> (String, Vec<String>) {
         let (spec, warnings) = CanonicalSpec::from_request(text).unwrap();
-        (spec.to_string(), warnings.into_iter().map(|warning| warning.message).collect())
+        (
+            spec.to_string(),
+            warnings
+                .into_iter()
+                .map(|warning| warning.message)
+                .collect(),
+        )
     }
 
     const MIXED_CASE: &str = r#"{"mode":{"replicated":{}},"NAME":"a","labels":{"k":"1","K":null},"updateconfig":{"order":"start-first","monitor":0,"maxfailureratio":0.123456789},
@@ -467,8 +573,14 @@ mod tests {
     fn repeated_key_merges_objects_and_overrides_other_values() {
         let text = r#"{"name":"a","Name":"b","NAME":null,"Mode":{"ReplicatedJob":{"MaxConcurrent":2}},"mode":{"replicatedjob":{}},"UpdateConfig":{},"updateconfig":null}"#;
         let spec = CanonicalSpec::parse(text).unwrap().0;
-        assert_eq!((&spec["Name"], spec.get("UpdateConfig")), (&json!("b"), None));
-        assert_eq!(spec["Mode"], json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 2}}));
+        assert_eq!(
+            (&spec["Name"], spec.get("UpdateConfig")),
+            (&json!("b"), None)
+        );
+        assert_eq!(
+            spec["Mode"],
+            json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 2}})
+        );
     }
 
     #[test]
@@ -476,7 +588,10 @@ mod tests {
         let text = r#"{"Colour":1,"Nothing":null,"Networks":[{"Target":"a"}],"EndpointSpec":{"Ports":[{"Protocol":"icmp"}]},
             "TaskTemplate":{"Networks":[{"Target":"b"}],"ContainerSpec":{"Mounts":[{"Consistency":"default"},{"Consistency":"cached"}]}}}"#;
         let (spec, warnings) = canonical(text);
-        assert!(!spec.contains("Colour") && !spec.contains("Consistency"), "{spec}");
+        assert!(
+            !spec.contains("Colour") && !spec.contains("Consistency"),
+            "{spec}"
+        );
         let expected = [
             "Colour: ignored: unknown field",
             "TaskTemplate.ContainerSpec.Mounts[1].Consistency: ignored: it has no effect on a service",
@@ -491,21 +606,35 @@ mod tests {
     #[test]
     fn keyword_in_other_case_is_refused() {
         let text = r#"{"UpdateConfig":{"Order":"START_FIRST"}}"#;
-        let swarm = (SwarmError::Conversion, "unrecognized update order START_FIRST".to_owned());
-        assert_eq!(CanonicalSpec::from_request(text).unwrap_err().swarm, Some(swarm));
+        let swarm = (
+            SwarmError::Conversion,
+            "unrecognized update order START_FIRST".to_owned(),
+        );
+        assert_eq!(
+            CanonicalSpec::from_request(text).unwrap_err().swarm,
+            Some(swarm)
+        );
     }
 
     #[test]
     fn spec_that_is_posted_back_is_unchanged_and_replaces_no_task() {
         let minimal = r#"{"Name":"a","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#;
-        for text in
-            [minimal, MIXED_CASE, include_str!("testdata/create.json"), include_str!("testdata/update-options.json")]
-        {
+        for text in [
+            minimal,
+            MIXED_CASE,
+            include_str!("testdata/create.json"),
+            include_str!("testdata/update-options.json"),
+        ] {
             let mut spec = CanonicalSpec::parse(text).unwrap();
             for _ in 0..2 {
                 let returned = spec.to_string();
                 assert_eq!(canonical(&returned), (returned.clone(), Vec::new()));
-                assert!(!parse(&returned).unwrap().needs_replacement(&parse(text).unwrap()), "{returned}");
+                assert!(
+                    !parse(&returned)
+                        .unwrap()
+                        .needs_replacement(&parse(text).unwrap()),
+                    "{returned}"
+                );
                 spec.insert_defaults();
             }
         }

@@ -4,7 +4,10 @@ use super::error::Findings;
 use super::json_cursor::{JsonCursor, quoted};
 use super::references::parse_file_refs;
 use super::security::parse_privileges;
-use super::{ContainerSpec, DEFAULT_STOP_GRACE, DnsConfig, Healthcheck, Mount, MountKind, SpecError, Ulimit, template};
+use super::{
+    ContainerSpec, DEFAULT_STOP_GRACE, DnsConfig, Healthcheck, Mount, MountKind, SpecError, Ulimit,
+    template,
+};
 use crate::image::ImageRef;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,17 +18,28 @@ const MIN_HEALTH_DURATION: Duration = Duration::from_millis(1);
 
 /// Parses a `ContainerSpec`. The caller fills in the networks and the settings that come from
 /// service labels.
-pub(super) fn parse_container(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<ContainerSpec, SpecError> {
+pub(super) fn parse_container(
+    field: &JsonCursor<'_>,
+    findings: &mut Findings,
+) -> Result<ContainerSpec, SpecError> {
     let isolation = field.field("Isolation");
     if isolation.text() != "default" {
-        findings.reject_tasks(isolation.error(format!("{} is available only on Windows", isolation.text())));
+        findings.reject_tasks(
+            isolation.error(format!("{} is available only on Windows", isolation.text())),
+        );
     }
     let hostname = field.field("Hostname");
     check_template(&hostname, hostname.text(), "hostname")?;
-    let stop_grace = field.field("StopGracePeriod").duration().unwrap_or_else(|fault| {
-        findings.warn(SpecError::new(fault.field, format!("{}; the default is used instead", fault.reason)));
-        None
-    });
+    let stop_grace = field
+        .field("StopGracePeriod")
+        .duration()
+        .unwrap_or_else(|fault| {
+            findings.warn(SpecError::new(
+                fault.field,
+                format!("{}; the default is used instead", fault.reason),
+            ));
+            None
+        });
     Ok(ContainerSpec {
         files: parse_file_refs(field, findings)?,
         env: env(&field.field("Env"), findings)?,
@@ -42,7 +56,9 @@ pub(super) fn parse_container(field: &JsonCursor<'_>, findings: &mut Findings) -
         read_only: field.field("ReadOnly").flag(),
         init: field.field("Init").raw().as_bool(),
         mounts: mounts(&field.field("Mounts"), findings)?,
-        stop_signal: findings.or_reject_tasks(stop_signal(&field.field("StopSignal"))).flatten(),
+        stop_signal: findings
+            .or_reject_tasks(stop_signal(&field.field("StopSignal")))
+            .flatten(),
         // Clients post the default back after they have read it. That must replace no task.
         stop_grace: stop_grace.filter(|grace| *grace != DEFAULT_STOP_GRACE),
         healthcheck: healthcheck(&field.field("Healthcheck"), findings)?,
@@ -58,7 +74,9 @@ pub(super) fn parse_container(field: &JsonCursor<'_>, findings: &mut Findings) -
             .iter()
             .filter_map(|item| findings.or_reject_tasks(ulimit(item)))
             .collect(),
-        oom_score_adj: findings.or_reject_tasks(oom_score_adj(&field.field("OomScoreAdj"))).unwrap_or_default(),
+        oom_score_adj: findings
+            .or_reject_tasks(oom_score_adj(&field.field("OomScoreAdj")))
+            .unwrap_or_default(),
         ..ContainerSpec::default()
     })
 }
@@ -71,15 +89,25 @@ fn parse_image(field: &JsonCursor<'_>) -> Result<String, SpecError> {
     }
     match ImageRef::parse(text).validate() {
         Err(reason) => Err(field
-            .error(format!("{} is not an image reference: {reason}", quoted(text)))
-            .invalid_in_swarm(format!("ContainerSpec: {} is not a valid repository/tag", quoted(text)))),
+            .error(format!(
+                "{} is not an image reference: {reason}",
+                quoted(text)
+            ))
+            .invalid_in_swarm(format!(
+                "ContainerSpec: {} is not a valid repository/tag",
+                quoted(text)
+            ))),
         Ok(()) => Ok(text.to_owned()),
     }
 }
 
 /// Validates the templates in `text`. `subject` is Swarm's name for the field.
 fn check_template(field: &JsonCursor<'_>, text: &str, subject: &str) -> Result<(), SpecError> {
-    template::check(text).map_err(|reason| field.error(reason).invalid_in_swarm(format!("expanding {subject} failed")))
+    template::check(text).map_err(|reason| {
+        field
+            .error(reason)
+            .invalid_in_swarm(format!("expanding {subject} failed"))
+    })
 }
 
 /// Parses a list of groups or capabilities. The engine refuses an empty name.
@@ -107,22 +135,28 @@ fn env(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Vec<String>, S
 fn dir(field: &JsonCursor<'_>) -> Result<Option<String>, SpecError> {
     let text = field.text();
     if !text.is_empty() && !text.starts_with('/') {
-        return Err(field.error(format!("{} is not absolute: expected a path that begins with /", quoted(text))));
+        return Err(field.error(format!(
+            "{} is not absolute: expected a path that begins with /",
+            quoted(text)
+        )));
     }
     Ok(field.optional_text())
 }
 
 const SIGNALS: [&str; 35] = [
-    "ABRT", "ALRM", "BUS", "CHLD", "CLD", "CONT", "FPE", "HUP", "ILL", "INT", "IO", "IOT", "KILL", "PIPE", "POLL",
-    "PROF", "PWR", "QUIT", "SEGV", "STKFLT", "STOP", "SYS", "TERM", "TRAP", "TSTP", "TTIN", "TTOU", "URG", "USR1",
-    "USR2", "VTALRM", "WINCH", "XCPU", "XFSZ", "RTMIN",
+    "ABRT", "ALRM", "BUS", "CHLD", "CLD", "CONT", "FPE", "HUP", "ILL", "INT", "IO", "IOT", "KILL",
+    "PIPE", "POLL", "PROF", "PWR", "QUIT", "SEGV", "STKFLT", "STOP", "SYS", "TERM", "TRAP", "TSTP",
+    "TTIN", "TTOU", "URG", "USR1", "USR2", "VTALRM", "WINCH", "XCPU", "XFSZ", "RTMIN",
 ];
 
 fn stop_signal(field: &JsonCursor<'_>) -> Result<Option<String>, SpecError> {
     let text = field.text();
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    let real_time = name.strip_prefix("RTMIN+").or(name.strip_prefix("RTMAX-")).and_then(|n| n.parse::<u8>().ok());
+    let real_time = name
+        .strip_prefix("RTMIN+")
+        .or(name.strip_prefix("RTMAX-"))
+        .and_then(|n| n.parse::<u8>().ok());
     let number = text.parse::<u8>().ok();
     let known = text.is_empty()
         || number.is_some_and(|n| (1..=64).contains(&n))
@@ -132,31 +166,50 @@ fn stop_signal(field: &JsonCursor<'_>) -> Result<Option<String>, SpecError> {
     if known {
         Ok(field.optional_text())
     } else {
-        Err(field
-            .error(format!("{} is not a signal: expected a name or number, for example SIGTERM or 15", quoted(text))))
+        Err(field.error(format!(
+            "{} is not a signal: expected a name or number, for example SIGTERM or 15",
+            quoted(text)
+        )))
     }
 }
 
-fn healthcheck(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Option<Healthcheck>, SpecError> {
+fn healthcheck(
+    field: &JsonCursor<'_>,
+    findings: &mut Findings,
+) -> Result<Option<Healthcheck>, SpecError> {
     let test = field.field("Test");
     let words = test.texts();
-    match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    match words
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .as_slice()
+    {
         [] | ["NONE", ..] | ["CMD" | "CMD-SHELL", _, ..] => {}
         // This must not reach the engine: `["CMD"]` crashes Docker 20.10.
-        ["CMD" | "CMD-SHELL"] => findings.reject_tasks(test.error("expected a command after the first word")),
+        ["CMD" | "CMD-SHELL"] => {
+            findings.reject_tasks(test.error("expected a command after the first word"))
+        }
         [other, ..] => {
-            findings
-                .reject_tasks(test.error(format!("begins with {}: expected NONE, CMD or CMD-SHELL", quoted(other))));
+            findings.reject_tasks(test.error(format!(
+                "begins with {}: expected NONE, CMD or CMD-SHELL",
+                quoted(other)
+            )));
         }
     }
     let duration = |key: &str| {
         let field = field.field(key);
         let in_swarm = |error: SpecError| {
-            error.invalid_in_swarm(format!("ContainerSpec: {key} in HealthConfig cannot be less than 1ms"))
+            error.invalid_in_swarm(format!(
+                "ContainerSpec: {key} in HealthConfig cannot be less than 1ms"
+            ))
         };
         let duration = field.duration().map_err(in_swarm)?.unwrap_or_default();
         if !duration.is_zero() && duration < MIN_HEALTH_DURATION {
-            let reason = format!("{} ns is too short: expected 0 or at least 1 ms", duration.as_nanos());
+            let reason = format!(
+                "{} ns is too short: expected 0 or at least 1 ms",
+                duration.as_nanos()
+            );
             return Err(in_swarm(field.error(reason)));
         }
         Ok(duration)
@@ -171,8 +224,13 @@ fn healthcheck(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Option
         retries: retries.count_u32(),
     };
     if retries.integer() < 0 {
-        let error = retries.error(format!("{} is negative: expected 0 or more", retries.integer()));
-        return Err(error.invalid_in_swarm("ContainerSpec: Retries in HealthConfig cannot be negative"));
+        let error = retries.error(format!(
+            "{} is negative: expected 0 or more",
+            retries.integer()
+        ));
+        return Err(
+            error.invalid_in_swarm("ContainerSpec: Retries in HealthConfig cannot be negative")
+        );
     }
     // Treat an empty health check as absent, so that adding or removing it replaces no task.
     Ok(Some(out).filter(|h| *h != Healthcheck::default()))
@@ -182,10 +240,16 @@ fn healthcheck(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Option
 /// `host-gateway`.
 fn hosts(field: &JsonCursor<'_>, findings: &mut Findings) -> Vec<String> {
     for item in field.items() {
-        let fault =
-            |prefix| item.error(format!("{prefix}{}: expected IP_ADDRESS HOSTNAME [ALIAS...]", quoted(item.text())));
+        let fault = |prefix| {
+            item.error(format!(
+                "{prefix}{}: expected IP_ADDRESS HOSTNAME [ALIAS...]",
+                quoted(item.text())
+            ))
+        };
         let mut words = item.text().split_whitespace();
-        let is_valid_address = words.next().is_some_and(|ip| ip == "host-gateway" || ip.parse::<IpAddr>().is_ok());
+        let is_valid_address = words
+            .next()
+            .is_some_and(|ip| ip == "host-gateway" || ip.parse::<IpAddr>().is_ok());
         if words.next().is_none() {
             findings.warn(fault("ignored: "));
         } else if !is_valid_address {
@@ -200,7 +264,10 @@ fn dns(field: &JsonCursor<'_>, findings: &mut Findings) -> DnsConfig {
     for item in field.field("Nameservers").items() {
         match item.text().parse::<IpAddr>() {
             Ok(_) => servers.push(item.text().to_owned()),
-            Err(_) => findings.warn(item.error(format!("ignored: {} is not an IP address", quoted(item.text())))),
+            Err(_) => findings.warn(item.error(format!(
+                "ignored: {} is not an IP address",
+                quoted(item.text())
+            ))),
         }
     }
     DnsConfig {
@@ -218,9 +285,15 @@ fn ulimit(field: &JsonCursor<'_>) -> Result<Ulimit, SpecError> {
     let (soft, hard) = (field.field("Soft").integer(), field.field("Hard").integer());
     // The engine converts the limits to unsigned numbers, so -1 is the highest.
     if soft.cast_unsigned() > hard.cast_unsigned() {
-        return Err(field.field("Soft").error(format!("{soft} is more than the hard limit {hard}")));
+        return Err(field
+            .field("Soft")
+            .error(format!("{soft} is more than the hard limit {hard}")));
     }
-    Ok(Ulimit { name: name.text().to_owned(), soft, hard })
+    Ok(Ulimit {
+        name: name.text().to_owned(),
+        soft,
+        hard,
+    })
 }
 
 fn oom_score_adj(field: &JsonCursor<'_>) -> Result<i64, SpecError> {
@@ -238,7 +311,10 @@ fn mounts(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Vec<Mount>,
         let target = item.field("Target");
         let duplicate = || target.error(format!("{} is mounted twice", quoted(target.text())));
         if !targets.insert(target.text()) {
-            let text = format!("ContainerSpec: duplicate mount point: {:.80}", target.text());
+            let text = format!(
+                "ContainerSpec: duplicate mount point: {:.80}",
+                target.text()
+            );
             return Err(duplicate().invalid_in_swarm(text));
         }
         if !paths.insert(path_components(target.text())) {
@@ -253,7 +329,9 @@ fn mounts(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Vec<Mount>,
 /// Splits a path into components, dropping empty ones and `.`, so that equivalent paths compare
 /// equal.
 fn path_components(path: &str) -> Vec<&str> {
-    path.split('/').filter(|part| !part.is_empty() && *part != ".").collect()
+    path.split('/')
+        .filter(|part| !part.is_empty() && *part != ".")
+        .collect()
 }
 
 /// Parses a mount. Fails if the engine cannot create it. The value of a template is only known when
@@ -264,14 +342,18 @@ fn mount(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Mount, SpecE
         "volume" => MountKind::Volume,
         "tmpfs" => MountKind::Tmpfs,
         other => {
-            let reason = format!("mounts of type {other} are not supported: expected bind, volume or tmpfs");
+            let reason =
+                format!("mounts of type {other} are not supported: expected bind, volume or tmpfs");
             return Err(field.field("Type").error(reason));
         }
     };
     let target = field.field("Target");
     let path = target.text();
     if !path.contains("{{") && !path.starts_with('/') {
-        return Err(target.error(format!("{} is not absolute: expected a path that begins with /", quoted(path))));
+        return Err(target.error(format!(
+            "{} is not absolute: expected a path that begins with /",
+            quoted(path)
+        )));
     }
     if path_components(path).is_empty() {
         return Err(target.error("must not be the root directory"));
@@ -291,8 +373,14 @@ fn check_mount_templates(mount: &JsonCursor<'_>) -> Result<(), SpecError> {
         check_template(&path, path.text(), "mounts")?;
     }
     let options = mount.field("VolumeOptions");
-    for texts in [options.field("Labels"), options.field("DriverConfig").field("Options")] {
-        texts.text_map().values().try_for_each(|text| check_template(&texts, text, "mounts"))?;
+    for texts in [
+        options.field("Labels"),
+        options.field("DriverConfig").field("Options"),
+    ] {
+        texts
+            .text_map()
+            .values()
+            .try_for_each(|text| check_template(&texts, text, "mounts"))?;
     }
     Ok(())
 }
@@ -303,7 +391,10 @@ fn mount_source(field: &JsonCursor<'_>, kind: MountKind) -> Result<Option<String
         return Ok(field.optional_text());
     }
     let first_ok = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-    let name_ok = first_ok && text.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
+    let name_ok = first_ok
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
     match kind {
         MountKind::Bind if !text.starts_with('/') => {
             Err(field
@@ -335,7 +426,9 @@ fn mount_options(
         let options = field.field(key);
         match options.raw().as_object() {
             Some(_) if key == own_key => drop(out.insert(key.to_owned(), options.raw().clone())),
-            Some(set) if !set.is_empty() => findings.warn(options.error("ignored: the mount has a different type")),
+            Some(set) if !set.is_empty() => {
+                findings.warn(options.error("ignored: the mount has a different type"))
+            }
             _ => {}
         }
     }

@@ -19,7 +19,12 @@ const DEFAULT_PARALLELISM: u32 = 1;
 
 impl Default for RestartPolicy {
     fn default() -> Self {
-        Self { condition: RestartCondition::Any, delay: DEFAULT_RESTART_DELAY, max_attempts: 0, window: Duration::ZERO }
+        Self {
+            condition: RestartCondition::Any,
+            delay: DEFAULT_RESTART_DELAY,
+            max_attempts: 0,
+            window: Duration::ZERO,
+        }
     }
 }
 

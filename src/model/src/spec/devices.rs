@@ -103,12 +103,21 @@ impl HardwareAccess {
             key: &str,
         ) -> Result<Option<T>, SpecError> {
             let invalid = |error| SpecError::in_label(key, error);
-            labels.get(key).map(|text| text.parse::<T>()).transpose().map_err(invalid)
+            labels
+                .get(key)
+                .map(|text| text.parse::<T>())
+                .transpose()
+                .map_err(invalid)
         }
         Ok(Self {
-            devices: parse_label::<DeviceList>(labels, DEVICES_LABEL)?.unwrap_or_default().0,
-            privileged: parse_label::<BoolLabel>(labels, PRIVILEGED_LABEL)?.is_some_and(|flag| flag.0),
-            shm_bytes: parse_label::<ByteSize>(labels, SHM_SIZE_LABEL)?.map(|size| size.0).filter(|bytes| *bytes > 0),
+            devices: parse_label::<DeviceList>(labels, DEVICES_LABEL)?
+                .unwrap_or_default()
+                .0,
+            privileged: parse_label::<BoolLabel>(labels, PRIVILEGED_LABEL)?
+                .is_some_and(|flag| flag.0),
+            shm_bytes: parse_label::<ByteSize>(labels, SHM_SIZE_LABEL)?
+                .map(|size| size.0)
+                .filter(|bytes| *bytes > 0),
             gpus: parse_label(labels, GPUS_LABEL)?,
         })
     }
@@ -121,13 +130,22 @@ impl std::str::FromStr for DeviceList {
     type Err = HardwareError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
-        let devices = entries.map(str::parse).collect::<Result<Vec<Device>, _>>()?;
+        let entries = text
+            .split(',')
+            .map(str::trim)
+            .filter(|entry| !entry.is_empty());
+        let devices = entries
+            .map(str::parse)
+            .collect::<Result<Vec<Device>, _>>()?;
         if devices.len() > MAX_DEVICES {
             return Err(HardwareError::TooManyDevices(devices.len()));
         }
         for (n, device) in devices.iter().enumerate() {
-            if devices.iter().take(n).any(|other| other.container == device.container) {
+            if devices
+                .iter()
+                .take(n)
+                .any(|other| other.container == device.container)
+            {
                 return Err(HardwareError::DuplicateTarget(device.container.clone()));
             }
         }
@@ -142,7 +160,10 @@ impl std::str::FromStr for Device {
         let is_mode = |mode: &str| {
             (1..=3).contains(&mode.len())
                 && mode.chars().all(|c| "rwm".contains(c))
-                && mode.chars().enumerate().all(|(n, c)| !mode.chars().take(n).any(|before| before == c))
+                && mode
+                    .chars()
+                    .enumerate()
+                    .all(|(n, c)| !mode.chars().take(n).any(|before| before == c))
         };
         let parts: Vec<&str> = text.split(':').collect();
         let (host, container, permissions) = match parts.as_slice() {
@@ -156,13 +177,21 @@ impl std::str::FromStr for Device {
         if !host.starts_with('/') || !container.starts_with('/') || text.contains(',') {
             return Err(HardwareError::DevicePath(text.to_owned()));
         }
-        Ok(Self { host: host.to_owned(), container: container.to_owned(), permissions: permissions.to_owned() })
+        Ok(Self {
+            host: host.to_owned(),
+            container: container.to_owned(),
+            permissions: permissions.to_owned(),
+        })
     }
 }
 
 /// Formats devices as the value of [`DEVICES_LABEL`].
 pub fn format_devices(devices: &[Device]) -> String {
-    devices.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+    devices
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 impl fmt::Display for Device {
@@ -182,9 +211,17 @@ impl std::str::FromStr for Gpus {
         if let Some(ids) = text.strip_prefix("device=") {
             let ids: Vec<String> = ids.split(',').map(|id| id.trim().to_owned()).collect();
             let is_valid = ids.len() <= MAX_DEVICES && ids.iter().all(|id| !id.is_empty());
-            return if is_valid { Ok(Self::Named(ids)) } else { Err(invalid()) };
+            return if is_valid {
+                Ok(Self::Named(ids))
+            } else {
+                Err(invalid())
+            };
         }
-        text.parse().ok().filter(|count| *count > 0).map(Self::Count).ok_or_else(invalid)
+        text.parse()
+            .ok()
+            .filter(|count| *count > 0)
+            .map(Self::Count)
+            .ok_or_else(invalid)
     }
 }
 
@@ -209,7 +246,9 @@ impl std::str::FromStr for ByteSize {
     type Err = HardwareError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        text.parse().map(|Bytes(bytes)| Self(bytes)).map_err(|_| HardwareError::Size(text.to_owned()))
+        text.parse()
+            .map(|Bytes(bytes)| Self(bytes))
+            .map_err(|_| HardwareError::Size(text.to_owned()))
     }
 }
 
@@ -225,26 +264,58 @@ mod tests {
     #[test]
     fn valid_labels_parse_into_hardware_access() {
         let devices = |text: &str| -> Vec<String> {
-            parse_label(DEVICES_LABEL, text).unwrap().devices.iter().map(ToString::to_string).collect()
+            parse_label(DEVICES_LABEL, text)
+                .unwrap()
+                .devices
+                .iter()
+                .map(ToString::to_string)
+                .collect()
         };
-        assert_eq!(devices("/dev/fuse, /dev/a:/dev/b"), ["/dev/fuse:/dev/fuse:rwm", "/dev/a:/dev/b:rwm"]);
-        assert_eq!(devices("/dev/a:r,/dev/c:/dev/d:mw"), ["/dev/a:/dev/a:r", "/dev/c:/dev/d:mw"]);
+        assert_eq!(
+            devices("/dev/fuse, /dev/a:/dev/b"),
+            ["/dev/fuse:/dev/fuse:rwm", "/dev/a:/dev/b:rwm"]
+        );
+        assert_eq!(
+            devices("/dev/a:r,/dev/c:/dev/d:mw"),
+            ["/dev/a:/dev/a:r", "/dev/c:/dev/d:mw"]
+        );
         assert!(
             parse_label(PRIVILEGED_LABEL, "true").unwrap().privileged
                 && !parse_label(PRIVILEGED_LABEL, "false").unwrap().privileged
         );
         let shm = |text: &str| parse_label(SHM_SIZE_LABEL, text).unwrap().shm_bytes;
         assert_eq!(
-            [shm("64m"), shm("1G"), shm("100"), shm("8kb".trim_end_matches('b')), shm("0")],
-            [Some(64 << 20), Some(1 << 30), Some(100), Some(8 << 10), None]
+            [
+                shm("64m"),
+                shm("1G"),
+                shm("100"),
+                shm("8kb".trim_end_matches('b')),
+                shm("0")
+            ],
+            [
+                Some(64 << 20),
+                Some(1 << 30),
+                Some(100),
+                Some(8 << 10),
+                None
+            ]
         );
-        assert_eq!(parse_label(GPUS_LABEL, "all").unwrap().gpus, Some(Gpus::All));
-        assert_eq!(parse_label(GPUS_LABEL, "2").unwrap().gpus, Some(Gpus::Count(2)));
+        assert_eq!(
+            parse_label(GPUS_LABEL, "all").unwrap().gpus,
+            Some(Gpus::All)
+        );
+        assert_eq!(
+            parse_label(GPUS_LABEL, "2").unwrap().gpus,
+            Some(Gpus::Count(2))
+        );
         assert_eq!(
             parse_label(GPUS_LABEL, "device=0,GPU-1").unwrap().gpus,
             Some(Gpus::Named(vec!["0".into(), "GPU-1".into()]))
         );
-        assert_eq!(HardwareAccess::from_labels(&BTreeMap::new()).unwrap(), HardwareAccess::default());
+        assert_eq!(
+            HardwareAccess::from_labels(&BTreeMap::new()).unwrap(),
+            HardwareAccess::default()
+        );
     }
 
     #[test]
@@ -254,7 +325,11 @@ mod tests {
             (DEVICES_LABEL, "/dev/a:/dev/b:x", "of r, w and m"),
             (DEVICES_LABEL, "/dev/a:/dev/b:rr", "of r, w and m"),
             (DEVICES_LABEL, "/a:/b:r:w", "expected HOST"),
-            (DEVICES_LABEL, "/dev/a,/dev/b:/dev/a", "two devices are mapped to /dev/a"),
+            (
+                DEVICES_LABEL,
+                "/dev/a,/dev/b:/dev/a",
+                "two devices are mapped to /dev/a",
+            ),
             (PRIVILEGED_LABEL, "yes", "expected true or false"),
             (SHM_SIZE_LABEL, "much", "is not a size"),
             (SHM_SIZE_LABEL, "99999999999g", "is not a size"),
@@ -264,7 +339,10 @@ mod tests {
             (GPUS_LABEL, "device=", "expected all"),
         ] {
             let error = parse_label(key, value).unwrap_err();
-            assert!(error.starts_with(&format!("Labels.{key}: ")) && error.contains(reason), "{key}={value}: {error}");
+            assert!(
+                error.starts_with(&format!("Labels.{key}: ")) && error.contains(reason),
+                "{key}={value}: {error}"
+            );
         }
     }
 }

@@ -23,16 +23,23 @@ pub enum DockerSocket {
 /// Reads the service label and the container label.
 pub(super) fn docker_socket(spec: &ServiceSpec) -> Result<DockerSocket, SpecError> {
     let mut socket = DockerSocket::default();
-    for (field, labels) in
-        [("Labels", &spec.labels), ("TaskTemplate.ContainerSpec.Labels", &spec.task.container.labels)]
-    {
+    for (field, labels) in [
+        ("Labels", &spec.labels),
+        (
+            "TaskTemplate.ContainerSpec.Labels",
+            &spec.task.container.labels,
+        ),
+    ] {
         socket = socket.max(match labels.get(DOCKER_SOCKET_LABEL).map(String::as_str) {
             None | Some("cluster") => DockerSocket::Cluster,
             Some("engine") => DockerSocket::Engine,
             Some("read-only") => DockerSocket::ReadOnly,
             Some(other) => {
                 let reason = format!("{}: expected cluster, engine or read-only", quoted(other));
-                return Err(SpecError::new(format!("{field}.{DOCKER_SOCKET_LABEL}"), reason));
+                return Err(SpecError::new(
+                    format!("{field}.{DOCKER_SOCKET_LABEL}"),
+                    reason,
+                ));
             }
         });
     }

@@ -12,12 +12,16 @@ use std::collections::BTreeSet;
 
 /// Sets the number of replicas. The service must be in replicated mode.
 pub fn with_replicas(spec_json: &str, replicas: u64) -> String {
-    edit(spec_json, |spec| spec["Mode"]["Replicated"]["Replicas"] = json!(replicas))
+    edit(spec_json, |spec| {
+        spec["Mode"]["Replicated"]["Replicas"] = json!(replicas)
+    })
 }
 
 /// Sets the image.
 pub fn with_image(spec_json: &str, image: &str) -> String {
-    edit(spec_json, |spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image))
+    edit(spec_json, |spec| {
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image)
+    })
 }
 
 /// Replaces every reference to one of the secrets or configs in `old` with a reference to `new`,
@@ -29,12 +33,24 @@ pub fn with_replaced_file_refs(
     new: (PublicId, &str),
 ) -> String {
     let (list, id_key, name_key) = match kind {
-        ObjectKind::Config => ("/TaskTemplate/ContainerSpec/Configs", "ConfigID", "ConfigName"),
-        _ => ("/TaskTemplate/ContainerSpec/Secrets", "SecretID", "SecretName"),
+        ObjectKind::Config => (
+            "/TaskTemplate/ContainerSpec/Configs",
+            "ConfigID",
+            "ConfigName",
+        ),
+        _ => (
+            "/TaskTemplate/ContainerSpec/Secrets",
+            "SecretID",
+            "SecretName",
+        ),
     };
     edit(spec_json, |spec| {
         for entry in items_mut(spec, list) {
-            if entry[id_key].as_str().and_then(|id| id.parse().ok()).is_some_and(|id: ObjectId| old.contains(&id)) {
+            if entry[id_key]
+                .as_str()
+                .and_then(|id| id.parse().ok())
+                .is_some_and(|id: ObjectId| old.contains(&id))
+            {
                 entry[id_key] = json!(new.0.to_string());
                 entry[name_key] = json!(new.1);
             }
@@ -44,7 +60,9 @@ pub fn with_replaced_file_refs(
 
 /// Applies `change` to the canonical form of a spec.
 pub(super) fn edit(spec_json: &str, change: impl FnOnce(&mut Value)) -> String {
-    let Ok(mut spec) = CanonicalSpec::parse(spec_json) else { return spec_json.to_owned() };
+    let Ok(mut spec) = CanonicalSpec::parse(spec_json) else {
+        return spec_json.to_owned();
+    };
     change(&mut spec.0);
     spec.to_string()
 }
@@ -58,7 +76,10 @@ mod tests {
     fn edits_ignore_case_and_create_missing_objects() {
         let text = r#"{"name":"a","tasktemplate":{"containerspec":{"image":"x"}}}"#;
         let spec = parse(&with_replicas(&with_image(text, "y"), 3)).unwrap();
-        assert_eq!((spec.task.container.image.as_str(), spec.mode), ("y", Mode::Replicated(3)));
+        assert_eq!(
+            (spec.task.container.image.as_str(), spec.mode),
+            ("y", Mode::Replicated(3))
+        );
     }
 
     #[test]

@@ -37,12 +37,19 @@ pub enum SwarmError {
 impl SpecError {
     /// Returns an error about the field at the JSON path `field`.
     pub fn new(field: impl Into<String>, reason: impl ToString) -> Self {
-        Self { field: field.into(), reason: reason.to_string(), swarm: None }
+        Self {
+            field: field.into(),
+            reason: reason.to_string(),
+            swarm: None,
+        }
     }
 
     /// Adds the error that Swarm returns for the same spec.
     pub fn in_swarm(self, class: SwarmError, text: impl Into<String>) -> Self {
-        Self { swarm: Some((class, text.into())), ..self }
+        Self {
+            swarm: Some((class, text.into())),
+            ..self
+        }
     }
 
     /// Adds the text of Swarm's error, which has the code `InvalidArgument`.
@@ -79,7 +86,10 @@ impl Findings {
 
     /// Records that every task stays pending.
     pub fn warn_unschedulable(&mut self, fault: SpecError) {
-        let reason = format!("{}; no node matches, so the tasks will stay pending", fault.reason);
+        let reason = format!(
+            "{}; no node matches, so the tasks will stay pending",
+            fault.reason
+        );
         self.push(WarningCode::General, &fault.field, &reason);
     }
 

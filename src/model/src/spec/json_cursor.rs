@@ -27,7 +27,10 @@ pub(super) fn quoted(text: &str) -> String {
 impl<'j> JsonCursor<'j> {
     /// Returns a cursor at the root of a spec.
     pub fn root(value: &'j Value) -> Self {
-        Self { path: String::new(), value }
+        Self {
+            path: String::new(),
+            value,
+        }
     }
 
     /// Returns an error for this field.
@@ -42,14 +45,26 @@ impl<'j> JsonCursor<'j> {
 
     /// Returns a cursor at the member `key`. The member is absent if this object is absent.
     pub fn field(&self, key: &str) -> JsonCursor<'j> {
-        let path = if self.path.is_empty() { key.to_owned() } else { [self.path.as_str(), ".", key].concat() };
-        JsonCursor { path, value: &self.value[key] }
+        let path = if self.path.is_empty() {
+            key.to_owned()
+        } else {
+            [self.path.as_str(), ".", key].concat()
+        };
+        JsonCursor {
+            path,
+            value: &self.value[key],
+        }
     }
 
     /// Returns a cursor for each element of an array.
     pub fn items(&self) -> Vec<JsonCursor<'j>> {
         let items = self.value.as_array().into_iter().flatten().enumerate();
-        items.map(|(index, value)| JsonCursor { path: format!("{}[{index}]", self.path), value }).collect()
+        items
+            .map(|(index, value)| JsonCursor {
+                path: format!("{}[{index}]", self.path),
+                value,
+            })
+            .collect()
     }
 
     pub fn text(&self) -> &'j str {
@@ -58,21 +73,34 @@ impl<'j> JsonCursor<'j> {
 
     /// Returns the string, or `None` if it is absent or empty.
     pub fn optional_text(&self) -> Option<String> {
-        Some(self.text()).filter(|text| !text.is_empty()).map(str::to_owned)
+        Some(self.text())
+            .filter(|text| !text.is_empty())
+            .map(str::to_owned)
     }
 
     pub fn texts(&self) -> Vec<String> {
-        self.value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+        self.value
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Returns an array of strings without its empty strings.
     pub fn non_empty_texts(&self) -> Vec<String> {
-        self.texts().into_iter().filter(|text| !text.is_empty()).collect()
+        self.texts()
+            .into_iter()
+            .filter(|text| !text.is_empty())
+            .collect()
     }
 
     pub fn text_map(&self) -> BTreeMap<String, String> {
         let entries = self.value.as_object().into_iter().flatten();
-        entries.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect()
+        entries
+            .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
+            .collect()
     }
 
     pub fn flag(&self) -> bool {

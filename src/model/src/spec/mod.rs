@@ -26,13 +26,17 @@ mod security;
 mod size;
 mod storage;
 pub mod template;
-pub use at_most_once::{STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect};
+pub use at_most_once::{
+    STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect,
+};
 pub use canary::{
-    BLUE_GREEN_STEPS, CANARY_LABEL, CanaryPolicy, CanaryStep, CanaryStepsError, Thresholds, parse_canary_steps,
+    BLUE_GREEN_STEPS, CANARY_LABEL, CanaryPolicy, CanaryStep, CanaryStepsError, Thresholds,
+    parse_canary_steps,
 };
 pub use canonical::CanonicalSpec;
 pub use defaults::{
-    DEFAULT_MONITOR, DEFAULT_REPLICAS, DEFAULT_STOP_GRACE, default_restart_policy, default_update_config,
+    DEFAULT_MONITOR, DEFAULT_REPLICAS, DEFAULT_STOP_GRACE, default_restart_policy,
+    default_update_config,
 };
 pub use devices::HardwareAccess;
 pub use docker_socket::{DOCKER_SOCKET_LABEL, DockerSocket};
@@ -509,12 +513,23 @@ impl ServiceSpec {
     /// declare the container unhealthy, plus one more check.
     pub fn health_timeout(&self) -> Duration {
         let check = self.task.container.healthcheck.clone().unwrap_or_default();
-        let or_default = |set: Duration, default: Duration| if set.is_zero() { default } else { set };
-        let retries = if check.retries == 0 { DEFAULT_HEALTH_RETRIES } else { check.retries };
+        let or_default =
+            |set: Duration, default: Duration| if set.is_zero() { default } else { set };
+        let retries = if check.retries == 0 {
+            DEFAULT_HEALTH_RETRIES
+        } else {
+            check.retries
+        };
         let per_check = or_default(check.interval, DEFAULT_HEALTH_INTERVAL)
             .saturating_add(or_default(check.timeout, DEFAULT_HEALTH_TIMEOUT));
-        let wait = check.start_period.saturating_add(per_check.saturating_mul(retries.saturating_add(1)));
-        if check.test.is_empty() { wait.max(IMAGE_HEALTHCHECK_TIMEOUT) } else { wait }
+        let wait = check
+            .start_period
+            .saturating_add(per_check.saturating_mul(retries.saturating_add(1)));
+        if check.test.is_empty() {
+            wait.max(IMAGE_HEALTHCHECK_TIMEOUT)
+        } else {
+            wait
+        }
     }
 
     /// Returns true if tasks created from `old` must be replaced to run `self`.
@@ -544,7 +559,8 @@ impl ServiceSpec {
     /// The caller must check separately for templates in the service's secrets and configs.
     pub fn tolerates_extra_replica(&self) -> bool {
         let container = &self.task.container;
-        let is_writable_storage = |mount: &Mount| mount.kind != MountKind::Tmpfs && !mount.read_only;
+        let is_writable_storage =
+            |mount: &Mount| mount.kind != MountKind::Tmpfs && !mount.read_only;
         matches!(self.mode, Mode::Replicated(2..))
             && self.update.order.or(self.rollback.order).is_none()
             && container.stop_after_disconnect.is_none()
@@ -557,7 +573,11 @@ impl ServiceSpec {
     /// Returns true if the environment or the hostname has a `.Task` template.
     fn has_task_identity(&self) -> bool {
         let container = &self.task.container;
-        container.env.iter().chain(&container.hostname).any(|text| has_task_template(text))
+        container
+            .env
+            .iter()
+            .chain(&container.hostname)
+            .any(|text| has_task_template(text))
     }
 
     /// Returns the mesh options of `port`, whether or not its number has been assigned.
@@ -567,7 +587,9 @@ impl ServiceSpec {
 
     /// Groups `ports`, which are this spec's ports with or without their assigned numbers.
     pub fn port_groups<'a>(&self, ports: &'a [PublishedPort]) -> Vec<PortGroup<'a>> {
-        group_ports(ports, |port| self.port_options(port) != PortOptions::default())
+        group_ports(ports, |port| {
+            self.port_options(port) != PortOptions::default()
+        })
     }
 
     /// Iterates over the host-mode ports, which the container binds itself. Ingress ports can

@@ -14,9 +14,9 @@ use super::references::parse_network_refs;
 use super::size;
 use super::storage::check_storage;
 use super::{
-    CanonicalSpec, EndpointMode, FailureAction, HardwareAccess, LogDriver, Mode, Order, PortOptions, Protocol,
-    PublishMode, PublishedPort, Resources, RestartCondition, RestartPolicy, ServiceSpec, SpecError, SwarmError,
-    TaskSpec, UpdateConfig,
+    CanonicalSpec, EndpointMode, FailureAction, HardwareAccess, LogDriver, Mode, Order,
+    PortOptions, Protocol, PublishMode, PublishedPort, Resources, RestartCondition, RestartPolicy,
+    ServiceSpec, SpecError, SwarmError, TaskSpec, UpdateConfig,
 };
 use crate::generic_resources::{self, GenericResources};
 use crate::limits::{MAX_JOB_COMPLETIONS, MAX_REPLICAS};
@@ -58,17 +58,29 @@ fn parse_without_canary(json: &str) -> Result<(ServiceSpec, Vec<Warning>), SpecE
 }
 
 fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<ServiceSpec, SpecError> {
-    let (name, mode) = (parse_name(&root.field("Name"))?, parse_mode(&root.field("Mode"))?);
+    let (name, mode) = (
+        parse_name(&root.field("Name"))?,
+        parse_mode(&root.field("Mode"))?,
+    );
     let task = parse_task(root, findings)?;
     let endpoint = root.field("EndpointSpec");
-    let endpoint_mode = if endpoint.field("Mode").text() == "dnsrr" { EndpointMode::DnsRr } else { EndpointMode::Vip };
+    let endpoint_mode = if endpoint.field("Mode").text() == "dnsrr" {
+        EndpointMode::DnsRr
+    } else {
+        EndpointMode::Vip
+    };
     let mut spec = ServiceSpec {
         name,
         labels: root.field("Labels").text_map(),
         mode,
         update: parse_update_config(&root.field("UpdateConfig"), Err)?,
         rollback: parse_rollback_config(&root.field("RollbackConfig"), findings)?,
-        ports: parse_ports(&endpoint.field("Ports"), endpoint_mode, task.container.host_network, findings)?,
+        ports: parse_ports(
+            &endpoint.field("Ports"),
+            endpoint_mode,
+            task.container.host_network,
+            findings,
+        )?,
         task,
         endpoint_mode,
         canary: None,
@@ -78,14 +90,17 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
     spec.task.container.stop_after_disconnect = stop_after_disconnect(root, &spec)?;
     check_storage(&spec, &mut findings.warnings)?;
     for (key, value) in &spec.labels {
-        if let Some(reason) =
-            PortOptions::check_label(key, value, &spec.ports).map_err(|error| SpecError::in_label(key, error))?
+        if let Some(reason) = PortOptions::check_label(key, value, &spec.ports)
+            .map_err(|error| SpecError::in_label(key, error))?
         {
             findings.warn(SpecError::in_label(key, reason));
         }
     }
     if matches!(spec.mode, Mode::Global | Mode::GlobalJob) && spec.task.placement.max_replicas > 0 {
-        findings.warn(SpecError::new("TaskTemplate.Placement.MaxReplicas", "has no effect on a global service"));
+        findings.warn(SpecError::new(
+            "TaskTemplate.Placement.MaxReplicas",
+            "has no effect on a global service",
+        ));
     }
     if spec.mode.is_job() {
         apply_job_rules(root, &mut spec, findings);
@@ -101,7 +116,10 @@ fn parse_name(field: &JsonCursor<'_>) -> Result<String, SpecError> {
     }
     let is_edge_char = |c: char| c.is_ascii_alphanumeric();
     let is_inner_char = |c: char| is_edge_char(c) || "-_.".contains(c);
-    if !text.starts_with(is_edge_char) || !text.ends_with(is_edge_char) || !text.chars().all(is_inner_char) {
+    if !text.starts_with(is_edge_char)
+        || !text.ends_with(is_edge_char)
+        || !text.chars().all(is_inner_char)
+    {
         let error = field.error(format!(
             "{} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends",
             quoted(text)
@@ -109,7 +127,10 @@ fn parse_name(field: &JsonCursor<'_>) -> Result<String, SpecError> {
         return Err(error.invalid_in_swarm("name must be valid as a DNS name component"));
     }
     if text.len() > MAX_NAME_CHARS {
-        let error = field.error(format!("{} is longer than {MAX_NAME_CHARS} characters", quoted(text)));
+        let error = field.error(format!(
+            "{} is longer than {MAX_NAME_CHARS} characters",
+            quoted(text)
+        ));
         return Err(error.invalid_in_swarm("name must be 63 characters or fewer"));
     }
     Ok(text.to_owned())
@@ -130,18 +151,27 @@ fn apply_job_rules(root: &JsonCursor<'_>, spec: &mut ServiceSpec, findings: &mut
 
 fn parse_mode(field: &JsonCursor<'_>) -> Result<Mode, SpecError> {
     let modes = ["Replicated", "Global", "ReplicatedJob", "GlobalJob"];
-    let given: Vec<&str> = modes.into_iter().filter(|name| field.field(name).is_present()).collect();
+    let given: Vec<&str> = modes
+        .into_iter()
+        .filter(|name| field.field(name).is_present())
+        .collect();
     let count = |mode: &str, key: &str, max: u64| {
         let field = field.field(mode).field(key);
         match field.count() {
-            count if count > max => Err(field.error(format!("{count} is too large: expected at most {max}"))),
+            count if count > max => {
+                Err(field.error(format!("{count} is too large: expected at most {max}")))
+            }
             _ => Ok(field.count_u32()),
         }
     };
     Ok(match given[..] {
         [first, second, ..] => {
-            let error = field.error(format!("both {first} and {second} are set: expected only one"));
-            return Err(error.in_swarm(SwarmError::Conversion, "must specify only one service mode"));
+            let error = field.error(format!(
+                "both {first} and {second} are set: expected only one"
+            ));
+            return Err(
+                error.in_swarm(SwarmError::Conversion, "must specify only one service mode")
+            );
         }
         ["Global"] => Mode::Global,
         ["GlobalJob"] => Mode::GlobalJob,
@@ -157,8 +187,13 @@ fn parse_task(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<TaskSpec
     let field = root.field("TaskTemplate");
     let container = field.field("ContainerSpec");
     if !container.is_present() {
-        let error = container.field("Image").error("missing: expected an image, for example nginx:1.27");
-        return Err(error.in_swarm(SwarmError::Conversion, "mismatched Runtime and *Spec fields"));
+        let error = container
+            .field("Image")
+            .error("missing: expected an image, for example nginx:1.27");
+        return Err(error.in_swarm(
+            SwarmError::Conversion,
+            "mismatched Runtime and *Spec fields",
+        ));
     }
     let mut task = TaskSpec {
         resources: parse_resources(&field.field("Resources"), findings)?,
@@ -169,12 +204,17 @@ fn parse_task(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<TaskSpec
         force_update: field.field("ForceUpdate").count(),
     };
     // The list at the top level is deprecated. As in Swarm, it applies if the task has none.
-    let networks = Some(field.field("Networks")).filter(JsonCursor::is_present).unwrap_or(root.field("Networks"));
+    let networks = Some(field.field("Networks"))
+        .filter(JsonCursor::is_present)
+        .unwrap_or(root.field("Networks"));
     parse_network_refs(&networks, &mut task.container, findings)?;
     Ok(task)
 }
 
-fn parse_resources(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Resources, SpecError> {
+fn parse_resources(
+    field: &JsonCursor<'_>,
+    findings: &mut Findings,
+) -> Result<Resources, SpecError> {
     let (limits, reservations) = (field.field("Limits"), field.field("Reservations"));
     Ok(Resources {
         limit_nano_cpus: nano_cpus(&limits.field("NanoCPUs"))?,
@@ -192,16 +232,30 @@ fn parse_resources(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Re
 fn parse_generic_resources(field: &JsonCursor<'_>, findings: &mut Findings) -> GenericResources {
     let mut resources = GenericResources::new();
     for item in field.items() {
-        let (discrete, named) = (item.field("DiscreteResourceSpec"), item.field("NamedResourceSpec"));
+        let (discrete, named) = (
+            item.field("DiscreteResourceSpec"),
+            item.field("NamedResourceSpec"),
+        );
         let (kind, value) = (discrete.field("Kind").text(), discrete.field("Value"));
         if named.is_present() && !discrete.is_present() {
-            findings.warn_unschedulable(named.error("a service reserves a number of units, not a named unit"));
+            findings.warn_unschedulable(
+                named.error("a service reserves a number of units, not a named unit"),
+            );
             // No node advertises a kind that contains `=`.
-            resources.insert(format!("{:.80}={:.80}", named.field("Kind").text(), named.field("Value").text()), 1);
+            resources.insert(
+                format!(
+                    "{:.80}={:.80}",
+                    named.field("Kind").text(),
+                    named.field("Value").text()
+                ),
+                1,
+            );
         } else if value.integer() < 0 {
             findings.warn(value.error(format!("ignored: {} is negative", value.integer())));
         } else if value.count() > 0 {
-            if let Err(reason) = generic_resources::add(&mut GenericResources::new(), kind, value.count()) {
+            if let Err(reason) =
+                generic_resources::add(&mut GenericResources::new(), kind, value.count())
+            {
                 findings.warn_unschedulable(discrete.error(reason));
             }
             let total = resources.entry(format!("{kind:.80}")).or_default();
@@ -215,8 +269,13 @@ fn nano_cpus(field: &JsonCursor<'_>) -> Result<u64, SpecError> {
     match field.integer() {
         0 | MIN_NANO_CPUS.. => Ok(field.count()),
         n => Err(field
-            .error(format!("{n} is too small: expected 0 or at least {MIN_NANO_CPUS} (0.001 CPUs)"))
-            .invalid_in_swarm(format!("invalid cpu value {}: Must be at least 0.001", n as f64 / 1e9))),
+            .error(format!(
+                "{n} is too small: expected 0 or at least {MIN_NANO_CPUS} (0.001 CPUs)"
+            ))
+            .invalid_in_swarm(format!(
+                "invalid cpu value {}: Must be at least 0.001",
+                n as f64 / 1e9
+            ))),
     }
 }
 
@@ -224,7 +283,9 @@ fn memory(field: &JsonCursor<'_>) -> Result<u64, SpecError> {
     match field.integer() {
         0 | MIN_MEMORY_BYTES.. => Ok(field.count()),
         n => Err(field
-            .error(format!("{n} is too small: expected 0 or at least {MIN_MEMORY_BYTES} (4 MiB)"))
+            .error(format!(
+                "{n} is too small: expected 0 or at least {MIN_MEMORY_BYTES} (4 MiB)"
+            ))
             .invalid_in_swarm(format!("invalid memory value {n}: Must be at least 4MiB"))),
     }
 }
@@ -232,8 +293,16 @@ fn memory(field: &JsonCursor<'_>) -> Result<u64, SpecError> {
 fn parse_restart_policy(field: &JsonCursor<'_>) -> Result<RestartPolicy, SpecError> {
     let default = RestartPolicy::default();
     let duration = |key: &str| {
-        let in_swarm = || format!("TaskSpec: restart-{} cannot be negative", key.to_lowercase());
-        field.field(key).duration().map_err(|error| error.invalid_in_swarm(in_swarm()))
+        let in_swarm = || {
+            format!(
+                "TaskSpec: restart-{} cannot be negative",
+                key.to_lowercase()
+            )
+        };
+        field
+            .field(key)
+            .duration()
+            .map_err(|error| error.invalid_in_swarm(in_swarm()))
     };
     Ok(RestartPolicy {
         condition: match field.field("Condition").text() {
@@ -249,7 +318,10 @@ fn parse_restart_policy(field: &JsonCursor<'_>) -> Result<RestartPolicy, SpecErr
 
 fn log_driver(field: &JsonCursor<'_>) -> Option<LogDriver> {
     // Options without a driver name apply to the engine's default driver.
-    let (name, options) = (field.field("Name").text().to_owned(), field.field("Options").text_map());
+    let (name, options) = (
+        field.field("Name").text().to_owned(),
+        field.field("Options").text_map(),
+    );
     (!name.is_empty() || !options.is_empty()).then_some(LogDriver { name, options })
 }
 
@@ -264,12 +336,16 @@ fn parse_update_config(
     if !field.is_present() {
         return Ok(config);
     }
-    for (key, duration) in [("Delay", &mut config.delay), ("Monitor", &mut config.monitor)] {
+    for (key, duration) in [
+        ("Delay", &mut config.delay),
+        ("Monitor", &mut config.monitor),
+    ] {
         match field.field(key).duration() {
             Ok(value) => *duration = value.unwrap_or(*duration),
-            Err(error) => on_invalid(
-                error.invalid_in_swarm(format!("TaskSpec: update-{} cannot be negative", key.to_lowercase())),
-            )?,
+            Err(error) => on_invalid(error.invalid_in_swarm(format!(
+                "TaskSpec: update-{} cannot be negative",
+                key.to_lowercase()
+            )))?,
         }
     }
     // The clock counts microseconds. Clients send 1 ns for no monitoring, because 0 is the default.
@@ -280,7 +356,9 @@ fn parse_update_config(
         value => on_invalid(
             ratio
                 .error(format!("{value} is out of range: expected 0 to 1"))
-                .invalid_in_swarm("TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1"),
+                .invalid_in_swarm(
+                    "TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1",
+                ),
         )?,
     }
     Ok(UpdateConfig {
@@ -290,7 +368,11 @@ fn parse_update_config(
             "rollback" => FailureAction::Rollback,
             _ => FailureAction::Pause,
         },
-        order: Some(if field.field("Order").text() == "start-first" { Order::StartFirst } else { Order::StopFirst }),
+        order: Some(if field.field("Order").text() == "start-first" {
+            Order::StartFirst
+        } else {
+            Order::StopFirst
+        }),
         ..config
     })
 }
@@ -298,14 +380,24 @@ fn parse_update_config(
 /// Parses a rollback config, whose ranges Swarm does not check. A rollback cannot be rolled back.
 /// Like Swarm, this accepts the failure action `rollback` and pauses instead. It also adds a
 /// warning.
-fn parse_rollback_config(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<UpdateConfig, SpecError> {
+fn parse_rollback_config(
+    field: &JsonCursor<'_>,
+    findings: &mut Findings,
+) -> Result<UpdateConfig, SpecError> {
     let mut config = parse_update_config(field, |fault| {
-        findings.warn(SpecError::new(fault.field, format!("{}; the default is used instead", fault.reason)));
+        findings.warn(SpecError::new(
+            fault.field,
+            format!("{}; the default is used instead", fault.reason),
+        ));
         Ok(())
     })?;
     if config.failure_action == FailureAction::Rollback {
         config.failure_action = FailureAction::Pause;
-        findings.warn(field.field("FailureAction").error("has no effect: a rollback that fails is always paused"));
+        findings.warn(
+            field
+                .field("FailureAction")
+                .error("has no effect: a rollback that fails is always paused"),
+        );
     }
     Ok(config)
 }
@@ -321,32 +413,52 @@ fn parse_ports(
     let mut out = Vec::new();
     for item in field.items() {
         let (target, published) = (item.field("TargetPort"), item.field("PublishedPort"));
-        let mode = if item.field("PublishMode").text() == "host" { PublishMode::Host } else { PublishMode::Ingress };
+        let mode = if item.field("PublishMode").text() == "host" {
+            PublishMode::Host
+        } else {
+            PublishMode::Ingress
+        };
         let protocol = match item.field("Protocol").text() {
             "udp" => Protocol::Udp,
             "sctp" => Protocol::Sctp,
             _ => Protocol::Tcp,
         };
         if endpoint_mode == EndpointMode::DnsRr && mode == PublishMode::Ingress {
-            let error =
-                item.field("PublishMode").error("a port in ingress mode cannot be used with endpoint mode dnsrr");
-            return Err(
-                error.invalid_in_swarm("EndpointSpec: port published with ingress mode can't be used with dnsrr mode")
-            );
+            let error = item
+                .field("PublishMode")
+                .error("a port in ingress mode cannot be used with endpoint mode dnsrr");
+            return Err(error.invalid_in_swarm(
+                "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
+            ));
         }
         if published.count() != 0 && !taken.insert((protocol, published.count())) {
-            let error = published.error(format!("{}/{} is published twice", published.count(), protocol.as_str()));
+            let error = published.error(format!(
+                "{}/{} is published twice",
+                published.count(),
+                protocol.as_str()
+            ));
             return Err(error.invalid_in_swarm("EndpointSpec: duplicate published ports provided"));
         }
         let out_of_range = |number: u64| format!("{number} is out of range: expected 1 to 65535");
-        match (u16::try_from(target.count()), u16::try_from(published.count())) {
+        match (
+            u16::try_from(target.count()),
+            u16::try_from(published.count()),
+        ) {
             (_, Err(_)) => findings.reject_tasks(published.error(out_of_range(published.count()))),
             (Ok(0) | Err(_), _) => {
-                findings.warn(target.error(format!("the port is not published: {}", out_of_range(target.count()))));
+                findings.warn(target.error(format!(
+                    "the port is not published: {}",
+                    out_of_range(target.count())
+                )));
             }
             (Ok(target), Ok(published)) => {
-                let port =
-                    PublishedPort { name: item.field("Name").text().to_owned(), protocol, target, published, mode };
+                let port = PublishedPort {
+                    name: item.field("Name").text().to_owned(),
+                    protocol,
+                    target,
+                    published,
+                    mode,
+                };
                 check_reachable(&item, &port, on_host_network, findings);
                 out.push(port);
             }
@@ -360,7 +472,12 @@ fn parse_ports(
 /// A container on the host network listens directly on the node's ports, so the mesh cannot route
 /// to it and the engine binds nothing. A host-mode port declares which port it uses, so that the
 /// scheduler does not place two such tasks on one node.
-fn check_reachable(field: &JsonCursor<'_>, port: &PublishedPort, on_host_network: bool, findings: &mut Findings) {
+fn check_reachable(
+    field: &JsonCursor<'_>,
+    port: &PublishedPort,
+    on_host_network: bool,
+    findings: &mut Findings,
+) {
     match port.mode {
         PublishMode::Ingress if on_host_network => findings.reject_tasks(field.field("PublishMode").error(
             "a container on the host network cannot be reached through the mesh: publish the port with mode=host, or use another network",

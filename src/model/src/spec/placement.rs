@@ -81,10 +81,19 @@ impl PlacementError {
 }
 
 /// Parses `TaskTemplate.Placement`.
-pub(super) fn parse_placement(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Placement, SpecError> {
-    let mut out = Placement { max_replicas: field.field("MaxReplicas").count(), ..Placement::default() };
+pub(super) fn parse_placement(
+    field: &JsonCursor<'_>,
+    findings: &mut Findings,
+) -> Result<Placement, SpecError> {
+    let mut out = Placement {
+        max_replicas: field.field("MaxReplicas").count(),
+        ..Placement::default()
+    };
     for item in field.field("Constraints").items() {
-        let refuse = |reason: PlacementError| item.error(&reason).in_swarm(SwarmError::Unknown, reason.swarm_text());
+        let refuse = |reason: PlacementError| {
+            item.error(&reason)
+                .in_swarm(SwarmError::Unknown, reason.swarm_text())
+        };
         let mut constraint: Constraint = item.text().parse().map_err(refuse)?;
         if let Err(reason) = check_satisfiable(item.text(), &constraint) {
             findings.warn_unschedulable(item.error(reason));
@@ -100,7 +109,10 @@ pub(super) fn parse_placement(field: &JsonCursor<'_>, findings: &mut Findings) -
         }
     }
     for item in field.field("Platforms").items() {
-        out.platforms.push((item.field("OS").text().to_owned(), item.field("Architecture").text().to_owned()));
+        out.platforms.push((
+            item.field("OS").text().to_owned(),
+            item.field("Architecture").text().to_owned(),
+        ));
     }
     Ok(out)
 }
@@ -120,7 +132,10 @@ impl FromStr for Constraint {
         };
         let (key, value) = (text[..offset].trim(), text[offset + 2..].trim().to_owned());
         if !is_valid_key(key) {
-            return Err(PlacementError::InvalidKey { constraint, key: key.to_owned() });
+            return Err(PlacementError::InvalidKey {
+                constraint,
+                key: key.to_owned(),
+            });
         }
         if value.is_empty() {
             return Err(PlacementError::MissingValue(constraint));
@@ -128,21 +143,31 @@ impl FromStr for Constraint {
         if value.contains(|c: char| c == '=' || c.is_control() && !c.is_ascii_whitespace()) {
             return Err(PlacementError::InvalidValue { constraint, value });
         }
-        let attribute = key.parse().unwrap_or_else(|_| NodeAttribute::Unknown(key.to_owned()));
-        Ok(Constraint { attribute, equal, value })
+        let attribute = key
+            .parse()
+            .unwrap_or_else(|_| NodeAttribute::Unknown(key.to_owned()));
+        Ok(Constraint {
+            attribute,
+            equal,
+            value,
+        })
     }
 }
 
 /// Fails if no node can ever satisfy the constraint, which was parsed from `text`.
 fn check_satisfiable(text: &str, parsed: &Constraint) -> Result<(), PlacementError> {
     let (constraint, value) = (text.to_owned(), parsed.value.clone());
-    let is_role = ["manager", "worker"].iter().any(|role| value.eq_ignore_ascii_case(role));
+    let is_role = ["manager", "worker"]
+        .iter()
+        .any(|role| value.eq_ignore_ascii_case(role));
     match &parsed.attribute {
         NodeAttribute::Unknown(name) => Err(PlacementError::UnknownAttribute(name.clone())),
         NodeAttribute::Ip if parse_network(&value).is_none() => {
             Err(PlacementError::InvalidNetwork { constraint, value })
         }
-        NodeAttribute::Role if parsed.equal && !is_role => Err(PlacementError::UnknownRole { constraint, value }),
+        NodeAttribute::Role if parsed.equal && !is_role => {
+            Err(PlacementError::UnknownRole { constraint, value })
+        }
         _ => Ok(()),
     }
 }
@@ -162,7 +187,9 @@ fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
 /// Returns true if `address` is in `network`, which is an IP address or a CIDR block. Returns false
 /// if `network` is invalid.
 pub fn is_in_network(address: IpAddr, network: &str) -> bool {
-    let Some((base, bits)) = parse_network(network) else { return false };
+    let Some((base, bits)) = parse_network(network) else {
+        return false;
+    };
     match (address.to_canonical(), base) {
         (IpAddr::V4(a), IpAddr::V4(b)) => {
             let mask = u32::MAX.checked_shl(32 - u32::from(bits)).unwrap_or(0);
@@ -192,7 +219,10 @@ impl FromStr for NodeAttribute {
 
     /// Parses an attribute. Attribute names ignore case. Label keys are case-sensitive.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if let Some((_, attribute)) = ATTRIBUTES.iter().find(|(name, _)| text.eq_ignore_ascii_case(name)) {
+        if let Some((_, attribute)) = ATTRIBUTES
+            .iter()
+            .find(|(name, _)| text.eq_ignore_ascii_case(name))
+        {
             return Ok(attribute.clone());
         }
         let key_after = |prefix: &str| {
@@ -212,7 +242,9 @@ impl FromStr for NodeAttribute {
 fn is_valid_key(key: &str) -> bool {
     key.len() > 1
         && key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
-        && key.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
+        && key
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
 }
 
 impl fmt::Display for NodeAttribute {
@@ -221,16 +253,25 @@ impl fmt::Display for NodeAttribute {
             NodeAttribute::Label(key) => write!(f, "{NODE_LABEL_PREFIX}{key}"),
             NodeAttribute::EngineLabel(key) => write!(f, "{ENGINE_LABEL_PREFIX}{key}"),
             NodeAttribute::Unknown(name) => f.write_str(name),
-            builtin => {
-                f.write_str(ATTRIBUTES.iter().find(|(_, attribute)| attribute == builtin).map_or("", |(name, _)| name))
-            }
+            builtin => f.write_str(
+                ATTRIBUTES
+                    .iter()
+                    .find(|(_, attribute)| attribute == builtin)
+                    .map_or("", |(name, _)| name),
+            ),
         }
     }
 }
 
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}{}", self.attribute, if self.equal { "==" } else { "!=" }, self.value)
+        write!(
+            f,
+            "{}{}{}",
+            self.attribute,
+            if self.equal { "==" } else { "!=" },
+            self.value
+        )
     }
 }
 
@@ -242,9 +283,15 @@ mod tests {
     fn swarm_constraints_parse_and_round_trip() {
         for (text, expected) in [
             ("node.role==worker", "node.role==worker"),
-            (" node.labels.zone  !=  east coast ", "node.labels.zone!=east coast"),
+            (
+                " node.labels.zone  !=  east coast ",
+                "node.labels.zone!=east coast",
+            ),
             ("Node.Labels.Zone==e", "node.labels.Zone==e"),
-            ("engine.labels.com.example/x==1", "engine.labels.com.example/x==1"),
+            (
+                "engine.labels.com.example/x==1",
+                "engine.labels.com.example/x==1",
+            ),
             ("node.ip==10.0.0.0/8", "node.ip==10.0.0.0/8"),
             ("node.ip!=fd00::1", "node.ip!=fd00::1"),
             ("NODE.PLATFORM.ARCH==x86_64", "node.platform.arch==x86_64"),

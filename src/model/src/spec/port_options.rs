@@ -106,15 +106,25 @@ impl PortOptions {
         }
         let mut options = Self::default();
         let mut seen = Vec::new();
-        for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
-            let (key, value) = pair.split_once('=').ok_or_else(|| PortOptionsError::MissingValue(pair.to_owned()))?;
+        for pair in text
+            .split(',')
+            .map(str::trim)
+            .filter(|pair| !pair.is_empty())
+        {
+            let (key, value) = pair
+                .split_once('=')
+                .ok_or_else(|| PortOptionsError::MissingValue(pair.to_owned()))?;
             let (key, value) = (key.trim(), value.trim());
             if seen.contains(&key) {
                 return Err(PortOptionsError::DuplicateOption(key.to_owned()));
             }
             seen.push(key);
             let invalid = |expected| {
-                Err(PortOptionsError::InvalidValue { key: key.to_owned(), value: value.to_owned(), expected })
+                Err(PortOptionsError::InvalidValue {
+                    key: key.to_owned(),
+                    value: value.to_owned(),
+                    expected,
+                })
             };
             match (key, value) {
                 ("protocol", "tcp") => options.protocol = AppProtocol::Tcp,
@@ -160,13 +170,19 @@ impl PortOptions {
     /// Returns the options of `port` from a service's labels. An invalid label gives the defaults,
     /// but the spec parser rejects such labels.
     pub fn from_labels(labels: &BTreeMap<String, String>, port: &PublishedPort) -> Self {
-        let mut candidates = labels.range::<str, _>((Bound::Included(LABEL_PREFIX), Bound::Unbounded));
-        if !candidates.next().is_some_and(|(label, _)| label.starts_with(LABEL_PREFIX)) {
+        let mut candidates =
+            labels.range::<str, _>((Bound::Included(LABEL_PREFIX), Bound::Unbounded));
+        if !candidates
+            .next()
+            .is_some_and(|(label, _)| label.starts_with(LABEL_PREFIX))
+        {
             return Self::default();
         }
         let by_number = labels.get(&Self::label_key(port.published, port.target));
         let label = by_number.or_else(|| labels.get(&Self::label_key(0, port.target)));
-        label.and_then(|text| Self::parse(text).ok()).unwrap_or_default()
+        label
+            .and_then(|text| Self::parse(text).ok())
+            .unwrap_or_default()
     }
 
     /// Validates one service label against the published ports. Returns an error if it is an
@@ -176,7 +192,9 @@ impl PortOptions {
         value: &str,
         ports: &[PublishedPort],
     ) -> Result<Option<&'static str>, PortOptionsError> {
-        let Some(name) = key.strip_prefix(LABEL_PREFIX) else { return Ok(None) };
+        let Some(name) = key.strip_prefix(LABEL_PREFIX) else {
+            return Ok(None);
+        };
         let (number, by_target) = match name.strip_prefix(TARGET_PREFIX) {
             Some(number) => (number, true),
             None => (name, false),
@@ -189,11 +207,22 @@ impl PortOptions {
             .filter(|n| *n > 0 && n.to_string() == number)
             .ok_or(PortOptionsError::InvalidLabelKey)?;
         let options = Self::parse(value)?;
-        let matches_label = |p: &&PublishedPort| if by_target { p.target == number } else { p.published == number };
-        let routed: Vec<&PublishedPort> =
-            ports.iter().filter(matches_label).filter(|p| p.mode == PublishMode::Ingress).collect();
+        let matches_label = |p: &&PublishedPort| {
+            if by_target {
+                p.target == number
+            } else {
+                p.published == number
+            }
+        };
+        let routed: Vec<&PublishedPort> = ports
+            .iter()
+            .filter(matches_label)
+            .filter(|p| p.mode == PublishMode::Ingress)
+            .collect();
         if routed.is_empty() {
-            return Ok(Some("has no effect: no such port is published in ingress mode"));
+            return Ok(Some(
+                "has no effect: no such port is published in ingress mode",
+            ));
         }
         let needs_tcp = options.is_http() || options.proxy_protocol.is_some();
         if needs_tcp && routed.iter().all(|p| p.protocol != super::Protocol::Tcp) {
@@ -218,7 +247,10 @@ impl fmt::Display for PortOptions {
         let sticky = self.sticky_source.then_some("sticky=source");
         let prefer = self.prefer_local.then_some("prefer=local");
         let preview = self.preview.then_some("preview=true");
-        let pairs: Vec<&str> = [protocol, sticky, prefer, proxy, preview].into_iter().flatten().collect();
+        let pairs: Vec<&str> = [protocol, sticky, prefer, proxy, preview]
+            .into_iter()
+            .flatten()
+            .collect();
         f.write_str(&pairs.join(","))
     }
 }
@@ -231,9 +263,15 @@ mod tests {
 
     #[test]
     fn options_parse_and_invalid_ones_report_specific_error() {
-        let all = PortOptions::parse("protocol=tcp, sticky=source,prefer=local,proxy-protocol=v2").unwrap();
-        assert!(all.sticky_source && all.prefer_local && all.proxy_protocol == Some(ProxyProtocol::V2));
-        assert_eq!(all.to_string(), "sticky=source,prefer=local,proxy-protocol=v2");
+        let all = PortOptions::parse("protocol=tcp, sticky=source,prefer=local,proxy-protocol=v2")
+            .unwrap();
+        assert!(
+            all.sticky_source && all.prefer_local && all.proxy_protocol == Some(ProxyProtocol::V2)
+        );
+        assert_eq!(
+            all.to_string(),
+            "sticky=source,prefer=local,proxy-protocol=v2"
+        );
         assert_eq!(PortOptions::parse("").unwrap(), PortOptions::default());
         for (text, expected) in [
             ("protocol=smtp", "expected tcp, http or h2c"),
@@ -250,32 +288,74 @@ mod tests {
     }
 
     fn port(published: u16, target: u16) -> PublishedPort {
-        PublishedPort { name: String::new(), protocol: Protocol::Tcp, target, published, mode: PublishMode::Ingress }
+        PublishedPort {
+            name: String::new(),
+            protocol: Protocol::Tcp,
+            target,
+            published,
+            mode: PublishMode::Ingress,
+        }
     }
 
     #[test]
     fn published_port_label_overrides_target_label() {
         let label = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
-        let labels = [("peer.port.80", "protocol=http"), ("peer.port.target.8080", "prefer=local")].map(label).into();
+        let labels = [
+            ("peer.port.80", "protocol=http"),
+            ("peer.port.target.8080", "prefer=local"),
+        ]
+        .map(label)
+        .into();
         assert!(PortOptions::from_labels(&labels, &port(80, 8080)).is_http());
         assert!(!PortOptions::from_labels(&labels, &port(80, 8080)).prefer_local);
         assert!(PortOptions::from_labels(&labels, &port(30_001, 8080)).prefer_local);
-        assert_eq!(PortOptions::from_labels(&labels, &port(81, 81)), PortOptions::default());
+        assert_eq!(
+            PortOptions::from_labels(&labels, &port(81, 81)),
+            PortOptions::default()
+        );
     }
 
     #[test]
     fn label_must_name_a_port_and_warns_if_unpublished() {
-        let ports = [port(80, 8080), PublishedPort { protocol: Protocol::Udp, ..port(53, 53) }];
+        let ports = [
+            port(80, 8080),
+            PublishedPort {
+                protocol: Protocol::Udp,
+                ..port(53, 53)
+            },
+        ];
         let check = |key: &str, value: &str| PortOptions::check_label(key, value, &ports);
         assert_eq!(check("tier", "nonsense"), Ok(None));
         assert_eq!(check("peer.port.80", "protocol=http"), Ok(None));
         assert_eq!(check("peer.port.target.8080", "protocol=http"), Ok(None));
-        assert!(check("peer.port.81", "protocol=http").unwrap().unwrap().contains("no effect"));
-        assert!(check("peer.port.53", "protocol=http").unwrap_err().to_string().contains("TCP"));
+        assert!(
+            check("peer.port.81", "protocol=http")
+                .unwrap()
+                .unwrap()
+                .contains("no effect")
+        );
+        assert!(
+            check("peer.port.53", "protocol=http")
+                .unwrap_err()
+                .to_string()
+                .contains("TCP")
+        );
         assert_eq!(check("peer.port.53", "sticky=source"), Ok(None));
-        for key in ["peer.port.", "peer.port.http", "peer.port.080", "peer.port.0", "peer.port.70000", "peer.port.+80"]
-        {
-            assert!(check(key, "prefer=local").unwrap_err().to_string().contains("expected peer.port.80"), "{key}");
+        for key in [
+            "peer.port.",
+            "peer.port.http",
+            "peer.port.080",
+            "peer.port.0",
+            "peer.port.70000",
+            "peer.port.+80",
+        ] {
+            assert!(
+                check(key, "prefer=local")
+                    .unwrap_err()
+                    .to_string()
+                    .contains("expected peer.port.80"),
+                "{key}"
+            );
         }
     }
 

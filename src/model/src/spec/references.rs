@@ -17,20 +17,33 @@ pub const HOST_NETWORK: &str = "host";
 pub const BRIDGE_NETWORK: &str = "bridge";
 
 /// Parses the `Secrets` and `Configs` of a `ContainerSpec`. Each must have a different target path.
-pub(super) fn parse_file_refs(container: &JsonCursor<'_>, findings: &mut Findings) -> Result<Vec<FileRef>, SpecError> {
+pub(super) fn parse_file_refs(
+    container: &JsonCursor<'_>,
+    findings: &mut Findings,
+) -> Result<Vec<FileRef>, SpecError> {
     let mut files = Vec::new();
     let (mut paths, mut count) = (BTreeSet::new(), 0);
-    for (key, kind) in [("Secrets", ObjectKind::Secret), ("Configs", ObjectKind::Config)] {
+    for (key, kind) in [
+        ("Secrets", ObjectKind::Secret),
+        ("Configs", ObjectKind::Config),
+    ] {
         let (list, mut names_by_target) = (container.field(key), BTreeMap::new());
         let items = list.items();
         count += items.len();
         if count > MAX_SERVICE_FILES {
-            return Err(list.error(format!("more than the {MAX_SERVICE_FILES} secrets and configs allowed")));
+            return Err(list.error(format!(
+                "more than the {MAX_SERVICE_FILES} secrets and configs allowed"
+            )));
         }
         for item in items {
-            let Some(file) = parse_file_ref(&item, kind, findings)? else { continue };
+            let Some(file) = parse_file_ref(&item, kind, findings)? else {
+                continue;
+            };
             if !paths.insert(file.target.clone()) {
-                let fault = item.error(format!("{} is the target of two secrets or configs", quoted(&file.target)));
+                let fault = item.error(format!(
+                    "{} is the target of two secrets or configs",
+                    quoted(&file.target)
+                ));
                 let target = item.field("File").field("Name").text();
                 if let Some(first) = names_by_target.get(target).filter(|_| !target.is_empty()) {
                     let (noun, name) = (kind.as_str(), &file.name);
@@ -60,14 +73,18 @@ fn parse_file_ref(
     let (noun, file, runtime) = (kind.as_str(), item.field("File"), item.field("Runtime"));
     if file.is_present() && runtime.is_present() {
         let error = runtime.error("expected either File or Runtime");
-        return Err(error.in_swarm(SwarmError::Conversion, "invalid Config: cannot specify both File and Runtime"));
+        return Err(error.in_swarm(
+            SwarmError::Conversion,
+            "invalid Config: cannot specify both File and Runtime",
+        ));
     }
     if !file.is_present() && !runtime.is_present() {
         let error = file.error(format!("missing: expected the target file for the {noun}"));
         return Err(match kind {
-            ObjectKind::Config => {
-                error.in_swarm(SwarmError::Conversion, "invalid Config: either File or Runtime should be set")
-            }
+            ObjectKind::Config => error.in_swarm(
+                SwarmError::Conversion,
+                "invalid Config: either File or Runtime should be set",
+            ),
             _ => error.invalid_in_swarm("malformed secret reference, no target provided"),
         });
     }
@@ -76,29 +93,43 @@ fn parse_file_ref(
             "" => format!("malformed {noun} reference"),
             _ => format!("{noun} not found: {name:.80}"),
         };
-        id.error(format!("{} is not the id of a {noun}", quoted(id.text()))).invalid_in_swarm(swarm)
+        id.error(format!("{} is not the id of a {noun}", quoted(id.text())))
+            .invalid_in_swarm(swarm)
     })?;
     if runtime.is_present() {
-        findings.warn(runtime.error("has no effect: only credential specs on Windows use such a config"));
+        findings.warn(
+            runtime.error("has no effect: only credential specs on Windows use such a config"),
+        );
         return Ok(None);
     }
     let mode = file.field("Mode");
     if mode.count_u32() > MODE_BITS {
-        findings.warn(mode.error(format!("the bits of {:o} above 7777 (octal) are ignored", mode.count())));
+        findings.warn(mode.error(format!(
+            "the bits of {:o} above 7777 (octal) are ignored",
+            mode.count()
+        )));
     }
     let mut owner = |key: &str| {
         let field = file.field(key);
         let id = match field.text() {
             "" => Ok(0),
-            text => text.parse().map_err(|_| field.error(format!("{} is not a number", quoted(text)))),
+            text => text
+                .parse()
+                .map_err(|_| field.error(format!("{} is not a number", quoted(text)))),
         };
         findings.or_reject_tasks(id).unwrap_or_default()
     };
     let (uid, gid) = (owner("UID"), owner("GID"));
     let target = file.field("Name");
-    let path = resolve_dots(target_path(kind, target.optional_text().as_deref().unwrap_or(name)));
+    let path = resolve_dots(target_path(
+        kind,
+        target.optional_text().as_deref().unwrap_or(name),
+    ));
     if path == "/" || path == SECRETS_DIR {
-        findings.reject_tasks(target.error(format!("{} is a directory: expected the path of a file", quoted(&path))));
+        findings.reject_tasks(target.error(format!(
+            "{} is a directory: expected the path of a file",
+            quoted(&path)
+        )));
     }
     Ok(Some(FileRef {
         kind,
@@ -161,12 +192,23 @@ pub(super) fn parse_network_refs(
             findings.warn(options.error(format!("has no effect on the {name} network")));
         }
     }
-    let other = container.networks.first().map(|network| network.target.as_str());
-    if let Some(other) = other.or(bridge.as_ref().map(JsonCursor::text)).filter(|_| container.host_network) {
-        let reason = format!("a container on the host network cannot also be attached to {}", quoted(other));
+    let other = container
+        .networks
+        .first()
+        .map(|network| network.target.as_str());
+    if let Some(other) = other
+        .or(bridge.as_ref().map(JsonCursor::text))
+        .filter(|_| container.host_network)
+    {
+        let reason = format!(
+            "a container on the host network cannot also be attached to {}",
+            quoted(other)
+        );
         findings.reject_tasks(field.error(reason));
     } else if let Some(bridge) = bridge.filter(|_| other.is_some()) {
-        findings.warn(bridge.error("ignored: a task on a cluster network is not also attached to the bridge network"));
+        findings.warn(bridge.error(
+            "ignored: a task on a cluster network is not also attached to the bridge network",
+        ));
     }
     Ok(())
 }

@@ -65,19 +65,35 @@ pub(super) struct Field {
 }
 
 const fn always(key: &'static str, kind: Kind) -> Field {
-    Field { key, kind, presence: Presence::Always }
+    Field {
+        key,
+        kind,
+        presence: Presence::Always,
+    }
 }
 
 const fn unless_empty(key: &'static str, kind: Kind) -> Field {
-    Field { key, kind, presence: Presence::UnlessEmpty }
+    Field {
+        key,
+        kind,
+        presence: Presence::UnlessEmpty,
+    }
 }
 
 const fn if_given(key: &'static str, kind: Kind) -> Field {
-    Field { key, kind, presence: Presence::IfGiven }
+    Field {
+        key,
+        kind,
+        presence: Presence::IfGiven,
+    }
 }
 
 const fn or_null(key: &'static str, kind: Kind) -> Field {
-    Field { key, kind, presence: Presence::OrNull }
+    Field {
+        key,
+        kind,
+        presence: Presence::OrNull,
+    }
 }
 
 const TEXTS: Kind = List(&Text);
@@ -103,13 +119,22 @@ const TASK_SPEC: Kind = Struct(&[
     unless_empty("Networks", List(&NETWORK)),
     if_given("LogDriver", DRIVER),
     always("ForceUpdate", Uint),
-    always("Runtime", Keyword(&["container"], Matching::Exact("unsupported runtime"))),
+    always(
+        "Runtime",
+        Keyword(&["container"], Matching::Exact("unsupported runtime")),
+    ),
 ]);
 
 const MODE: Kind = Struct(&[
     if_given("Replicated", Struct(&[if_given("Replicas", Uint)])),
     if_given("Global", Struct(&[])),
-    if_given("ReplicatedJob", Struct(&[if_given("MaxConcurrent", Uint), if_given("TotalCompletions", Uint)])),
+    if_given(
+        "ReplicatedJob",
+        Struct(&[
+            if_given("MaxConcurrent", Uint),
+            if_given("TotalCompletions", Uint),
+        ]),
+    ),
     if_given("GlobalJob", Struct(&[])),
 ]);
 
@@ -118,27 +143,51 @@ const UPDATE_CONFIG: Kind = Struct(&[
     unless_empty("Delay", Int),
     always(
         "FailureAction",
-        Keyword(&["pause", "continue", "rollback"], Matching::Exact("unrecognized update failure action {}")),
+        Keyword(
+            &["pause", "continue", "rollback"],
+            Matching::Exact("unrecognized update failure action {}"),
+        ),
     ),
     unless_empty("Monitor", Int),
     always("MaxFailureRatio", Float),
-    always("Order", Keyword(&["stop-first", "start-first"], Matching::Exact("unrecognized update order {}"))),
+    always(
+        "Order",
+        Keyword(
+            &["stop-first", "start-first"],
+            Matching::Exact("unrecognized update order {}"),
+        ),
+    ),
 ]);
 
-const NETWORK: Kind =
-    Struct(&[unless_empty("Target", Text), unless_empty("Aliases", TEXTS), unless_empty("DriverOpts", TextMap)]);
+const NETWORK: Kind = Struct(&[
+    unless_empty("Target", Text),
+    unless_empty("Aliases", TEXTS),
+    unless_empty("DriverOpts", TextMap),
+]);
 
 const ENDPOINT_SPEC: Kind = Struct(&[
-    always("Mode", Keyword(&["vip", "dnsrr"], Matching::Exact("invalid resolution mode: \"{}\""))),
+    always(
+        "Mode",
+        Keyword(
+            &["vip", "dnsrr"],
+            Matching::Exact("invalid resolution mode: \"{}\""),
+        ),
+    ),
     unless_empty("Ports", List(&PORT)),
 ]);
 
 const PORT: Kind = Struct(&[
     unless_empty("Name", Text),
-    always("Protocol", Keyword(&["tcp", "udp", "sctp"], Matching::OrDefault)),
+    always(
+        "Protocol",
+        Keyword(&["tcp", "udp", "sctp"], Matching::OrDefault),
+    ),
     unless_empty("TargetPort", Uint32),
     unless_empty("PublishedPort", Uint32),
-    always("PublishMode", Keyword(&["ingress", "host"], Matching::OrDefault)),
+    always(
+        "PublishMode",
+        Keyword(&["ingress", "host"], Matching::OrDefault),
+    ),
 ]);
 
 const DRIVER: Kind = Struct(&[unless_empty("Name", Text), unless_empty("Options", TextMap)]);
@@ -146,7 +195,11 @@ const DRIVER: Kind = Struct(&[unless_empty("Name", Text), unless_empty("Options"
 const RESOURCES: Kind = Struct(&[
     if_given(
         "Limits",
-        Struct(&[unless_empty("NanoCPUs", Int), unless_empty("MemoryBytes", Int), unless_empty("Pids", Int)]),
+        Struct(&[
+            unless_empty("NanoCPUs", Int),
+            unless_empty("MemoryBytes", Int),
+            unless_empty("Pids", Int),
+        ]),
     ),
     if_given(
         "Reservations",
@@ -159,12 +212,24 @@ const RESOURCES: Kind = Struct(&[
 ]);
 
 const GENERIC_RESOURCE: Kind = Struct(&[
-    if_given("NamedResourceSpec", Struct(&[unless_empty("Kind", Text), unless_empty("Value", Text)])),
-    if_given("DiscreteResourceSpec", Struct(&[unless_empty("Kind", Text), unless_empty("Value", Int)])),
+    if_given(
+        "NamedResourceSpec",
+        Struct(&[unless_empty("Kind", Text), unless_empty("Value", Text)]),
+    ),
+    if_given(
+        "DiscreteResourceSpec",
+        Struct(&[unless_empty("Kind", Text), unless_empty("Value", Int)]),
+    ),
 ]);
 
 const RESTART_POLICY: Kind = Struct(&[
-    always("Condition", Keyword(&["any", "on-failure", "none"], Matching::Exact("invalid RestartCondition: \"{}\""))),
+    always(
+        "Condition",
+        Keyword(
+            &["any", "on-failure", "none"],
+            Matching::Exact("invalid RestartCondition: \"{}\""),
+        ),
+    ),
     if_given("Delay", Int),
     always("MaxAttempts", Uint),
     if_given("Window", Int),
@@ -172,9 +237,21 @@ const RESTART_POLICY: Kind = Struct(&[
 
 const PLACEMENT: Kind = Struct(&[
     unless_empty("Constraints", TEXTS),
-    unless_empty("Preferences", List(&Struct(&[if_given("Spread", Struct(&[always("SpreadDescriptor", Text)]))]))),
+    unless_empty(
+        "Preferences",
+        List(&Struct(&[if_given(
+            "Spread",
+            Struct(&[always("SpreadDescriptor", Text)]),
+        )])),
+    ),
     unless_empty("MaxReplicas", Uint),
-    unless_empty("Platforms", List(&Struct(&[unless_empty("Architecture", Text), unless_empty("OS", Text)]))),
+    unless_empty(
+        "Platforms",
+        List(&Struct(&[
+            unless_empty("Architecture", Text),
+            unless_empty("OS", Text),
+        ])),
+    ),
 ]);
 
 const CONTAINER_SPEC: Kind = Struct(&[
@@ -199,20 +276,41 @@ const CONTAINER_SPEC: Kind = Struct(&[
     unless_empty("Hosts", TEXTS),
     if_given(
         "DNSConfig",
-        Struct(&[unless_empty("Nameservers", TEXTS), unless_empty("Search", TEXTS), unless_empty("Options", TEXTS)]),
+        Struct(&[
+            unless_empty("Nameservers", TEXTS),
+            unless_empty("Search", TEXTS),
+            unless_empty("Options", TEXTS),
+        ]),
     ),
     unless_empty("Secrets", List(&SECRET)),
     unless_empty("Configs", List(&CONFIG)),
-    always("Isolation", Keyword(&["default", "process", "hyperv"], Matching::OrDefault)),
+    always(
+        "Isolation",
+        Keyword(&["default", "process", "hyperv"], Matching::OrDefault),
+    ),
     unless_empty("Sysctls", TextMap),
     unless_empty("CapabilityAdd", TEXTS),
     unless_empty("CapabilityDrop", TEXTS),
-    unless_empty("Ulimits", List(&Struct(&[always("Name", Text), always("Hard", Int), always("Soft", Int)]))),
+    unless_empty(
+        "Ulimits",
+        List(&Struct(&[
+            always("Name", Text),
+            always("Hard", Int),
+            always("Soft", Int),
+        ])),
+    ),
     unless_empty("OomScoreAdj", Int),
 ]);
 
 const PRIVILEGES: Kind = Struct(&[
-    or_null("CredentialSpec", Struct(&[always("Config", Text), always("File", Text), always("Registry", Text)])),
+    or_null(
+        "CredentialSpec",
+        Struct(&[
+            always("Config", Text),
+            always("File", Text),
+            always("Registry", Text),
+        ]),
+    ),
     or_null(
         "SELinuxContext",
         Struct(&[
@@ -226,11 +324,20 @@ const PRIVILEGES: Kind = Struct(&[
     if_given(
         "Seccomp",
         Struct(&[
-            always("Mode", Keyword(&["default", "unconfined", "custom"], Matching::OrDefault)),
+            always(
+                "Mode",
+                Keyword(&["default", "unconfined", "custom"], Matching::OrDefault),
+            ),
             unless_empty("Profile", Text),
         ]),
     ),
-    if_given("AppArmor", Struct(&[always("Mode", Keyword(&["default", "disabled"], Matching::OrDefault))])),
+    if_given(
+        "AppArmor",
+        Struct(&[always(
+            "Mode",
+            Keyword(&["default", "disabled"], Matching::OrDefault),
+        )]),
+    ),
     // Docker has emitted `false` since API 1.44. Clients of older versions do not expect the key.
     unless_empty("NoNewPrivileges", Flag),
 ]);
@@ -247,7 +354,10 @@ const HEALTHCHECK: Kind = Struct(&[
 const MOUNT: Kind = Struct(&[
     always(
         "Type",
-        Keyword(&["bind", "volume", "tmpfs", "npipe", "cluster"], Matching::AnyCase("invalid MountType: \"{}\"")),
+        Keyword(
+            &["bind", "volume", "tmpfs", "npipe", "cluster"],
+            Matching::AnyCase("invalid MountType: \"{}\""),
+        ),
     ),
     unless_empty("Source", Text),
     unless_empty("Target", Text),
@@ -266,7 +376,11 @@ const MOUNT: Kind = Struct(&[
     if_given("ImageOptions", Discarded),
     if_given(
         "TmpfsOptions",
-        Struct(&[unless_empty("SizeBytes", Int), unless_empty("Mode", Uint32), unless_empty("Options", List(&TEXTS))]),
+        Struct(&[
+            unless_empty("SizeBytes", Int),
+            unless_empty("Mode", Uint32),
+            unless_empty("Options", List(&TEXTS)),
+        ]),
     ),
     if_given("ClusterOptions", Discarded),
 ]);
@@ -278,7 +392,14 @@ const BIND_OPTIONS: Kind = Struct(&[
     unless_empty(
         "Propagation",
         Keyword(
-            &[DEFAULT_PROPAGATION, "private", "rshared", "shared", "rslave", "slave"],
+            &[
+                DEFAULT_PROPAGATION,
+                "private",
+                "rshared",
+                "shared",
+                "rslave",
+                "slave",
+            ],
             Matching::AnyCase("invalid MountPropagation: \"{}\""),
         ),
     ),
@@ -288,9 +409,18 @@ const BIND_OPTIONS: Kind = Struct(&[
     unless_empty("ReadOnlyForceRecursive", Flag),
 ]);
 
-const FILE: Kind = Struct(&[always("Name", Text), always("UID", Text), always("GID", Text), always("Mode", Uint32)]);
+const FILE: Kind = Struct(&[
+    always("Name", Text),
+    always("UID", Text),
+    always("GID", Text),
+    always("Mode", Uint32),
+]);
 
-const SECRET: Kind = Struct(&[or_null("File", FILE), always("SecretID", Text), always("SecretName", Text)]);
+const SECRET: Kind = Struct(&[
+    or_null("File", FILE),
+    always("SecretID", Text),
+    always("SecretName", Text),
+]);
 
 const CONFIG: Kind = Struct(&[
     if_given("File", FILE),

@@ -19,9 +19,15 @@ pub fn env_json(env: &[String]) -> String {
 /// result is in canonical form.
 pub fn with_env_placeholder(spec_json: &str, env: &[String], id: DataKeyId) -> String {
     // The orchestrator must still detect that each task has its own identity.
-    let template = if env.iter().any(|text| super::has_task_template(text)) { "{{.Task.ID}}" } else { "" };
+    let template = if env.iter().any(|text| super::has_task_template(text)) {
+        "{{.Task.ID}}"
+    } else {
+        ""
+    };
     let placeholder = format!("{PREFIX}{:032x}{template}", u128::from_be_bytes(id.salt));
-    edit(spec_json, |spec| spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([placeholder]))
+    edit(spec_json, |spec| {
+        spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([placeholder])
+    })
 }
 
 /// Reverses [`with_env_placeholder`]. `env_json` is the environment as a JSON array. Returns `None`
@@ -46,12 +52,15 @@ mod tests {
     use crate::sealed::KeyId;
     use crate::spec::{CanonicalSpec, parse};
 
-    const ID: DataKeyId = DataKeyId { key: KeyId(1), salt: [7; 16] };
+    const ID: DataKeyId = DataKeyId {
+        key: KeyId(1),
+        salt: [7; 16],
+    };
 
     fn spec(env: &[&str]) -> String {
-        let container = json!({"Image": "x", "Env": env, "Labels": {"Env": format!(r#""Env":["{PREFIX}x"]"#)}});
-        let spec =
-            json!({"Name": "a", "Mode": {"Replicated": {"Replicas": 2}}, "TaskTemplate": {"ContainerSpec": container}});
+        let container =
+            json!({"Image": "x", "Env": env, "Labels": {"Env": format!(r#""Env":["{PREFIX}x"]"#)}});
+        let spec = json!({"Name": "a", "Mode": {"Replicated": {"Replicas": 2}}, "TaskTemplate": {"ContainerSpec": container}});
         CanonicalSpec::parse(&spec.to_string()).unwrap().to_string()
     }
 
@@ -61,8 +70,13 @@ mod tests {
         let env = parse(&original).unwrap().task.container.env;
         let stored = with_env_placeholder(&original, &env, ID);
         assert!(!stored.contains("hunter2"), "{stored}");
-        assert!(has_env_placeholder(&parse(&stored).unwrap().task.container.env));
-        assert_eq!(with_restored_env(&stored, &env_json(&env)), Some(original.clone()));
+        assert!(has_env_placeholder(
+            &parse(&stored).unwrap().task.container.env
+        ));
+        assert_eq!(
+            with_restored_env(&stored, &env_json(&env)),
+            Some(original.clone())
+        );
         assert_eq!(with_restored_env(&original, "[]"), None);
     }
 
@@ -70,7 +84,11 @@ mod tests {
     fn placeholder_keeps_task_identity() {
         for (entry, expected) in [("A=1", true), ("A={{.Task.Slot}}", false)] {
             let stored = with_env_placeholder(&spec(&[entry]), &[entry.to_owned()], ID);
-            assert_eq!(parse(&stored).unwrap().tolerates_extra_replica(), expected, "{entry}");
+            assert_eq!(
+                parse(&stored).unwrap().tolerates_extra_replica(),
+                expected,
+                "{entry}"
+            );
         }
     }
 }

@@ -72,15 +72,21 @@ pub(super) fn parse_privileges(
     })
 }
 
-fn check_credential_spec(field: &JsonCursor<'_>, configs: &JsonCursor<'_>) -> Result<(), SpecError> {
-    let sources = ["Config", "File", "Registry"].iter().filter(|key| !field.field(key).text().is_empty());
+fn check_credential_spec(
+    field: &JsonCursor<'_>,
+    configs: &JsonCursor<'_>,
+) -> Result<(), SpecError> {
+    let sources = ["Config", "File", "Registry"]
+        .iter()
+        .filter(|key| !field.field(key).text().is_empty());
     if sources.count() != 1 {
         let error = field.error("expected exactly one of Config, File and Registry");
         return Err(error.in_swarm(SwarmError::Conversion, "invalid CredentialSpec"));
     }
     let config = field.field("Config");
-    let is_source =
-        |item: &JsonCursor<'_>| item.field("Runtime").is_present() && item.field("ConfigID").text() == config.text();
+    let is_source = |item: &JsonCursor<'_>| {
+        item.field("Runtime").is_present() && item.field("ConfigID").text() == config.text()
+    };
     if config.text().is_empty() || configs.items().iter().any(is_source) {
         return Ok(());
     }
@@ -92,15 +98,25 @@ fn check_credential_spec(field: &JsonCursor<'_>, configs: &JsonCursor<'_>) -> Re
 
 fn seccomp(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Seccomp, SpecError> {
     let (mode, profile) = (field.field("Mode").text(), field.field("Profile"));
-    let bytes = STANDARD.decode(profile.text()).map_err(|error| profile.error(format!("not base64: {error}")))?;
+    let bytes = STANDARD
+        .decode(profile.text())
+        .map_err(|error| profile.error(format!("not base64: {error}")))?;
     if mode != "custom" {
         if profile.is_present() {
             findings.warn(profile.error("ignored: a profile requires the mode \"custom\""));
         }
-        return Ok(if mode == "unconfined" { Seccomp::Unconfined } else { Seccomp::Default });
+        return Ok(if mode == "unconfined" {
+            Seccomp::Unconfined
+        } else {
+            Seccomp::Default
+        });
     }
     let custom = serde_json::from_slice(&bytes)
         .map(|object| Seccomp::Custom(serde_json::Value::Object(object).to_string()))
-        .map_err(|error| profile.error(format!("expected a seccomp profile, which is a JSON object: {error}")));
+        .map_err(|error| {
+            profile.error(format!(
+                "expected a seccomp profile, which is a JSON object: {error}"
+            ))
+        });
     Ok(findings.or_reject_tasks(custom).unwrap_or_default())
 }

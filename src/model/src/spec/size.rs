@@ -7,8 +7,9 @@
 use super::json_cursor::JsonCursor;
 use super::{Mode, ServiceSpec, SpecError, template};
 use crate::limits::{
-    MAX_ALIASES, MAX_LIST, MAX_LONG_LIST, MAX_PLACEMENT_RULES, MAX_PORTS, MAX_PROXIED_RANGE, MAX_SERVICE_BYTES,
-    MAX_SERVICE_NETWORKS, MAX_SERVICE_PORTS, MAX_SERVICE_ROUTES, MAX_TEMPLATE_STEPS,
+    MAX_ALIASES, MAX_LIST, MAX_LONG_LIST, MAX_PLACEMENT_RULES, MAX_PORTS, MAX_PROXIED_RANGE,
+    MAX_SERVICE_BYTES, MAX_SERVICE_NETWORKS, MAX_SERVICE_PORTS, MAX_SERVICE_ROUTES,
+    MAX_TEMPLATE_STEPS,
 };
 use serde_json::Value;
 
@@ -35,7 +36,10 @@ const LIST_LIMITS: &[(&str, usize)] = &[
     ("TaskTemplate.Placement.Constraints", MAX_PLACEMENT_RULES),
     ("TaskTemplate.Placement.Preferences", MAX_PLACEMENT_RULES),
     ("TaskTemplate.Placement.Platforms", MAX_PLACEMENT_RULES),
-    ("TaskTemplate.Resources.Reservations.GenericResources", MAX_LIST),
+    (
+        "TaskTemplate.Resources.Reservations.GenericResources",
+        MAX_LIST,
+    ),
     ("Networks", MAX_SERVICE_NETWORKS),
     ("Networks.*.Aliases", MAX_ALIASES),
     ("Networks.*.DriverOpts", MAX_LIST),
@@ -65,7 +69,9 @@ fn select<'j>(root: &JsonCursor<'j>, path: &str) -> Vec<JsonCursor<'j>> {
     };
     let mut keys = path.split('.');
     let first = keys.next().map(|key| step(root, key)).unwrap_or_default();
-    keys.fold(first, |fields, key| fields.iter().flat_map(|field| step(field, key)).collect())
+    keys.fold(first, |fields, key| {
+        fields.iter().flat_map(|field| step(field, key)).collect()
+    })
 }
 
 /// Checks the number of entries in each list and map.
@@ -107,7 +113,11 @@ pub(super) fn check_templates(root: &JsonCursor<'_>) -> Result<usize, SpecError>
 }
 
 /// Checks the number of separately routed ports, and the work that grows with the replicas.
-pub(super) fn check_totals(spec: &ServiceSpec, json_bytes: usize, template_steps: usize) -> Result<(), SpecError> {
+pub(super) fn check_totals(
+    spec: &ServiceSpec,
+    json_bytes: usize,
+    template_steps: usize,
+) -> Result<(), SpecError> {
     let error = |field: &str, reason: String| Err(SpecError::new(field, reason));
     let ports = spec.port_groups(&spec.ports).len();
     if ports > MAX_SERVICE_PORTS {
@@ -120,18 +130,31 @@ pub(super) fn check_totals(spec: &ServiceSpec, json_bytes: usize, template_steps
     }
     let (field, replicas) = match spec.mode {
         Mode::Replicated(replicas) => ("Mode.Replicated.Replicas", replicas as usize),
-        Mode::ReplicatedJob { concurrent, .. } => ("Mode.ReplicatedJob.MaxConcurrent", concurrent as usize),
+        Mode::ReplicatedJob { concurrent, .. } => {
+            ("Mode.ReplicatedJob.MaxConcurrent", concurrent as usize)
+        }
         Mode::Global | Mode::GlobalJob => return Ok(()),
     };
     let bytes = json_bytes + template_steps * BYTES_PER_TEMPLATE_STEP;
     let limits = [
-        (MAX_SERVICE_ROUTES / ports.max(1), format!("a service with {ports} ports")),
-        (MAX_SERVICE_BYTES / bytes.max(1), format!("a spec of {bytes} bytes")),
+        (
+            MAX_SERVICE_ROUTES / ports.max(1),
+            format!("a service with {ports} ports"),
+        ),
+        (
+            MAX_SERVICE_BYTES / bytes.max(1),
+            format!("a spec of {bytes} bytes"),
+        ),
     ];
-    match limits.into_iter().min().filter(|(limit, _)| replicas > *limit) {
-        Some((limit, subject)) => {
-            error(field, format!("{replicas} is too large for {subject}: expected at most {limit}"))
-        }
+    match limits
+        .into_iter()
+        .min()
+        .filter(|(limit, _)| replicas > *limit)
+    {
+        Some((limit, subject)) => error(
+            field,
+            format!("{replicas} is too large for {subject}: expected at most {limit}"),
+        ),
         None => Ok(()),
     }
 }
@@ -144,7 +167,8 @@ mod tests {
 
     /// Returns a valid spec with `value` at `path`.
     fn spec_with(path: &str, value: Value) -> Value {
-        let mut spec = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}});
+        let mut spec =
+            json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}});
         let field = path.split('.').fold(&mut spec, |field, key| match key {
             "*" => {
                 *field = json!([{"Target": "front"}]);
@@ -157,12 +181,13 @@ mod tests {
     }
 
     fn error(spec: &Value) -> Option<String> {
-        parse(&spec.to_string()).err().map(|error| error.to_string())
+        parse(&spec.to_string())
+            .err()
+            .map(|error| error.to_string())
     }
 
     fn ports(numbers: impl Iterator<Item = usize>, shift: usize) -> Value {
-        let port =
-            |n| json!({"Protocol": "udp", "TargetPort": n + shift, "PublishedPort": n, "PublishMode": "ingress"});
+        let port = |n| json!({"Protocol": "udp", "TargetPort": n + shift, "PublishedPort": n, "PublishMode": "ingress"});
         numbers.map(port).collect()
     }
 
@@ -171,7 +196,9 @@ mod tests {
         let list = |entry: fn(usize) -> Value| (0..count).map(entry).collect();
         match path.rsplit('.').next().unwrap() {
             "Options" if path.contains("DNSConfig") => list(|_| json!("rotate")),
-            "Labels" | "Sysctls" | "Options" | "DriverOpts" => (0..count).map(|n| (format!("k{n}"), "v")).collect(),
+            "Labels" | "Sysctls" | "Options" | "DriverOpts" => {
+                (0..count).map(|n| (format!("k{n}"), "v")).collect()
+            }
             "Ports" => ports(10_000..10_000 + count, 0),
             "Hosts" => list(|_| json!("10.0.0.1 db")),
             "Nameservers" => list(|_| json!("10.0.0.1")),
@@ -179,7 +206,9 @@ mod tests {
             "Ulimits" => list(|_| json!({"Name": "nofile"})),
             "Constraints" => list(|_| json!("node.labels.a==b")),
             "Preferences" => list(|_| json!({"Spread": {"SpreadDescriptor": "node.labels.a"}})),
-            "GenericResources" => list(|_| json!({"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}})),
+            "GenericResources" => {
+                list(|_| json!({"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}}))
+            }
             "Platforms" => list(|_| json!({"OS": "linux"})),
             "Networks" => list(|n| json!({"Target": format!("n{n}")})),
             _ => list(|_| json!("CMD")),
@@ -190,18 +219,30 @@ mod tests {
     fn each_list_is_accepted_at_its_limit_and_refused_above() {
         for (path, limit) in LIST_LIMITS {
             assert_eq!(error(&spec_with(path, entries(path, *limit))), None);
-            let expected =
-                format!("{}: {} entries, more than the {limit} allowed", path.replace(".*", "[0]"), limit + 1);
-            assert_eq!(error(&spec_with(path, entries(path, limit + 1))), Some(expected));
+            let expected = format!(
+                "{}: {} entries, more than the {limit} allowed",
+                path.replace(".*", "[0]"),
+                limit + 1
+            );
+            assert_eq!(
+                error(&spec_with(path, entries(path, limit + 1))),
+                Some(expected)
+            );
         }
     }
 
     #[test]
     fn ports_that_form_no_range_are_limited() {
-        assert_eq!(error(&spec_with("EndpointSpec.Ports", ports(1..=1_024, 1))), None);
+        assert_eq!(
+            error(&spec_with("EndpointSpec.Ports", ports(1..=1_024, 1))),
+            None
+        );
         for list in [ports(1..=1_025, 1), ports((1..=2_050).step_by(2), 0)] {
             let error = error(&spec_with("EndpointSpec.Ports", list)).unwrap();
-            assert!(error.contains("1025 separate ports, more than the 1024 allowed"), "{error}");
+            assert!(
+                error.contains("1025 separate ports, more than the 1024 allowed"),
+                "{error}"
+            );
         }
     }
 
@@ -215,9 +256,16 @@ mod tests {
         assert_eq!(scaled(many_ports.clone(), 200), None);
         let expected = "Mode.Replicated.Replicas: 201 is too large for a service with 100 ports: expected at most 200";
         assert_eq!(scaled(many_ports, 201).as_deref(), Some(expected));
-        let large = spec_with("TaskTemplate.ContainerSpec.Args", json!(["x".repeat(1_000_000)]));
+        let large = spec_with(
+            "TaskTemplate.ContainerSpec.Args",
+            json!(["x".repeat(1_000_000)]),
+        );
         assert_eq!(scaled(large.clone(), 134), None);
-        assert!(scaled(large, 135).unwrap().ends_with("bytes: expected at most 134"));
+        assert!(
+            scaled(large, 135)
+                .unwrap()
+                .ends_with("bytes: expected at most 134")
+        );
     }
 
     #[test]
@@ -232,15 +280,27 @@ mod tests {
         let env = "TaskTemplate.ContainerSpec.Env";
         assert_eq!(with_labels(120, env, json!([loops])), None);
         assert_eq!(with_labels(0, env, json!([loops, loops])), None);
-        assert_eq!(with_labels(20, env, json!(vec!["A={{.Task.Slot}}"; 500])), None);
-        assert!(with_labels(120, env, json!([loops, loops])).unwrap().contains("the 50000 steps allowed"));
+        assert_eq!(
+            with_labels(20, env, json!(vec!["A={{.Task.Slot}}"; 500])),
+            None
+        );
+        assert!(
+            with_labels(120, env, json!([loops, loops]))
+                .unwrap()
+                .contains("the 50000 steps allowed")
+        );
         for path in TEMPLATE_PATHS {
             let value = match path.rsplit('.').next().unwrap() {
                 "Env" => json!([loops]),
                 "Labels" | "Options" => json!({"key": loops}),
                 _ => json!(loops),
             };
-            assert!(with_labels(200, path, value).unwrap().contains("the 50000 steps allowed"), "{path}");
+            assert!(
+                with_labels(200, path, value)
+                    .unwrap()
+                    .contains("the 50000 steps allowed"),
+                "{path}"
+            );
         }
     }
 }

@@ -53,7 +53,13 @@ const STRING_FIELDS: [&str; 9] = [
     ".Task.Slot",
 ];
 /// Field paths whose value is a map and not a string.
-const MAP_FIELDS: [&str; 5] = [".Service", ".Service.Labels", ".Node", ".Node.Platform", ".Task"];
+const MAP_FIELDS: [&str; 5] = [
+    ".Service",
+    ".Service.Labels",
+    ".Node",
+    ".Node.Platform",
+    ".Task",
+];
 const LABEL_PREFIX: &str = ".Service.Labels.";
 /// Length of the sample names with which a template is checked: that of the longest DNS label.
 const SAMPLE_NAME_LEN: usize = 63;
@@ -93,7 +99,12 @@ pub fn expand(text: &str, context: &TemplateContext) -> Result<String, TemplateE
     }
     parse_and_check_fields(text, SPEC_FUNCTIONS)?
         .with_max_steps(MAX_TEMPLATE_STEPS)
-        .render(&RenderContext { root: &context.to_json(), missing_text: "", strict: false, call: &call_spec_function })
+        .render(&RenderContext {
+            root: &context.to_json(),
+            missing_text: "",
+            strict: false,
+            call: &call_spec_function,
+        })
         .map_err(TemplateError::Render)
 }
 
@@ -127,15 +138,35 @@ impl StepCounter {
     pub fn new(labels: &BTreeMap<String, String>) -> Self {
         let mut root = sample_data();
         root["Service"]["Labels"] = json!(labels);
-        let label_steps: usize = labels.iter().map(|(key, value)| 1 + (key.len() + value.len()) / 64).sum();
-        Self { root, context_steps: STRING_FIELDS.len() + MAP_FIELDS.len() + label_steps, steps: 0 }
+        let label_steps: usize = labels
+            .iter()
+            .map(|(key, value)| 1 + (key.len() + value.len()) / 64)
+            .sum();
+        Self {
+            root,
+            context_steps: STRING_FIELDS.len() + MAP_FIELDS.len() + label_steps,
+            steps: 0,
+        }
     }
 
     /// Adds the steps of one field. [`check`] reports invalid templates, so they add nothing.
     pub fn add(&mut self, text: &str) {
-        let Some(Ok(template)) = text.contains("{{").then(|| Template::parse(text, SPEC_FUNCTIONS)) else { return };
-        let data = RenderContext { root: &self.root, missing_text: "", strict: false, call: &call_spec_function };
-        self.steps += self.context_steps + template.with_max_steps(MAX_TEMPLATE_STEPS).count_steps(&data);
+        let Some(Ok(template)) = text
+            .contains("{{")
+            .then(|| Template::parse(text, SPEC_FUNCTIONS))
+        else {
+            return;
+        };
+        let data = RenderContext {
+            root: &self.root,
+            missing_text: "",
+            strict: false,
+            call: &call_spec_function,
+        };
+        self.steps += self.context_steps
+            + template
+                .with_max_steps(MAX_TEMPLATE_STEPS)
+                .count_steps(&data);
     }
 
     /// Returns the sum so far.
@@ -145,18 +176,33 @@ impl StepCounter {
 }
 
 /// Expands the templates in the content of a secret or config.
-pub fn expand_content(text: &str, context: &TemplateContext, lookup: Lookup<'_>) -> Result<String, TemplateError> {
+pub fn expand_content(
+    text: &str,
+    context: &TemplateContext,
+    lookup: Lookup<'_>,
+) -> Result<String, TemplateError> {
     let call = |name: &str, args: &[Value]| call_function(name, args, lookup);
     parse_and_check_fields(text, CONTENT_FUNCTIONS)?
-        .render(&RenderContext { root: &context.to_json(), missing_text: "", strict: false, call: &call })
+        .render(&RenderContext {
+            root: &context.to_json(),
+            missing_text: "",
+            strict: false,
+            call: &call,
+        })
         .map_err(TemplateError::Render)
 }
 
 /// Checks that [`expand_content`] can expand `text`, assuming that all lookups succeed.
 pub fn check_content(text: &str) -> Result<(), TemplateError> {
-    let call = |name: &str, args: &[Value]| call_function(name, args, &|_, _| Ok("sample".to_owned()));
+    let call =
+        |name: &str, args: &[Value]| call_function(name, args, &|_, _| Ok("sample".to_owned()));
     parse_and_check_fields(text, CONTENT_FUNCTIONS)?
-        .check_all_branches(&RenderContext { root: &sample_data(), missing_text: "", strict: false, call: &call })
+        .check_all_branches(&RenderContext {
+            root: &sample_data(),
+            missing_text: "",
+            strict: false,
+            call: &call,
+        })
         .map_err(TemplateError::Render)
 }
 
@@ -170,7 +216,9 @@ fn parse_and_check_fields(text: &str, functions: &[&str]) -> Result<Template, Te
 
 fn is_known_field(names: &[String]) -> bool {
     let field = format!(".{}", names.join("."));
-    let is_label = field.strip_prefix(LABEL_PREFIX).is_some_and(|label| !label.contains('.'));
+    let is_label = field
+        .strip_prefix(LABEL_PREFIX)
+        .is_some_and(|label| !label.contains('.'));
     is_label || STRING_FIELDS.contains(&field.as_str()) || MAP_FIELDS.contains(&field.as_str())
 }
 
@@ -178,12 +226,19 @@ fn call_spec_function(name: &str, args: &[Value]) -> Option<Result<Value, Custom
     call_function(name, args, &|_, _| Ok(String::new()))
 }
 
-fn call_function(name: &str, args: &[Value], lookup: Lookup<'_>) -> Option<Result<Value, CustomError>> {
+fn call_function(
+    name: &str,
+    args: &[Value],
+    lookup: Lookup<'_>,
+) -> Option<Result<Value, CustomError>> {
     match (name, args) {
         ("join", [Value::String(separator), parts @ ..])
             if separator.len().saturating_mul(parts.len()) > MAX_SPEC_BYTES =>
         {
-            Some(Err(format!("the output exceeds the limit of {MAX_SPEC_BYTES} bytes").into()))
+            Some(Err(format!(
+                "the output exceeds the limit of {MAX_SPEC_BYTES} bytes"
+            )
+            .into()))
         }
         ("join", [Value::String(separator), parts @ ..]) => {
             let parts: Option<Vec<&str>> = parts.iter().map(Value::as_str).collect();
@@ -194,8 +249,12 @@ fn call_function(name: &str, args: &[Value], lookup: Lookup<'_>) -> Option<Resul
             )
         }
         ("join", _) => Some(Err("expected strings, for example: join \",\" .A .B".into())),
-        ("secret" | "config" | "env", [Value::String(argument)]) => Some(lookup(name, argument).map(Value::String)),
-        ("secret" | "config" | "env", _) => Some(Err(format!("expected one name: {name} \"name\"").into())),
+        ("secret" | "config" | "env", [Value::String(argument)]) => {
+            Some(lookup(name, argument).map(Value::String))
+        }
+        ("secret" | "config" | "env", _) => {
+            Some(Err(format!("expected one name: {name} \"name\"").into()))
+        }
         _ => None,
     }
 }
@@ -236,7 +295,10 @@ mod tests {
         TemplateContext {
             service_id: PublicId::from_u128(1),
             service_name: "web".into(),
-            service_labels: BTreeMap::from([("tier".into(), "front".into()), ("a.b c".into(), "dotted".into())]),
+            service_labels: BTreeMap::from([
+                ("tier".into(), "front".into()),
+                ("a.b c".into(), "dotted".into()),
+            ]),
             node_id: NodeId::from_u128(2),
             node_hostname: "n1".into(),
             node_os: "linux".into(),
@@ -254,17 +316,32 @@ mod tests {
             ("", String::new()),
             ("plain }} text { {", "plain }} text { {".into()),
             ("h-{{.Task.Slot}}", "h-7".into()),
-            ("{{ .Service.Name }}/{{.Service.ID}}", format!("web/{}", id(1))),
+            (
+                "{{ .Service.Name }}/{{.Service.ID}}",
+                format!("web/{}", id(1)),
+            ),
             ("{{.Node.ID}}{{.Node.Hostname}}", format!("{}n1", id(2))),
-            ("{{.Node.Platform.OS}}-{{.Node.Platform.Architecture}}", "linux-x86_64".into()),
+            (
+                "{{.Node.Platform.OS}}-{{.Node.Platform.Architecture}}",
+                "linux-x86_64".into(),
+            ),
             ("{{.Task.ID}}={{.Task.Name}}", format!("{}=web.7.x", id(3))),
             (r#"{{index .Service.Labels "tier"}}"#, "front".into()),
-            (r#"{{ index  .Service.Labels   "a.b c" }}!"#, "dotted!".into()),
-            (r#"{{.Service.Labels.tier}}{{index .Service.Labels "none"}}"#, "front".into()),
+            (
+                r#"{{ index  .Service.Labels   "a.b c" }}!"#,
+                "dotted!".into(),
+            ),
+            (
+                r#"{{.Service.Labels.tier}}{{index .Service.Labels "none"}}"#,
+                "front".into(),
+            ),
             (r#"{{"{{"}}x{{"}}"}}"#, "{{x}}".into()),
             (r#"{{"a\"b\\"}}{{`c\`}}"#, r#"a"b\c\"#.into()),
             (r#"{{join "-" .Service.Name .Task.Slot}}"#, "web-7".into()),
-            (r#"{{if eq .Task.Slot "7"}}lucky{{else}}other{{end}}"#, "lucky".into()),
+            (
+                r#"{{if eq .Task.Slot "7"}}lucky{{else}}other{{end}}"#,
+                "lucky".into(),
+            ),
             (
                 r#"{{with .Node}}{{.Hostname}}{{end}}{{range $k, $v := .Service.Labels}},{{$v}}{{end}}"#,
                 "n1,dotted,front".into(),
@@ -278,8 +355,14 @@ mod tests {
 
     #[test]
     fn global_task_slot_expands_to_node_id() {
-        let global = TemplateContext { slot: Slot::Node(NodeId::from_u128(2)), ..context() };
-        assert_eq!(expand("{{.Task.Slot}}", &global), Ok(NodeId::from_u128(2).to_string()));
+        let global = TemplateContext {
+            slot: Slot::Node(NodeId::from_u128(2)),
+            ..context()
+        };
+        assert_eq!(
+            expand("{{.Task.Slot}}", &global),
+            Ok(NodeId::from_u128(2).to_string())
+        );
     }
 
     #[test]
@@ -313,7 +396,10 @@ mod tests {
             assert!(check(text).is_err(), "{text}");
         }
         let error = check("{{.Task.Foo}}").unwrap_err().to_string();
-        assert!(error.starts_with(r#"unknown template "{{.Task.Foo}}": expected .Service.ID, "#), "{error}");
+        assert!(
+            error.starts_with(r#"unknown template "{{.Task.Foo}}": expected .Service.ID, "#),
+            "{error}"
+        );
     }
 
     #[test]
@@ -325,15 +411,25 @@ mod tests {
         };
         let text = r#"{{.Service.Name}}: {{secret "token"}} {{env "LEVEL"}}"#;
         assert_eq!(check_content(text), Ok(()));
-        assert_eq!(expand_content(text, &context(), &lookup).as_deref(), Ok("web: hush level"));
+        assert_eq!(
+            expand_content(text, &context(), &lookup).as_deref(),
+            Ok("web: hush level")
+        );
         let missing = r#"{{config "nginx.conf"}}"#;
         assert_eq!(check_content(missing), Ok(()));
         assert_eq!(
-            expand_content(missing, &context(), &lookup).unwrap_err().to_string(),
+            expand_content(missing, &context(), &lookup)
+                .unwrap_err()
+                .to_string(),
             "config: the task has no config nginx.conf"
         );
         assert!(check_content("{{secret}}").is_err());
-        assert!(check_content("{{.Service.Nmae}}").unwrap_err().to_string().contains("unknown template"));
+        assert!(
+            check_content("{{.Service.Nmae}}")
+                .unwrap_err()
+                .to_string()
+                .contains("unknown template")
+        );
     }
 
     proptest::proptest! {

@@ -26,7 +26,9 @@ pub enum CodecError {
     #[error("unknown format (first byte {0:#04x})")]
     Format(u8),
     /// The version byte has this unsupported value.
-    #[error("version {0}, but this build reads only version {VERSION}: the data is from an incompatible build of peer")]
+    #[error(
+        "version {0}, but this build reads only version {VERSION}: the data is from an incompatible build of peer"
+    )]
     Version(u8),
     /// bincode could not decode the body.
     #[error("malformed: {0}")]
@@ -54,7 +56,8 @@ fn encode_with_header<const N: usize, T: Serialize>(header: [u8; N], value: &T) 
     bytes.extend(header);
     // This cannot fail: writing to a Vec always succeeds, and our types use nothing that bincode
     // rejects (maps of unknown length, `flatten`).
-    bincode::serde::encode_into_std_write(value, &mut bytes, CONFIG).expect("encoding into memory cannot fail");
+    bincode::serde::encode_into_std_write(value, &mut bytes, CONFIG)
+        .expect("encoding into memory cannot fail");
     bytes
 }
 
@@ -64,7 +67,9 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], max: usize) -> Result<T, CodecE
     if bytes.len() > max {
         return Err(CodecError::TooLarge(bytes.len(), max));
     }
-    let [format, version, body @ ..] = bytes else { return Err(CodecError::TooShort(bytes.len())) };
+    let [format, version, body @ ..] = bytes else {
+        return Err(CodecError::TooShort(bytes.len()));
+    };
     if *format != FORMAT_BINCODE2 {
         return Err(CodecError::Format(*format));
     }
@@ -82,7 +87,8 @@ pub fn encode_nested<T: Serialize>(value: &T) -> Vec<u8> {
 /// Returns the length of [`encode_nested`]'s result, without allocating it.
 pub fn nested_len<T: Serialize>(value: &T) -> usize {
     let mut writer = bincode::enc::write::SizeWriter::default();
-    bincode::serde::encode_into_writer(value, &mut writer, CONFIG).map_or(usize::MAX / 4, |()| writer.bytes_written)
+    bincode::serde::encode_into_writer(value, &mut writer, CONFIG)
+        .map_or(usize::MAX / 4, |()| writer.bytes_written)
 }
 
 /// Decodes a value that [`encode_nested`] produced. The value must fill `bytes`.
@@ -104,8 +110,8 @@ pub fn encode_headerless<T: Serialize>(value: &T, buffer: &mut [u8]) -> Option<u
 pub fn decode_headerless<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
     // With the limit, bincode rejects a malicious length before it allocates.
     let config = CONFIG.with_limit::<{ 2 * crate::limits::MAX_MESSAGE_BYTES }>();
-    let (value, used) =
-        bincode::serde::decode_from_slice(bytes, config).map_err(|e| CodecError::Malformed(e.to_string()))?;
+    let (value, used) = bincode::serde::decode_from_slice(bytes, config)
+        .map_err(|e| CodecError::Malformed(e.to_string()))?;
     Ok((value, bytes.get(used..).unwrap_or_default()))
 }
 
@@ -131,33 +137,63 @@ mod tests {
     fn decode_reports_specific_error_for_invalid_input() {
         let good = encode(&7u32);
         assert_eq!(decode::<u32>(&good, 100), Ok(7));
-        assert_eq!(decode::<u32>(&good, 1), Err(CodecError::TooLarge(good.len(), 1)));
+        assert_eq!(
+            decode::<u32>(&good, 1),
+            Err(CodecError::TooLarge(good.len(), 1))
+        );
         assert_eq!(decode::<u32>(&[good[0]], 100), Err(CodecError::TooShort(1)));
-        assert_eq!(decode::<u32>(&[b'{', b'"', 1], 100), Err(CodecError::Format(b'{')));
-        assert_eq!(decode::<u32>(&[good[0], 9, 7], 100), Err(CodecError::Version(9)));
+        assert_eq!(
+            decode::<u32>(&[b'{', b'"', 1], 100),
+            Err(CodecError::Format(b'{'))
+        );
+        assert_eq!(
+            decode::<u32>(&[good[0], 9, 7], 100),
+            Err(CodecError::Version(9))
+        );
         let long = [good.as_slice(), &[0]].concat();
         assert_eq!(decode::<u32>(&long, 100), Err(CodecError::Trailing(1)));
     }
 
     #[test]
     fn primitives_match_golden_bytes() {
-        assert_eq!(encode(&0x0102_0304_0506_0708u64), [0xb2, VERSION, 253, 8, 7, 6, 5, 4, 3, 2, 1]);
-        assert_eq!(encode(&vec![1u32, 250, 251, 65_536]), [0xb2, VERSION, 4, 1, 250, 251, 251, 0, 252, 0, 0, 1, 0]);
+        assert_eq!(
+            encode(&0x0102_0304_0506_0708u64),
+            [0xb2, VERSION, 253, 8, 7, 6, 5, 4, 3, 2, 1]
+        );
+        assert_eq!(
+            encode(&vec![1u32, 250, 251, 65_536]),
+            [0xb2, VERSION, 4, 1, 250, 251, 251, 0, 252, 0, 0, 1, 0]
+        );
         let mixed = (Some("é"), -3i64, true, None::<u8>, i64::MIN);
         let min = [253, 255, 255, 255, 255, 255, 255, 255, 255];
-        assert_eq!(encode(&mixed), [&[0xb2, VERSION, 1, 2, 0xc3, 0xa9, 5, 1, 0][..], &min].concat());
+        assert_eq!(
+            encode(&mixed),
+            [&[0xb2, VERSION, 1, 2, 0xc3, 0xa9, 5, 1, 0][..], &min].concat()
+        );
         let addr: std::net::SocketAddr = ([10, 0, 0, 7], 7373).into();
-        assert_eq!(encode(&addr), [0xb2, VERSION, 0, 10, 0, 0, 7, 251, 0xcd, 0x1c]);
+        assert_eq!(
+            encode(&addr),
+            [0xb2, VERSION, 0, 10, 0, 0, 7, 251, 0xcd, 0x1c]
+        );
         assert_eq!(decode(&encode(&addr), 100), Ok(addr));
-        assert_eq!(decode(&encode(&(-3i64, i64::MIN)), 100), Ok((-3i64, i64::MIN)));
+        assert_eq!(
+            decode(&encode(&(-3i64, i64::MIN)), 100),
+            Ok((-3i64, i64::MIN))
+        );
     }
 
     #[test]
     fn decode_rejects_huge_declared_length() {
         let huge_length = [0xb2, VERSION, 3, 253, 0, 0, 0, 0, 1, 0, 0, 0];
-        assert!(matches!(decode::<Message>(&huge_length, 100), Err(CodecError::Malformed(_))));
+        assert!(matches!(
+            decode::<Message>(&huge_length, 100),
+            Err(CodecError::Malformed(_))
+        ));
         let text = [0xb2, VERSION, 252, 0, 0, 0, 1];
-        assert!(matches!(decode::<String>(&text, 100), Err(CodecError::Malformed(_))));
+        assert!(matches!(
+            decode::<String>(&text, 100),
+            Err(CodecError::Malformed(_))
+        ));
     }
 
     #[test]
@@ -165,8 +201,15 @@ mod tests {
         for length in [0usize, 1, 250, 251, 1_000, 70_000] {
             let bytes: Vec<u8> = (0..length).map(|n| n as u8).collect();
             let encoded = encode(&Message::Gossip(bytes.clone()));
-            assert_eq!(encoded.get(3..), encode(&bytes).get(2..), "payload of {length} bytes");
-            assert_eq!(decode::<Message>(&encoded, encoded.len()), Ok(Message::Gossip(bytes)));
+            assert_eq!(
+                encoded.get(3..),
+                encode(&bytes).get(2..),
+                "payload of {length} bytes"
+            );
+            assert_eq!(
+                decode::<Message>(&encoded, encoded.len()),
+                Ok(Message::Gossip(bytes))
+            );
         }
     }
 

@@ -222,8 +222,12 @@ impl Key {
     /// a value. The owner of a task's status is in the task's record instead.
     pub fn owner(&self) -> Option<NodeId> {
         match self {
-            Key::NodeDescription(node) | Key::Attachments(node) | Key::DiskPressure(node) => Some(*node),
-            Key::Unknown(raw) if self.writer() == Writer::Node => Some(codec::decode_headerless(&raw.bytes).ok()?.0),
+            Key::NodeDescription(node) | Key::Attachments(node) | Key::DiskPressure(node) => {
+                Some(*node)
+            }
+            Key::Unknown(raw) if self.writer() == Writer::Node => {
+                Some(codec::decode_headerless(&raw.bytes).ok()?.0)
+            }
             _ => None,
         }
     }
@@ -245,12 +249,22 @@ impl Value {
 fn read_rollout(raw: &RawValue) -> Option<(Value, Option<Box<RawValue>>)> {
     if raw.version == 1 {
         let rollout: Rollout = codec::decode_nested(&[&raw.bytes[..], &[0]].concat()).ok()?;
-        return rollout.canary.is_none().then_some((Value::Rollout(rollout), None));
+        return rollout
+            .canary
+            .is_none()
+            .then_some((Value::Rollout(rollout), None));
     }
     let (value, extension) = read_known_fields(raw, 2, Value::Rollout)?;
     // An empty extension keeps the author's version, which `Value::to_raw` would not choose.
     let fits_version_1 = matches!(&value, Value::Rollout(rollout) if rollout.canary.is_none());
-    let empty = || fits_version_1.then(|| Box::new(RawValue { version: raw.version, bytes: Vec::new() }));
+    let empty = || {
+        fits_version_1.then(|| {
+            Box::new(RawValue {
+                version: raw.version,
+                bytes: Vec::new(),
+            })
+        })
+    };
     Some((value, extension.or_else(empty)))
 }
 
@@ -266,7 +280,13 @@ fn read_known_fields<T: de::DeserializeOwned>(
         return Some((variant(codec::decode_nested(&raw.bytes).ok()?), None));
     }
     let (value, rest) = codec::decode_headerless(&raw.bytes).ok()?;
-    Some((variant(value), Some(Box::new(RawValue { version: raw.version, bytes: rest.to_vec() }))))
+    Some((
+        variant(value),
+        Some(Box::new(RawValue {
+            version: raw.version,
+            bytes: rest.to_vec(),
+        })),
+    ))
 }
 
 // Traces are JSON, and use the derived form, which names the variants.
@@ -301,23 +321,52 @@ struct Envelope<L> {
 
 impl Serialize for Record {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let to_raw = if self.extension.is_some() { Value::to_latest_version } else { Value::to_raw };
+        let to_raw = if self.extension.is_some() {
+            Value::to_latest_version
+        } else {
+            Value::to_raw
+        };
         let mut value = self.value.as_ref().map(to_raw);
         if let Some((value, extension)) = value.as_mut().zip(self.extension.as_ref()) {
             value.version = extension.version;
             value.bytes.extend(&extension.bytes);
         }
-        let Self { stamp, seq, lineage, .. } = self;
-        Envelope { key: self.key.to_raw(), value, stamp: *stamp, seq: *seq, lineage }.serialize(serializer)
+        let Self {
+            stamp,
+            seq,
+            lineage,
+            ..
+        } = self;
+        Envelope {
+            key: self.key.to_raw(),
+            value,
+            stamp: *stamp,
+            seq: *seq,
+            lineage,
+        }
+        .serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Record {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let Envelope { key, value, stamp, seq, lineage } = Envelope::<Lineage>::deserialize(deserializer)?;
+        let Envelope {
+            key,
+            value,
+            stamp,
+            seq,
+            lineage,
+        } = Envelope::<Lineage>::deserialize(deserializer)?;
         let key = Key::from_raw(key);
         let (value, extension) = value.map(|raw| Value::from_raw(&key, raw)).unzip();
-        Ok(Self { key, value, extension: extension.flatten(), stamp, seq, lineage })
+        Ok(Self {
+            key,
+            value,
+            extension: extension.flatten(),
+            stamp,
+            seq,
+            lineage,
+        })
     }
 }
 
@@ -333,9 +382,19 @@ mod tests {
 
     fn encode(kind: u8, key: &[u8], version: u16, value: &[u8]) -> Vec<u8> {
         codec::encode(&Envelope {
-            key: RawKey { kind, bytes: key.to_vec() },
-            value: Some(RawValue { version, bytes: value.to_vec() }),
-            stamp: Stamp { term: Term::ZERO, hlc: Hlc(1), author: NodeId::from_u128(1) },
+            key: RawKey {
+                kind,
+                bytes: key.to_vec(),
+            },
+            value: Some(RawValue {
+                version,
+                bytes: value.to_vec(),
+            }),
+            stamp: Stamp {
+                term: Term::ZERO,
+                hlc: Hlc(1),
+                author: NodeId::from_u128(1),
+            },
             seq: 1,
             lineage: Lineage::default(),
         })
@@ -355,7 +414,13 @@ mod tests {
 
     #[test]
     fn rollout_of_any_version_is_read_and_encoded_unchanged() {
-        let (service, id) = (ServiceId::from_u128(1), RevisionId { hlc: Hlc(1), author: NodeId::from_u128(1) });
+        let (service, id) = (
+            ServiceId::from_u128(1),
+            RevisionId {
+                hlc: Hlc(1),
+                author: NodeId::from_u128(1),
+            },
+        );
         let plain = Rollout {
             service,
             from: None,
@@ -369,11 +434,26 @@ mod tests {
             canary: None,
         };
         let (phase, since) = (CanaryPhase::Running, WallTime(2));
-        let canary = Canary { id, step: 0, phase, percent: 10, slots: [2].into(), since, outcome: None };
-        let split = Rollout { canary: Some(canary), ..plain.clone() };
-        let [short, long] = [&plain, &split].map(|rollout| Value::Rollout(rollout.clone()).to_raw());
+        let canary = Canary {
+            id,
+            step: 0,
+            phase,
+            percent: 10,
+            slots: [2].into(),
+            since,
+            outcome: None,
+        };
+        let split = Rollout {
+            canary: Some(canary),
+            ..plain.clone()
+        };
+        let [short, long] =
+            [&plain, &split].map(|rollout| Value::Rollout(rollout.clone()).to_raw());
         assert_eq!((short.version, long.version), (1, 2));
-        assert!(long.bytes.starts_with(&short.bytes), "an older agent must be able to read the first fields");
+        assert!(
+            long.bytes.starts_with(&short.bytes),
+            "an older agent must be able to read the first fields"
+        );
         let cases: [(u16, &RawValue, &[u8], Option<&Rollout>); 7] = [
             (1, &short, &[], Some(&plain)),
             (2, &long, &[], Some(&split)),
@@ -385,9 +465,18 @@ mod tests {
         ];
         for (version, raw, rest, expected) in cases {
             let key = Key::Rollout(service).to_raw();
-            let bytes = encode(key.kind, &key.bytes, version, &[&raw.bytes[..], rest].concat());
+            let bytes = encode(
+                key.kind,
+                &key.bytes,
+                version,
+                &[&raw.bytes[..], rest].concat(),
+            );
             let record = decode(&bytes).unwrap();
-            let rollout = if let Some(Value::Rollout(rollout)) = &record.value { Some(rollout) } else { None };
+            let rollout = if let Some(Value::Rollout(rollout)) = &record.value {
+                Some(rollout)
+            } else {
+                None
+            };
             assert_eq!(rollout, expected, "version {version}");
             assert_eq!(codec::encode(&record), bytes, "version {version}");
         }
@@ -396,13 +485,23 @@ mod tests {
     #[test]
     fn undecodable_key_or_value_is_kept_opaque() {
         let kind = Key::TaskHistoryLimit.kind();
-        assert_eq!(decode(&encode(kind, &[], 1, &[7])).unwrap().value, Some(Value::TaskHistoryLimit(7)));
-        for (key, version, value) in
-            [(&[][..], 1, &[7, 1][..]), (&[], 1, &[]), (&[], 2, &[]), (&[], 0, &[7]), (&[1], 1, &[7])]
-        {
+        assert_eq!(
+            decode(&encode(kind, &[], 1, &[7])).unwrap().value,
+            Some(Value::TaskHistoryLimit(7))
+        );
+        for (key, version, value) in [
+            (&[][..], 1, &[7, 1][..]),
+            (&[], 1, &[]),
+            (&[], 2, &[]),
+            (&[], 0, &[7]),
+            (&[1], 1, &[7]),
+        ] {
             let bytes = encode(kind, key, version, value);
             let record = decode(&bytes).unwrap();
-            assert!(matches!(record.value, Some(Value::Unknown(_))), "{record:?}");
+            assert!(
+                matches!(record.value, Some(Value::Unknown(_))),
+                "{record:?}"
+            );
             assert_eq!(record.key == Key::TaskHistoryLimit, key.is_empty());
             assert_eq!(codec::encode(&record), bytes);
         }
@@ -410,7 +509,12 @@ mod tests {
 
     #[test]
     fn key_with_padded_length_is_kept_opaque() {
-        let bytes = encode(Key::Volume(String::new()).kind(), &[251, 1, 0, b'a'], 1, &[]);
+        let bytes = encode(
+            Key::Volume(String::new()).kind(),
+            &[251, 1, 0, b'a'],
+            1,
+            &[],
+        );
         let record = decode(&bytes).unwrap();
         assert!(matches!(record.key, Key::Unknown(_)), "{record:?}");
         assert_eq!(codec::encode(&record), bytes);
@@ -418,16 +522,25 @@ mod tests {
 
     #[test]
     fn feature_rule_can_depend_on_the_value() {
-        let later = Feature { name: "a long history", since: 2 };
+        let later = Feature {
+            name: "a long history",
+            since: 2,
+        };
         let rule = |limit: &u32| if *limit > 99 { later } else { Feature::BASE };
-        assert_eq!([5, 100].map(|limit| FeatureRule::feature_of(&rule, &limit)), [Feature::BASE, later]);
+        assert_eq!(
+            [5, 100].map(|limit| FeatureRule::feature_of(&rule, &limit)),
+            [Feature::BASE, later]
+        );
     }
 
     #[test]
     fn key_in_json_names_its_variant() {
         let text = serde_json::to_string(&Key::Volume("data".into())).unwrap();
         assert_eq!(text, r#"{"Volume":"data"}"#);
-        assert_eq!(serde_json::from_str::<Key>(&text).unwrap(), Key::Volume("data".into()));
+        assert_eq!(
+            serde_json::from_str::<Key>(&text).unwrap(),
+            Key::Volume("data".into())
+        );
     }
 
     proptest! {

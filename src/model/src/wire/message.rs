@@ -281,7 +281,8 @@ pub fn traffic_category(bytes: &[u8]) -> &'static str {
 /// Returns true if `bytes` is a message of a later protocol version. It reads only the header and
 /// the variant tag.
 pub fn is_from_later_version(bytes: &[u8]) -> bool {
-    matches!(bytes, [codec::FORMAT_BINCODE2, codec::VERSION, _, ..]) && traffic_category(bytes) == "other"
+    matches!(bytes, [codec::FORMAT_BINCODE2, codec::VERSION, _, ..])
+        && traffic_category(bytes) == "other"
 }
 
 /// One entry of the member table.
@@ -418,27 +419,94 @@ mod tests {
     #[test]
     fn traffic_category_matches_variant_tag() {
         let author = NodeId::from_u128(1);
-        let (service, canary) = (ServiceId::from_u128(1), RevisionId { hlc: crate::record::Hlc(1), author });
-        let traffic = TrafficReport { service, canary, generation: 1, started_us: 1, sent_us: 1, counts: [].into() };
+        let (service, canary) = (
+            ServiceId::from_u128(1),
+            RevisionId {
+                hlc: crate::record::Hlc(1),
+                author,
+            },
+        );
+        let traffic = TrafficReport {
+            service,
+            canary,
+            generation: 1,
+            started_us: 1,
+            sent_us: 1,
+            counts: [].into(),
+        };
         for (message, expected) in [
             (Message::Gossip(Vec::new()), "membership"),
             (Message::Leaving, "membership"),
-            (Message::MemberHashes { buckets: Vec::new() }, "membership"),
-            (Message::Push { records: Vec::new() }, "records"),
+            (
+                Message::MemberHashes {
+                    buckets: Vec::new(),
+                },
+                "membership",
+            ),
+            (
+                Message::Push {
+                    records: Vec::new(),
+                },
+                "records",
+            ),
             (Message::CompareHash { hash: 1 }, "records"),
-            (Message::HashMismatch { buckets: Vec::new() }, "records"),
-            (Message::PushAck { versions: VersionVector::new() }, "records"),
-            (Message::TombstonesCollected { positions: Vec::new() }, "records"),
-            (Message::NextPageRequest { nonce: 1, scope: Scope::All, received: VersionVector::new() }, "records"),
+            (
+                Message::HashMismatch {
+                    buckets: Vec::new(),
+                },
+                "records",
+            ),
+            (
+                Message::PushAck {
+                    versions: VersionVector::new(),
+                },
+                "records",
+            ),
+            (
+                Message::TombstonesCollected {
+                    positions: Vec::new(),
+                },
+                "records",
+            ),
+            (
+                Message::NextPageRequest {
+                    nonce: 1,
+                    scope: Scope::All,
+                    received: VersionVector::new(),
+                },
+                "records",
+            ),
             (Message::RoutesAppliedRequest { author, seq: 1 }, "routing"),
             (Message::RoutesApplied { author, seq: 1 }, "routing"),
-            (Message::RequestPermits { number: 1, leadership_id: 0, requests: Vec::new() }, "lease"),
-            (Message::GrantPermits { number: 1, leadership_id: 0, tasks: Vec::new() }, "lease"),
+            (
+                Message::RequestPermits {
+                    number: 1,
+                    leadership_id: 0,
+                    requests: Vec::new(),
+                },
+                "lease",
+            ),
+            (
+                Message::GrantPermits {
+                    number: 1,
+                    leadership_id: 0,
+                    tasks: Vec::new(),
+                },
+                "lease",
+            ),
             (Message::ClockRequest, "lease"),
             (Message::DataKeyRequest { tasks: Vec::new() }, "records"),
             (Message::KeyGrantRequest, "records"),
             (Message::CanaryTraffic(traffic), "routing"),
-            (Message::Lease(LeaseMessage::Release { ballot: Term { round: 0, node: author } }), "lease"),
+            (
+                Message::Lease(LeaseMessage::Release {
+                    ballot: Term {
+                        round: 0,
+                        node: author,
+                    },
+                }),
+                "lease",
+            ),
         ] {
             assert_eq!(traffic_category(&encode(&message)), expected, "{message:?}");
         }

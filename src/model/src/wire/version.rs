@@ -21,7 +21,14 @@ impl VersionRange {
 
     /// Checks that this range reaches the cluster's minimum protocol version.
     pub fn check_minimum(self, required: u16) -> Result<(), OutdatedAgent> {
-        if self.max >= required { Ok(()) } else { Err(OutdatedAgent { required, supported: self }) }
+        if self.max >= required {
+            Ok(())
+        } else {
+            Err(OutdatedAgent {
+                required,
+                supported: self,
+            })
+        }
     }
 
     /// Returns the highest version that this node and `remote` both support.
@@ -30,7 +37,10 @@ impl VersionRange {
         if version >= self.min.max(remote.min) {
             Ok(version)
         } else {
-            Err(IncompatibleVersions { local: self, remote })
+            Err(IncompatibleVersions {
+                local: self,
+                remote,
+            })
         }
     }
 }
@@ -68,7 +78,10 @@ pub struct Feature {
 
 impl Feature {
     /// Everything in the first protocol version.
-    pub const BASE: Self = Self { name: "this change", since: 1 };
+    pub const BASE: Self = Self {
+        name: "this change",
+        since: 1,
+    };
 }
 
 /// The error for an agent that is older than a feature which its cluster uses.
@@ -95,7 +108,10 @@ mod tests {
     fn negotiation_selects_highest_common_version() {
         assert_eq!(range(1, 3).negotiate(range(2, 5)), Ok(3));
         assert_eq!(range(2, 5).negotiate(range(1, 2)), Ok(2));
-        assert!(range(1, 5).negotiate(range(4, 2)).is_err(), "an empty range matches nothing");
+        assert!(
+            range(1, 5).negotiate(range(4, 2)).is_err(),
+            "an empty range matches nothing"
+        );
     }
 
     #[test]

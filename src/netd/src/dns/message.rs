@@ -1,6 +1,8 @@
 //! Parsing of DNS queries and encoding of responses (RFC 1035, and RFC 6891 for EDNS).
 
-use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::op::{
+    Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
+};
 use hickory_proto::rr::rdata::{A, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable, BinEncoder};
@@ -41,23 +43,39 @@ impl Request {
     /// Parses a query. The error holds the response, or `None` if the message is not a query.
     pub(super) fn parse(bytes: &[u8], protocol: Protocol) -> Result<Self, Option<Vec<u8>>> {
         let header = Header::read(&mut BinDecoder::new(bytes)).ok();
-        let Header { metadata, counts } =
-            header.filter(|header| header.metadata.message_type == MessageType::Query).ok_or(None)?;
+        let Header { metadata, counts } = header
+            .filter(|header| header.metadata.message_type == MessageType::Query)
+            .ok_or(None)?;
         let reject = |code| Some(encode(&response_to(&metadata, code), MIN_UDP_BYTES));
         if metadata.op_code != OpCode::Query {
             return Err(reject(ResponseCode::NotImp));
         }
-        let message = (counts.queries == 1).then(|| Message::from_vec(bytes).ok()).flatten();
+        let message = (counts.queries == 1)
+            .then(|| Message::from_vec(bytes).ok())
+            .flatten();
         let mut message = message.ok_or_else(|| reject(ResponseCode::FormErr))?;
-        let question = message.queries.pop().ok_or_else(|| reject(ResponseCode::FormErr))?;
+        let question = message
+            .queries
+            .pop()
+            .ok_or_else(|| reject(ResponseCode::FormErr))?;
         let max_response_bytes = match protocol {
             Protocol::Udp => message.max_payload().clamp(MIN_UDP_BYTES, MAX_UDP_BYTES),
             Protocol::Tcp => u16::MAX,
         };
         let version = message.version();
-        let request =
-            Self { protocol, max_response_bytes, bytes: bytes.to_vec(), metadata, question, edns: message.edns };
-        if version > 0 { Err(Some(request.empty_response(ResponseCode::BADVERS))) } else { Ok(request) }
+        let request = Self {
+            protocol,
+            max_response_bytes,
+            bytes: bytes.to_vec(),
+            metadata,
+            question,
+            edns: message.edns,
+        };
+        if version > 0 {
+            Err(Some(request.empty_response(ResponseCode::BADVERS)))
+        } else {
+            Ok(request)
+        }
     }
 
     pub(super) fn name(&self) -> String {
@@ -99,7 +117,8 @@ impl Request {
 
     fn record_response(&self, records: impl IntoIterator<Item = RData>) -> Vec<u8> {
         let mut response = self.response(ResponseCode::NoError);
-        let record = |data| Record::from_rdata(self.question.name.clone(), TTL.as_secs() as u32, data);
+        let record =
+            |data| Record::from_rdata(self.question.name.clone(), TTL.as_secs() as u32, data);
         response.answers.extend(records.into_iter().map(record));
         encode(&response, self.max_response_bytes)
     }
@@ -109,7 +128,8 @@ impl Request {
         response.queries.push(self.question.clone());
         response.edns = self.edns.as_ref().map(|requested| {
             let mut edns = Edns::new();
-            edns.set_max_payload(ADVERTISED_UDP_BYTES).set_dnssec_ok(requested.flags().dnssec_ok);
+            edns.set_max_payload(ADVERTISED_UDP_BYTES)
+                .set_dnssec_ok(requested.flags().dnssec_ok);
             edns
         });
         response
@@ -128,15 +148,22 @@ impl Request {
         let code = metadata.response_code;
         let has_same_question = match counts.queries {
             // A server that rejects a query may omit the question.
-            0 => !matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) && counts.answers == 0,
+            0 => {
+                !matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
+                    && counts.answers == 0
+            }
             1 => Query::read(&mut decoder).is_ok_and(|question| question == self.question),
             _ => false,
         };
-        if metadata.id != id || metadata.message_type != MessageType::Response || !has_same_question {
+        if metadata.id != id || metadata.message_type != MessageType::Response || !has_same_question
+        {
             return None;
         }
         if bytes.len() > usize::from(self.max_response_bytes) {
-            return Some((code, encode(&self.response(code).truncate(), self.max_response_bytes)));
+            return Some((
+                code,
+                encode(&self.response(code).truncate(), self.max_response_bytes),
+            ));
         }
         Some((code, replace_id(bytes, self.metadata.id)))
     }
@@ -162,7 +189,9 @@ fn encode(message: &Message, max_bytes: u16) -> Vec<u8> {
     encoder.set_max_size(max_bytes);
     if message.emit(&mut encoder).is_err() {
         // A header alone can always be encoded.
-        return response_to(&message.metadata, ResponseCode::ServFail).to_vec().unwrap_or_default();
+        return response_to(&message.metadata, ResponseCode::ServFail)
+            .to_vec()
+            .unwrap_or_default();
     }
     encoder.trim();
     bytes
@@ -172,7 +201,10 @@ fn encode(message: &Message, max_bytes: u16) -> Vec<u8> {
 pub(super) async fn read_frame(stream: &mut TcpStream, max_bytes: usize) -> io::Result<Vec<u8>> {
     let length = usize::from(stream.read_u16().await?);
     if length > max_bytes {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the DNS message is too long"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the DNS message is too long",
+        ));
     }
     let mut message = vec![0; length];
     stream.read_exact(&mut message).await?;
@@ -182,5 +214,7 @@ pub(super) async fn read_frame(stream: &mut TcpStream, max_bytes: usize) -> io::
 /// Writes one message to a TCP connection.
 pub(super) async fn write_frame(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
-    stream.write_all(&[&length.to_be_bytes()[..], message].concat()).await
+    stream
+        .write_all(&[&length.to_be_bytes()[..], message].concat())
+        .await
 }

@@ -62,9 +62,14 @@ impl Sockets {
         let bind = || {
             let udp = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
             socket2::SockRef::from(&udp).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
-            Ok(Self { udp, tcp: std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))? })
+            Ok(Self {
+                udp,
+                tcp: std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?,
+            })
         };
-        router.run(bind).map_err(|error| io::Error::new(error.kind(), format!("cannot bind the DNS port: {error}")))
+        router.run(bind).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot bind the DNS port: {error}"))
+        })
     }
 }
 
@@ -81,33 +86,61 @@ impl Server {
     /// # Errors
     /// Fails if the sockets cannot be duplicated.
     pub fn start(sockets: &Sockets, table: Arc<RwLock<NetworkTable>>) -> io::Result<Self> {
-        Self::with_upstream(sockets, table, Upstream::new("/etc/resolv.conf".into(), PORT))
+        Self::with_upstream(
+            sockets,
+            table,
+            Upstream::new("/etc/resolv.conf".into(), PORT),
+        )
     }
 
-    fn with_upstream(sockets: &Sockets, table: Arc<RwLock<NetworkTable>>, upstream: Upstream) -> io::Result<Self> {
+    fn with_upstream(
+        sockets: &Sockets,
+        table: Arc<RwLock<NetworkTable>>,
+        upstream: Upstream,
+    ) -> io::Result<Self> {
         sockets.udp.set_nonblocking(true)?;
         sockets.tcp.set_nonblocking(true)?;
         let udp = Arc::new(UdpSocket::from_std(sockets.udp.try_clone()?)?);
         let tcp = TcpListener::from_std(sockets.tcp.try_clone()?)?;
         let resolver = Arc::new(Resolver::new(table, upstream));
         let stop = CancellationToken::new();
-        tokio::spawn(stop.clone().run_until_cancelled_owned(serve_udp(udp, resolver.clone())));
+        tokio::spawn(
+            stop.clone()
+                .run_until_cancelled_owned(serve_udp(udp, resolver.clone())),
+        );
         tokio::spawn(serve_tcp(tcp, resolver.clone(), stop.clone()));
-        Ok(Self { resolver, _stop: stop.drop_guard() })
+        Ok(Self {
+            resolver,
+            _stop: stop.drop_guard(),
+        })
     }
 
     /// Returns when the last answer that contained `address` expires in the clients' caches, or
     /// `None` if no such answer is valid.
     pub fn answers_expire_at(&self, address: Ipv4Addr) -> Option<Instant> {
-        self.resolver.recent.lock().unwrap_or_else(PoisonError::into_inner).expiry(address, Instant::now())
+        self.resolver
+            .recent
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .expiry(address, Instant::now())
     }
 
     /// Returns the number of queries by outcome, as in [`crate::RouterStats::dns_queries`].
     pub fn counters(&self) -> BTreeMap<String, u64> {
-        let Counters { answered, forwarded, refused, failed } = &self.resolver.counters;
-        [("answered", answered), ("forwarded", forwarded), ("refused", refused), ("failed", failed)]
-            .map(|(outcome, count)| (outcome.to_owned(), count.load(Ordering::Relaxed)))
-            .into()
+        let Counters {
+            answered,
+            forwarded,
+            refused,
+            failed,
+        } = &self.resolver.counters;
+        [
+            ("answered", answered),
+            ("forwarded", forwarded),
+            ("refused", refused),
+            ("failed", failed),
+        ]
+        .map(|(outcome, count)| (outcome.to_owned(), count.load(Ordering::Relaxed)))
+        .into()
     }
 }
 
@@ -121,7 +154,9 @@ async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<Resolver>) {
         }
     };
     loop {
-        let Ok((length, SocketAddr::V4(client))) = socket.recv_from(&mut buffer).await else { continue };
+        let Ok((length, SocketAddr::V4(client))) = socket.recv_from(&mut buffer).await else {
+            continue;
+        };
         match resolver.resolve(&buffer[..length], *client.ip(), Protocol::Udp) {
             Action::Ignore => {}
             Action::Respond(response) => send(&socket, &response, client.into()),
@@ -147,7 +182,10 @@ async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<Resolver>) {
 async fn serve_tcp(listener: TcpListener, resolver: Arc<Resolver>, stop: CancellationToken) {
     let limiter = ConnectionLimiter::new(MAX_TCP_CONNECTIONS);
     while let Some((stream, client)) = accept(&listener, "the DNS server", &stop).await {
-        let (SocketAddr::V4(client), Some(slot)) = (client, limiter.try_acquire(client.ip())) else { continue };
+        let (SocketAddr::V4(client), Some(slot)) = (client, limiter.try_acquire(client.ip()))
+        else {
+            continue;
+        };
         let (resolver, stop) = (resolver.clone(), stop.clone());
         tokio::spawn(async move {
             tokio::select! {
@@ -159,7 +197,11 @@ async fn serve_tcp(listener: TcpListener, resolver: Arc<Resolver>, stop: Cancell
     }
 }
 
-async fn serve_connection(mut stream: TcpStream, client: Ipv4Addr, resolver: &Resolver) -> io::Result<()> {
+async fn serve_connection(
+    mut stream: TcpStream,
+    client: Ipv4Addr,
+    resolver: &Resolver,
+) -> io::Result<()> {
     stream.set_nodelay(true)?;
     loop {
         let query = timeout(TCP_TIMEOUT, read_frame(&mut stream, MAX_QUERY_BYTES)).await??;
@@ -197,7 +239,12 @@ struct Resolver {
 
 impl Resolver {
     fn new(table: Arc<RwLock<NetworkTable>>, upstream: Upstream) -> Self {
-        Self { table, upstream, recent: Mutex::default(), counters: Counters::default() }
+        Self {
+            table,
+            upstream,
+            recent: Mutex::default(),
+            counters: Counters::default(),
+        }
     }
 
     fn resolve(&self, query: &[u8], client: Ipv4Addr, protocol: Protocol) -> Action {
@@ -211,27 +258,38 @@ impl Resolver {
         // The lock is held until the answer is recorded. An address that has been removed from the
         // table therefore has its final expiry time.
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
-        let Counters { answered, refused, .. } = &self.counters;
-        let (counter, response) = match answer(&table, client, &request.name(), request.query_type()) {
-            Answer::Addresses(all) => {
-                // The sample is in random order, which spreads the clients that use the first
-                // record.
-                let addresses: Vec<_> = all.sample(&mut rand::rng(), request.max_addresses()).copied().collect();
-                self.recent.lock().unwrap_or_else(PoisonError::into_inner).record(&addresses, Instant::now());
-                (answered, request.address_response(&addresses))
-            }
-            Answer::Name(name) => (answered, request.name_response(name)),
-            Answer::Empty => (answered, request.empty_response(ResponseCode::NoError)),
-            Answer::NotFound => (answered, request.empty_response(ResponseCode::NXDomain)),
-            Answer::Refuse => (refused, request.empty_response(ResponseCode::Refused)),
-            Answer::Forward => return Action::Forward(Box::new(request)),
-        };
+        let Counters {
+            answered, refused, ..
+        } = &self.counters;
+        let (counter, response) =
+            match answer(&table, client, &request.name(), request.query_type()) {
+                Answer::Addresses(all) => {
+                    // The sample is in random order, which spreads the clients that use the first
+                    // record.
+                    let addresses: Vec<_> = all
+                        .sample(&mut rand::rng(), request.max_addresses())
+                        .copied()
+                        .collect();
+                    self.recent
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .record(&addresses, Instant::now());
+                    (answered, request.address_response(&addresses))
+                }
+                Answer::Name(name) => (answered, request.name_response(name)),
+                Answer::Empty => (answered, request.empty_response(ResponseCode::NoError)),
+                Answer::NotFound => (answered, request.empty_response(ResponseCode::NXDomain)),
+                Answer::Refuse => (refused, request.empty_response(ResponseCode::Refused)),
+                Answer::Forward => return Action::Forward(Box::new(request)),
+            };
         counter.fetch_add(1, Ordering::Relaxed);
         Action::Respond(response)
     }
 
     async fn forward(&self, request: &Request) -> Vec<u8> {
-        let Some(response) = self.upstream.forward(request).await else { return self.fail(request) };
+        let Some(response) = self.upstream.forward(request).await else {
+            return self.fail(request);
+        };
         self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
         response
     }
@@ -256,10 +314,14 @@ impl RecentAnswers {
             self.expiries.retain(|_, time| *time > now);
             self.next_cleanup = Some(expiry);
         }
-        self.expiries.extend(addresses.iter().map(|address| (*address, expiry)));
+        self.expiries
+            .extend(addresses.iter().map(|address| (*address, expiry)));
     }
 
     fn expiry(&self, address: Ipv4Addr, now: Instant) -> Option<Instant> {
-        self.expiries.get(&address).copied().filter(|time| *time > now)
+        self.expiries
+            .get(&address)
+            .copied()
+            .filter(|time| *time > now)
     }
 }

@@ -31,21 +31,37 @@ fn table() -> Arc<RwLock<NetworkTable>> {
         attachable: true,
     };
     table.networks.insert(network, subnet);
-    table.names.insert(Name::new(network, "app_web"), vec![VIRTUAL_IP]);
-    table.names.insert(Name::new(network, "tasks.app_web"), (0..200).map(|n| Ipv4Addr::new(127, 9, 1, n)).collect());
-    let address = Address { network, name: Some("app_web.front".into()), target: Target::Virtual(Vec::new()) };
+    table
+        .names
+        .insert(Name::new(network, "app_web"), vec![VIRTUAL_IP]);
+    table.names.insert(
+        Name::new(network, "tasks.app_web"),
+        (0..200).map(|n| Ipv4Addr::new(127, 9, 1, n)).collect(),
+    );
+    let address = Address {
+        network,
+        name: Some("app_web.front".into()),
+        target: Target::Virtual(Vec::new()),
+    };
     table.addresses.insert(VIRTUAL_IP.into(), address);
     Arc::new(RwLock::new(table))
 }
 
 fn query(name: &str, record_type: RecordType) -> Message {
     let mut message = Message::query();
-    message.add_query(Query::query(hickory_proto::rr::Name::from_ascii(name).unwrap(), record_type));
+    message.add_query(Query::query(
+        hickory_proto::rr::Name::from_ascii(name).unwrap(),
+        record_type,
+    ));
     message
 }
 
 fn records(response: &Message) -> Vec<String> {
-    response.answers.iter().map(|record| record.data.to_string()).collect()
+    response
+        .answers
+        .iter()
+        .map(|record| record.data.to_string())
+        .collect()
 }
 
 /// A server whose upstream servers are on 127.8.0.0/24.
@@ -60,23 +76,41 @@ struct Fixture {
 impl Fixture {
     async fn new(upstream_hosts: &[u8]) -> Self {
         let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let sockets = Sockets { udp, tcp: std::net::TcpListener::bind("127.0.0.1:0").unwrap() };
+        let sockets = Sockets {
+            udp,
+            tcp: std::net::TcpListener::bind("127.0.0.1:0").unwrap(),
+        };
         let silent = UdpSocket::bind("127.8.0.1:0").await.unwrap();
         let resolv_conf = tempfile::NamedTempFile::new().unwrap();
-        let upstream = Upstream::new(resolv_conf.path().into(), silent.local_addr().unwrap().port());
+        let upstream = Upstream::new(
+            resolv_conf.path().into(),
+            silent.local_addr().unwrap().port(),
+        );
         let server = Server::with_upstream(&sockets, table(), upstream).unwrap();
-        let fixture = Self { server, sockets, resolv_conf, silent };
+        let fixture = Self {
+            server,
+            sockets,
+            resolv_conf,
+            silent,
+        };
         fixture.set_upstream(upstream_hosts);
         fixture
     }
 
     fn set_upstream(&self, hosts: &[u8]) {
-        let text: String = hosts.iter().map(|host| format!("nameserver 127.8.0.{host}\n")).collect();
+        let text: String = hosts
+            .iter()
+            .map(|host| format!("nameserver 127.8.0.{host}\n"))
+            .collect();
         std::fs::write(self.resolv_conf.path(), text).unwrap();
     }
 
     fn upstream_address(&self, host: u8) -> SocketAddr {
-        (Ipv4Addr::new(127, 8, 0, host), self.silent.local_addr().unwrap().port()).into()
+        (
+            Ipv4Addr::new(127, 8, 0, host),
+            self.silent.local_addr().unwrap().port(),
+        )
+            .into()
     }
 
     /// Starts an upstream server that sends the messages that `respond` returns.
@@ -86,7 +120,10 @@ impl Fixture {
             let mut buffer = [0; 512];
             while let Ok((length, client)) = socket.recv_from(&mut buffer).await {
                 for response in respond(Message::from_vec(&buffer[..length]).unwrap()) {
-                    socket.send_to(&response.to_vec().unwrap(), client).await.unwrap();
+                    socket
+                        .send_to(&response.to_vec().unwrap(), client)
+                        .await
+                        .unwrap();
                 }
             }
         });
@@ -94,7 +131,10 @@ impl Fixture {
 
     async fn client(&self, source: Ipv4Addr) -> UdpSocket {
         let socket = UdpSocket::bind((source, 0)).await.unwrap();
-        socket.connect(self.sockets.udp.local_addr().unwrap()).await.unwrap();
+        socket
+            .connect(self.sockets.udp.local_addr().unwrap())
+            .await
+            .unwrap();
         socket
     }
 
@@ -102,8 +142,14 @@ impl Fixture {
         let socket = self.client(source).await;
         socket.send(&query.to_vec().unwrap()).await.unwrap();
         let mut buffer = vec![0; 65_535];
-        let length = timeout(DEADLINE, socket.recv(&mut buffer)).await.unwrap().unwrap();
-        assert!(length <= query.max_payload().into(), "the response has {length} bytes");
+        let length = timeout(DEADLINE, socket.recv(&mut buffer))
+            .await
+            .unwrap()
+            .unwrap();
+        assert!(
+            length <= query.max_payload().into(),
+            "the response has {length} bytes"
+        );
         let response = Message::from_vec(&buffer[..length]).unwrap();
         assert_eq!((response.id, &response.queries), (query.id, &query.queries));
         response
@@ -116,9 +162,20 @@ impl Fixture {
     async fn tcp(&self, name: &str) -> Message {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind((CLIENT, 0).into()).unwrap();
-        let mut stream = socket.connect(self.sockets.tcp.local_addr().unwrap()).await.unwrap();
-        write_frame(&mut stream, &query(name, RecordType::A).to_vec().unwrap()).await.unwrap();
-        Message::from_vec(&timeout(DEADLINE, read_frame(&mut stream, usize::MAX)).await.unwrap().unwrap()).unwrap()
+        let mut stream = socket
+            .connect(self.sockets.tcp.local_addr().unwrap())
+            .await
+            .unwrap();
+        write_frame(&mut stream, &query(name, RecordType::A).to_vec().unwrap())
+            .await
+            .unwrap();
+        Message::from_vec(
+            &timeout(DEADLINE, read_frame(&mut stream, usize::MAX))
+                .await
+                .unwrap()
+                .unwrap(),
+        )
+        .unwrap()
     }
 }
 
@@ -126,7 +183,11 @@ impl Fixture {
 fn outside_response(query: Message, host: u8) -> Message {
     let mut response = query.into_response();
     let name = response.queries[0].name.clone();
-    response.add_answer(Record::from_rdata(name, 60, RData::A(A::new(192, 0, 2, host))));
+    response.add_answer(Record::from_rdata(
+        name,
+        60,
+        RData::A(A::new(192, 0, 2, host)),
+    ));
     response
 }
 
@@ -138,16 +199,47 @@ async fn cluster_names_are_answered_from_the_table() {
     let response = fixture.udp("App_Web.", RecordType::A).await;
     assert_eq!(records(&response), ["127.9.0.5"]);
     assert_eq!(response.answers[0].ttl, 1);
-    assert!(fixture.server.answers_expire_at(VIRTUAL_IP).unwrap() >= before + Duration::from_secs(2));
+    assert!(
+        fixture.server.answers_expire_at(VIRTUAL_IP).unwrap() >= before + Duration::from_secs(2)
+    );
 
     let empty = fixture.udp("app_web.", RecordType::AAAA).await;
-    assert_eq!((empty.response_code, empty.answers.len(), empty.recursion_available), (ResponseCode::NoError, 0, true));
-    assert_eq!(records(&fixture.udp("5.0.9.127.in-addr.arpa.", RecordType::PTR).await), ["app_web.front."]);
-    assert_eq!(fixture.udp("6.0.9.127.in-addr.arpa.", RecordType::PTR).await.response_code, ResponseCode::NXDomain);
-    let refused = fixture.udp_from(Ipv4Addr::LOCALHOST, &query("app_web.", RecordType::A)).await;
+    assert_eq!(
+        (
+            empty.response_code,
+            empty.answers.len(),
+            empty.recursion_available
+        ),
+        (ResponseCode::NoError, 0, true)
+    );
+    assert_eq!(
+        records(
+            &fixture
+                .udp("5.0.9.127.in-addr.arpa.", RecordType::PTR)
+                .await
+        ),
+        ["app_web.front."]
+    );
+    assert_eq!(
+        fixture
+            .udp("6.0.9.127.in-addr.arpa.", RecordType::PTR)
+            .await
+            .response_code,
+        ResponseCode::NXDomain
+    );
+    let refused = fixture
+        .udp_from(Ipv4Addr::LOCALHOST, &query("app_web.", RecordType::A))
+        .await;
     assert_eq!(refused.response_code, ResponseCode::Refused);
     let counters = fixture.server.counters();
-    assert_eq!((counters["answered"], counters["refused"], counters["forwarded"]), (4, 1, 0));
+    assert_eq!(
+        (
+            counters["answered"],
+            counters["refused"],
+            counters["forwarded"]
+        ),
+        (4, 1, 0)
+    );
 }
 
 #[tokio::test]
@@ -158,49 +250,98 @@ async fn large_answer_is_truncated_over_udp_and_complete_over_tcp() {
     let mut with_edns = query("tasks.app_web.", RecordType::A);
     with_edns.edns.insert(Edns::new()).set_max_payload(1_232);
     let larger = fixture.udp_from(CLIENT, &with_edns).await;
-    assert_eq!((larger.truncation, larger.answers.len(), larger.edns.is_some()), (true, 74, true));
+    assert_eq!(
+        (
+            larger.truncation,
+            larger.answers.len(),
+            larger.edns.is_some()
+        ),
+        (true, 74, true)
+    );
 
-    let (first, second) = (fixture.tcp("tasks.app_web.").await, fixture.tcp("tasks.app_web.").await);
-    assert_eq!((first.truncation, BTreeSet::from_iter(records(&first)).len()), (false, 200));
+    let (first, second) = (
+        fixture.tcp("tasks.app_web.").await,
+        fixture.tcp("tasks.app_web.").await,
+    );
+    assert_eq!(
+        (first.truncation, BTreeSet::from_iter(records(&first)).len()),
+        (false, 200)
+    );
     assert_ne!(records(&first), records(&second), "records are shuffled");
 }
 
 #[tokio::test]
 async fn forwarding_skips_silent_and_failing_servers_and_forged_responses() {
     let fixture = Fixture::new(&[1, 2, 3]).await;
-    fixture.start_upstream(2, |query| vec![Message::error_msg(query.id, OpCode::Query, ResponseCode::ServFail)]).await;
+    fixture
+        .start_upstream(2, |query| {
+            vec![Message::error_msg(
+                query.id,
+                OpCode::Query,
+                ResponseCode::ServFail,
+            )]
+        })
+        .await;
     let respond = |request: Message| {
         let mut wrong_id = outside_response(request.clone(), 66);
         wrong_id.metadata.id ^= 1;
         let mut wrong_name = outside_response(query("other.example.", RecordType::A), 66);
         wrong_name.metadata.id = request.id;
-        vec![wrong_id, wrong_name, request.clone(), outside_response(request, 3)]
+        vec![
+            wrong_id,
+            wrong_name,
+            request.clone(),
+            outside_response(request, 3),
+        ]
     };
     fixture.start_upstream(3, respond).await;
-    assert_eq!(records(&fixture.udp("example.org.", RecordType::A).await), ["192.0.2.3"]);
+    assert_eq!(
+        records(&fixture.udp("example.org.", RecordType::A).await),
+        ["192.0.2.3"]
+    );
     assert_eq!(fixture.server.counters()["forwarded"], 1);
 }
 
 #[tokio::test]
 async fn forwarding_without_a_response_fails_and_then_uses_the_changed_file() {
     let fixture = Fixture::new(&[1]).await;
-    assert_eq!(fixture.udp("example.org.", RecordType::A).await.response_code, ResponseCode::ServFail);
+    assert_eq!(
+        fixture
+            .udp("example.org.", RecordType::A)
+            .await
+            .response_code,
+        ResponseCode::ServFail
+    );
     assert_eq!(fixture.server.counters()["failed"], 1);
-    fixture.start_upstream(2, |query| vec![outside_response(query, 2)]).await;
+    fixture
+        .start_upstream(2, |query| vec![outside_response(query, 2)])
+        .await;
     fixture.set_upstream(&[2]);
-    assert_eq!(records(&fixture.udp("example.org.", RecordType::A).await), ["192.0.2.2"]);
+    assert_eq!(
+        records(&fixture.udp("example.org.", RecordType::A).await),
+        ["192.0.2.2"]
+    );
 }
 
 #[tokio::test]
 async fn oversized_outside_response_is_truncated_and_retried_over_tcp() {
     let fixture = Fixture::new(&[2]).await;
-    fixture.start_upstream(2, |query| vec![(0..100).fold(query, outside_response)]).await;
+    fixture
+        .start_upstream(2, |query| vec![(0..100).fold(query, outside_response)])
+        .await;
     assert!(fixture.udp("example.org.", RecordType::A).await.truncation);
-    let listener = TcpListener::bind(fixture.upstream_address(2)).await.unwrap();
+    let listener = TcpListener::bind(fixture.upstream_address(2))
+        .await
+        .unwrap();
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         let query = Message::from_vec(&read_frame(&mut stream, 512).await.unwrap()).unwrap();
-        write_frame(&mut stream, &(0..100).fold(query, outside_response).to_vec().unwrap()).await.unwrap();
+        write_frame(
+            &mut stream,
+            &(0..100).fold(query, outside_response).to_vec().unwrap(),
+        )
+        .await
+        .unwrap();
     });
     assert_eq!(fixture.tcp("example.org.").await.answers.len(), 100);
 }
@@ -216,20 +357,38 @@ async fn flood_from_one_container_displaces_only_its_own_queries() {
     let flooder = fixture.client(Ipv4Addr::new(127, 9, 0, 66)).await;
     let mut idle_connections = Vec::new();
     for _ in 0..MAX_TCP_CONNECTIONS + 8 {
-        idle_connections.push(TcpStream::connect(fixture.sockets.tcp.local_addr().unwrap()).await.unwrap());
+        idle_connections.push(
+            TcpStream::connect(fixture.sockets.tcp.local_addr().unwrap())
+                .await
+                .unwrap(),
+        );
     }
     for _ in 0..MAX_FORWARDED_QUERIES + 8 {
-        flooder.send(&query("slow.example.", RecordType::TXT).to_vec().unwrap()).await.unwrap();
-        assert_eq!(records(&fixture.udp("app_web.", RecordType::A).await), ["127.9.0.5"]);
+        flooder
+            .send(&query("slow.example.", RecordType::TXT).to_vec().unwrap())
+            .await
+            .unwrap();
+        assert_eq!(
+            records(&fixture.udp("app_web.", RecordType::A).await),
+            ["127.9.0.5"]
+        );
     }
-    assert_eq!(records(&fixture.udp("example.org.", RecordType::A).await), ["192.0.2.2"]);
+    assert_eq!(
+        records(&fixture.udp("example.org.", RecordType::A).await),
+        ["192.0.2.2"]
+    );
     assert_eq!(records(&fixture.tcp("app_web.").await), ["127.9.0.5"]);
     assert!(fixture.server.counters()["failed"] >= 8);
 }
 
 #[test]
 fn resolv_conf_gives_three_servers_or_the_fallback() {
-    let parse = |text| upstream::parse_servers(text, 53).iter().map(ToString::to_string).collect::<Vec<_>>();
+    let parse = |text| {
+        upstream::parse_servers(text, 53)
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+    };
     let text = "# nameserver 1.1.1.1\nsearch lan\nnameserver x\n nameserver\t127.0.0.53# stub\n\
                 nameserver fe80::1%7\nnameserver ::1\nnameserver 9.9.9.9\n";
     assert_eq!(parse(text), ["127.0.0.53:53", "[fe80::1%7]:53", "[::1]:53"]);
@@ -242,7 +401,10 @@ fn recent_answers_forget_expired_addresses() {
     let at = |second: u32| start + Duration::from_secs(second.into());
     (0..100).for_each(|second| recent.record(&[Ipv4Addr::from_bits(second)], at(second)));
     assert!(recent.expiries.len() <= 4);
-    assert_eq!(recent.expiry(Ipv4Addr::from_bits(98), at(99)), Some(at(100)));
+    assert_eq!(
+        recent.expiry(Ipv4Addr::from_bits(98), at(99)),
+        Some(at(100))
+    );
     assert_eq!(recent.expiry(Ipv4Addr::from_bits(98), at(100)), None);
 }
 

@@ -37,7 +37,11 @@ pub(super) struct Upstream {
 
 impl Upstream {
     pub(super) fn new(path: PathBuf, port: u16) -> Self {
-        Self { path, port, cache: Mutex::default() }
+        Self {
+            path,
+            port,
+            cache: Mutex::default(),
+        }
     }
 
     /// Returns the first useful response, or else the last error response. Returns `None` if no
@@ -67,11 +71,19 @@ impl Upstream {
     fn servers(&self) -> Vec<SocketAddr> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let servers = match (cache.take(), Instant::now()) {
-            (Some((read_at, servers)), now) if now < read_at + RELOAD_INTERVAL => (read_at, servers),
+            (Some((read_at, servers)), now) if now < read_at + RELOAD_INTERVAL => {
+                (read_at, servers)
+            }
             (previous, now) => match (std::fs::read(&self.path), previous) {
                 // A transient error must not send private names to the fallback servers.
                 (Err(_), Some((_, servers))) => (now, servers),
-                (text, _) => (now, parse_servers(&String::from_utf8_lossy(&text.unwrap_or_default()), self.port)),
+                (text, _) => (
+                    now,
+                    parse_servers(
+                        &String::from_utf8_lossy(&text.unwrap_or_default()),
+                        self.port,
+                    ),
+                ),
             },
         };
         cache.insert(servers).1.clone()
@@ -82,7 +94,10 @@ impl Upstream {
 pub(super) fn parse_servers(text: &str, port: u16) -> Vec<SocketAddr> {
     let server = |line: &str| {
         let mut words = line.split(['#', ';']).next()?.split_whitespace();
-        let address = words.next().filter(|keyword| *keyword == "nameserver").and(words.next())?;
+        let address = words
+            .next()
+            .filter(|keyword| *keyword == "nameserver")
+            .and(words.next())?;
         let Some((address, zone)) = address.split_once('%') else {
             return Some(SocketAddr::new(address.parse().ok()?, port));
         };
@@ -91,7 +106,13 @@ pub(super) fn parse_servers(text: &str, port: u16) -> Vec<SocketAddr> {
         Some(SocketAddrV6::new(address.parse().ok()?, port, 0, scope).into())
     };
     let servers: Vec<_> = text.lines().filter_map(server).take(MAX_SERVERS).collect();
-    if servers.is_empty() { FALLBACK_SERVERS.map(|address| (address, port).into()).into() } else { servers }
+    if servers.is_empty() {
+        FALLBACK_SERVERS
+            .map(|address| (address, port).into())
+            .into()
+    } else {
+        servers
+    }
 }
 
 /// Sends `request` to `server` over the client's protocol, and waits for a valid response.
@@ -102,9 +123,15 @@ async fn exchange(server: SocketAddr, request: &Request) -> io::Result<(Response
         let mut stream = TcpStream::connect(server).await?;
         write_frame(&mut stream, &query).await?;
         let response = read_frame(&mut stream, usize::MAX).await?;
-        return request.relay(id, &response).ok_or_else(|| io::Error::other("the response does not match the query"));
+        return request
+            .relay(id, &response)
+            .ok_or_else(|| io::Error::other("the response does not match the query"));
     }
-    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if server.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     // The extra byte reveals a response that is too long.

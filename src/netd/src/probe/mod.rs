@@ -24,10 +24,16 @@ use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 const BACKGROUND_TICK: Duration = Duration::from_millis(200);
 /// At most 10 probes per second while nothing changes, and 70 otherwise. With more than 20 peers,
 /// each one is probed less often.
-const BACKGROUND_BUDGET: Budget = Budget { periodic: 2, follow_up: 12 };
+const BACKGROUND_BUDGET: Budget = Budget {
+    periodic: 2,
+    follow_up: 12,
+};
 /// [`Prober::probe_all`] runs the same schedule faster, so that a search for the MTU can finish.
 const CHECK_TICK: Duration = Duration::from_millis(40);
-const CHECK_BUDGET: Budget = Budget { periodic: 50, follow_up: 50 };
+const CHECK_BUDGET: Budget = Budget {
+    periodic: 50,
+    follow_up: 50,
+};
 const CHECK_TIMEOUT: Duration = Duration::from_millis(2_700);
 /// The delay after a failure to open the socket.
 const REOPEN_DELAY: Duration = Duration::from_secs(5);
@@ -67,7 +73,11 @@ impl Prober {
     pub fn start(router: &Namespace, targets: watch::Receiver<Targets>) -> io::Result<Self> {
         ProbeSocket::open(router, Ipv4Addr::UNSPECIFIED)?;
         let (sender, reports) = watch::channel(Report::default());
-        let prober = Self { router: router.clone(), targets: targets.clone(), reports };
+        let prober = Self {
+            router: router.clone(),
+            targets: targets.clone(),
+            reports,
+        };
         let router = router.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -86,19 +96,41 @@ impl Prober {
     /// Probes all peers now, and returns a result for each within three seconds.
     pub async fn probe_all(&self) -> BTreeMap<NodeId, ProbeResult> {
         let Targets { source, peers } = self.targets.borrow().clone();
-        let mut results: BTreeMap<_, _> =
-            peers.keys().map(|node| (*node, ProbeResult { round_trip: None, mtu: None })).collect();
-        let Some(mut session) = source.and_then(|source| Session::open(&self.router, source, CHECK_TICK, CHECK_BUDGET))
+        let mut results: BTreeMap<_, _> = peers
+            .keys()
+            .map(|node| {
+                (
+                    *node,
+                    ProbeResult {
+                        round_trip: None,
+                        mtu: None,
+                    },
+                )
+            })
+            .collect();
+        let Some(mut session) =
+            source.and_then(|source| Session::open(&self.router, source, CHECK_TICK, CHECK_BUDGET))
         else {
             return results;
         };
         session.set_peers(peers);
         let measure = async {
             while !session.peers.is_empty() {
-                let Some(Reply { node, probe, round_trip, .. }) = session.step().await else { continue };
-                let Some(result) = results.get_mut(&node) else { continue };
+                let Some(Reply {
+                    node,
+                    probe,
+                    round_trip,
+                    ..
+                }) = session.step().await
+                else {
+                    continue;
+                };
+                let Some(result) = results.get_mut(&node) else {
+                    continue;
+                };
                 if !matches!(probe, Probe::Padded(_)) {
-                    result.round_trip = Some(result.round_trip.unwrap_or(round_trip).min(round_trip));
+                    result.round_trip =
+                        Some(result.round_trip.unwrap_or(round_trip).min(round_trip));
                 }
                 result.mtu = session.schedule.mtu(node);
                 if result.mtu.is_some() {
@@ -109,8 +141,15 @@ impl Prober {
         if timeout(CHECK_TIMEOUT, measure).await.is_err() {
             // A search on a slow path does not finish in time.
             let report = self.reports.borrow();
-            for (node, result) in results.iter_mut().filter(|(_, r)| r.round_trip.is_some() && r.mtu.is_none()) {
-                result.mtu = report.reduced_mtus.get(node).copied().max(session.schedule.mtu_lower_bound(*node));
+            for (node, result) in results
+                .iter_mut()
+                .filter(|(_, r)| r.round_trip.is_some() && r.mtu.is_none())
+            {
+                result.mtu = report
+                    .reduced_mtus
+                    .get(node)
+                    .copied()
+                    .max(session.schedule.mtu_lower_bound(*node));
             }
         }
         results
@@ -123,7 +162,8 @@ async fn monitor(
     mut targets: watch::Receiver<Targets>,
     reports: &watch::Sender<Report>,
 ) -> Result<(), watch::error::RecvError> {
-    let publish = |report: Report| reports.send_if_modified(|old| std::mem::replace(old, report) != *old);
+    let publish =
+        |report: Report| reports.send_if_modified(|old| std::mem::replace(old, report) != *old);
     loop {
         publish(Report::default());
         let Targets { source, peers } = targets.borrow_and_update().clone();
@@ -131,7 +171,8 @@ async fn monitor(
             targets.changed().await?;
             continue;
         };
-        let Some(mut session) = Session::open(router, address, BACKGROUND_TICK, BACKGROUND_BUDGET) else {
+        let Some(mut session) = Session::open(router, address, BACKGROUND_TICK, BACKGROUND_BUDGET)
+        else {
             sleep(REOPEN_DELAY).await;
             continue;
         };
@@ -165,18 +206,28 @@ impl Session {
     /// Logs the error and returns `None` if the socket cannot be opened.
     fn open(router: &Namespace, source: Ipv4Addr, tick: Duration, budget: Budget) -> Option<Self> {
         let socket = ProbeSocket::open(router, source);
-        let socket = socket.inspect_err(|error| tracing::warn!(%error, "failed to probe the other nodes")).ok()?;
+        let socket = socket
+            .inspect_err(|error| tracing::warn!(%error, "failed to probe the other nodes"))
+            .ok()?;
         let mut ticks = interval(tick);
         // Catching up after a stall would leave the peers no time to reply.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Some(Self { socket, ticks, schedule: Schedule::new(budget), peers: BTreeMap::new() })
+        Some(Self {
+            socket,
+            ticks,
+            schedule: Schedule::new(budget),
+            peers: BTreeMap::new(),
+        })
     }
 
     fn set_peers(&mut self, peers: BTreeMap<NodeId, Ipv4Addr>) {
         for node in self.peers.keys().filter(|node| !peers.contains_key(node)) {
             self.schedule.remove(*node);
         }
-        for (node, _) in peers.iter().filter(|(node, address)| self.peers.get(node) != Some(address)) {
+        for (node, _) in peers
+            .iter()
+            .filter(|(node, address)| self.peers.get(node) != Some(address))
+        {
             self.schedule.insert(*node);
         }
         self.peers = peers;

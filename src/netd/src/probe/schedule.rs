@@ -89,7 +89,11 @@ struct Search {
 
 impl Schedule {
     pub(super) fn new(budget: Budget) -> Self {
-        Self { budget, now: 0, peers: BTreeMap::new() }
+        Self {
+            budget,
+            now: 0,
+            peers: BTreeMap::new(),
+        }
     }
 
     /// Adds a peer, or resets its state.
@@ -114,13 +118,21 @@ impl Schedule {
     pub(super) fn tick(&mut self) -> Vec<(NodeId, Probe)> {
         self.now += 1;
         let now = self.now;
-        for peer in self.peers.values_mut().filter(|peer| peer.unanswered >= MAX_UNANSWERED) {
+        for peer in self
+            .peers
+            .values_mut()
+            .filter(|peer| peer.unanswered >= MAX_UNANSWERED)
+        {
             (peer.is_unreachable, peer.unanswered, peer.search) = (true, 0, None);
         }
         let mut probes = Vec::new();
 
         // The longest silence comes first, so that a large partition is confirmed peer by peer.
-        let mut busy: Vec<_> = self.peers.iter_mut().filter(|(_, p)| p.unanswered > 0 || p.search.is_some()).collect();
+        let mut busy: Vec<_> = self
+            .peers
+            .iter_mut()
+            .filter(|(_, p)| p.unanswered > 0 || p.search.is_some())
+            .collect();
         busy.sort_by_key(|(_, peer)| Reverse(peer.unanswered));
         for (node, peer) in busy {
             if probes.len() + 2 > self.budget.follow_up {
@@ -129,22 +141,36 @@ impl Schedule {
             probes.extend(peer.follow_up(now).into_iter().map(|probe| (*node, probe)));
         }
 
-        let mut due: Vec<_> = self.peers.iter_mut().filter(|(_, peer)| peer.next_probe <= now).collect();
+        let mut due: Vec<_> = self
+            .peers
+            .iter_mut()
+            .filter(|(_, peer)| peer.next_probe <= now)
+            .collect();
         due.sort_by_key(|(_, peer)| peer.next_probe);
-        probes.extend(due.into_iter().take(self.budget.periodic).map(|(node, peer)| (*node, peer.periodic(now))));
+        probes.extend(
+            due.into_iter()
+                .take(self.budget.periodic)
+                .map(|(node, peer)| (*node, peer.periodic(now))),
+        );
         probes
     }
 
     /// Records the reply to a probe.
     pub(super) fn receive(&mut self, node: NodeId, probe: Probe) {
-        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(peer) = self.peers.get_mut(&node) else {
+            return;
+        };
         if peer.is_unreachable || peer.next_search.is_none() {
             // The path is new, or it may have changed.
             peer.start_search(self.now);
         }
         (peer.is_unreachable, peer.unanswered, peer.grace_until) = (false, 0, 0);
         let current = peer.mtu.unwrap_or(NETWORK_MTU);
-        if let Some(mtu) = peer.search.as_mut().and_then(|search| search.receive(probe, current)) {
+        if let Some(mtu) = peer
+            .search
+            .as_mut()
+            .and_then(|search| search.receive(probe, current))
+        {
             (peer.mtu, peer.search) = (Some(mtu), None);
         }
     }
@@ -162,8 +188,17 @@ impl Schedule {
     pub(super) fn report(&self) -> Report {
         let reduced = |peer: &Peer| peer.mtu.filter(|mtu| *mtu < NETWORK_MTU);
         Report {
-            unreachable: self.peers.iter().filter(|(_, peer)| peer.is_unreachable).map(|(node, _)| *node).collect(),
-            reduced_mtus: self.peers.iter().filter_map(|(node, peer)| Some((*node, reduced(peer)?))).collect(),
+            unreachable: self
+                .peers
+                .iter()
+                .filter(|(_, peer)| peer.is_unreachable)
+                .map(|(node, _)| *node)
+                .collect(),
+            reduced_mtus: self
+                .peers
+                .iter()
+                .filter_map(|(node, peer)| Some((*node, reduced(peer)?)))
+                .collect(),
         }
     }
 }
@@ -202,7 +237,13 @@ impl Peer {
     fn start_search(&mut self, now: u64) -> &mut Search {
         self.next_search = Some(now + MTU_INTERVAL);
         let size = self.mtu.unwrap_or(NETWORK_MTU);
-        self.search.insert(Search { low: MIN_MTU, high: NETWORK_MTU, size, is_sent: false, losses: 0 })
+        self.search.insert(Search {
+            low: MIN_MTU,
+            high: NETWORK_MTU,
+            size,
+            is_sent: false,
+            losses: 0,
+        })
     }
 }
 
@@ -214,7 +255,13 @@ impl Search {
             Probe::Padded(size) if size == self.size => self.low = size,
             Probe::Control(size) if size == self.size => {
                 self.losses += 1;
-                if self.losses < if size == current { LOSSES_TO_REDUCE } else { LOSSES_TO_SKIP } {
+                if self.losses
+                    < if size == current {
+                        LOSSES_TO_REDUCE
+                    } else {
+                        LOSSES_TO_SKIP
+                    }
+                {
                     return None;
                 }
                 self.high = size - 1;
@@ -225,7 +272,11 @@ impl Search {
             return Some(self.low);
         }
         // If the current MTU works, the next larger size shows whether it has increased.
-        self.size = if self.low == current { current + 1 } else { (self.low + self.high).div_ceil(2) };
+        self.size = if self.low == current {
+            current + 1
+        } else {
+            (self.low + self.high).div_ceil(2)
+        };
         // A size after the first is likely to fail, so its first probe has a control probe too.
         (self.is_sent, self.losses) = (true, 0);
         None
@@ -260,7 +311,14 @@ mod tests {
             let mut schedule = Schedule::new(BACKGROUND_BUDGET);
             (0..peers).for_each(|node| schedule.insert(NodeId::from_u128(node)));
             let random = ChaCha8Rng::seed_from_u64(1);
-            Self { schedule, random, mtu: 1_500, loss: 0.0, in_flight: VecDeque::new(), sent: Vec::new() }
+            Self {
+                schedule,
+                random,
+                mtu: 1_500,
+                loss: 0.0,
+                in_flight: VecDeque::new(),
+                sent: Vec::new(),
+            }
         }
 
         fn run(&mut self, ticks: usize) -> Report {
@@ -268,7 +326,8 @@ mod tests {
                 let mut probes = self.schedule.tick();
                 assert!(probes.len() <= BACKGROUND_BUDGET.periodic + BACKGROUND_BUDGET.follow_up);
                 self.sent.extend(probes.iter().map(|(_, probe)| *probe));
-                probes.retain(|(_, probe)| !matches!(probe, Probe::Padded(size) if *size > self.mtu));
+                probes
+                    .retain(|(_, probe)| !matches!(probe, Probe::Padded(size) if *size > self.mtu));
                 probes.retain(|_| !self.random.random_bool(self.loss));
                 self.in_flight.push_back(probes);
                 for (node, probe) in self.in_flight.pop_front().unwrap() {
@@ -285,8 +344,16 @@ mod tests {
             let mut simulation = Simulation::new(2);
             simulation.run(phase);
             simulation.loss = 1.0;
-            assert_eq!(simulation.run(3 * SECOND), Report::default(), "phase {phase}");
-            assert_eq!(simulation.run(2 * SECOND + 2).unreachable.len(), 2, "phase {phase}");
+            assert_eq!(
+                simulation.run(3 * SECOND),
+                Report::default(),
+                "phase {phase}"
+            );
+            assert_eq!(
+                simulation.run(2 * SECOND + 2).unreachable.len(),
+                2,
+                "phase {phase}"
+            );
             simulation.run(10 * SECOND);
             simulation.loss = 0.0;
             assert_eq!(simulation.run(SECOND), Report::default(), "phase {phase}");
@@ -320,7 +387,11 @@ mod tests {
             simulation.loss = 1.0;
             simulation.run(3 * SECOND);
             simulation.loss = 0.0;
-            assert_eq!(simulation.run(20 * SECOND), Report::default(), "phase {phase}");
+            assert_eq!(
+                simulation.run(20 * SECOND),
+                Report::default(),
+                "phase {phase}"
+            );
         }
     }
 
@@ -333,7 +404,13 @@ mod tests {
                 simulation.mtu = mtu;
                 let report = simulation.run(seconds * SECOND);
                 let expected = (mtu < NETWORK_MTU).then_some(mtu.max(MIN_MTU));
-                assert_eq!((report.reduced_mtus.get(&NODE).copied(), report.unreachable.len()), (expected, 0));
+                assert_eq!(
+                    (
+                        report.reduced_mtus.get(&NODE).copied(),
+                        report.unreachable.len()
+                    ),
+                    (expected, 0)
+                );
             }
         }
     }

@@ -41,16 +41,28 @@ impl ProbeSocket {
             // The setting belongs to the namespace. By default, not even root may open a ping
             // socket.
             let group = rustix::process::getegid().as_raw();
-            std::fs::write("/proc/sys/net/ipv4/ping_group_range", format!("{group} {group}"))?;
-            let socket = Socket::new(Domain::IPV4, Type::DGRAM.nonblocking(), Some(Protocol::ICMPV4))?;
+            std::fs::write(
+                "/proc/sys/net/ipv4/ping_group_range",
+                format!("{group} {group}"),
+            )?;
+            let socket = Socket::new(
+                Domain::IPV4,
+                Type::DGRAM.nonblocking(),
+                Some(Protocol::ICMPV4),
+            )?;
             socket.set_freebind_v4(true)?;
             // Forbids fragmentation and ignores the route's MTU, so that an increase can be found.
             set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
             socket.bind(&SocketAddr::from((source, 0)).into())?;
             UdpSocket::from_std(socket.into())
         };
-        let context = |error: io::Error| io::Error::new(error.kind(), format!("cannot open a ping socket: {error}"));
-        Ok(Self { socket: router.run(open).map_err(context)?, opened: Instant::now() })
+        let context = |error: io::Error| {
+            io::Error::new(error.kind(), format!("cannot open a ping socket: {error}"))
+        };
+        Ok(Self {
+            socket: router.run(open).map_err(context)?,
+            opened: Instant::now(),
+        })
     }
 
     /// Sends a probe without waiting. A probe that cannot be sent is lost like any other.
@@ -68,7 +80,9 @@ impl ProbeSocket {
         if let Probe::Padded(size) = probe {
             packet.resize(usize::from(size) - IP_HEADER_BYTES, 0);
         }
-        if let Err(error) = SockRef::from(&self.socket).send_to(&packet, &SocketAddr::from((address, 0)).into()) {
+        if let Err(error) =
+            SockRef::from(&self.socket).send_to(&packet, &SocketAddr::from((address, 0)).into())
+        {
             tracing::trace!(%node, %error, "failed to send a probe");
         }
     }
@@ -95,7 +109,15 @@ impl ProbeSocket {
             (2, size) => Probe::Control(size),
             _ => return None,
         };
-        let round_trip = self.opened.elapsed().checked_sub(Duration::from_micros(u64::from_be_bytes(*sent_micros)))?;
-        Some(Reply { sender, node: NodeId::from_u128(u128::from_be_bytes(*node)), probe, round_trip })
+        let round_trip = self
+            .opened
+            .elapsed()
+            .checked_sub(Duration::from_micros(u64::from_be_bytes(*sent_micros)))?;
+        Some(Reply {
+            sender,
+            node: NodeId::from_u128(u128::from_be_bytes(*node)),
+            probe,
+            round_trip,
+        })
     }
 }

@@ -18,14 +18,25 @@ pub struct Announcer(Socket);
 impl Announcer {
     /// Opens the socket. That needs `CAP_NET_RAW`.
     pub fn open(namespace: &Namespace) -> io::Result<Self> {
-        namespace.run(|| Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)).map(Self)
+        namespace
+            .run(|| Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None))
+            .map(Self)
     }
 
     /// Announces `address` on the link with the index `link`, whose own address is `router`.
     pub fn announce(&self, link: u32, router: Ipv4Addr, address: Ipv4Addr) -> io::Result<()> {
         let (mac, ip) = (mac_address(router), address.octets());
-        let frame =
-            [&[0xff; 6][..], &mac, &ETHERTYPE_ARP.to_be_bytes(), &ARP_REQUEST, &mac, &ip, &[0; 6], &ip].concat();
+        let frame = [
+            &[0xff; 6][..],
+            &mac,
+            &ETHERTYPE_ARP.to_be_bytes(),
+            &ARP_REQUEST,
+            &mac,
+            &ip,
+            &[0; 6],
+            &ip,
+        ]
+        .concat();
         // Building a `sockaddr_ll` needs unsafe code. The kernel reads only its protocol and its
         // interface index, whose offsets match the port and the flow label of a `sockaddr_in6`.
         let destination = SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, ETHERTYPE_ARP, link, 0);

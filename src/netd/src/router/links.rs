@@ -53,7 +53,11 @@ pub struct Link {
 impl From<LinkMessage> for Link {
     fn from(message: LinkMessage) -> Self {
         let is_up = message.header.flags.contains(LinkFlags::Up);
-        let mut link = Self { index: message.header.index, is_up, ..Self::default() };
+        let mut link = Self {
+            index: message.header.index,
+            is_up,
+            ..Self::default()
+        };
         for attribute in message.attributes {
             match attribute {
                 LinkAttribute::IfName(name) => link.name = name,
@@ -86,16 +90,25 @@ impl Netlink {
     }
 
     async fn find(&self, name: &str) -> io::Result<Option<Link>> {
-        let found = std::pin::pin!(self.0.link().get().match_name(name).execute()).try_next().await;
+        let found = std::pin::pin!(self.0.link().get().match_name(name).execute())
+            .try_next()
+            .await;
         Ok(ignoring(Errno::NODEV, found)?.map(Link::from))
     }
 
     async fn get(&self, name: &str) -> io::Result<Link> {
-        self.find(name).await?.ok_or_else(|| io::Error::other(format!("link {name} has disappeared")))
+        self.find(name)
+            .await?
+            .ok_or_else(|| io::Error::other(format!("link {name} has disappeared")))
     }
 
     async fn set(&self, link: rtnetlink::LinkMessageBuilder<LinkUnspec>) -> io::Result<()> {
-        self.0.link().set(link.build()).execute().await.map_err(to_io)
+        self.0
+            .link()
+            .set(link.build())
+            .execute()
+            .await
+            .map_err(to_io)
     }
 
     async fn delete(&self, link: &Link) -> io::Result<()> {
@@ -103,9 +116,15 @@ impl Netlink {
     }
 
     async fn add_address(&self, link: &Link, address: Ipv4Net) -> io::Result<()> {
-        let mut request = self.0.address().add(link.index, address.addr().into(), address.prefix_len());
+        let mut request =
+            self.0
+                .address()
+                .add(link.index, address.addr().into(), address.prefix_len());
         // In a /31, the broadcast address would be the address of one end.
-        request.message_mut().attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+        request
+            .message_mut()
+            .attributes
+            .retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
         ignoring(Errno::EXIST, request.execute().await)
     }
 }
@@ -136,8 +155,14 @@ impl Links {
     /// Connects to the caller's namespace and to the router's, and enables the loopback link there.
     pub async fn open(namespace: Namespace) -> io::Result<Self> {
         let router = namespace.run(Netlink::open)?;
-        router.set(LinkUnspec::new_with_index(LOOPBACK_INDEX).up()).await?;
-        Ok(Self { namespace, host: Netlink::open()?, router })
+        router
+            .set(LinkUnspec::new_with_index(LOOPBACK_INDEX).up())
+            .await?;
+        Ok(Self {
+            namespace,
+            host: Netlink::open()?,
+            router,
+        })
     }
 
     /// Returns the router's link with this name.
@@ -149,7 +174,9 @@ impl Links {
     pub async fn retain(&self, keep: &BTreeSet<String>) -> io::Result<()> {
         let links = self.router.0.link().get().execute().map_ok(Link::from);
         for link in links.try_collect::<Vec<_>>().await.map_err(to_io)? {
-            if (link.name.starts_with(BRIDGE_PREFIX) || link.name == INGRESS_LINK) && !keep.contains(&link.name) {
+            if (link.name.starts_with(BRIDGE_PREFIX) || link.name == INGRESS_LINK)
+                && !keep.contains(&link.name)
+            {
                 self.router.delete(&link).await?;
             }
         }
@@ -160,12 +187,19 @@ impl Links {
     /// false if the bridge does not exist.
     pub async fn connect(&self, subnet: &Subnet) -> io::Result<bool> {
         let name = bridge_name(subnet.network);
-        let address = Ipv4Net::new(subnet.router, subnet.prefix.prefix_len()).map_err(io::Error::other)?;
+        let address =
+            Ipv4Net::new(subnet.router, subnet.prefix.prefix_len()).map_err(io::Error::other)?;
         let port_name = name.replacen(BRIDGE_PREFIX, PORT_PREFIX, 1);
-        let (port, _) = self.ensure_pair(&name, &port_name, address, address.to_string()).await?;
-        let Some(bridge) = self.host.find(&name).await? else { return Ok(false) };
+        let (port, _) = self
+            .ensure_pair(&name, &port_name, address, address.to_string())
+            .await?;
+        let Some(bridge) = self.host.find(&name).await? else {
+            return Ok(false);
+        };
         if port.bridge != Some(bridge.index) {
-            self.host.set(LinkUnspec::new_with_index(port.index).controller(bridge.index)).await?;
+            self.host
+                .set(LinkUnspec::new_with_index(port.index).controller(bridge.index))
+                .await?;
         }
         Ok(true)
     }
@@ -173,22 +207,43 @@ impl Links {
     /// Creates or repairs the link to the node. Returns true if it is new, and thus has no routes.
     /// The node's end gets its address and its route only with `connects_host`.
     pub async fn connect_ingress(&self, ingress: Ingress, connects_host: bool) -> io::Result<bool> {
-        let Ingress { subnet, host, router } = ingress;
-        let [host_address, router_address] = [host, router].map(|address| Ipv4Net::new_assert(address, 31));
-        let alias = format!("{router} in {subnet}{}", if connects_host { "" } else { ", router only" });
-        let (link, is_new) = self.ensure_pair(INGRESS_LINK, INGRESS_INTERFACE, router_address, alias).await?;
+        let Ingress {
+            subnet,
+            host,
+            router,
+        } = ingress;
+        let [host_address, router_address] =
+            [host, router].map(|address| Ipv4Net::new_assert(address, 31));
+        let alias = format!(
+            "{router} in {subnet}{}",
+            if connects_host { "" } else { ", router only" }
+        );
+        let (link, is_new) = self
+            .ensure_pair(INGRESS_LINK, INGRESS_INTERFACE, router_address, alias)
+            .await?;
         if !connects_host {
             return Ok(is_new);
         }
         self.host.add_address(&link, host_address).await?;
-        let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(subnet.network(), subnet.prefix_len());
-        let route = route.output_interface(link.index).gateway(router).pref_source(host).build();
+        let route = RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(subnet.network(), subnet.prefix_len());
+        let route = route
+            .output_interface(link.index)
+            .gateway(router)
+            .pref_source(host)
+            .build();
         ignoring(Errno::EXIST, self.host.0.route().add(route).execute().await)?;
         Ok(is_new)
     }
 
     /// Makes sure that a veth pair exists and is up. Returns the node's end, and true if it is new.
-    async fn ensure_pair(&self, inner: &str, outer: &str, address: Ipv4Net, alias: String) -> io::Result<(Link, bool)> {
+    async fn ensure_pair(
+        &self,
+        inner: &str,
+        outer: &str,
+        address: Ipv4Net,
+        alias: String,
+    ) -> io::Result<(Link, bool)> {
         let (link, is_new) = match (self.router.find(inner).await?, self.host.find(outer).await?) {
             (Some(inner), Some(outer)) if inner.alias == alias => (outer, false),
             (old_inner, old_outer) => {
@@ -202,19 +257,37 @@ impl Links {
             }
         };
         if !link.is_up {
-            self.host.set(LinkUnspec::new_with_index(link.index).up()).await?;
+            self.host
+                .set(LinkUnspec::new_with_index(link.index).up())
+                .await?;
         }
         Ok((link, is_new))
     }
 
-    async fn create_pair(&self, inner: &str, outer: &str, address: Ipv4Net, alias: String) -> io::Result<Link> {
+    async fn create_pair(
+        &self,
+        inner: &str,
+        outer: &str,
+        address: Ipv4Net,
+        alias: String,
+    ) -> io::Result<Link> {
         let mut mac = mac_address(address.addr());
-        let peer = LinkUnspec::new_with_name(inner).mtu(NETWORK_MTU.into()).address(mac.to_vec());
+        let peer = LinkUnspec::new_with_name(inner)
+            .mtu(NETWORK_MTU.into())
+            .address(mac.to_vec());
         let peer = InfoVeth::Peer(peer.setns_by_fd(self.namespace.as_fd().as_raw_fd()).build());
         // A bridge without an address of its own takes the lowest address of its ports.
         mac[0] = 0xfe;
-        let pair = LinkVeth::new(outer, inner).mtu(NETWORK_MTU.into()).address(mac.to_vec());
-        self.host.0.link().add(pair.set_info_data(InfoData::Veth(peer)).build()).execute().await.map_err(to_io)?;
+        let pair = LinkVeth::new(outer, inner)
+            .mtu(NETWORK_MTU.into())
+            .address(mac.to_vec());
+        self.host
+            .0
+            .link()
+            .add(pair.set_info_data(InfoData::Veth(peer)).build())
+            .execute()
+            .await
+            .map_err(to_io)?;
         // The file is missing if the kernel has no IPv6.
         let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{outer}/disable_ipv6"), "1");
         if inner != INGRESS_LINK {
@@ -222,39 +295,74 @@ impl Links {
                 fs::write(format!("/proc/sys/net/ipv4/neigh/{inner}/proxy_delay"), "0")?;
                 fs::write(format!("/proc/sys/net/ipv4/conf/{inner}/proxy_arp"), "1")
             };
-            self.namespace.run(enable_proxy_arp).context("cannot enable proxy ARP")?;
+            self.namespace
+                .run(enable_proxy_arp)
+                .context("cannot enable proxy ARP")?;
         }
         let link = self.router.get(inner).await?;
         self.router.add_address(&link, address).await?;
-        self.router.set(LinkUnspec::new_with_index(link.index).up().alias(alias)).await?;
+        self.router
+            .set(LinkUnspec::new_with_index(link.index).up().alias(alias))
+            .await?;
         self.host.get(outer).await
     }
 
     /// Adds or replaces the route to `address`, or deletes it.
     pub async fn set_route(&self, address: Ipv4Addr, route: Option<LocalRoute>) -> io::Result<()> {
-        let message = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32).priority(ROUTE_METRIC);
+        let message = RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(address, 32)
+            .priority(ROUTE_METRIC);
         let message = match route {
-            Some(LocalRoute::Loopback) => message.output_interface(LOOPBACK_INDEX).scope(RouteScope::Link),
+            Some(LocalRoute::Loopback) => message
+                .output_interface(LOOPBACK_INDEX)
+                .scope(RouteScope::Link),
             Some(LocalRoute::Host(host)) => message.gateway(host),
             None => {
-                let request = self.router.0.route().del(message.scope(RouteScope::NoWhere).build());
+                let request = self
+                    .router
+                    .0
+                    .route()
+                    .del(message.scope(RouteScope::NoWhere).build());
                 return ignoring(Errno::SRCH, request.execute().await);
             }
         };
-        self.router.0.route().add(message.build()).replace().execute().await.map_err(to_io)
+        self.router
+            .0
+            .route()
+            .add(message.build())
+            .replace()
+            .execute()
+            .await
+            .map_err(to_io)
     }
 
     /// Returns the addresses that have a [`LocalRoute`].
     pub async fn routed_addresses(&self) -> io::Result<Vec<Ipv4Addr>> {
         let destination = |route: RouteMessage| {
-            let is_local = route.attributes.contains(&RouteAttribute::Priority(ROUTE_METRIC));
-            route.attributes.into_iter().find_map(|attribute| match attribute {
-                RouteAttribute::Destination(RouteAddress::Inet(address)) if is_local => Some(address),
-                _ => None,
-            })
+            let is_local = route
+                .attributes
+                .contains(&RouteAttribute::Priority(ROUTE_METRIC));
+            route
+                .attributes
+                .into_iter()
+                .find_map(|attribute| match attribute {
+                    RouteAttribute::Destination(RouteAddress::Inet(address)) if is_local => {
+                        Some(address)
+                    }
+                    _ => None,
+                })
         };
-        let routes = self.router.0.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
-        routes.try_filter_map(|route| std::future::ready(Ok(destination(route)))).try_collect().await.map_err(to_io)
+        let routes = self
+            .router
+            .0
+            .route()
+            .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
+            .execute();
+        routes
+            .try_filter_map(|route| std::future::ready(Ok(destination(route))))
+            .try_collect()
+            .await
+            .map_err(to_io)
     }
 }
 
@@ -263,7 +371,9 @@ pub async fn uninstall() -> io::Result<()> {
     let host = Netlink::open()?;
     for line in fs::read_to_string("/proc/thread-self/net/dev")?.lines() {
         let name = line.split(':').next().unwrap_or_default().trim();
-        let is_port = name.strip_prefix(PORT_PREFIX).is_some_and(|id| id.len() == 12);
+        let is_port = name
+            .strip_prefix(PORT_PREFIX)
+            .is_some_and(|id| id.len() == 12);
         if (is_port || name == INGRESS_INTERFACE)
             && let Some(link) = host.find(name).await?
         {

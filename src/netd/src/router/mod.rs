@@ -66,7 +66,9 @@ pub async fn check_support() -> Result<(), Unavailable> {
     }
     // In a user namespace, the capabilities may not apply to the node's network.
     match Netlink::open().and_then(|mut netlink| netlink.generation()) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(Unavailable::NotPrivileged),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            return Err(Unavailable::NotPrivileged);
+        }
         result => result.context("cannot access the kernel's nftables")?,
     };
     match tool::run("nft", &["-c", "-f", "-"], &rules::sample()).await {
@@ -82,7 +84,9 @@ pub fn configure(namespace: &Namespace) -> io::Result<()> {
     // These files exist only in the machine's initial namespace.
     for (name, minimum) in NEIGHBOUR_LIMITS {
         let path = format!("/proc/sys/net/ipv4/neigh/default/{name}");
-        if fs::read_to_string(&path).is_ok_and(|text| text.trim().parse().is_ok_and(|limit: u32| limit < minimum)) {
+        if fs::read_to_string(&path)
+            .is_ok_and(|text| text.trim().parse().is_ok_and(|limit: u32| limit < minimum))
+        {
             let _ = fs::write(path, minimum.to_string());
         }
     }
@@ -99,8 +103,12 @@ pub fn configure(namespace: &Namespace) -> io::Result<()> {
 
 /// Removes the router's links, routes and rules from the caller's namespace.
 pub async fn uninstall() -> io::Result<()> {
-    let links = links::uninstall().await.context("cannot delete the router's links");
-    links.and(Tunnel::uninstall().await).and(NftTable::delete(rules::HOST_TABLE).await)
+    let links = links::uninstall()
+        .await
+        .context("cannot delete the router's links");
+    links
+        .and(Tunnel::uninstall().await)
+        .and(NftTable::delete(rules::HOST_TABLE).await)
 }
 
 /// The changed addresses, each with the target that the kernel has for it.
@@ -130,12 +138,18 @@ pub struct Router {
 
 impl Router {
     /// Takes over the router in `namespace`. Its state is kept until the first [`Router::sync`].
-    pub async fn new(namespace: Namespace, table: SharedTable, settings: Settings) -> io::Result<Self> {
+    pub async fn new(
+        namespace: Namespace,
+        table: SharedTable,
+        settings: Settings,
+    ) -> io::Result<Self> {
         configure(&namespace)?;
         let announcer = Announcer::open(&namespace)
             .inspect_err(|error| tracing::warn!(%error, "cannot send ARP; a moved address takes a minute to work"));
         Ok(Self {
-            links: Links::open(namespace.clone()).await.context("cannot configure the router's links")?,
+            links: Links::open(namespace.clone())
+                .await
+                .context("cannot configure the router's links")?,
             host_guard: NftTable::open(rules::HOST_TABLE)?,
             namespace,
             table,
@@ -158,14 +172,20 @@ impl Router {
     pub fn record(&mut self, inverse: Change) {
         match inverse {
             Change::Address(prefix, previous) => {
-                self.changed_addresses.entry(prefix).or_insert(previous.map(|address| address.target));
+                self.changed_addresses
+                    .entry(prefix)
+                    .or_insert(previous.map(|address| address.target));
             }
             Change::Peer(node, _) => {
                 self.changed_peers.insert(node);
             }
             Change::Network(..) => (self.is_guard_current, self.are_links_current) = (false, false),
             Change::Ingress(_) => {
-                (self.is_guard_current, self.are_links_current, self.are_routes_known) = (false, false, false);
+                (
+                    self.is_guard_current,
+                    self.are_links_current,
+                    self.are_routes_known,
+                ) = (false, false, false);
             }
             Change::Transport(_) | Change::Name(..) | Change::NameAddress { .. } => {}
             // See `record_backends`.
@@ -177,12 +197,18 @@ impl Router {
     /// Only the first change before each [`Router::sync`] copies the backends.
     pub fn record_backends(&mut self, virtual_ip: Ipv4Addr, table: &NetworkTable) {
         let prefix = Ipv4Net::from(virtual_ip);
-        self.changed_addresses.entry(prefix).or_insert_with(|| target(table, &prefix).cloned());
+        self.changed_addresses
+            .entry(prefix)
+            .or_insert_with(|| target(table, &prefix).cloned());
     }
 
     /// Sets the path MTUs that are below the default.
     pub fn set_mtus(&mut self, mtus: BTreeMap<NodeId, u16>) {
-        let changed = self.mtus.keys().chain(mtus.keys()).filter(|node| self.mtus.get(node) != mtus.get(node));
+        let changed = self
+            .mtus
+            .keys()
+            .chain(mtus.keys())
+            .filter(|node| self.mtus.get(node) != mtus.get(node));
         self.changed_peers.extend(changed);
         self.mtus = mtus;
     }
@@ -207,16 +233,31 @@ impl Router {
     pub async fn stats(&self) -> RouterStats {
         let link = self.links.find(peer_tunnel::DEVICE).await.ok().flatten();
         let (sent_bytes, received_bytes) = link.unwrap_or_default().traffic;
-        let tunnel = self.tunnel.as_ref().map_or("", |(_, tunnel)| tunnel.kind()).to_owned();
-        RouterStats { tunnel, sent_bytes, received_bytes, reduced_mtus: self.mtus.clone(), ..RouterStats::default() }
+        let tunnel = self
+            .tunnel
+            .as_ref()
+            .map_or("", |(_, tunnel)| tunnel.kind())
+            .to_owned();
+        RouterStats {
+            tunnel,
+            sent_bytes,
+            received_bytes,
+            reduced_mtus: self.mtus.clone(),
+            ..RouterStats::default()
+        }
     }
 
     /// Connects the router to a network's bridge. Returns false if the network is not in the table
     /// or has no bridge.
     pub async fn connect(&self, network: ObjectId) -> io::Result<bool> {
         let subnet = read(&self.table).networks.get(&network).cloned();
-        let Some(subnet) = subnet.filter(|_| self.is_guard_current) else { return Ok(false) };
-        self.links.connect(&subnet).await.context(format_args!("cannot connect the router to network {}", subnet.name))
+        let Some(subnet) = subnet.filter(|_| self.is_guard_current) else {
+            return Ok(false);
+        };
+        self.links.connect(&subnet).await.context(format_args!(
+            "cannot connect the router to network {}",
+            subnet.name
+        ))
     }
 
     /// Makes the kernel's state match the table. It does nothing if nothing has changed.
@@ -231,15 +272,26 @@ impl Router {
                 let table = read(&self.table);
                 rules::guard(table.networks.values(), table.ingress)
             };
-            self.nft(&script).await.context("cannot install the router's isolation rules")?;
+            self.nft(&script)
+                .await
+                .context("cannot install the router's isolation rules")?;
             self.is_guard_current = true;
         }
         let previous = take(&mut self.changed_addresses);
         // A backend needs its route before it receives connections.
-        let tunnel = self.sync_tunnel(&previous).await.context("cannot configure the tunnel");
-        let balancer = self.sync_balancer(&previous).await.context("cannot install the virtual IPs");
+        let tunnel = self
+            .sync_tunnel(&previous)
+            .await
+            .context("cannot configure the tunnel");
+        let balancer = self
+            .sync_balancer(&previous)
+            .await
+            .context("cannot install the virtual IPs");
         let links = self.sync_links().await;
-        let routes = self.sync_routes(&previous).await.context("cannot set the router's routes");
+        let routes = self
+            .sync_routes(&previous)
+            .await
+            .context("cannot set the router's routes");
         if let Err(error) = self.announce(&previous).await {
             tracing::debug!(%error, "cannot announce an address");
         }
@@ -247,32 +299,58 @@ impl Router {
     }
 
     async fn nft(&self, script: &str) -> io::Result<()> {
-        tool::run_in(Some(&self.namespace), "nft", &["-f", "-"], script).await.map(drop).map_err(io::Error::other)
+        tool::run_in(Some(&self.namespace), "nft", &["-f", "-"], script)
+            .await
+            .map(drop)
+            .map_err(io::Error::other)
     }
 
     async fn sync_tunnel(&mut self, previous: &PreviousTargets) -> io::Result<()> {
         let peers = take(&mut self.changed_peers);
         let wanted = read(&self.table).transport;
-        if let Some(transport) = wanted.filter(|wanted| self.tunnel.as_ref().is_none_or(|(open, _)| open != wanted)) {
+        if let Some(transport) =
+            wanted.filter(|wanted| self.tunnel.as_ref().is_none_or(|(open, _)| open != wanted))
+        {
             self.tunnel = None;
             let initial = {
                 let table = read(&self.table);
-                let remote = table.addresses.iter().filter(|(_, address)| node_of(Some(&address.target)).is_some());
+                let remote = table
+                    .addresses
+                    .iter()
+                    .filter(|(_, address)| node_of(Some(&address.target)).is_some());
                 self.tunnel_changes(&table, table.peers.keys(), remote.map(|(prefix, _)| prefix))
             };
-            let crate::RouterConfig { node, listen, advertise, .. } = self.settings.config;
-            let (private_key, router) = (PrivateKey(self.settings.private_key), self.namespace.clone());
-            let config = TunnelConfig { transport, node, listen, advertise, private_key, router };
+            let crate::RouterConfig {
+                node,
+                listen,
+                advertise,
+                ..
+            } = self.settings.config;
+            let (private_key, router) = (
+                PrivateKey(self.settings.private_key),
+                self.namespace.clone(),
+            );
+            let config = TunnelConfig {
+                transport,
+                node,
+                listen,
+                advertise,
+                private_key,
+                router,
+            };
             self.tunnel = Some((transport, Tunnel::open(config, initial).await?));
             return Ok(());
         }
         let changes = {
             let table = read(&self.table);
-            let moved =
-                previous.iter().filter(|(prefix, old)| node_of(old.as_ref()) != node_of(target(&table, prefix)));
+            let moved = previous
+                .iter()
+                .filter(|(prefix, old)| node_of(old.as_ref()) != node_of(target(&table, prefix)));
             self.tunnel_changes(&table, peers.iter(), moved.map(|(prefix, _)| prefix))
         };
-        let Some((_, tunnel)) = &mut self.tunnel else { return Ok(()) };
+        let Some((_, tunnel)) = &mut self.tunnel else {
+            return Ok(());
+        };
         let needs_repair = !std::mem::replace(&mut self.is_tunnel_checked, false);
         if !changes.peers.is_empty() || !changes.routes.is_empty() {
             tunnel.apply(changes).await?;
@@ -291,9 +369,16 @@ impl Router {
         prefixes: impl Iterator<Item = &'a Ipv4Net>,
     ) -> TunnelChanges {
         TunnelChanges {
-            peers: nodes.clone().map(|node| (*node, table.peers.get(node).copied())).collect(),
-            mtus: nodes.map(|node| (*node, self.mtus.get(node).copied())).collect(),
-            routes: prefixes.map(|prefix| (*prefix, node_of(target(table, prefix)))).collect(),
+            peers: nodes
+                .clone()
+                .map(|node| (*node, table.peers.get(node).copied()))
+                .collect(),
+            mtus: nodes
+                .map(|node| (*node, self.mtus.get(node).copied()))
+                .collect(),
+            routes: prefixes
+                .map(|prefix| (*prefix, node_of(target(table, prefix))))
+                .collect(),
         }
     }
 
@@ -306,9 +391,21 @@ impl Router {
                 new: backends_of(target(&table, prefix)),
                 split: table.splits.get(&prefix.addr()),
             });
-            let changes: Vec<_> = changes.filter(|change| change.old.or(change.new).is_some()).collect();
-            self.changed_backends.extend(changes.iter().flat_map(VirtualIpChange::removed).map(|ip| (ip, false)));
-            self.changed_backends.extend(changes.iter().flat_map(VirtualIpChange::added).map(|ip| (ip, true)));
+            let changes: Vec<_> = changes
+                .filter(|change| change.old.or(change.new).is_some())
+                .collect();
+            self.changed_backends.extend(
+                changes
+                    .iter()
+                    .flat_map(VirtualIpChange::removed)
+                    .map(|ip| (ip, false)),
+            );
+            self.changed_backends.extend(
+                changes
+                    .iter()
+                    .flat_map(VirtualIpChange::added)
+                    .map(|ip| (ip, true)),
+            );
             match self.balancer.take() {
                 Some(mut balancer) => {
                     let script = balancer.update(&changes);
@@ -330,12 +427,26 @@ impl Router {
         }
         let (networks, ingress) = {
             let table = read(&self.table);
-            (table.networks.keys().copied().collect::<Vec<_>>(), table.ingress)
+            (
+                table.networks.keys().copied().collect::<Vec<_>>(),
+                table.ingress,
+            )
         };
-        let names = networks.iter().copied().map(bridge_name).chain(ingress.map(|_| INGRESS_LINK.to_owned()));
-        let mut result = self.links.retain(&names.collect()).await.context("cannot delete an unused link");
+        let names = networks
+            .iter()
+            .copied()
+            .map(bridge_name)
+            .chain(ingress.map(|_| INGRESS_LINK.to_owned()));
+        let mut result = self
+            .links
+            .retain(&names.collect())
+            .await
+            .context("cannot delete an unused link");
         if let Some(ingress) = ingress {
-            let is_new = self.links.connect_ingress(ingress, self.settings.config.accepts_ingress).await;
+            let is_new = self
+                .links
+                .connect_ingress(ingress, self.settings.config.accepts_ingress)
+                .await;
             let is_new = is_new.context("cannot set up the ingress network");
             self.are_routes_known &= matches!(is_new, Ok(false));
             result = result.and(is_new.map(drop));
@@ -348,8 +459,11 @@ impl Router {
     }
 
     async fn sync_routes(&mut self, previous: &PreviousTargets) -> io::Result<()> {
-        let installed =
-            if take(&mut self.are_routes_known) { None } else { Some(self.links.routed_addresses().await?) };
+        let installed = if take(&mut self.are_routes_known) {
+            None
+        } else {
+            Some(self.links.routed_addresses().await?)
+        };
         let changes: BTreeMap<Ipv4Addr, Option<LocalRoute>> = {
             let table = read(&self.table);
             let route = |target: Option<&Target>| match target? {
@@ -360,11 +474,21 @@ impl Router {
             let wanted = |prefix: &Ipv4Net| (prefix.addr(), route(target(&table, prefix)));
             match installed {
                 Some(installed) => {
-                    let all = table.addresses.keys().map(wanted).filter(|(_, route)| route.is_some());
-                    installed.into_iter().map(|address| (address, None)).chain(all).collect()
+                    let all = table
+                        .addresses
+                        .keys()
+                        .map(wanted)
+                        .filter(|(_, route)| route.is_some());
+                    installed
+                        .into_iter()
+                        .map(|address| (address, None))
+                        .chain(all)
+                        .collect()
                 }
                 None => {
-                    let changed = previous.iter().filter(|(prefix, old)| route(old.as_ref()) != wanted(prefix).1);
+                    let changed = previous
+                        .iter()
+                        .filter(|(prefix, old)| route(old.as_ref()) != wanted(prefix).1);
                     changed.map(|(prefix, _)| wanted(prefix)).collect()
                 }
             }
@@ -379,11 +503,16 @@ impl Router {
 
     /// Announces the addresses that have become reachable through the router.
     async fn announce(&self, previous: &PreviousTargets) -> io::Result<()> {
-        let Some(announcer) = &self.announcer else { return Ok(()) };
+        let Some(announcer) = &self.announcer else {
+            return Ok(());
+        };
         let mut by_link = BTreeMap::<(ObjectId, Ipv4Addr), Vec<Ipv4Addr>>::new();
         {
             let table = read(&self.table);
-            for (prefix, old) in previous.iter().filter(|(prefix, _)| prefix.prefix_len() == 32) {
+            for (prefix, old) in previous
+                .iter()
+                .filter(|(prefix, _)| prefix.prefix_len() == 32)
+            {
                 let may_be_cached = match old {
                     Some(old) => matches!(old, Target::Container(_)),
                     None => previous.len() <= MAX_ANNOUNCEMENTS,
@@ -393,13 +522,18 @@ impl Router {
                     && matches!(address.target, Target::Node(_) | Target::Virtual(_))
                     && let Some(subnet) = table.networks.get(&address.network)
                 {
-                    by_link.entry((subnet.network, subnet.router)).or_default().push(prefix.addr());
+                    by_link
+                        .entry((subnet.network, subnet.router))
+                        .or_default()
+                        .push(prefix.addr());
                 }
             }
         }
         for ((network, router), addresses) in by_link {
             if let Some(link) = self.links.find(&bridge_name(network)).await? {
-                addresses.into_iter().try_for_each(|address| announcer.announce(link.index, router, address))?;
+                addresses
+                    .into_iter()
+                    .try_for_each(|address| announcer.announce(link.index, router, address))?;
             }
         }
         Ok(())

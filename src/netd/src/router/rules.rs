@@ -45,7 +45,14 @@ pub fn host_guard() -> String {
 /// node has the same gateway and router addresses, so those are never used between nodes.
 pub fn guard<'a>(networks: impl Iterator<Item = &'a Subnet>, ingress: Option<Ingress>) -> String {
     let (mut chains, mut dispatch) = (String::new(), Vec::new());
-    for Subnet { network, prefix, gateway, router, .. } in networks {
+    for Subnet {
+        network,
+        prefix,
+        gateway,
+        router,
+        ..
+    } in networks
+    {
         let link = bridge_name(*network);
         dispatch.push(format!("{prefix} : goto {link}"));
         chains += &format!(
@@ -70,8 +77,11 @@ pub fn guard<'a>(networks: impl Iterator<Item = &'a Subnet>, ingress: Option<Ing
     }}"#
         );
     }
-    let dispatch =
-        if dispatch.is_empty() { String::new() } else { format!("ip daddr vmap {{ {} }}", dispatch.join(", ")) };
+    let dispatch = if dispatch.is_empty() {
+        String::new()
+    } else {
+        format!("ip daddr vmap {{ {} }}", dispatch.join(", "))
+    };
     format!(
         r#"add table ip guard
 delete table ip guard
@@ -122,8 +132,14 @@ impl VirtualIpChange<'_> {
     }
 }
 
-fn missing_from(sorted: Option<&[Ipv4Addr]>, all: Option<&[Ipv4Addr]>) -> impl Iterator<Item = Ipv4Addr> {
-    all.into_iter().flatten().copied().filter(move |ip| sorted.unwrap_or_default().binary_search(ip).is_err())
+fn missing_from(
+    sorted: Option<&[Ipv4Addr]>,
+    all: Option<&[Ipv4Addr]>,
+) -> impl Iterator<Item = Ipv4Addr> {
+    all.into_iter()
+        .flatten()
+        .copied()
+        .filter(move |ip| sorted.unwrap_or_default().binary_search(ip).is_err())
 }
 
 /// Generates the scripts for table `balance`.
@@ -171,12 +187,14 @@ table ip balance {{
 "#
         );
         let mut balancer = Self::default();
-        let all = table.virtual_ips().map(|(address, backends)| VirtualIpChange {
-            address,
-            old: None,
-            new: Some(backends),
-            split: table.splits.get(&address),
-        });
+        let all = table
+            .virtual_ips()
+            .map(|(address, backends)| VirtualIpChange {
+                address,
+                old: None,
+                new: Some(backends),
+                split: table.splits.get(&address),
+            });
         let script = base + &balancer.update(&all.collect::<Vec<_>>());
         (balancer, script)
     }
@@ -189,29 +207,50 @@ table ip balance {{
         let (mut before_elements, mut after_elements) = (String::new(), String::new());
         for change in changes {
             let address = change.address;
-            let (old_split, split) = (self.splits.remove(&address), change.split.filter(|_| change.new.is_some()));
-            self.splits.extend(split.map(|split| (address, split.clone())));
-            let old = change.old.map(|all| stable_backends(all, old_split.as_ref()));
+            let (old_split, split) = (
+                self.splits.remove(&address),
+                change.split.filter(|_| change.new.is_some()),
+            );
+            self.splits
+                .extend(split.map(|split| (address, split.clone())));
+            let old = change
+                .old
+                .map(|all| stable_backends(all, old_split.as_ref()));
             let new = change.new.map(|all| stable_backends(all, split));
             let (old_count, new_count) = (old.as_ref().map(Vec::len), new.as_ref().map(Vec::len));
             let chain = format!("split_{}", address.to_string().replace('.', "_"));
-            let verdict = |count, has_split| if has_split { format!("goto {chain}") } else { pick(count) };
+            let verdict = |count, has_split| {
+                if has_split {
+                    format!("goto {chain}")
+                } else {
+                    pick(count)
+                }
+            };
             let old_verdict = old_count.map(|count| verdict(count, old_split.is_some()));
             let new_verdict = new_count.map(|count| verdict(count, split.is_some()));
             if old_verdict != new_verdict {
-                services.deleted.extend(old_verdict.map(|_| address.to_string()));
-                services.added.extend(new_verdict.map(|verdict| format!("{address} : {verdict}")));
+                services
+                    .deleted
+                    .extend(old_verdict.map(|_| address.to_string()));
+                services
+                    .added
+                    .extend(new_verdict.map(|verdict| format!("{address} : {verdict}")));
             }
             match split.zip(new_count) {
-                Some((split, count)) if (old_split.as_ref(), old_count) != (Some(split), new_count) => {
+                Some((split, count))
+                    if (old_split.as_ref(), old_count) != (Some(split), new_count) =>
+                {
                     before_elements += &replace_split_chain(&chain, split, count);
                 }
                 None if old_split.is_some() => {
-                    after_elements += &format!("flush chain ip balance {chain}\ndelete chain ip balance {chain}\n");
+                    after_elements += &format!(
+                        "flush chain ip balance {chain}\ndelete chain ip balance {chain}\n"
+                    );
                 }
                 _ => {}
             }
-            if let Some(count) = new_count.filter(|count| *count > 0 && self.chains.insert(*count)) {
+            if let Some(count) = new_count.filter(|count| *count > 0 && self.chains.insert(*count))
+            {
                 // The lookup fails for a packet that arrives in the middle of an update.
                 chains += &format!(
                     "chain pick{count} {{ dnat to ip daddr . numgen random mod {count} map @backends; drop; }}\n"
@@ -220,15 +259,23 @@ table ip balance {{
             for index in 0..old_count.max(new_count).unwrap_or(0) {
                 let [before, after] = [&old, &new].map(|list| list.as_ref()?.get(index));
                 if before != after {
-                    backends.deleted.extend(before.map(|_| format!("{address} . {index}")));
-                    backends.added.extend(after.map(|backend| format!("{address} . {index} : {backend}")));
+                    backends
+                        .deleted
+                        .extend(before.map(|_| format!("{address} . {index}")));
+                    backends
+                        .added
+                        .extend(after.map(|backend| format!("{address} . {index} : {backend}")));
                 }
             }
             if old.is_some() && change.new.is_some_and(|all| all.len() > 1) {
-                starting.added.extend(change.added().map(|backend| backend.to_string()));
+                starting
+                    .added
+                    .extend(change.added().map(|backend| backend.to_string()));
             }
         }
-        let elements = backends.render("backends") + &services.render("services") + &starting.render("starting");
+        let elements = backends.render("backends")
+            + &services.render("services")
+            + &starting.render("starting");
         let commands = before_elements + &elements + &after_elements;
         if commands.is_empty() {
             return commands;
@@ -246,12 +293,21 @@ fn stable_backends(all: &[Ipv4Addr], split: Option<&Split>) -> Vec<Ipv4Addr> {
 /// Returns the verdict that selects one of a virtual IP's `count` entries in map `backends`.
 fn pick(count: usize) -> String {
     // Without backends, the client retransmits its SYN until there is one.
-    if count == 0 { "drop".to_owned() } else { format!("goto pick{count}") }
+    if count == 0 {
+        "drop".to_owned()
+    } else {
+        format!("goto pick{count}")
+    }
 }
 
 /// Returns the commands that create or replace the chain of a virtual IP with a split.
 fn replace_split_chain(chain: &str, split: &Split, stable_count: usize) -> String {
-    let canary: Vec<String> = split.canary.iter().enumerate().map(|(n, backend)| format!("{n} : {backend}")).collect();
+    let canary: Vec<String> = split
+        .canary
+        .iter()
+        .enumerate()
+        .map(|(n, backend)| format!("{n} : {backend}"))
+        .collect();
     let (share, count, canary) = (match_share(split.percent), canary.len(), canary.join(", "));
     format!(
         "add chain ip balance {chain}
@@ -272,19 +328,42 @@ struct ElementChanges {
 
 impl ElementChanges {
     fn render(&self, set: &str) -> String {
-        let commands =
-            [("delete", &self.deleted), ("add", &self.added)].into_iter().filter(|(_, list)| !list.is_empty());
-        commands.map(|(verb, list)| format!("{verb} element ip balance {set} {{ {} }}\n", list.join(", "))).collect()
+        let commands = [("delete", &self.deleted), ("add", &self.added)]
+            .into_iter()
+            .filter(|(_, list)| !list.is_empty());
+        commands
+            .map(|(verb, list)| {
+                format!(
+                    "{verb} element ip balance {set} {{ {} }}\n",
+                    list.join(", ")
+                )
+            })
+            .collect()
     }
 }
 
 /// Returns a script that uses every feature that the router needs.
 pub fn sample() -> String {
     let address = Ipv4Addr::new(192, 0, 2, 1);
-    let ingress = Ingress { subnet: address.into(), host: address, router: address };
+    let ingress = Ingress {
+        subnet: address.into(),
+        host: address,
+        router: address,
+    };
     let (mut balancer, base) = Balancer::replace(&NetworkTable::default());
-    let (backends, split) = ([address, Ipv4Addr::new(192, 0, 2, 2)], Split { percent: 10, canary: vec![address] });
-    let service = balancer.update(&[VirtualIpChange { address, old: None, new: Some(&backends), split: Some(&split) }]);
+    let (backends, split) = (
+        [address, Ipv4Addr::new(192, 0, 2, 2)],
+        Split {
+            percent: 10,
+            canary: vec![address],
+        },
+    );
+    let service = balancer.update(&[VirtualIpChange {
+        address,
+        old: None,
+        new: Some(&backends),
+        split: Some(&split),
+    }]);
     guard(std::iter::empty(), Some(ingress))
         + &base
         + &service

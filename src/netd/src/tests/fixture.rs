@@ -31,7 +31,10 @@ pub const INGRESS: u8 = 0;
 
 /// Panics with the reason if this machine cannot run routers.
 pub fn require_router_support() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     if let Err(reason) = runtime.block_on(router::check_support()) {
         panic!("this machine cannot test the router: {reason}");
     }
@@ -64,19 +67,40 @@ pub fn subnet(network: u8) -> Subnet {
 
 /// Returns the change that gives `ip` a target.
 pub fn address(ip: Ipv4Addr, target: Target) -> Change {
-    Change::Address(ip.into(), Some(Address { network: network_id(ip.octets()[1]), name: None, target }))
+    Change::Address(
+        ip.into(),
+        Some(Address {
+            network: network_id(ip.octets()[1]),
+            name: None,
+            target,
+        }),
+    )
 }
 
 /// Runs `script` in `namespace` and returns its output.
 pub fn sh(namespace: &Namespace, script: &str) -> String {
     let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
-    let output = namespace.run(|| std::process::Command::new("sh").args(["-ec", &script]).output()).unwrap();
-    assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    let output = namespace
+        .run(|| {
+            std::process::Command::new("sh")
+                .args(["-ec", &script])
+                .output()
+        })
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{script}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).unwrap()
 }
 
 fn path_of(namespace: &Namespace) -> String {
-    format!("/proc/{}/fd/{}", std::process::id(), namespace.as_fd().as_raw_fd())
+    format!(
+        "/proc/{}/fd/{}",
+        std::process::id(),
+        namespace.as_fd().as_raw_fd()
+    )
 }
 
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -109,12 +133,19 @@ impl Node {
         // This path is too long for a socket address.
         let data_dir = root.path().join("d".repeat(120));
         std::fs::create_dir(&data_dir).unwrap();
-        let runtime =
-            namespace.run(|| tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build());
+        let runtime = namespace.run(|| {
+            tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(1)
+                .enable_all()
+                .build()
+        });
         let mut node = Self {
             id: NodeId::from_u128(number.into()),
             namespace,
-            ingress: Ingress::new(subnet(INGRESS).prefix, Ipv4Net::new_assert(ip(INGRESS, 2 * number), 31)),
+            ingress: Ingress::new(
+                subnet(INGRESS).prefix,
+                Ipv4Net::new_assert(ip(INGRESS, 2 * number), 31),
+            ),
             data_dir,
             table: NetworkTable::default(),
             endpoint: SocketAddr::from(([192, 168, 0, number], 7373)),
@@ -130,14 +161,40 @@ impl Node {
     /// Creates two connected nodes that have the networks 1 and 2.
     pub fn pair(transport: Transport) -> [Self; 2] {
         let mut nodes = [Self::new(1), Self::new(2)];
-        sh(&nodes[0].namespace, &format!("ip link add lan type veth peer lan netns {}", path_of(&nodes[1].namespace)));
+        sh(
+            &nodes[0].namespace,
+            &format!(
+                "ip link add lan type veth peer lan netns {}",
+                path_of(&nodes[1].namespace)
+            ),
+        );
         for (me, other) in [(0, 1), (1, 0)] {
-            let Self { id, endpoint, ingress, .. } = nodes[other];
+            let Self {
+                id,
+                endpoint,
+                ingress,
+                ..
+            } = nodes[other];
             let public_key = nodes[other].router().public_key();
-            let peer = Peer { endpoint, public_key, router: Some(ingress.router), is_down: false };
-            let block = Address { network: network_id(INGRESS), name: None, target: Target::Node(id) };
+            let peer = Peer {
+                endpoint,
+                public_key,
+                router: Some(ingress.router),
+                is_down: false,
+            };
+            let block = Address {
+                network: network_id(INGRESS),
+                name: None,
+                target: Target::Node(id),
+            };
             let node = &mut nodes[me];
-            sh(&node.namespace, &format!("ip address add {}/24 dev lan; ip link set lan up", node.endpoint.ip()));
+            sh(
+                &node.namespace,
+                &format!(
+                    "ip address add {}/24 dev lan; ip link set lan up",
+                    node.endpoint.ip()
+                ),
+            );
             node.apply([
                 Change::Transport(Some(transport)),
                 Change::Ingress(Some(node.ingress)),
@@ -159,7 +216,10 @@ impl Node {
         self.agent.as_ref().unwrap().0.clone()
     }
 
-    pub fn try_start(&self, data_dir: PathBuf) -> Result<(RouterHandle, mpsc::Receiver<NetworkEvent>), Unavailable> {
+    pub fn try_start(
+        &self,
+        data_dir: PathBuf,
+    ) -> Result<(RouterHandle, mpsc::Receiver<NetworkEvent>), Unavailable> {
         let config = RouterConfig {
             data_dir,
             listen: self.endpoint,
@@ -168,8 +228,18 @@ impl Node {
             accepts_ingress: true,
         };
         let (sender, events) = mpsc::channel(10_000);
-        let private_key = std::array::from_fn(|i| self.id.to_string().bytes().rev().nth(i % 16).unwrap());
-        Ok((self.run(supervisor::start(config, private_key, DAEMON_ARGS, sender, CancellationToken::new()))?, events))
+        let private_key =
+            std::array::from_fn(|i| self.id.to_string().bytes().rev().nth(i % 16).unwrap());
+        Ok((
+            self.run(supervisor::start(
+                config,
+                private_key,
+                DAEMON_ARGS,
+                sender,
+                CancellationToken::new(),
+            ))?,
+            events,
+        ))
     }
 
     pub fn start_agent(&mut self) {
@@ -195,11 +265,16 @@ impl Node {
         }
         self.version += 1;
         self.router().update(self.version, changes);
-        self.expect(&NetworkEvent::Applied { version: self.version });
+        self.expect(&NetworkEvent::Applied {
+            version: self.version,
+        });
     }
 
     pub fn expect(&mut self, event: &NetworkEvent) {
-        assert!(self.receives(event, DEADLINE), "the router did not report {event:?}");
+        assert!(
+            self.receives(event, DEADLINE),
+            "the router did not report {event:?}"
+        );
     }
 
     /// Returns true if the router reports `expected` within `limit`.
@@ -212,12 +287,14 @@ impl Node {
                 }
             }
         };
-        self.runtime.block_on(async { tokio::time::timeout(limit, find).await.is_ok() })
+        self.runtime
+            .block_on(async { tokio::time::timeout(limit, find).await.is_ok() })
     }
 
     pub fn create_bridge(&self, network: u8) {
         let (name, gateway) = (bridge_name(network_id(network)), ip(network, 1));
-        let script = format!("ip link add {name} up type bridge; ip address add {gateway}/16 dev {name}");
+        let script =
+            format!("ip link add {name} up type bridge; ip address add {gateway}/16 dev {name}");
         sh(&self.namespace, &script);
     }
 
@@ -225,19 +302,32 @@ impl Node {
         self.apply([Change::Network(network_id(network), Some(subnet(network)))]);
         self.create_bridge(network);
         let router = self.router();
-        self.run(async move { router.connect(network_id(network)).await }).unwrap();
+        self.run(async move { router.connect(network_id(network)).await })
+            .unwrap();
     }
 
     /// Starts a container without a server, and adds it to this node's table.
     pub fn add_container(&mut self, ip: Ipv4Addr) -> Container {
         let (namespace, [_, network, _, host]) = (Namespace::create().unwrap(), ip.octets());
-        let (port, bridge) = (format!("c{network}-{host}"), bridge_name(network_id(network)));
+        let (port, bridge) = (
+            format!("c{network}-{host}"),
+            bridge_name(network_id(network)),
+        );
         let peer = format!("eth0 mtu 1400 netns {}", path_of(&namespace));
-        sh(&self.namespace, &format!("ip link add {port} up mtu 1400 master {bridge} type veth peer {peer}"));
-        sh(&namespace, &format!("ip link set lo up; ip address add {ip}/16 dev eth0; ip link set eth0 up"));
+        sh(
+            &self.namespace,
+            &format!("ip link add {port} up mtu 1400 master {bridge} type veth peer {peer}"),
+        );
+        sh(
+            &namespace,
+            &format!("ip link set lo up; ip address add {ip}/16 dev eth0; ip link set eth0 up"),
+        );
         self.apply([address(
             ip,
-            Target::Container(DnsClient { networks: vec![network_id(network)], forwards: false }),
+            Target::Container(DnsClient {
+                networks: vec![network_id(network)],
+                forwards: false,
+            }),
         )]);
         Container { namespace, ip }
     }
@@ -245,11 +335,19 @@ impl Node {
     /// Returns the id of the daemon's process, if one runs in this node's namespace.
     pub fn daemon(&self) -> Option<Pid> {
         let namespace = std::fs::read_link(path_of(&self.namespace)).unwrap();
-        let processes = std::fs::read_dir("/proc").unwrap().flatten().filter(|process| {
-            std::fs::read_link(process.path().join("ns/net")).is_ok_and(|other| other == namespace)
-                && std::fs::read(process.path().join("cmdline")).is_ok_and(|line| line.starts_with(b"peer\0"))
-        });
-        processes.filter_map(|process| process.file_name().to_str()?.parse().ok()).min().and_then(Pid::from_raw)
+        let processes = std::fs::read_dir("/proc")
+            .unwrap()
+            .flatten()
+            .filter(|process| {
+                std::fs::read_link(process.path().join("ns/net"))
+                    .is_ok_and(|other| other == namespace)
+                    && std::fs::read(process.path().join("cmdline"))
+                        .is_ok_and(|line| line.starts_with(b"peer\0"))
+            });
+        processes
+            .filter_map(|process| process.file_name().to_str()?.parse().ok())
+            .min()
+            .and_then(Pid::from_raw)
     }
 
     pub fn signal_daemon(&self, signal: Signal) {
@@ -259,7 +357,11 @@ impl Node {
     /// Describes the node's links, routes and rules.
     pub fn kernel_state(&self) -> String {
         // The kernel sets this flag of a route some time after the link has changed.
-        sh(&self.namespace, "ip -brief link | cut -d' ' -f1; ip route; nft list ruleset").replace("linkdown ", "")
+        sh(
+            &self.namespace,
+            "ip -brief link | cut -d' ' -f1; ip route; nft list ruleset",
+        )
+        .replace("linkdown ", "")
     }
 }
 
@@ -284,12 +386,17 @@ impl Container {
     /// Starts TCP and UDP servers that respond to each line with `SERVER from CLIENT`.
     pub fn serve(self) -> Self {
         let address = (self.ip, PORT);
-        let (tcp, udp) = self.namespace.run(|| Ok((TcpListener::bind(address)?, UdpSocket::bind(address)?))).unwrap();
+        let (tcp, udp) = self
+            .namespace
+            .run(|| Ok((TcpListener::bind(address)?, UdpSocket::bind(address)?)))
+            .unwrap();
         let response = move |client: SocketAddr| format!("{} from {}\n", address.0, client.ip());
         std::thread::spawn(move || {
             while let Ok((stream, client)) = tcp.accept() {
                 let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
-                std::thread::spawn(move || lines.try_for_each(|_| (&stream).write_all(response(client).as_bytes())));
+                std::thread::spawn(move || {
+                    lines.try_for_each(|_| (&stream).write_all(response(client).as_bytes()))
+                });
             }
         });
         std::thread::spawn(move || {
@@ -301,39 +408,58 @@ impl Container {
     }
 
     pub fn connect(&self, to: Ipv4Addr, limit: Duration) -> io::Result<TcpStream> {
-        self.namespace.run(|| TcpStream::connect_timeout(&(to, PORT).into(), limit))
+        self.namespace
+            .run(|| TcpStream::connect_timeout(&(to, PORT).into(), limit))
     }
 
     /// Sends a request on a new connection, and returns the response.
     pub fn get(&self, to: Ipv4Addr) -> String {
-        request(&self.connect(to, DEADLINE).unwrap_or_else(|error| panic!("{} to {to}: {error}", self.ip)))
+        request(
+            &self
+                .connect(to, DEADLINE)
+                .unwrap_or_else(|error| panic!("{} to {to}: {error}", self.ip)),
+        )
     }
 
     /// Opens a UDP socket that may have any source address.
     pub fn udp(&self, source: Ipv4Addr, port: u16, limit: Duration) -> UdpSocket {
-        let socket = self.namespace.run(|| socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None));
+        let socket = self
+            .namespace
+            .run(|| socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None));
         let socket = socket.unwrap();
         socket.set_ip_transparent_v4(true).unwrap();
         socket.set_read_timeout(Some(limit)).unwrap();
-        socket.bind(&SocketAddr::from((source, port)).into()).unwrap();
+        socket
+            .bind(&SocketAddr::from((source, port)).into())
+            .unwrap();
         socket.into()
     }
 
     /// Sends one query to the router, and returns the records of the response.
     pub fn resolve(&self, name: &str) -> Vec<String> {
         let mut query = Message::query();
-        query.add_query(Query::query(hickory_proto::rr::Name::from_ascii(name).unwrap(), RecordType::A));
+        query.add_query(Query::query(
+            hickory_proto::rr::Name::from_ascii(name).unwrap(),
+            RecordType::A,
+        ));
         let (socket, mut response) = (self.udp(self.ip, 0, DEADLINE), [0; 512]);
         socket.connect((ip(self.ip.octets()[1], 2), 53)).unwrap();
         socket.send(&query.to_vec().unwrap()).unwrap();
         let length = socket.recv(&mut response).expect("no DNS response");
-        Message::from_vec(&response[..length]).unwrap().answers.iter().map(|record| record.data.to_string()).collect()
+        Message::from_vec(&response[..length])
+            .unwrap()
+            .answers
+            .iter()
+            .map(|record| record.data.to_string())
+            .collect()
     }
 }
 
 /// Sends a request that needs several packets, and returns the response.
 pub fn request(mut stream: &TcpStream) -> String {
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    stream.write_all(format!("{:5000}\n", "").as_bytes()).unwrap();
+    stream
+        .write_all(format!("{:5000}\n", "").as_bytes())
+        .unwrap();
     BufReader::new(stream).lines().next().unwrap().unwrap()
 }

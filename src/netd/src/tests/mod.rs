@@ -22,7 +22,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// Makes the test executable run as a daemon. The last argument is a filter that matches no test.
-const DAEMON_ARGS: &[&str] = &["--exact", "--nocapture", "tests::daemon_without_agent_refuses_to_run", "as-daemon"];
+const DAEMON_ARGS: &[&str] = &[
+    "--exact",
+    "--nocapture",
+    "tests::daemon_without_agent_refuses_to_run",
+    "as-daemon",
+];
 
 /// This test is also the entry point of the daemons that the other tests start.
 #[test]
@@ -30,8 +35,14 @@ fn daemon_without_agent_refuses_to_run() {
     if std::env::args().any(|arg| arg == "as-daemon") {
         return crate::run_daemon().unwrap();
     }
-    let output = std::process::Command::new("/proc/self/exe").args(DAEMON_ARGS).output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stderr).contains("only the agent can start"), "{output:?}");
+    let output = std::process::Command::new("/proc/self/exe")
+        .args(DAEMON_ARGS)
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("only the agent can start"),
+        "{output:?}"
+    );
 }
 
 /// Starts a container with a server on `node`, and routes its address on `other`.
@@ -48,15 +59,25 @@ fn name(text: &str, addresses: &[Ipv4Addr]) -> Change {
 fn traffic_between_nodes_keeps_its_source_on_both_transports() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::WireGuard);
-    let (one, two) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
-    for (transport, kind) in [(Transport::WireGuard, "wireguard"), (Transport::Vxlan, "vxlan")] {
+    let (one, two) = (
+        add_server(&mut a, &mut b, ip(1, 10)),
+        add_server(&mut b, &mut a, ip(1, 20)),
+    );
+    for (transport, kind) in [
+        (Transport::WireGuard, "wireguard"),
+        (Transport::Vxlan, "vxlan"),
+    ] {
         a.apply([Change::Transport(Some(transport))]);
         b.apply([Change::Transport(Some(transport))]);
         assert_eq!(one.get(two.ip), "10.1.0.20 from 10.1.0.10");
         assert_eq!(two.get(one.ip), "10.1.0.10 from 10.1.0.20");
         let router = a.router();
-        let (stats, probes) = a.run(async move { (router.stats().await.unwrap(), router.probe().await.unwrap()) });
-        assert!(stats.tunnel.starts_with(kind) && stats.sent_bytes > 5_000, "{stats:?}");
+        let (stats, probes) =
+            a.run(async move { (router.stats().await.unwrap(), router.probe().await.unwrap()) });
+        assert!(
+            stats.tunnel.starts_with(kind) && stats.sent_bytes > 5_000,
+            "{stats:?}"
+        );
         assert!(probes[&b.id].round_trip.is_some(), "{probes:?}");
     }
 
@@ -65,8 +86,15 @@ fn traffic_between_nodes_keeps_its_source_on_both_transports() {
     a.apply([address(task, Target::Node(b.id))]);
     b.apply([address(task, Target::Host)]);
     sh(&b.namespace, &format!("ip address add {task} dev lo"));
-    Container { namespace: b.namespace.clone(), ip: task }.serve();
-    let host = Container { namespace: a.namespace.clone(), ip: a.ingress.host };
+    Container {
+        namespace: b.namespace.clone(),
+        ip: task,
+    }
+    .serve();
+    let host = Container {
+        namespace: a.namespace.clone(),
+        ip: a.ingress.host,
+    };
     assert_eq!(host.get(task), "10.0.0.50 from 10.0.0.2");
 }
 
@@ -74,7 +102,10 @@ fn traffic_between_nodes_keeps_its_source_on_both_transports() {
 fn peer_that_is_added_late_is_reachable_before_the_handshake_is_retried() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::WireGuard);
-    let (client, server) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
+    let (client, server) = (
+        add_server(&mut a, &mut b, ip(1, 10)),
+        add_server(&mut b, &mut a, ip(1, 20)),
+    );
     let (peer_a, peer_b) = (b.table.peers[&a.id], a.table.peers[&b.id]);
     a.apply([Change::Peer(b.id, None)]);
     b.apply([Change::Peer(a.id, None)]);
@@ -82,14 +113,19 @@ fn peer_that_is_added_late_is_reachable_before_the_handshake_is_retried() {
     assert!(client.connect(server.ip, SILENCE).is_err());
     b.apply([Change::Peer(a.id, Some(peer_a))]);
     // WireGuard repeats a handshake after five seconds.
-    client.connect(server.ip, Duration::from_millis(3_500)).unwrap();
+    client
+        .connect(server.ip, Duration::from_millis(3_500))
+        .unwrap();
 }
 
 #[test]
 fn connection_to_unreachable_node_is_reset() {
     require_router_support();
     let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
-    let (client, local) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(1, 11)));
+    let (client, local) = (
+        add_server(&mut a, &mut b, ip(1, 10)),
+        add_server(&mut a, &mut b, ip(1, 11)),
+    );
     let remote = add_server(&mut b, &mut a, ip(1, 20));
     a.apply([address(service, Target::Virtual(vec![remote.ip]))]);
     let mut connection = client.connect(service, DEADLINE).unwrap();
@@ -98,14 +134,20 @@ fn connection_to_unreachable_node_is_reset() {
     a.expect(&NetworkEvent::Unreachable([b.id].into()));
     a.apply([address(service, Target::Virtual(vec![local.ip]))]);
     connection.write_all(b"\n").unwrap();
-    assert_eq!(connection.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    assert_eq!(
+        connection.read(&mut [0]).unwrap_err().kind(),
+        ErrorKind::ConnectionReset
+    );
 }
 
 #[test]
 fn address_that_moves_to_another_node_is_announced() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::Vxlan);
-    let (client, old) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(1, 11)));
+    let (client, old) = (
+        add_server(&mut a, &mut b, ip(1, 10)),
+        add_server(&mut a, &mut b, ip(1, 11)),
+    );
     client.get(old.ip);
     sh(&old.namespace, "ip link delete eth0");
     let new = add_server(&mut b, &mut a, old.ip);
@@ -117,14 +159,36 @@ fn address_that_moves_to_another_node_is_announced() {
 fn virtual_ip_balances_over_its_current_backends() {
     require_router_support();
     let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
-    let (client, local) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(1, 11)));
+    let (client, local) = (
+        add_server(&mut a, &mut b, ip(1, 10)),
+        add_server(&mut a, &mut b, ip(1, 11)),
+    );
     let remote = add_server(&mut b, &mut a, ip(1, 20));
-    let responses = || Vec::from_iter((0..60).map(|_| client.get(service)).collect::<BTreeSet<_>>());
+    let responses = || {
+        Vec::from_iter(
+            (0..60)
+                .map(|_| client.get(service))
+                .collect::<BTreeSet<_>>(),
+        )
+    };
 
     a.apply([address(service, Target::Virtual(Vec::new()))]);
-    assert_eq!(client.connect(service, SILENCE).unwrap_err().kind(), ErrorKind::TimedOut);
-    a.apply([address(service, Target::Virtual(vec![client.ip, local.ip, remote.ip]))]);
-    assert_eq!(responses(), ["10.1.0.10 from 10.1.0.2", "10.1.0.11 from 10.1.0.2", "10.1.0.20 from 10.1.0.10"]);
+    assert_eq!(
+        client.connect(service, SILENCE).unwrap_err().kind(),
+        ErrorKind::TimedOut
+    );
+    a.apply([address(
+        service,
+        Target::Virtual(vec![client.ip, local.ip, remote.ip]),
+    )]);
+    assert_eq!(
+        responses(),
+        [
+            "10.1.0.10 from 10.1.0.2",
+            "10.1.0.11 from 10.1.0.2",
+            "10.1.0.20 from 10.1.0.10"
+        ]
+    );
     a.apply([address(service, Target::Virtual(vec![remote.ip]))]);
     assert_eq!(responses(), ["10.1.0.20 from 10.1.0.10"]);
 
@@ -152,8 +216,20 @@ fn split_virtual_ip_gives_exact_shares_and_keeps_connections() {
     // The canary's address is between the stable ones.
     let [first, canary, last] = [11, 12, 13].map(|host| node.add_container(ip(1, host)).serve().ip);
     let backends = |all: &[Ipv4Addr]| address(service, Target::Virtual(all.to_vec()));
-    let split = |percent| Change::Split(service, Some(Split { percent, canary: vec![canary] }));
-    let canary_share = || (0..100).filter(|_| client.get(service).starts_with("10.1.0.12")).count();
+    let split = |percent| {
+        Change::Split(
+            service,
+            Some(Split {
+                percent,
+                canary: vec![canary],
+            }),
+        )
+    };
+    let canary_share = || {
+        (0..100)
+            .filter(|_| client.get(service).starts_with("10.1.0.12"))
+            .count()
+    };
 
     node.apply([backends(&[canary])]);
     let connection = client.connect(service, DEADLINE).unwrap();
@@ -161,7 +237,11 @@ fn split_virtual_ip_gives_exact_shares_and_keeps_connections() {
     assert_eq!(canary_share(), 7);
     node.apply([split(90)]);
     assert_eq!(canary_share(), 90);
-    node.apply([Change::Backend { virtual_ip: service, backend: first, is_present: false }]);
+    node.apply([Change::Backend {
+        virtual_ip: service,
+        backend: first,
+        is_present: false,
+    }]);
     assert_eq!(canary_share(), 90);
     node.apply([backends(&[first, last]), Change::Split(service, None)]);
     assert_eq!(canary_share(), 0);
@@ -169,9 +249,15 @@ fn split_virtual_ip_gives_exact_shares_and_keeps_connections() {
 
     node.apply([backends(&[first, canary, last]), split(1)]);
     node.apply([Change::Split(service, None)]);
-    assert!(canary_share() > 5, "a promoted task should get a third of the connections");
+    assert!(
+        canary_share() > 5,
+        "a promoted task should get a third of the connections"
+    );
     node.apply([split(1)]);
-    node.apply([Change::Address(service.into(), None), Change::Split(service, None)]);
+    node.apply([
+        Change::Address(service.into(), None),
+        Change::Split(service, None),
+    ]);
     assert!(client.connect(service, SILENCE).is_err());
 }
 
@@ -181,24 +267,59 @@ fn split_virtual_ip_gives_exact_shares_and_keeps_connections() {
 fn pending_connection_to_backend_that_has_returned_is_not_rerouted() {
     require_router_support();
     let (namespace, returned, removed) = (Namespace::create().unwrap(), ip(1, 11), ip(1, 12));
-    let mark = format!("table ip t {{ chain c {{ type filter hook output priority 0; ct mark set {MARK}; }}; }}");
-    sh(&namespace, "ip link add lan up type veth peer other; ip link set other up; ip address add 10.1.0.1/24 dev lan");
+    let mark = format!(
+        "table ip t {{ chain c {{ type filter hook output priority 0; ct mark set {MARK}; }}; }}"
+    );
+    sh(
+        &namespace,
+        "ip link add lan up type veth peer other; ip link set other up; ip address add 10.1.0.1/24 dev lan",
+    );
     sh(&namespace, &format!("echo '{mark}' | nft -f -"));
     for backend in [returned, removed] {
-        namespace.run(|| TcpStream::connect_timeout(&(backend, PORT).into(), Duration::from_millis(1))).unwrap_err();
+        namespace
+            .run(|| TcpStream::connect_timeout(&(backend, PORT).into(), Duration::from_millis(1)))
+            .unwrap_err();
     }
     let table = SharedTable::default();
-    table.write().unwrap().apply(address(ip(1, 100), Target::Virtual(vec![returned])));
+    table
+        .write()
+        .unwrap()
+        .apply(address(ip(1, 100), Target::Virtual(vec![returned])));
 
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-        let (agent, mut reports) = tokio::sync::mpsc::unbounded_channel();
-        let jobs = connections::start(&namespace, table, tokio::sync::watch::channel(Default::default()).1).unwrap();
-        let (backends, not_before) = ([(returned, false), (removed, false)].into(), tokio::time::Instant::now());
-        assert!(jobs.send(Job::Confirm { version: 1, backends, not_before, agent: Reporter(agent) }).is_ok());
-        reports.recv().await.unwrap();
-    });
-    let entries = namespace.run(|| conntrack::list(&mut Netlink::open()?, EntryFilter::All)).unwrap();
-    assert_eq!(Vec::from_iter(entries.iter().map(|entry| *entry.backend_addr.ip())), [returned]);
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(async {
+            let (agent, mut reports) = tokio::sync::mpsc::unbounded_channel();
+            let jobs = connections::start(
+                &namespace,
+                table,
+                tokio::sync::watch::channel(Default::default()).1,
+            )
+            .unwrap();
+            let (backends, not_before) = (
+                [(returned, false), (removed, false)].into(),
+                tokio::time::Instant::now(),
+            );
+            assert!(
+                jobs.send(Job::Confirm {
+                    version: 1,
+                    backends,
+                    not_before,
+                    agent: Reporter(agent)
+                })
+                .is_ok()
+            );
+            reports.recv().await.unwrap();
+        });
+    let entries = namespace
+        .run(|| conntrack::list(&mut Netlink::open()?, EntryFilter::All))
+        .unwrap();
+    assert_eq!(
+        Vec::from_iter(entries.iter().map(|entry| *entry.backend_addr.ip())),
+        [returned]
+    );
 }
 
 #[test]
@@ -207,14 +328,25 @@ fn new_backend_that_is_not_listening_refuses_no_connection() {
     let (mut node, service) = (Node::new(1), ip(1, 100));
     node.add_network(1);
     let (client, starting) = (node.add_container(ip(1, 10)), node.add_container(ip(1, 20)));
-    let ready: Vec<Ipv4Addr> = (11..14).map(|host| node.add_container(ip(1, host)).serve().ip).collect();
+    let ready: Vec<Ipv4Addr> = (11..14)
+        .map(|host| node.add_container(ip(1, host)).serve().ip)
+        .collect();
     node.apply([address(service, Target::Virtual(vec![starting.ip]))]);
-    assert_eq!(client.connect(service, DEADLINE).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    assert_eq!(
+        client.connect(service, DEADLINE).unwrap_err().kind(),
+        ErrorKind::ConnectionRefused
+    );
     node.apply([address(service, Target::Virtual(ready.clone()))]);
-    node.apply([address(service, Target::Virtual([&ready[..], &[starting.ip]].concat()))]);
+    node.apply([address(
+        service,
+        Target::Virtual([&ready[..], &[starting.ip]].concat()),
+    )]);
     // Each retransmission takes a second, so an attempt that reaches the new backend times out.
     let errors = (0..200).filter_map(|_| client.connect(service, SILENCE).err());
-    assert_eq!(errors.map(|error| error.kind()).next(), Some(ErrorKind::TimedOut));
+    assert_eq!(
+        errors.map(|error| error.kind()).next(),
+        Some(ErrorKind::TimedOut)
+    );
     std::thread::scope(|scope| (0..10).for_each(|_| drop(scope.spawn(|| client.get(service)))));
 }
 
@@ -222,28 +354,56 @@ fn new_backend_that_is_not_listening_refuses_no_connection() {
 fn networks_are_isolated_even_from_forged_sources() {
     require_router_support();
     let [mut a, mut b] = Node::pair(Transport::Vxlan);
-    let (member, intruder) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(2, 10)));
-    let (local, remote) = (add_server(&mut a, &mut b, ip(1, 11)), add_server(&mut b, &mut a, ip(1, 20)));
+    let (member, intruder) = (
+        add_server(&mut a, &mut b, ip(1, 10)),
+        add_server(&mut a, &mut b, ip(2, 10)),
+    );
+    let (local, remote) = (
+        add_server(&mut a, &mut b, ip(1, 11)),
+        add_server(&mut b, &mut a, ip(1, 20)),
+    );
     a.apply([address(ip(1, 100), Target::Virtual(vec![remote.ip]))]);
     sh(&intruder.namespace, "ip route add default via 10.2.0.2");
-    let hosts = [&a, &b].map(|node| Container { namespace: node.namespace.clone(), ip: node.ingress.host });
-    let victims = [&local, &remote, &hosts[0], &hosts[1]].map(|victim| victim.udp(victim.ip, 9, SILENCE));
+    let hosts = [&a, &b].map(|node| Container {
+        namespace: node.namespace.clone(),
+        ip: node.ingress.host,
+    });
+    let victims =
+        [&local, &remote, &hosts[0], &hosts[1]].map(|victim| victim.udp(victim.ip, 9, SILENCE));
 
-    for source in [intruder.ip, member.ip, ip(2, 1), a.ingress.host, ip(INGRESS, 50)] {
+    for source in [
+        intruder.ip,
+        member.ip,
+        ip(2, 1),
+        a.ingress.host,
+        ip(INGRESS, 50),
+    ] {
         let socket = intruder.udp(source, 0, SILENCE);
         for destination in [local.ip, remote.ip, ip(1, 100), hosts[0].ip, hosts[1].ip] {
             socket.send_to(b"intruder", (destination, 9)).unwrap();
         }
     }
     // The node forwards packets of other networks with its gateway address as their source.
-    hosts[0].udp(ip(1, 1), 0, SILENCE).send_to(b"gateway", (remote.ip, 9)).unwrap();
+    hosts[0]
+        .udp(ip(1, 1), 0, SILENCE)
+        .send_to(b"gateway", (remote.ip, 9))
+        .unwrap();
     // Nothing listens on this port of the router, so an accepted SYN would be refused.
-    assert_eq!(member.connect(ip(1, 2), SILENCE).unwrap_err().kind(), ErrorKind::TimedOut);
+    assert_eq!(
+        member.connect(ip(1, 2), SILENCE).unwrap_err().kind(),
+        ErrorKind::TimedOut
+    );
     for victim in &victims {
-        assert!(victim.recv_from(&mut [0; 16]).is_err(), "{victim:?} received a packet");
+        assert!(
+            victim.recv_from(&mut [0; 16]).is_err(),
+            "{victim:?} received a packet"
+        );
     }
     wait_until("a member's packet arrives", || {
-        member.udp(member.ip, 0, SILENCE).send_to(b"member", (ip(1, 100), 9)).unwrap();
+        member
+            .udp(member.ip, 0, SILENCE)
+            .send_to(b"member", (ip(1, 100), 9))
+            .unwrap();
         victims[1].recv(&mut [0; 16]).is_ok()
     });
 }
@@ -252,12 +412,21 @@ fn networks_are_isolated_even_from_forged_sources() {
 fn drain_waits_for_dns_answers_and_active_connections() {
     require_router_support();
     let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
-    let (client, server) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
-    a.apply([address(service, Target::Virtual(vec![server.ip])), name("tasks.web", &[server.ip])]);
+    let (client, server) = (
+        add_server(&mut a, &mut b, ip(1, 10)),
+        add_server(&mut b, &mut a, ip(1, 20)),
+    );
+    a.apply([
+        address(service, Target::Virtual(vec![server.ip])),
+        name("tasks.web", &[server.ip]),
+    ]);
     let connection = client.connect(service, DEADLINE).unwrap();
     let resolved_at = Instant::now();
     assert_eq!(client.resolve("tasks.web"), ["10.1.0.20"]);
-    a.apply([address(service, Target::Virtual(Vec::new())), name("tasks.web", &[])]);
+    a.apply([
+        address(service, Target::Virtual(Vec::new())),
+        name("tasks.web", &[]),
+    ]);
     assert!(resolved_at.elapsed() >= peer_network::dns::TTL);
 
     let task = TaskId::from_u128(1);
@@ -277,13 +446,22 @@ fn drain_waits_for_dns_answers_and_active_connections() {
 fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
     require_router_support();
     let ([mut a, mut b], service) = (Node::pair(Transport::WireGuard), ip(1, 100));
-    let (client, server) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
-    a.apply([address(service, Target::Virtual(vec![server.ip])), name("web", &[service]), name("old", &[service])]);
+    let (client, server) = (
+        add_server(&mut a, &mut b, ip(1, 10)),
+        add_server(&mut b, &mut a, ip(1, 20)),
+    );
+    a.apply([
+        address(service, Target::Virtual(vec![server.ip])),
+        name("web", &[service]),
+        name("old", &[service]),
+    ]);
     let connection = client.connect(service, DEADLINE).unwrap();
     let (is_done, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
     let expect_progress = || {
         let start = rounds.load(Ordering::Relaxed);
-        wait_until("the client makes progress", || rounds.load(Ordering::Relaxed) > start + 3);
+        wait_until("the client makes progress", || {
+            rounds.load(Ordering::Relaxed) > start + 3
+        });
     };
     let mut restart = || {
         let (key, daemon) = (a.router().public_key(), a.daemon());
@@ -291,8 +469,13 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
         expect_progress();
         a.start_agent();
         expect_progress();
-        assert_eq!(client.resolve("old").len(), 1, "the table is kept until the first update");
-        a.table.apply(Change::Name(Name::new(network_id(1), "old"), None));
+        assert_eq!(
+            client.resolve("old").len(),
+            1,
+            "the table is kept until the first update"
+        );
+        a.table
+            .apply(Change::Name(Name::new(network_id(1), "old"), None));
         a.resend_table();
         assert_eq!(client.resolve("old").len(), 0);
         assert_eq!((a.router().public_key(), a.daemon()), (key, daemon));
@@ -308,7 +491,8 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
         let (daemon, moved) = (a.daemon(), a.data_dir.with_file_name("moved"));
         a.stop_agent();
         std::fs::rename(&a.data_dir, &moved).unwrap();
-        std::os::unix::fs::symlink(&moved, std::mem::replace(&mut a.data_dir, moved.clone())).unwrap();
+        std::os::unix::fs::symlink(&moved, std::mem::replace(&mut a.data_dir, moved.clone()))
+            .unwrap();
         a.start_agent();
         a.resend_table();
         expect_progress();
@@ -332,17 +516,29 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
 fn changes_on_the_node_are_repaired_and_reported() {
     require_router_support();
     let mut node = Node::new(1);
-    node.apply([Change::Ingress(Some(node.ingress)), name("web", &[ip(1, 100)])]);
+    node.apply([
+        Change::Ingress(Some(node.ingress)),
+        name("web", &[ip(1, 100)]),
+    ]);
     node.add_network(1);
-    sh(&node.namespace, &format!("ip link delete {}; ip link delete peer-ingress", bridge_name(network_id(1))));
+    sh(
+        &node.namespace,
+        &format!(
+            "ip link delete {}; ip link delete peer-ingress",
+            bridge_name(network_id(1))
+        ),
+    );
     node.create_bridge(1);
     wait_until("the links are repaired", || {
-        sh(&node.namespace, "ip link").contains("master pb-") && node.kernel_state().contains("via 10.0.0.3")
+        sh(&node.namespace, "ip link").contains("master pb-")
+            && node.kernel_state().contains("via 10.0.0.3")
     });
     assert_eq!(node.add_container(ip(1, 10)).resolve("web"), ["10.1.0.100"]);
 
     sh(&node.namespace, "ip route add 172.30.0.0/16 dev lo");
-    node.expect(&NetworkEvent::Routes(vec!["172.30.0.0/16".parse().unwrap()]));
+    node.expect(&NetworkEvent::Routes(vec![
+        "172.30.0.0/16".parse().unwrap(),
+    ]));
     node.apply([Change::Network(network_id(1), None)]);
     assert!(!node.kernel_state().contains("pr-"));
 }
@@ -355,16 +551,29 @@ fn uninstall_and_deleted_data_directory_leave_nothing() {
     sh(&node.namespace, "ip address add 192.168.0.1 dev lo");
     let before = node.kernel_state();
     let network = Change::Network(network_id(1), Some(subnet(1)));
-    node.apply([Change::Transport(Some(Transport::WireGuard)), Change::Ingress(Some(node.ingress)), network]);
+    node.apply([
+        Change::Transport(Some(Transport::WireGuard)),
+        Change::Ingress(Some(node.ingress)),
+        network,
+    ]);
     assert_ne!(node.kernel_state(), before);
     for file in std::fs::read_dir(&node.data_dir).unwrap() {
-        assert_eq!(file.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            file.unwrap().metadata().unwrap().permissions().mode() & 0o777,
+            0o600
+        );
     }
     let other = tempfile::tempdir().unwrap();
-    assert!(matches!(node.try_start(other.path().to_owned()), Err(Unavailable::InUse)));
+    assert!(matches!(
+        node.try_start(other.path().to_owned()),
+        Err(Unavailable::InUse)
+    ));
     let former_member = tempfile::tempdir().unwrap();
     std::fs::write(former_member.path().join(crate::process::SOCKET_FILE), "").unwrap();
-    assert!(matches!(node.try_start(former_member.path().to_owned()), Err(Unavailable::RestartFailed(_))));
+    assert!(matches!(
+        node.try_start(former_member.path().to_owned()),
+        Err(Unavailable::RestartFailed(_))
+    ));
 
     let key = node.router().public_key();
     node.stop_agent();
@@ -405,12 +614,29 @@ fn benchmark_5000_services_and_200_networks() {
         started.elapsed()
     };
     let nth = |index: u32| Ipv4Addr::from(u32::from(ip(1, 10)) + index);
-    let service =
-        |n: u32, tasks: u32| address(nth(n * 11), Target::Virtual((1..=tasks).map(|i| nth(n * 11 + i)).collect()));
-    let tasks = (0..55_000).filter(|index| index % 11 != 0).map(|index| address(nth(index), Target::Node(b.id)));
+    let service = |n: u32, tasks: u32| {
+        address(
+            nth(n * 11),
+            Target::Virtual((1..=tasks).map(|i| nth(n * 11 + i)).collect()),
+        )
+    };
+    let tasks = (0..55_000)
+        .filter(|index| index % 11 != 0)
+        .map(|index| address(nth(index), Target::Node(b.id)));
     measure("50,000 remote tasks", tasks.collect());
-    let load = measure("5,000 services", (0..5_000).map(|n| service(n, 10)).collect());
-    let change = (0..5).map(|n| measure("one backend removed", vec![service(n, 9)])).min().unwrap();
-    measure("198 more networks", (3..=200).map(|n| Change::Network(network_id(n), Some(subnet(n)))).collect());
+    let load = measure(
+        "5,000 services",
+        (0..5_000).map(|n| service(n, 10)).collect(),
+    );
+    let change = (0..5)
+        .map(|n| measure("one backend removed", vec![service(n, 9)]))
+        .min()
+        .unwrap();
+    measure(
+        "198 more networks",
+        (3..=200)
+            .map(|n| Change::Network(network_id(n), Some(subnet(n))))
+            .collect(),
+    );
     assert!(change < load / 5, "a change must not reload all services");
 }

@@ -23,7 +23,9 @@ pub use subnets::{SubnetError, SubnetPlan};
 use ipnet::Ipv4Net;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::network::{Addresses, Attachments, NetworkSettings, NodeBlocks, NodeNetwork, Subnet, VirtualIps};
+use peer_model::network::{
+    Addresses, Attachments, NetworkSettings, NodeBlocks, NodeNetwork, Subnet, VirtualIps,
+};
 use peer_model::object::Object;
 use peer_model::record::{Key, Value};
 use peer_model::task::{DesiredState, Task};
@@ -146,7 +148,12 @@ struct Usage {
 impl Allocator {
     /// Creates the allocator of one term. `seed` must be random.
     pub fn new(seed: u32) -> Self {
-        Self { start: seed, cursors: BTreeMap::new(), shortages: BTreeMap::new(), usage: None }
+        Self {
+            start: seed,
+            cursors: BTreeMap::new(),
+            shortages: BTreeMap::new(),
+            usage: None,
+        }
     }
 
     /// Returns the networks that could not give a task an address and still have none, each with the
@@ -170,8 +177,13 @@ impl Allocator {
         now: WallTime,
     ) -> Writes {
         let usage = Usage::new(input, tasks);
-        self.cursors.retain(|network, _| usage.subnets.contains_key(network));
-        let mut plan = Plan { allocator: self, services, usage };
+        self.cursors
+            .retain(|network, _| usage.subnets.contains_key(network));
+        let mut plan = Plan {
+            allocator: self,
+            services,
+            usage,
+        };
 
         // Claim everything that exists, in order of precedence, before allocating anything.
         plan.claim_blocks(input);
@@ -185,9 +197,29 @@ impl Allocator {
 
         let mut usage = plan.usage;
         let blocks = usage.blocks.iter().filter(|(_, blocks)| !blocks.is_empty());
-        let blocks = blocks.map(|(&node, blocks)| (node, NodeBlocks { node, blocks: blocks.clone() })).collect();
-        let mut writes = writes_for(&input.subnets, usage.subnets.clone(), Key::Subnet, Value::Subnet);
-        writes.extend(writes_for(&input.blocks, blocks, Key::NodeBlocks, Value::NodeBlocks));
+        let blocks = blocks
+            .map(|(&node, blocks)| {
+                (
+                    node,
+                    NodeBlocks {
+                        node,
+                        blocks: blocks.clone(),
+                    },
+                )
+            })
+            .collect();
+        let mut writes = writes_for(
+            &input.subnets,
+            usage.subnets.clone(),
+            Key::Subnet,
+            Value::Subnet,
+        );
+        writes.extend(writes_for(
+            &input.blocks,
+            blocks,
+            Key::NodeBlocks,
+            Value::NodeBlocks,
+        ));
         writes.extend(usage.record(tasks, &input.virtual_ips, virtual_ips));
         self.usage = Some(usage);
         writes
@@ -209,28 +241,56 @@ impl Allocator {
     ) -> Option<Writes> {
         let mut usage = self.usage.take()?;
         // A shortage ends when no task is waiting any more.
-        let not_waiting = tasks.iter().filter(|planned| !planned.is_waiting()).map(|planned| &planned.task.id);
+        let not_waiting = tasks
+            .iter()
+            .filter(|planned| !planned.is_waiting())
+            .map(|planned| &planned.task.id);
         let mut gone = not_waiting.chain(&changes.deleted_tasks);
         if !self.shortages.is_empty() && gone.any(|id| usage.waiting.contains(id)) {
             return None;
         }
         usage.touched.clear();
-        for id in tasks.iter().map(|planned| &planned.task.id).chain(&changes.deleted_tasks) {
-            usage.forget_task(*id).into_iter().for_each(|addresses| usage.release(&addresses));
+        for id in tasks
+            .iter()
+            .map(|planned| &planned.task.id)
+            .chain(&changes.deleted_tasks)
+        {
+            usage
+                .forget_task(*id)
+                .into_iter()
+                .for_each(|addresses| usage.release(&addresses));
         }
         for service in changes.services.keys() {
-            usage.virtual_ips.remove(service).into_iter().for_each(|addresses| usage.release(&addresses));
+            usage
+                .virtual_ips
+                .remove(service)
+                .into_iter()
+                .for_each(|addresses| usage.release(&addresses));
         }
-        let stored = changes.services.iter().filter_map(|(service, record)| Some((*service, (*record)?))).collect();
-        let mut plan = Plan { allocator: self, services, usage };
+        let stored = changes
+            .services
+            .iter()
+            .filter_map(|(service, record)| Some((*service, (*record)?)))
+            .collect();
+        let mut plan = Plan {
+            allocator: self,
+            services,
+            usage,
+        };
         let mut virtual_ips = plan.claim_virtual_ips(&stored, tasks);
         plan.claim_tasks(tasks, now);
         plan.allocate_virtual_ips(&mut virtual_ips);
         plan.allocate_task_addresses(tasks);
 
         let mut usage = plan.usage;
-        let has_block = |(node, network)| usage.blocks.get(&node).is_some_and(|blocks| blocks.contains_key(&network));
-        if !usage.touched.is_disjoint(&usage.constrained) || !usage.blocks_for(tasks).all(has_block) {
+        let has_block = |(node, network)| {
+            usage
+                .blocks
+                .get(&node)
+                .is_some_and(|blocks| blocks.contains_key(&network))
+        };
+        if !usage.touched.is_disjoint(&usage.constrained) || !usage.blocks_for(tasks).all(has_block)
+        {
             return None;
         }
         let writes = usage.record(tasks, &stored, virtual_ips);
@@ -244,18 +304,37 @@ impl Usage {
     fn new(input: &AllocatorInput<'_>, tasks: &[PlannedTask<'_>]) -> Self {
         let mut plan = SubnetPlan::new(input);
         let removed = keep_subnets_in_use(input, tasks, &mut plan);
-        let SubnetPlan { subnets, errors, .. } = plan;
+        let SubnetPlan {
+            subnets, errors, ..
+        } = plan;
         let named = input.subnets.values().copied().chain(subnets.values());
         let error_of = |network: &&Object| {
-            Some((network.id, format!("network {} has no subnet: {}", network.name, errors.get(&network.id)?)))
+            Some((
+                network.id,
+                format!(
+                    "network {} has no subnet: {}",
+                    network.name,
+                    errors.get(&network.id)?
+                ),
+            ))
         };
         Self {
             ingress: input.ingress,
-            names: named.map(|subnet| (subnet.network, subnet.name.clone())).collect(),
+            names: named
+                .map(|subnet| (subnet.network, subnet.name.clone()))
+                .collect(),
             errors: input.networks.iter().filter_map(error_of).collect(),
-            pools: subnets.iter().map(|(id, subnet)| (*id, AddressPool::new(subnet))).collect(),
+            pools: subnets
+                .iter()
+                .map(|(id, subnet)| (*id, AddressPool::new(subnet)))
+                .collect(),
             subnets,
-            routers: input.nodes.iter().filter(|(_, node)| node.network.is_some()).map(|(id, _)| *id).collect(),
+            routers: input
+                .nodes
+                .iter()
+                .filter(|(_, node)| node.network.is_some())
+                .map(|(id, _)| *id)
+                .collect(),
             blocks: Blocks::new(),
             virtual_ips: BTreeMap::new(),
             tasks: BTreeMap::new(),
@@ -267,20 +346,35 @@ impl Usage {
     }
 
     fn is_attachable(&self, network: ObjectId) -> bool {
-        self.subnets.get(&network).is_some_and(|subnet| subnet.attachable)
+        self.subnets
+            .get(&network)
+            .is_some_and(|subnet| subnet.attachable)
     }
 
     /// Returns the nodes and networks on which `tasks` need a block. The engine fixes a bridge's
     /// block at creation, so a node needs it even for a task.
-    fn blocks_for<'a>(&'a self, tasks: &'a [PlannedTask<'_>]) -> impl Iterator<Item = (NodeId, ObjectId)> {
-        tasks.iter().filter(|planned| !planned.is_finished).flat_map(|PlannedTask { task, .. }| {
-            let attachable = task.addresses.keys().filter(|network| self.is_attachable(**network));
-            attachable.filter_map(|network| Some((task.node?, *network)))
-        })
+    fn blocks_for<'a>(
+        &'a self,
+        tasks: &'a [PlannedTask<'_>],
+    ) -> impl Iterator<Item = (NodeId, ObjectId)> {
+        tasks
+            .iter()
+            .filter(|planned| !planned.is_finished)
+            .flat_map(|PlannedTask { task, .. }| {
+                let attachable = task
+                    .addresses
+                    .keys()
+                    .filter(|network| self.is_attachable(**network));
+                attachable.filter_map(|network| Some((task.node?, *network)))
+            })
     }
 
     /// Runs `operation` on a network's pool. If that fails, the network becomes constrained.
-    fn with_pool<T>(&mut self, network: ObjectId, operation: impl FnOnce(&mut AddressPool) -> Option<T>) -> Option<T> {
+    fn with_pool<T>(
+        &mut self,
+        network: ObjectId,
+        operation: impl FnOnce(&mut AddressPool) -> Option<T>,
+    ) -> Option<T> {
         let result = self.pools.get_mut(&network).and_then(operation);
         self.touched.insert(network);
         self.constrained.extend(result.is_none().then_some(network));
@@ -288,13 +382,16 @@ impl Usage {
     }
 
     fn claim(&mut self, network: ObjectId, address: Ipv4Addr) -> bool {
-        self.with_pool(network, |pool| pool.claim(address).then_some(())).is_some()
+        self.with_pool(network, |pool| pool.claim(address).then_some(()))
+            .is_some()
     }
 
     fn release(&mut self, addresses: &Addresses) {
         for (network, address) in addresses {
             self.touched.insert(*network);
-            self.pools.entry(*network).and_modify(|pool| pool.release(*address));
+            self.pools
+                .entry(*network)
+                .and_modify(|pool| pool.release(*address));
         }
     }
 
@@ -302,26 +399,38 @@ impl Usage {
     fn forget_task(&mut self, id: TaskId) -> Option<Addresses> {
         self.waiting.remove(&id);
         let (service, addresses) = self.tasks.remove(&id)?;
-        addresses.keys().for_each(|network| _ = self.live_tasks.remove(&(service, *network, id)));
+        addresses
+            .keys()
+            .for_each(|network| _ = self.live_tasks.remove(&(service, *network, id)));
         Some(addresses)
     }
 
     fn index_tasks(&mut self, tasks: &[PlannedTask<'_>]) {
-        for planned @ PlannedTask { task, is_finished, .. } in tasks {
+        for planned @ PlannedTask {
+            task, is_finished, ..
+        } in tasks
+        {
             self.forget_task(task.id);
             self.waiting.extend(planned.is_waiting().then_some(task.id));
             if !is_finished && !task.addresses.is_empty() {
-                self.tasks.insert(task.id, (task.service, task.addresses.clone()));
-                let networks =
-                    task.addresses.keys().filter(|network| task.desired.is_live() && **network != self.ingress);
-                self.live_tasks.extend(networks.map(|network| (task.service, *network, task.id)));
+                self.tasks
+                    .insert(task.id, (task.service, task.addresses.clone()));
+                let networks = task
+                    .addresses
+                    .keys()
+                    .filter(|network| task.desired.is_live() && **network != self.ingress);
+                self.live_tasks
+                    .extend(networks.map(|network| (task.service, *network, task.id)));
             }
         }
     }
 
     /// Returns true if a live task of the service is on a network other than the ingress network.
     fn has_live_task(&self, service: ServiceId, network: ObjectId) -> bool {
-        let next = self.live_tasks.range((service, network, TaskId::from_u128(0))..).next();
+        let next = self
+            .live_tasks
+            .range((service, network, TaskId::from_u128(0))..)
+            .next();
         next.is_some_and(|entry| (entry.0, entry.1) == (service, network))
     }
 
@@ -335,8 +444,15 @@ impl Usage {
         self.index_tasks(tasks);
         virtual_ips.retain(|_, addresses| !addresses.is_empty());
         self.virtual_ips.extend(virtual_ips.clone());
-        let records = virtual_ips.into_iter().map(|(service, addresses)| (service, VirtualIps { service, addresses }));
-        writes_for(stored, records.collect(), Key::VirtualIps, Value::VirtualIps)
+        let records = virtual_ips
+            .into_iter()
+            .map(|(service, addresses)| (service, VirtualIps { service, addresses }));
+        writes_for(
+            stored,
+            records.collect(),
+            Key::VirtualIps,
+            Value::VirtualIps,
+        )
     }
 }
 
@@ -350,7 +466,11 @@ fn keep_subnets_in_use(
 ) -> BTreeSet<ObjectId> {
     let mut kept = BTreeSet::new();
     for (id, subnet) in &input.subnets {
-        let is_used = || tasks.iter().any(|planned| !planned.is_finished && planned.task.addresses.contains_key(id));
+        let is_used = || {
+            tasks
+                .iter()
+                .any(|planned| !planned.is_finished && planned.task.addresses.contains_key(id))
+        };
         let is_planned = plan.subnets.contains_key(id) || plan.errors.contains_key(id);
         if !is_planned && plan.overlapping_network(subnet.prefix).is_none() && is_used() {
             plan.insert(Subnet::clone(subnet));
@@ -367,8 +487,14 @@ fn writes_for<K: Ord + Copy, V: PartialEq>(
     key: fn(K) -> Key,
     value: fn(V) -> Value,
 ) -> Writes {
-    let mut writes: Vec<_> = old.keys().filter(|id| !new.contains_key(id)).map(|id| (key(*id), None)).collect();
-    let changed = new.into_iter().filter(|(id, record)| old.get(id) != Some(&record));
+    let mut writes: Vec<_> = old
+        .keys()
+        .filter(|id| !new.contains_key(id))
+        .map(|id| (key(*id), None))
+        .collect();
+    let changed = new
+        .into_iter()
+        .filter(|(id, record)| old.get(id) != Some(&record));
     writes.extend(changed.map(|(id, record)| (key(id), Some(value(record)))));
     writes
 }
@@ -384,7 +510,11 @@ struct Plan<'a> {
 
 impl Plan<'_> {
     fn allocate(&mut self, network: ObjectId) -> Option<Ipv4Addr> {
-        let cursor = self.allocator.cursors.entry(network).or_insert(self.allocator.start);
+        let cursor = self
+            .allocator
+            .cursors
+            .entry(network)
+            .or_insert(self.allocator.start);
         self.usage.with_pool(network, |pool| {
             let address = pool.allocate(cursor)?;
             if is_injected(Bug::DuplicateAddress) {
@@ -397,7 +527,11 @@ impl Plan<'_> {
 
     /// Claims the existing blocks that are still valid.
     fn claim_blocks(&mut self, input: &AllocatorInput<'_>) {
-        for (node, record) in input.blocks.iter().filter(|(node, _)| input.nodes.contains_key(node)) {
+        for (node, record) in input
+            .blocks
+            .iter()
+            .filter(|(node, _)| input.nodes.contains_key(node))
+        {
             let mut blocks = record.blocks.clone();
             blocks.retain(|network, block| {
                 let has_blocks = *network == input.ingress || self.usage.is_attachable(*network);
@@ -418,12 +552,15 @@ impl Plan<'_> {
         self.usage.index_tasks(tasks);
         let mut kept = BTreeMap::new();
         for (service, record) in stored {
-            let Some(needs) = self.services.get(service) else { continue };
+            let Some(needs) = self.services.get(service) else {
+                continue;
+            };
             let mut addresses = record.addresses.clone();
             addresses.retain(|network, address| {
                 let is_needed = needs.as_ref().is_none_or(|needs| {
                     let is_leaving = self.usage.has_live_task(*service, *network);
-                    needs.needs_virtual_ips && is_leaving || self.virtual_ip_networks(needs).any(|n| n == *network)
+                    needs.needs_virtual_ips && is_leaving
+                        || self.virtual_ip_networks(needs).any(|n| n == *network)
                 });
                 is_needed && self.usage.claim(*network, *address)
             });
@@ -432,42 +569,70 @@ impl Plan<'_> {
         kept
     }
 
-    fn virtual_ip_networks<'n>(&self, needs: &'n ServiceNeeds) -> impl Iterator<Item = ObjectId> + use<'n> {
-        let networks = needs.networks.iter().copied().chain(needs.publishes.then_some(self.usage.ingress));
+    fn virtual_ip_networks<'n>(
+        &self,
+        needs: &'n ServiceNeeds,
+    ) -> impl Iterator<Item = ObjectId> + use<'n> {
+        let networks = needs
+            .networks
+            .iter()
+            .copied()
+            .chain(needs.publishes.then_some(self.usage.ingress));
         networks.filter(|_| needs.needs_virtual_ips)
     }
 
     /// Claims the addresses of the existing tasks, and repairs the live tasks that cannot keep one.
     fn claim_tasks(&mut self, tasks: &mut [PlannedTask<'_>], now: WallTime) {
-        let mut addressed: Vec<_> = tasks.iter_mut().filter(|planned| !planned.task.addresses.is_empty()).collect();
+        let mut addressed: Vec<_> = tasks
+            .iter_mut()
+            .filter(|planned| !planned.task.addresses.is_empty())
+            .collect();
         addressed.sort_by_key(|planned| precedence(&planned.task));
         for planned in addressed {
             let mut lost = Vec::new();
             for (network, address) in &planned.task.addresses {
                 if planned.is_finished {
-                    self.usage.pools.entry(*network).and_modify(|pool| pool.retire(*address));
+                    self.usage
+                        .pools
+                        .entry(*network)
+                        .and_modify(|pool| pool.retire(*address));
                 } else if !self.usage.claim(*network, *address) && planned.task.desired.is_live() {
                     lost.push((*network, *address));
                 }
             }
-            for (network, address) in lost.into_iter().filter(|_| !is_injected(Bug::DuplicateAddress)) {
+            for (network, address) in lost
+                .into_iter()
+                .filter(|_| !is_injected(Bug::DuplicateAddress))
+            {
                 if network == self.usage.ingress {
                     planned.task.to_mut().addresses.remove(&network);
                 } else {
                     // A container's address cannot change, so the orchestrator must replace it.
                     let task = planned.task.to_mut();
                     (task.desired, task.updated) = (DesiredState::Shutdown, now);
-                    let name = self.usage.names.get(&network).map_or_else(|| network.to_string(), String::clone);
-                    task.message = format!("address {address} is no longer available on network {name}");
+                    let name = self
+                        .usage
+                        .names
+                        .get(&network)
+                        .map_or_else(|| network.to_string(), String::clone);
+                    task.message =
+                        format!("address {address} is no longer available on network {name}");
                 }
             }
         }
     }
 
     fn claim_standalone_containers(&mut self, input: &AllocatorInput<'_>) {
-        let containers = input.nodes.values().filter_map(|node| node.attachments).flat_map(|a| &a.containers);
+        let containers = input
+            .nodes
+            .values()
+            .filter_map(|node| node.attachments)
+            .flat_map(|a| &a.containers);
         for (network, (address, _)) in containers.flat_map(|container| &container.networks) {
-            self.usage.pools.entry(*network).and_modify(|pool| _ = pool.claim(*address));
+            self.usage
+                .pools
+                .entry(*network)
+                .and_modify(|pool| _ = pool.claim(*address));
         }
     }
 
@@ -486,17 +651,30 @@ impl Plan<'_> {
 
     fn allocate_task_addresses(&mut self, tasks: &mut [PlannedTask<'_>]) {
         let ingress = self.usage.ingress;
-        for planned in tasks.iter_mut().filter(|planned| planned.task.desired.is_live() && !planned.is_finished) {
-            if !planned.task.node.is_some_and(|node| self.usage.routers.contains(&node)) {
+        for planned in tasks
+            .iter_mut()
+            .filter(|planned| planned.task.desired.is_live() && !planned.is_finished)
+        {
+            if !planned
+                .task
+                .node
+                .is_some_and(|node| self.usage.routers.contains(&node))
+            {
                 continue;
             }
-            match planned.new_networks.as_deref().map(|networks| self.allocate_all(networks)) {
+            match planned
+                .new_networks
+                .as_deref()
+                .map(|networks| self.allocate_all(networks))
+            {
                 None => {}
                 Some(Ok(addresses)) => planned.task.to_mut().addresses = addresses,
                 Some(Err(network)) => {
                     let task = planned.task.to_mut();
                     (task.node, task.message) = (None, self.pending_reason(network));
-                    self.allocator.shortages.insert(network, task.message.clone());
+                    self.allocator
+                        .shortages
+                        .insert(network, task.message.clone());
                     continue;
                 }
             }
@@ -527,7 +705,11 @@ impl Plan<'_> {
     /// Ends the shortages of networks that have a free address, and all of them once no task waits.
     fn update_shortages(&mut self, tasks: &[PlannedTask<'_>]) {
         for network in std::mem::take(&mut self.allocator.shortages).into_keys() {
-            if !self.usage.pools.get(&network).is_some_and(AddressPool::has_free_address)
+            if !self
+                .usage
+                .pools
+                .get(&network)
+                .is_some_and(AddressPool::has_free_address)
                 && tasks.iter().any(PlannedTask::is_waiting)
             {
                 let reason = self.pending_reason(network);
@@ -539,27 +721,56 @@ impl Plan<'_> {
 
     fn pending_reason(&self, network: ObjectId) -> String {
         if let Some(Subnet { name, range, .. }) = self.usage.subnets.get(&network) {
-            return format!("network {name} has no free address in {range}: use a larger subnet, or fewer tasks");
+            return format!(
+                "network {name} has no free address in {range}: use a larger subnet, or fewer tasks"
+            );
         }
-        self.usage.errors.get(&network).cloned().unwrap_or_else(|| format!("network {network} does not exist"))
+        self.usage
+            .errors
+            .get(&network)
+            .cloned()
+            .unwrap_or_else(|| format!("network {network} does not exist"))
     }
 
     /// Gives each node a block on the ingress network and on the attachable networks that it uses.
     fn allocate_blocks(&mut self, input: &AllocatorInput<'_>, tasks: &[PlannedTask<'_>]) {
         let usage = &mut self.usage;
-        let mut needed: BTreeSet<(NodeId, ObjectId)> =
-            usage.blocks_for(tasks).filter(|(node, _)| input.nodes.contains_key(node)).collect();
-        for (id, node) in input.nodes.iter().filter(|(_, node)| node.network.is_some()) {
-            let attached = node.attachments.iter().flat_map(|attachments| &attachments.networks);
-            needed.extend(attached.filter(|network| usage.is_attachable(**network)).map(|network| (*id, *network)));
+        let mut needed: BTreeSet<(NodeId, ObjectId)> = usage
+            .blocks_for(tasks)
+            .filter(|(node, _)| input.nodes.contains_key(node))
+            .collect();
+        for (id, node) in input
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.network.is_some())
+        {
+            let attached = node
+                .attachments
+                .iter()
+                .flat_map(|attachments| &attachments.networks);
+            needed.extend(
+                attached
+                    .filter(|network| usage.is_attachable(**network))
+                    .map(|network| (*id, *network)),
+            );
             needed.insert((*id, input.ingress));
         }
         for (node, network) in needed {
-            let Some(pool) = usage.pools.get_mut(&network) else { continue };
-            let block = usage.blocks.entry(node).or_default().entry(network).or_default();
+            let Some(pool) = usage.pools.get_mut(&network) else {
+                continue;
+            };
+            let block = usage
+                .blocks
+                .entry(node)
+                .or_default()
+                .entry(network)
+                .or_default();
             if block.is_none() {
-                *block =
-                    if network == input.ingress { pool.allocate_block(1) } else { pool.allocate_container_block() };
+                *block = if network == input.ingress {
+                    pool.allocate_block(1)
+                } else {
+                    pool.allocate_container_block()
+                };
                 usage.constrained.extend(block.is_none().then_some(network));
             }
         }
@@ -568,5 +779,10 @@ impl Plan<'_> {
 
 /// Orders the tasks that claim one address. The first keeps it.
 fn precedence(task: &Task) -> (bool, bool, WallTime, TaskId) {
-    (!task.desired.is_live(), task.is_provisional, task.created, task.id)
+    (
+        !task.desired.is_live(),
+        task.is_provisional,
+        task.created,
+        task.id,
+    )
 }

@@ -37,34 +37,65 @@ pub struct AddressPool {
 impl AddressPool {
     /// Creates a pool in which only the subnet's fixed addresses are in use.
     pub fn new(subnet: &Subnet) -> Self {
-        let Subnet { prefix, range, gateway, router, .. } = *subnet;
+        let Subnet {
+            prefix,
+            range,
+            gateway,
+            router,
+            ..
+        } = *subnet;
         let fixed = [prefix.network(), prefix.broadcast(), gateway, router];
-        let used = fixed.iter().chain(&subnet.reserved).map(|ip| ip.to_bits()).collect();
+        let used = fixed
+            .iter()
+            .chain(&subnet.reserved)
+            .map(|ip| ip.to_bits())
+            .collect();
         let range = bits(range);
-        let preferred = if subnet.attachable { range.start..range.start.midpoint(range.end) } else { range.clone() };
+        let preferred = if subnet.attachable {
+            range.start..range.start.midpoint(range.end)
+        } else {
+            range.clone()
+        };
         let (blocks, retired) = (BTreeMap::new(), BTreeSet::new());
-        Self { prefix, range, preferred, used, blocks, retired, block_addresses: 0, is_full: false }
+        Self {
+            prefix,
+            range,
+            preferred,
+            used,
+            blocks,
+            retired,
+            block_addresses: 0,
+            is_full: false,
+        }
     }
 
     /// Returns true if [`Self::allocate`] would succeed.
     pub fn has_free_address(&self) -> bool {
-        !self.is_full && self.range.clone().any(|address| self.is_free(address..address + 1))
+        !self.is_full
+            && self
+                .range
+                .clone()
+                .any(|address| self.is_free(address..address + 1))
     }
 
     fn is_free(&self, addresses: Range<u32>) -> bool {
         let last_block = self.blocks.range(..addresses.end).next_back();
-        last_block.is_none_or(|(_, end)| *end <= addresses.start) && self.used.range(addresses).next().is_none()
+        last_block.is_none_or(|(_, end)| *end <= addresses.start)
+            && self.used.range(addresses).next().is_none()
     }
 
     /// Marks an address as used. Returns false if it is outside the subnet or already used.
     pub fn claim(&mut self, address: Ipv4Addr) -> bool {
-        self.prefix.contains(&address) && self.is_free(bits(address.into())) && self.used.insert(address.to_bits())
+        self.prefix.contains(&address)
+            && self.is_free(bits(address.into()))
+            && self.used.insert(address.to_bits())
     }
 
     /// Marks a block as used. Returns false if it is outside the subnet or partly used.
     pub fn claim_block(&mut self, block: Ipv4Net) -> bool {
-        let is_free =
-            self.prefix.contains(&block) && bits(block).len() <= MAX_BLOCK_SIZE as usize && self.is_free(bits(block));
+        let is_free = self.prefix.contains(&block)
+            && bits(block).len() <= MAX_BLOCK_SIZE as usize
+            && self.is_free(bits(block));
         if is_free {
             self.blocks.insert(bits(block).start, bits(block).end);
             self.block_addresses += bits(block).len() as u32;
@@ -90,10 +121,16 @@ impl AddressPool {
         }
         let from_cursor = |range: &Range<u32>| {
             let start = range.start + cursor.checked_rem(range.end - range.start).unwrap_or(0);
-            (start..range.end).chain(range.start..start).filter(|address| self.is_free(*address..address + 1))
+            (start..range.end)
+                .chain(range.start..start)
+                .filter(|address| self.is_free(*address..address + 1))
         };
         let fresh = from_cursor(&self.preferred).find(|address| !self.retired.contains(address));
-        let found = fresh.or_else(|| from_cursor(&self.preferred).chain(from_cursor(&self.range)).next());
+        let found = fresh.or_else(|| {
+            from_cursor(&self.preferred)
+                .chain(from_cursor(&self.range))
+                .next()
+        });
         self.is_full = found.is_none();
         *cursor = found? - self.range.start + 1;
         self.used.insert(found?);
@@ -103,8 +140,12 @@ impl AddressPool {
     /// Allocates a block for a node's standalone containers, as large as the remaining room allows.
     pub fn allocate_container_block(&mut self) -> Option<Ipv4Net> {
         let room = (self.range.len() as u32 / 2).saturating_sub(self.block_addresses);
-        let largest = (room / BLOCK_SHARE).clamp(MIN_BLOCK_SIZE, MAX_BLOCK_SIZE).ilog2();
-        (1..=largest).rev().find_map(|size_bits| self.allocate_block(size_bits))
+        let largest = (room / BLOCK_SHARE)
+            .clamp(MIN_BLOCK_SIZE, MAX_BLOCK_SIZE)
+            .ilog2();
+        (1..=largest)
+            .rev()
+            .find_map(|size_bits| self.allocate_block(size_bits))
     }
 
     /// Allocates the highest free block of 2<sup>`size_bits`</sup> addresses.

@@ -24,7 +24,9 @@ pub enum SubnetError {
     #[error(transparent)]
     Spec(#[from] NetworkSpecError),
     /// The requested subnet overlaps another network.
-    #[error("subnet {requested} overlaps {other} of network {network}: choose another subnet, or omit it")]
+    #[error(
+        "subnet {requested} overlaps {other} of network {network}: choose another subnet, or omit it"
+    )]
     OverlapsNetwork {
         /// The requested subnet.
         requested: Ipv4Net,
@@ -34,7 +36,9 @@ pub enum SubnetError {
         network: String,
     },
     /// The requested subnet overlaps a node's address or one of its routes.
-    #[error("subnet {requested} overlaps {route}, which node {node} already uses: choose another subnet, or omit it")]
+    #[error(
+        "subnet {requested} overlaps {route}, which node {node} already uses: choose another subnet, or omit it"
+    )]
     OverlapsNode {
         /// The requested subnet.
         requested: Ipv4Net,
@@ -67,26 +71,53 @@ impl<'a> SubnetPlan<'a> {
     /// Keeps the valid subnets and allocates the missing ones. Subnets of removed networks are not
     /// included, but they are not allocated again while their records exist.
     pub fn new(input: &'a AllocatorInput<'a>) -> Self {
-        let node_routes = input.nodes.values().flat_map(|node| routes_of(node).map(|route| (route, node.hostname)));
+        let node_routes = input
+            .nodes
+            .values()
+            .flat_map(|node| routes_of(node).map(|route| (route, node.hostname)));
         let (subnets, errors, taken) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let mut plan = Self { subnets, errors, taken, node_routes: node_routes.collect(), input };
+        let mut plan = Self {
+            subnets,
+            errors,
+            taken,
+            node_routes: node_routes.collect(),
+            input,
+        };
 
         // Two leaders may have allocated overlapping subnets. The older network keeps its subnet.
         let mut networks = input.networks.clone();
         networks.sort_by_key(|network| (network.created, network.id));
         networks.retain(|network| {
-            let current = input.subnets.get(&network.id).filter(|subnet| subnet.network_created == network.created);
+            let current = input
+                .subnets
+                .get(&network.id)
+                .filter(|subnet| subnet.network_created == network.created);
             let kept = current.filter(|subnet| plan.overlapping_network(subnet.prefix).is_none());
-            kept.inspect(|subnet| plan.insert(Subnet::clone(subnet))).is_none()
+            kept.inspect(|subnet| plan.insert(Subnet::clone(subnet)))
+                .is_none()
         });
         if let Some(prefix) = plan.ingress_prefix() {
-            plan.insert(new_subnet(input.ingress, INGRESS_NETWORK, WallTime(0), prefix, NetworkSpec::default()));
+            plan.insert(new_subnet(
+                input.ingress,
+                INGRESS_NETWORK,
+                WallTime(0),
+                prefix,
+                NetworkSpec::default(),
+            ));
         }
         for network in networks {
-            let chosen = NetworkSpec::parse(&network.spec_json).map_err(SubnetError::from).and_then(|spec| {
-                let prefix = plan.choose(network.id, &spec)?;
-                Ok(new_subnet(network.id, &network.name, network.created, prefix, spec))
-            });
+            let chosen = NetworkSpec::parse(&network.spec_json)
+                .map_err(SubnetError::from)
+                .and_then(|spec| {
+                    let prefix = plan.choose(network.id, &spec)?;
+                    Ok(new_subnet(
+                        network.id,
+                        &network.name,
+                        network.created,
+                        prefix,
+                        spec,
+                    ))
+                });
             match chosen {
                 Ok(subnet) => plan.insert(subnet),
                 Err(error) => drop(plan.errors.insert(network.id, error)),
@@ -107,8 +138,13 @@ impl<'a> SubnetPlan<'a> {
         // The search starts at a position that depends on the id. Two leaders then choose different
         // subnets for different networks, and a recreated network gets its subnet back.
         let len = self.input.settings.subnet_prefix_len;
-        let candidates = self.input.settings.search_ranges().flat_map(|pool| parts(pool, len, network.as_u128()));
-        self.first_free(network, candidates).ok_or(SubnetError::PoolsExhausted)
+        let candidates = self
+            .input
+            .settings
+            .search_ranges()
+            .flat_map(|pool| parts(pool, len, network.as_u128()));
+        self.first_free(network, candidates)
+            .ok_or(SubnetError::PoolsExhausted)
     }
 
     /// Returns the prefix of the ingress network. No container has an interface on that network, so
@@ -116,14 +152,26 @@ impl<'a> SubnetPlan<'a> {
     fn ingress_prefix(&self) -> Option<Ipv4Net> {
         let (settings, ingress) = (&self.input.settings, self.input.ingress);
         let current = self.input.subnets.get(&ingress).map(|subnet| subnet.prefix);
-        let in_pool = current.filter(|prefix| settings.address_pools.iter().any(|pool| pool.contains(prefix)));
+        let in_pool = current.filter(|prefix| {
+            settings
+                .address_pools
+                .iter()
+                .any(|pool| pool.contains(prefix))
+        });
         let candidates = settings.search_ranges().flat_map(|pool| {
             let share = (pool.prefix_len() + INGRESS_SHARE_BITS).min(settings.subnet_prefix_len);
             parts(pool, share.max(INGRESS_PREFIX_LEN), 0)
         });
-        let usable = self.input.ingress_subnet.into_iter().chain(in_pool).find(|prefix| self.check(*prefix).is_ok());
+        let usable = self
+            .input
+            .ingress_subnet
+            .into_iter()
+            .chain(in_pool)
+            .find(|prefix| self.check(*prefix).is_ok());
         let fallback = || current.filter(|prefix| self.overlapping_network(*prefix).is_none());
-        usable.or_else(|| self.first_free(ingress, candidates)).or_else(fallback)
+        usable
+            .or_else(|| self.first_free(ingress, candidates))
+            .or_else(fallback)
     }
 
     /// Checks that the ingress network can move to `requested`.
@@ -137,9 +185,16 @@ impl<'a> SubnetPlan<'a> {
         self.check(requested)
     }
 
-    fn first_free(&self, network: ObjectId, mut candidates: impl Iterator<Item = Ipv4Net>) -> Option<Ipv4Net> {
-        let retired =
-            self.input.subnets.values().filter(|s| s.network != network && !self.subnets.contains_key(&s.network));
+    fn first_free(
+        &self,
+        network: ObjectId,
+        mut candidates: impl Iterator<Item = Ipv4Net>,
+    ) -> Option<Ipv4Net> {
+        let retired = self
+            .input
+            .subnets
+            .values()
+            .filter(|s| s.network != network && !self.subnets.contains_key(&s.network));
         let retired: Vec<Ipv4Net> = retired.map(|subnet| subnet.prefix).collect();
         candidates.find(|prefix| {
             self.overlapping_network(*prefix).is_none()
@@ -150,10 +205,18 @@ impl<'a> SubnetPlan<'a> {
 
     fn check(&self, requested: Ipv4Net) -> Result<(), SubnetError> {
         if let Some(other) = self.overlapping_network(requested) {
-            return Err(SubnetError::OverlapsNetwork { requested, other: other.prefix, network: other.name.clone() });
+            return Err(SubnetError::OverlapsNetwork {
+                requested,
+                other: other.prefix,
+                network: other.name.clone(),
+            });
         }
         match self.overlapping_route(requested) {
-            Some((route, node)) => Err(SubnetError::OverlapsNode { requested, route, node: node.to_owned() }),
+            Some((route, node)) => Err(SubnetError::OverlapsNode {
+                requested,
+                route,
+                node: node.to_owned(),
+            }),
             None => Ok(()),
         }
     }
@@ -161,11 +224,16 @@ impl<'a> SubnetPlan<'a> {
     /// Returns a planned subnet that overlaps `prefix`.
     pub(super) fn overlapping_network(&self, prefix: Ipv4Net) -> Option<&Subnet> {
         let (_, last) = self.taken.range(..=prefix.broadcast()).next_back()?;
-        self.subnets.get(last).filter(|subnet| overlaps(subnet.prefix, prefix))
+        self.subnets
+            .get(last)
+            .filter(|subnet| overlaps(subnet.prefix, prefix))
     }
 
     fn overlapping_route(&self, prefix: Ipv4Net) -> Option<(Ipv4Net, &'a str)> {
-        self.node_routes.iter().map(|(route, node)| (*route, *node)).find(|(route, _)| overlaps(*route, prefix))
+        self.node_routes
+            .iter()
+            .map(|(route, node)| (*route, *node))
+            .find(|(route, _)| overlaps(*route, prefix))
     }
 
     pub(super) fn insert(&mut self, subnet: Subnet) {
@@ -175,28 +243,70 @@ impl<'a> SubnetPlan<'a> {
 }
 
 fn routes_of<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Ipv4Net> + use<'a> {
-    let address = if let IpAddr::V4(address) = node.address { Some(Ipv4Net::from(address)) } else { None };
-    node.network.into_iter().flat_map(|network| network.routes.iter().copied()).chain(address)
+    let address = if let IpAddr::V4(address) = node.address {
+        Some(Ipv4Net::from(address))
+    } else {
+        None
+    };
+    node.network
+        .into_iter()
+        .flat_map(|network| network.routes.iter().copied())
+        .chain(address)
 }
 
 /// Iterates over the prefixes of length `len` in `pool`, starting at number `start` and wrapping
 /// around. `len` is at most 32.
 fn parts(pool: Ipv4Net, len: u8, start: u128) -> impl Iterator<Item = Ipv4Net> {
-    let count = len.checked_sub(pool.prefix_len()).map_or(0, |bits| 1u128 << bits);
+    let count = len
+        .checked_sub(pool.prefix_len())
+        .map_or(0, |bits| 1u128 << bits);
     (0..count).map(move |n| {
         let offset = ((start % count + n) % count) << (32 - len);
-        Ipv4Net::new_assert(Ipv4Addr::from_bits(pool.network().to_bits() + offset as u32), len)
+        Ipv4Net::new_assert(
+            Ipv4Addr::from_bits(pool.network().to_bits() + offset as u32),
+            len,
+        )
     })
 }
 
-fn new_subnet(network: ObjectId, name: &str, network_created: WallTime, prefix: Ipv4Net, spec: NetworkSpec) -> Subnet {
-    let NetworkSpec { internal, attachable, range, gateway, reserved, .. } = spec;
+fn new_subnet(
+    network: ObjectId,
+    name: &str,
+    network_created: WallTime,
+    prefix: Ipv4Net,
+    spec: NetworkSpec,
+) -> Subnet {
+    let NetworkSpec {
+        internal,
+        attachable,
+        range,
+        gateway,
+        reserved,
+        ..
+    } = spec;
     let mut taken: BTreeSet<Ipv4Addr> = reserved.clone();
     // `NetworkSpec::parse` has checked that two addresses are free.
-    let gateway = gateway.or_else(|| prefix.hosts().find(|ip| !taken.contains(ip))).unwrap_or(prefix.network());
+    let gateway = gateway
+        .or_else(|| prefix.hosts().find(|ip| !taken.contains(ip)))
+        .unwrap_or(prefix.network());
     taken.insert(gateway);
     // Users pin low addresses, so the router takes the highest.
-    let router = prefix.hosts().rev().find(|ip| !taken.contains(ip)).unwrap_or(prefix.broadcast());
+    let router = prefix
+        .hosts()
+        .rev()
+        .find(|ip| !taken.contains(ip))
+        .unwrap_or(prefix.broadcast());
     let (name, range) = (name.to_owned(), range.unwrap_or(prefix));
-    Subnet { network, name, network_created, prefix, range, gateway, router, reserved, internal, attachable }
+    Subnet {
+        network,
+        name,
+        network_created,
+        prefix,
+        range,
+        gateway,
+        router,
+        reserved,
+        internal,
+        attachable,
+    }
 }

@@ -25,8 +25,15 @@ struct Records {
 
 impl Records {
     fn with_nodes(count: u128) -> Self {
-        let node = NodeNetwork { public_key: [0; 32], accepts_ingress: true, routes: Vec::new() };
-        Self { nodes: (1..=count).map(|n| (node_id(n), node.clone())).collect(), ..Self::default() }
+        let node = NodeNetwork {
+            public_key: [0; 32],
+            accepts_ingress: true,
+            routes: Vec::new(),
+        };
+        Self {
+            nodes: (1..=count).map(|n| (node_id(n), node.clone())).collect(),
+            ..Self::default()
+        }
     }
 
     /// Creates a network and attaches the service to it. `fields` are added to its spec.
@@ -34,8 +41,22 @@ impl Records {
         let number = self.networks.len() as u64 + 2;
         let (id, created) = (ObjectId::from_u128(number.into()), WallTime(number));
         let spec_json = format!(r#"{{"Name": "{name}"{fields}}}"#);
-        let (kind, name, labels, data) = (ObjectKind::Network, name.to_owned(), BTreeMap::new(), Vec::new());
-        self.networks.push(Object { id, kind, name, labels, spec_json, data, created, updated: created });
+        let (kind, name, labels, data) = (
+            ObjectKind::Network,
+            name.to_owned(),
+            BTreeMap::new(),
+            Vec::new(),
+        );
+        self.networks.push(Object {
+            id,
+            kind,
+            name,
+            labels,
+            spec_json,
+            data,
+            created,
+            updated: created,
+        });
         self.attached.push(id);
         id
     }
@@ -43,7 +64,8 @@ impl Records {
     fn add_tasks(&mut self, count: usize) {
         for _ in 0..count {
             let number = self.tasks.len() as u128;
-            self.tasks.push((task(number), node_id(number % self.nodes.len() as u128 + 1)));
+            self.tasks
+                .push((task(number), node_id(number % self.nodes.len() as u128 + 1)));
         }
     }
 
@@ -56,7 +78,8 @@ impl Records {
     /// changed, or `None` if the allocator needs all tasks.
     fn run(&mut self, allocator: &mut Allocator, only: Option<usize>) -> Option<bool> {
         let range = only.map_or(0..self.tasks.len(), |index| index..index + 1);
-        let (mut subnets, mut blocks, mut virtual_ips) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let (mut subnets, mut blocks, mut virtual_ips) =
+            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for value in self.values.values() {
             match value {
                 Value::Subnet(record) => _ = subnets.insert(record.network, record),
@@ -66,8 +89,17 @@ impl Records {
             }
         }
         let address = IpAddr::from([192, 168, 0, 1]);
-        let node = |network| NodeInput { hostname: "db1", address, network: Some(network), attachments: None };
-        let nodes = self.nodes.iter().map(|(id, network)| (*id, node(network))).collect();
+        let node = |network| NodeInput {
+            hostname: "db1",
+            address,
+            network: Some(network),
+            attachments: None,
+        };
+        let nodes = self
+            .nodes
+            .iter()
+            .map(|(id, network)| (*id, node(network)))
+            .collect();
         let (settings, networks) = (self.settings.clone(), self.networks.iter().collect());
         let input = AllocatorInput {
             ingress: INGRESS,
@@ -79,21 +111,33 @@ impl Records {
             blocks,
             virtual_ips,
         };
-        let needs =
-            ServiceNeeds { networks: self.attached.clone(), needs_virtual_ips: true, publishes: self.publishes };
-        let planned = self.tasks[range.clone()].iter().map(|(task, node)| PlannedTask {
-            task: Cow::Owned(match task.node {
-                Some(_) => task.clone(),
-                None => Task { node: Some(*node), message: String::new(), ..task.clone() },
-            }),
-            is_finished: self.finished.contains(&task.id),
-            new_networks: task.node.is_none().then(|| self.attached.clone()),
-        });
+        let needs = ServiceNeeds {
+            networks: self.attached.clone(),
+            needs_virtual_ips: true,
+            publishes: self.publishes,
+        };
+        let planned = self.tasks[range.clone()]
+            .iter()
+            .map(|(task, node)| PlannedTask {
+                task: Cow::Owned(match task.node {
+                    Some(_) => task.clone(),
+                    None => Task {
+                        node: Some(*node),
+                        message: String::new(),
+                        ..task.clone()
+                    },
+                }),
+                is_finished: self.finished.contains(&task.id),
+                new_networks: task.node.is_none().then(|| self.attached.clone()),
+            });
         let mut planned: Vec<_> = planned.collect();
         let services = BTreeMap::from([(SERVICE, Some(needs))]);
         let writes = if only.is_some() {
             let stored = BTreeMap::from([(SERVICE, input.virtual_ips.get(&SERVICE).copied())]);
-            let changes = Changes { services: stored, deleted_tasks: Vec::new() };
+            let changes = Changes {
+                services: stored,
+                deleted_tasks: Vec::new(),
+            };
             allocator.update(&changes, &services, &mut planned, WallTime(9))?
         } else {
             allocator.allocate(&input, &services, &mut planned, WallTime(9))
@@ -115,23 +159,37 @@ impl Records {
     fn settle(&mut self, seed: u32) {
         let mut allocator = Allocator::new(seed);
         self.plan(&mut allocator);
-        assert!(!self.plan(&mut allocator), "the second plan changed a record");
+        assert!(
+            !self.plan(&mut allocator),
+            "the second plan changed a record"
+        );
     }
 
     fn subnet(&self, network: ObjectId) -> Option<&Subnet> {
-        if let Value::Subnet(subnet) = self.values.get(&Key::Subnet(network))? { Some(subnet) } else { None }
+        if let Value::Subnet(subnet) = self.values.get(&Key::Subnet(network))? {
+            Some(subnet)
+        } else {
+            None
+        }
     }
 
     /// Returns every address that a live task, a virtual IP or a block has on `network`.
     fn addresses(&self, network: ObjectId) -> Vec<Ipv4Addr> {
         let live = self.tasks.iter().filter(|(task, _)| task.desired.is_live());
-        let mut all: Vec<Ipv4Addr> = live.filter_map(|(task, _)| task.addresses.get(&network)).copied().collect();
+        let mut all: Vec<Ipv4Addr> = live
+            .filter_map(|(task, _)| task.addresses.get(&network))
+            .copied()
+            .collect();
         for value in self.values.values() {
             match value {
                 Value::VirtualIps(record) => all.extend(record.addresses.get(&network)),
                 Value::NodeBlocks(record) => {
                     let block = record.blocks.get(&network).copied().flatten();
-                    all.extend(block.iter().flat_map(|block| block.network()..=block.broadcast()));
+                    all.extend(
+                        block
+                            .iter()
+                            .flat_map(|block| block.network()..=block.broadcast()),
+                    );
                 }
                 _ => {}
             }
@@ -140,7 +198,11 @@ impl Records {
     }
 
     fn pending_reasons(&self) -> Vec<&str> {
-        self.tasks.iter().filter(|(task, _)| task.node.is_none()).map(|(task, _)| task.message.as_str()).collect()
+        self.tasks
+            .iter()
+            .filter(|(task, _)| task.node.is_none())
+            .map(|(task, _)| task.message.as_str())
+            .collect()
     }
 }
 
@@ -151,20 +213,35 @@ fn subnet_field(prefix: &str) -> String {
 #[test]
 fn task_stays_pending_until_full_subnet_has_a_free_address() {
     let mut records = Records::with_nodes(1);
-    let (roomy, small) = (records.add_network("roomy", ""), records.add_network("small", &subnet_field("10.9.0.0/29")));
+    let (roomy, small) = (
+        records.add_network("roomy", ""),
+        records.add_network("small", &subnet_field("10.9.0.0/29")),
+    );
     records.add_tasks(4);
     records.settle(0);
-    let reason = "network small has no free address in 10.9.0.0/29: use a larger subnet, or fewer tasks";
+    let reason =
+        "network small has no free address in 10.9.0.0/29: use a larger subnet, or fewer tasks";
     assert_eq!(records.pending_reasons(), [reason]);
-    assert_eq!(records.addresses(roomy).len(), 4, "a pending task has no address on any network");
+    assert_eq!(
+        records.addresses(roomy).len(),
+        4,
+        "a pending task has no address on any network"
+    );
 
     records.tasks[0].0.desired = DesiredState::Shutdown;
     records.settle(0);
-    assert_eq!(records.pending_reasons(), [reason], "a stopping task keeps its address");
+    assert_eq!(
+        records.pending_reasons(),
+        [reason],
+        "a stopping task keeps its address"
+    );
 
     records.finished.insert(records.tasks[0].0.id);
     records.settle(0);
-    assert_eq!(records.tasks[3].0.addresses[&small], records.tasks[0].0.addresses[&small]);
+    assert_eq!(
+        records.tasks[3].0.addresses[&small],
+        records.tasks[0].0.addresses[&small]
+    );
 }
 
 #[test]
@@ -177,20 +254,35 @@ fn freed_address_is_not_reused_while_another_is_free() {
     records.finished.insert(records.tasks[0].0.id);
     records.add_tasks(1);
     records.settle(7);
-    assert_ne!(records.tasks[1].0.addresses[&network], records.tasks[0].0.addresses[&network]);
+    assert_ne!(
+        records.tasks[1].0.addresses[&network],
+        records.tasks[0].0.addresses[&network]
+    );
 }
 
 #[test]
 fn newer_task_is_replaced_when_two_leaders_allocated_one_address() {
-    let mut records = Records { publishes: true, ..Records::with_nodes(2) };
+    let mut records = Records {
+        publishes: true,
+        ..Records::with_nodes(2)
+    };
     records.add_network("front", "");
     records.add_tasks(2);
     records.settle(0);
     records.tasks[1].0.addresses = records.tasks[0].0.addresses.clone();
     records.settle(1);
     let (older, newer) = (&records.tasks[0].0, &records.tasks[1].0);
-    assert_eq!((older.desired, newer.desired), (DesiredState::Running, DesiredState::Shutdown));
-    assert!(newer.message.ends_with("is no longer available on network front"), "{}", newer.message);
+    assert_eq!(
+        (older.desired, newer.desired),
+        (DesiredState::Running, DesiredState::Shutdown)
+    );
+    assert!(
+        newer
+            .message
+            .ends_with("is no longer available on network front"),
+        "{}",
+        newer.message
+    );
 }
 
 #[test]
@@ -201,15 +293,27 @@ fn running_task_gets_ingress_address_when_port_is_published() {
     assert!(records.tasks[0].0.addresses.is_empty());
     records.publishes = true;
     records.settle(0);
-    assert!(records.subnet(INGRESS).unwrap().prefix.contains(&records.tasks[0].0.addresses[&INGRESS]));
+    assert!(
+        records
+            .subnet(INGRESS)
+            .unwrap()
+            .prefix
+            .contains(&records.tasks[0].0.addresses[&INGRESS])
+    );
 }
 
 #[test]
 fn subnets_avoid_routes_of_nodes() {
-    let mut records = Records { publishes: true, ..Records::with_nodes(1) };
+    let mut records = Records {
+        publishes: true,
+        ..Records::with_nodes(1)
+    };
     records.add_tasks(1);
     records.settle(0);
-    assert_eq!(records.subnet(INGRESS).unwrap().prefix.to_string(), "10.192.0.0/16");
+    assert_eq!(
+        records.subnet(INGRESS).unwrap().prefix.to_string(),
+        "10.192.0.0/16"
+    );
 
     records.nodes.get_mut(&node_id(1)).unwrap().routes = vec!["10.0.0.0/8".parse().unwrap()];
     let automatic = records.add_network("automatic", "");
@@ -218,10 +322,17 @@ fn subnets_avoid_routes_of_nodes() {
     records.settle(0);
     let second_pool = records.settings.address_pools[1];
     assert!(second_pool.contains(&records.subnet(automatic).unwrap().prefix));
-    assert!(second_pool.contains(&records.tasks[0].0.addresses[&INGRESS]), "the ingress network has moved");
+    assert!(
+        second_pool.contains(&records.tasks[0].0.addresses[&INGRESS]),
+        "the ingress network has moved"
+    );
     assert_eq!(records.tasks[0].0.desired, DesiredState::Running);
     let reason = "network chosen has no subnet: subnet 10.9.0.0/24 overlaps 10.0.0.0/8, which node db1 already uses";
-    assert!(records.pending_reasons()[0].starts_with(reason), "{:?}", records.pending_reasons());
+    assert!(
+        records.pending_reasons()[0].starts_with(reason),
+        "{:?}",
+        records.pending_reasons()
+    );
 }
 
 #[test]
@@ -242,12 +353,22 @@ fn subnet_of_removed_network_is_kept_until_its_tasks_have_finished() {
 #[test]
 fn two_hundred_networks_get_disjoint_subnets() {
     let mut records = Records::with_nodes(1);
-    let networks: Vec<ObjectId> = (0..200).map(|n| records.add_network(&format!("n{n}"), "")).collect();
+    let networks: Vec<ObjectId> = (0..200)
+        .map(|n| records.add_network(&format!("n{n}"), ""))
+        .collect();
     records.settle(0);
-    let prefixes: Vec<Ipv4Net> =
-        networks.iter().chain([&INGRESS]).map(|id| records.subnet(*id).unwrap().prefix).collect();
+    let prefixes: Vec<Ipv4Net> = networks
+        .iter()
+        .chain([&INGRESS])
+        .map(|id| records.subnet(*id).unwrap().prefix)
+        .collect();
     for (index, prefix) in prefixes.iter().enumerate() {
-        assert!(!prefixes[..index].iter().any(|other| overlaps(*other, *prefix)), "{prefix}");
+        assert!(
+            !prefixes[..index]
+                .iter()
+                .any(|other| overlaps(*other, *prefix)),
+            "{prefix}"
+        );
     }
 }
 
@@ -289,12 +410,22 @@ fn update_reuses_freed_addresses_and_declines_full_network() {
             records.finished.insert(records.tasks[old].0.id);
             assert_eq!(records.run(&mut allocator, Some(old)), Some(false));
         }
-        assert!(!records.clone().plan(&mut allocator.clone()), "a complete run changed a record");
+        assert!(
+            !records.clone().plan(&mut allocator.clone()),
+            "a complete run changed a record"
+        );
     }
     records.add_tasks(2);
     assert_eq!(records.run(&mut allocator, Some(20)), Some(true));
     assert_eq!(records.run(&mut allocator, Some(21)), None);
     records.plan(&mut allocator);
     assert_eq!(records.pending_reasons().len(), 1);
-    assert_eq!(records.addresses(network).into_iter().collect::<BTreeSet<_>>().len(), 4);
+    assert_eq!(
+        records
+            .addresses(network)
+            .into_iter()
+            .collect::<BTreeSet<_>>()
+            .len(),
+        4
+    );
 }

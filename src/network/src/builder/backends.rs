@@ -30,7 +30,13 @@ pub struct Backends {
 
 impl Backends {
     /// Adds or removes a ready replica. `canary_percent` is `None` for a stable replica.
-    pub fn update(&mut self, address: Ipv4Addr, liveness: Liveness, canary_percent: Option<u8>, is_added: bool) {
+    pub fn update(
+        &mut self,
+        address: Ipv4Addr,
+        liveness: Liveness,
+        canary_percent: Option<u8>,
+        is_added: bool,
+    ) {
         let group = match canary_percent {
             Some(percent) => {
                 self.percents.update(percent, (), is_added);
@@ -38,19 +44,35 @@ impl Backends {
             }
             None => &mut self.stable,
         };
-        self.changed.extend(group.update(liveness, address, is_added).into_iter().map(|(address, _)| address));
+        self.changed.extend(
+            group
+                .update(liveness, address, is_added)
+                .into_iter()
+                .map(|(address, _)| address),
+        );
     }
 
     /// Returns the addresses that receive connections, sorted.
     pub fn addresses(&self) -> Vec<Ipv4Addr> {
-        Vec::from_iter(self.used_groups().flat_map(Group::winners).collect::<BTreeSet<_>>())
+        Vec::from_iter(
+            self.used_groups()
+                .flat_map(Group::winners)
+                .collect::<BTreeSet<_>>(),
+        )
     }
 
     /// Returns the split, if both groups receive connections.
     pub fn split(&self) -> Option<Split> {
-        let percent = self.percents.best().filter(|_| self.group_use() == [true, true])?;
+        let percent = self
+            .percents
+            .best()
+            .filter(|_| self.group_use() == [true, true])?;
         // Two tasks can have one address until the leader repairs that.
-        let canary: Vec<Ipv4Addr> = self.canary.winners().filter(|address| !self.stable.is_winner(*address)).collect();
+        let canary: Vec<Ipv4Addr> = self
+            .canary
+            .winners()
+            .filter(|address| !self.stable.is_winner(*address))
+            .collect();
         (!canary.is_empty()).then_some(Split { percent, canary })
     }
 
@@ -61,7 +83,15 @@ impl Backends {
         if std::mem::replace(&mut self.reported_use, group_use) != group_use {
             changed.extend(self.stable.winners().chain(self.canary.winners()));
         }
-        changed.into_iter().map(|address| (address, self.used_groups().any(|group| group.is_winner(address)))).collect()
+        changed
+            .into_iter()
+            .map(|address| {
+                (
+                    address,
+                    self.used_groups().any(|group| group.is_winner(address)),
+                )
+            })
+            .collect()
     }
 
     /// Returns whether the stable and the canary group receive connections.
@@ -73,7 +103,9 @@ impl Backends {
     }
 
     fn used_groups(&self) -> impl Iterator<Item = &Group> {
-        let groups = [&self.stable, &self.canary].into_iter().zip(self.group_use());
+        let groups = [&self.stable, &self.canary]
+            .into_iter()
+            .zip(self.group_use());
         groups.filter_map(|(group, is_used)| is_used.then_some(group))
     }
 }

@@ -10,7 +10,9 @@ mod names;
 mod ranked_set;
 mod replicas;
 
-use crate::table::{Address, Change, DnsClient, Ingress, Name, NetworkTable, Peer, Target, Transport, differences};
+use crate::table::{
+    Address, Change, DnsClient, Ingress, Name, NetworkTable, Peer, Target, Transport, differences,
+};
 use ipnet::Ipv4Net;
 use names::{NameClaims, NameRank};
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
@@ -176,12 +178,23 @@ impl TableBuilder {
     pub fn update_service(&mut self, id: ServiceId, service: &ServiceInput<'_>) {
         let mut entries = Entries::default();
         let networks = self.services.entry(id).or_default().networks();
-        service.names.keys().for_each(|network| _ = networks.entry(*network).or_default());
+        service
+            .names
+            .keys()
+            .for_each(|network| _ = networks.entry(*network).or_default());
         for (network, replicas) in networks {
             let mut list_names = BTreeSet::new();
             replicas.virtual_ip = None;
-            if let Some((subnet, names)) = self.table.networks.get(network).zip(service.names.get(network)) {
-                let virtual_ip = service.virtual_ips.and_then(|all| all.get(network)).copied();
+            if let Some((subnet, names)) = self
+                .table
+                .networks
+                .get(network)
+                .zip(service.names.get(network))
+            {
+                let virtual_ip = service
+                    .virtual_ips
+                    .and_then(|all| all.get(network))
+                    .copied();
                 replicas.virtual_ip = virtual_ip.filter(|ip| subnet.prefix.contains(ip));
                 list_names = entries.add_service(subnet, names, replicas.virtual_ip);
             }
@@ -194,38 +207,82 @@ impl TableBuilder {
     /// Replaces or removes the entries of one task.
     pub fn update_task(&mut self, service: ServiceId, id: TaskId, input: Option<&TaskInput<'_>>) {
         let mut entries = Entries::default();
-        input.into_iter().for_each(|input| self.add_task(input, &mut entries));
+        input
+            .into_iter()
+            .for_each(|input| self.add_task(input, &mut entries));
         self.replace(Contributor::Task(service, id), entries);
-        let input = input.filter(|input| (input.is_routable || input.awaits_ports) && !input.is_withheld());
+        let input =
+            input.filter(|input| (input.is_routable || input.awaits_ports) && !input.is_withheld());
         let replica = input.map(|input| {
-            let addresses = input.task.addresses.iter().map(|(network, ip)| (*network, *ip));
+            let addresses = input
+                .task
+                .addresses
+                .iter()
+                .map(|(network, ip)| (*network, *ip));
             Replica {
                 ready_on: input.is_routable.then_some(input.liveness),
                 canary_percent: input.canary_percent,
-                seniority: Seniority { is_replacement: input.task.replaces.is_some(), created: input.task.created },
-                addresses: addresses.filter(|(network, ip)| self.subnet_with(*network, *ip).is_some()).collect(),
+                seniority: Seniority {
+                    is_replacement: input.task.replaces.is_some(),
+                    created: input.task.created,
+                },
+                addresses: addresses
+                    .filter(|(network, ip)| self.subnet_with(*network, *ip).is_some())
+                    .collect(),
             }
         });
-        self.services.entry(service).or_default().update(id, replica, &mut self.names);
+        self.services
+            .entry(service)
+            .or_default()
+            .update(id, replica, &mut self.names);
         self.dirty_services.insert(service);
     }
 
     /// Replaces the entries of a node's blocks and standalone containers.
-    pub fn update_node(&mut self, node: NodeId, blocks: Option<&NodeBlocks>, attachments: Option<&Attachments>) {
+    pub fn update_node(
+        &mut self,
+        node: NodeId,
+        blocks: Option<&NodeBlocks>,
+        attachments: Option<&Attachments>,
+    ) {
         let mut entries = Entries::default();
-        for (network, block) in blocks.iter().filter(|_| node != self.me).flat_map(|record| &record.blocks) {
-            if let Some(block) = block.filter(|block| self.prefix_of(*network).is_some_and(|p| p.contains(block))) {
-                let address = Address { network: *network, name: None, target: Target::Node(node) };
-                entries.addresses.insert(block, (AddressRank::Block, address));
+        for (network, block) in blocks
+            .iter()
+            .filter(|_| node != self.me)
+            .flat_map(|record| &record.blocks)
+        {
+            if let Some(block) =
+                block.filter(|block| self.prefix_of(*network).is_some_and(|p| p.contains(block)))
+            {
+                let address = Address {
+                    network: *network,
+                    name: None,
+                    target: Target::Node(node),
+                };
+                entries
+                    .addresses
+                    .insert(block, (AddressRank::Block, address));
             }
         }
-        for container in attachments.iter().flat_map(|attachments| &attachments.containers) {
-            let dns =
-                DnsClient { networks: container.networks.keys().copied().collect(), forwards: container.forwards_dns };
+        for container in attachments
+            .iter()
+            .flat_map(|attachments| &attachments.containers)
+        {
+            let dns = DnsClient {
+                networks: container.networks.keys().copied().collect(),
+                forwards: container.forwards_dns,
+            };
             for (network, (ip, aliases)) in &container.networks {
-                let Some(subnet) = self.subnet_with(*network, *ip).filter(|subnet| subnet.attachable) else { continue };
+                let Some(subnet) = self
+                    .subnet_with(*network, *ip)
+                    .filter(|subnet| subnet.attachable)
+                else {
+                    continue;
+                };
                 let address = self.container_address(subnet, node, &container.name, &dns);
-                entries.addresses.insert((*ip).into(), (AddressRank::StandaloneContainer, address));
+                entries
+                    .addresses
+                    .insert((*ip).into(), (AddressRank::StandaloneContainer, address));
                 for name in aliases.iter().chain([&container.name]) {
                     entries.add_name(*network, name, NameRank::ReadyContainer, *ip);
                 }
@@ -237,7 +294,9 @@ impl TableBuilder {
     fn add_task(&self, input: &TaskInput<'_>, entries: &mut Entries) {
         let TaskInput { task, node, .. } = *input;
         let rank = if task.desired.is_live() {
-            AddressRank::LiveTask { created: task.created }
+            AddressRank::LiveTask {
+                created: task.created,
+            }
         } else {
             AddressRank::StoppingTask
         };
@@ -248,15 +307,28 @@ impl TableBuilder {
         };
         for (network, ip) in &task.addresses {
             let address = if let Some(subnet) = self.subnet_with(*network, *ip) {
-                for (name, rank) in
-                    input.hostname.iter().chain([&input.name]).filter_map(|name| Some((name, name_rank?)))
+                for (name, rank) in input
+                    .hostname
+                    .iter()
+                    .chain([&input.name])
+                    .filter_map(|name| Some((name, name_rank?)))
                 {
                     entries.add_name(*network, name, rank, *ip);
                 }
                 self.container_address(subnet, node, &input.name, &input.dns)
-            } else if *network == self.ingress_network && self.prefix_of(*network).is_some_and(|p| p.contains(ip)) {
-                let target = if node == self.me { Target::Host } else { Target::Node(node) };
-                Address { network: *network, name: None, target }
+            } else if *network == self.ingress_network
+                && self.prefix_of(*network).is_some_and(|p| p.contains(ip))
+            {
+                let target = if node == self.me {
+                    Target::Host
+                } else {
+                    Target::Node(node)
+                };
+                Address {
+                    network: *network,
+                    name: None,
+                    target,
+                }
             } else {
                 continue;
             };
@@ -264,27 +336,54 @@ impl TableBuilder {
         }
     }
 
-    fn container_address(&self, subnet: &Subnet, node: NodeId, name: &str, dns: &DnsClient) -> Address {
-        let target = if node == self.me { Target::Container(dns.clone()) } else { Target::Node(node) };
-        Address { network: subnet.network, name: Some(format!("{name}.{}", subnet.name)), target }
+    fn container_address(
+        &self,
+        subnet: &Subnet,
+        node: NodeId,
+        name: &str,
+        dns: &DnsClient,
+    ) -> Address {
+        let target = if node == self.me {
+            Target::Container(dns.clone())
+        } else {
+            Target::Node(node)
+        };
+        Address {
+            network: subnet.network,
+            name: Some(format!("{name}.{}", subnet.name)),
+            target,
+        }
     }
 
     /// Returns the subnet of `network` if this node uses that network and `ip` is on it.
     fn subnet_with(&self, network: ObjectId, ip: Ipv4Addr) -> Option<&Subnet> {
-        self.table.networks.get(&network).filter(|subnet| subnet.prefix.contains(&ip))
+        self.table
+            .networks
+            .get(&network)
+            .filter(|subnet| subnet.prefix.contains(&ip))
     }
 
     fn prefix_of(&self, network: ObjectId) -> Option<Ipv4Net> {
         if network == self.ingress_network {
             return self.table.ingress.map(|ingress| ingress.subnet);
         }
-        self.table.networks.get(&network).map(|subnet| subnet.prefix)
+        self.table
+            .networks
+            .get(&network)
+            .map(|subnet| subnet.prefix)
     }
 
     fn replace(&mut self, contributor: Contributor, entries: Entries) {
-        let Entries { addresses, mut names } = entries;
+        let Entries {
+            addresses,
+            mut names,
+        } = entries;
         let old = self.contributions.remove(&contributor).unwrap_or_default();
-        for prefix in old.prefixes.into_iter().filter(|prefix| !addresses.contains_key(prefix)) {
+        for prefix in old
+            .prefixes
+            .into_iter()
+            .filter(|prefix| !addresses.contains_key(prefix))
+        {
             self.addresses.remove(&(prefix, contributor));
             self.dirty_addresses.insert(prefix);
         }
@@ -297,12 +396,17 @@ impl TableBuilder {
         }
         if names != old.names {
             // Adding first keeps an unchanged best rank from disappearing in between.
-            names.iter().for_each(|(name, rank, ip)| self.names.update(name, *rank, *ip, true));
-            old.names.iter().for_each(|(name, rank, ip)| self.names.update(name, *rank, *ip, false));
+            names
+                .iter()
+                .for_each(|(name, rank, ip)| self.names.update(name, *rank, *ip, true));
+            old.names
+                .iter()
+                .for_each(|(name, rank, ip)| self.names.update(name, *rank, *ip, false));
         }
         if !prefixes.is_empty() || !names.is_empty() {
             names.shrink_to_fit();
-            self.contributions.insert(contributor, Contribution { prefixes, names });
+            self.contributions
+                .insert(contributor, Contribution { prefixes, names });
         }
     }
 
@@ -311,7 +415,10 @@ impl TableBuilder {
         for prefix in std::mem::take(&mut self.dirty_addresses) {
             let ((mut address, owner), mut split) = (self.winner(prefix).unzip(), None);
             if let (Some(address), Some(Contributor::Service(service))) = (&mut address, owner)
-                && let Some(replicas) = self.services.get_mut(&service).and_then(|s| s.networks().get(&address.network))
+                && let Some(replicas) = self
+                    .services
+                    .get_mut(&service)
+                    .and_then(|s| s.networks().get(&address.network))
             {
                 address.target = Target::Virtual(replicas.backends.addresses());
                 split = replicas.backends.split();
@@ -322,15 +429,24 @@ impl TableBuilder {
             }
         }
         for service in std::mem::take(&mut self.dirty_services) {
-            let Some(mut replicas) = self.services.remove(&service) else { continue };
+            let Some(mut replicas) = self.services.remove(&service) else {
+                continue;
+            };
             for on_network in replicas.networks().values_mut() {
                 let changed = on_network.backends.take_changes();
                 let owns = |ip: &Ipv4Addr| {
-                    self.winner((*ip).into()).is_some_and(|(_, owner)| owner == Contributor::Service(service))
+                    self.winner((*ip).into())
+                        .is_some_and(|(_, owner)| owner == Contributor::Service(service))
                 };
-                let Some(virtual_ip) = on_network.virtual_ip.filter(owns) else { continue };
+                let Some(virtual_ip) = on_network.virtual_ip.filter(owns) else {
+                    continue;
+                };
                 for (backend, is_present) in changed {
-                    self.change(Change::Backend { virtual_ip, backend, is_present });
+                    self.change(Change::Backend {
+                        virtual_ip,
+                        backend,
+                        is_present,
+                    });
                 }
                 self.change(Change::Split(virtual_ip, on_network.backends.split()));
             }
@@ -345,10 +461,15 @@ impl TableBuilder {
 
     /// Returns the entry that wins `prefix`, and its contributor. A virtual IP has no backends yet.
     fn winner(&self, prefix: Ipv4Net) -> Option<(Address, Contributor)> {
-        let claims = self.addresses.range((prefix, Contributor::Service(ServiceId::from_u128(0)))..);
+        let claims = self
+            .addresses
+            .range((prefix, Contributor::Service(ServiceId::from_u128(0)))..);
         let claims = claims.take_while(|((other, _), _)| *other == prefix);
         let ((_, owner), _) = claims.clone().min_by_key(|(_, (rank, _))| *rank)?;
-        Some((claims.map(|(_, claim)| claim.clone()).reduce(contest)?.1, *owner))
+        Some((
+            claims.map(|(_, claim)| claim.clone()).reduce(contest)?.1,
+            *owner,
+        ))
     }
 
     fn change(&mut self, change: Change) {
@@ -360,10 +481,21 @@ impl TableBuilder {
 
 /// Returns the winner of two claims for one address. If both are local containers, either may be the
 /// one that runs, so the address resolves only what both may resolve.
-fn contest(first: (AddressRank, Address), second: (AddressRank, Address)) -> (AddressRank, Address) {
-    let (mut winner, loser) = if second.0 < first.0 { (second, first) } else { (first, second) };
-    if let (Target::Container(client), Target::Container(other)) = (&mut winner.1.target, &loser.1.target) {
-        client.networks.retain(|network| other.networks.contains(network));
+fn contest(
+    first: (AddressRank, Address),
+    second: (AddressRank, Address),
+) -> (AddressRank, Address) {
+    let (mut winner, loser) = if second.0 < first.0 {
+        (second, first)
+    } else {
+        (first, second)
+    };
+    if let (Target::Container(client), Target::Container(other)) =
+        (&mut winner.1.target, &loser.1.target)
+    {
+        client
+            .networks
+            .retain(|network| other.networks.contains(network));
         client.forwards &= other.forwards;
     }
     winner
@@ -371,22 +503,42 @@ fn contest(first: (AddressRank, Address), second: (AddressRank, Address)) -> (Ad
 
 impl Entries {
     fn add_name(&mut self, network: ObjectId, text: &str, rank: NameRank, address: Ipv4Addr) {
-        self.names.push((Name::new(network, text), rank, Some(address)));
+        self.names
+            .push((Name::new(network, text), rank, Some(address)));
     }
 
     /// Adds a service's virtual IP and names on one network. Returns the names that list its tasks.
-    fn add_service(&mut self, subnet: &Subnet, names: &[&str], virtual_ip: Option<Ipv4Addr>) -> BTreeSet<Name> {
+    fn add_service(
+        &mut self,
+        subnet: &Subnet,
+        names: &[&str],
+        virtual_ip: Option<Ipv4Addr>,
+    ) -> BTreeSet<Name> {
         let network = subnet.network;
-        let mut lists: BTreeSet<Name> = names.iter().map(|name| Name::new(network, &format!("tasks.{name}"))).collect();
+        let mut lists: BTreeSet<Name> = names
+            .iter()
+            .map(|name| Name::new(network, &format!("tasks.{name}")))
+            .collect();
         if let Some(ip) = virtual_ip {
             let name = names.first().map(|name| format!("{name}.{}", subnet.name));
-            let address = Address { network, name, target: Target::Virtual(Vec::new()) };
-            self.addresses.insert(ip.into(), (AddressRank::VirtualIp, address));
-            names.iter().for_each(|name| self.add_name(network, name, NameRank::Service, ip));
+            let address = Address {
+                network,
+                name,
+                target: Target::Virtual(Vec::new()),
+            };
+            self.addresses
+                .insert(ip.into(), (AddressRank::VirtualIp, address));
+            names
+                .iter()
+                .for_each(|name| self.add_name(network, name, NameRank::Service, ip));
         } else {
             lists.extend(names.iter().map(|name| Name::new(network, name)));
         }
-        self.names.extend(lists.iter().map(|name| (name.clone(), NameRank::EmptyService, None)));
+        self.names.extend(
+            lists
+                .iter()
+                .map(|name| (name.clone(), NameRank::EmptyService, None)),
+        );
         lists
     }
 }

@@ -27,13 +27,22 @@ pub struct NameClaims {
 
 impl NameClaims {
     /// Adds or removes one claim.
-    pub fn update(&mut self, name: &Name, rank: NameRank, address: Option<Ipv4Addr>, is_added: bool) {
+    pub fn update(
+        &mut self,
+        name: &Name,
+        rank: NameRank,
+        address: Option<Ipv4Addr>,
+        is_added: bool,
+    ) {
         let claims = self.claims.entry(name.clone()).or_default();
         let changed = claims.update(rank, address, is_added);
         if claims.best().is_none() {
             self.claims.remove(name);
         }
-        self.dirty.entry(name.clone()).or_default().extend(changed.into_iter().filter_map(|(address, _)| address));
+        self.dirty
+            .entry(name.clone())
+            .or_default()
+            .extend(changed.into_iter().filter_map(|(address, _)| address));
     }
 
     /// Returns changes that make `table` match the claims. Some of them may have no effect.
@@ -48,7 +57,10 @@ impl NameClaims {
                         is_present: claims.is_winner(Some(address)),
                     }));
                 }
-                claims => changes.push(Change::Name(name, claims.map(|claims| claims.winners().flatten().collect()))),
+                claims => changes.push(Change::Name(
+                    name,
+                    claims.map(|claims| claims.winners().flatten().collect()),
+                )),
             }
         }
         changes

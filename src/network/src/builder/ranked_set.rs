@@ -10,7 +10,9 @@ pub struct RankedSet<R, V> {
 
 impl<R, V> Default for RankedSet<R, V> {
     fn default() -> Self {
-        Self { counts: BTreeMap::new() }
+        Self {
+            counts: BTreeMap::new(),
+        }
     }
 }
 
@@ -23,12 +25,16 @@ impl<R: Ord + Copy, V: Ord + Copy> RankedSet<R, V> {
     /// Iterates over the winners in order.
     pub fn winners(&self) -> impl Iterator<Item = V> {
         let best = self.best();
-        self.counts.keys().take_while(move |(rank, _)| Some(*rank) == best).map(|(_, value)| *value)
+        self.counts
+            .keys()
+            .take_while(move |(rank, _)| Some(*rank) == best)
+            .map(|(_, value)| *value)
     }
 
     /// Returns true if `value` is a winner.
     pub fn is_winner(&self, value: V) -> bool {
-        self.best().is_some_and(|best| self.counts.contains_key(&(best, value)))
+        self.best()
+            .is_some_and(|best| self.counts.contains_key(&(best, value)))
     }
 
     /// Adds or removes one occurrence. Returns the values that have become winners (true) or have
@@ -41,7 +47,9 @@ impl<R: Ord + Copy, V: Ord + Copy> RankedSet<R, V> {
             if best.is_some_and(|best| rank < best) {
                 changes.extend(self.winners().map(|old| (old, false)));
             }
-            changes.extend((count == 0 && best.is_none_or(|best| rank <= best)).then_some((value, true)));
+            changes.extend(
+                (count == 0 && best.is_none_or(|best| rank <= best)).then_some((value, true)),
+            );
             self.counts.insert((rank, value), count + 1);
         } else if count > 1 {
             self.counts.insert((rank, value), count - 1);

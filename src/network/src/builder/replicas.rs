@@ -78,7 +78,9 @@ impl NetworkReplicas {
 
     fn update_list(&self, changes: Vec<(Ipv4Addr, bool)>, names: &mut NameClaims) {
         for (address, is_added) in changes {
-            self.list_names.iter().for_each(|name| names.update(name, NameRank::Service, Some(address), is_added));
+            self.list_names
+                .iter()
+                .for_each(|name| names.update(name, NameRank::Service, Some(address), is_added));
         }
     }
 }
@@ -91,8 +93,9 @@ impl Replicas {
 
     /// Drops the networks without replicas and names. Returns true if nothing is left.
     pub fn prune(&mut self) -> bool {
-        self.networks
-            .retain(|_, on| !on.list_names.is_empty() || on.ready.best().is_some() || on.first.best().is_some());
+        self.networks.retain(|_, on| {
+            !on.list_names.is_empty() || on.ready.best().is_some() || on.first.best().is_some()
+        });
         self.networks.is_empty() && self.tasks.is_empty()
     }
 
@@ -109,12 +112,21 @@ impl Replicas {
             count_first(&mut self.networks, old, false, names);
         }
         // Adding first keeps an unchanged best rank from disappearing in between.
-        new.iter().for_each(|new| self.count_ready(new, true, names));
-        old.iter().for_each(|old| self.count_ready(old, false, names));
+        new.iter()
+            .for_each(|new| self.count_ready(new, true, names));
+        old.iter()
+            .for_each(|old| self.count_ready(old, false, names));
 
         let (limit, last_id) = (self.first_replica_limit(), TaskId::from_u128(u128::MAX));
-        let between = (Excluded((limit.min(old_limit), last_id)), Included((limit.max(old_limit), last_id)));
-        for replica in self.waiting.range(between).filter_map(|(_, other)| self.tasks.get(other)) {
+        let between = (
+            Excluded((limit.min(old_limit), last_id)),
+            Included((limit.max(old_limit), last_id)),
+        );
+        for replica in self
+            .waiting
+            .range(between)
+            .filter_map(|(_, other)| self.tasks.get(other))
+        {
             count_first(&mut self.networks, replica, limit > old_limit, names);
         }
 
@@ -131,18 +143,30 @@ impl Replicas {
     /// Returns the highest seniority that a first replica can have.
     fn first_replica_limit(&self) -> Seniority {
         match self.ready_created.best() {
-            Some(oldest) => Seniority { is_replacement: false, created: oldest },
-            None => Seniority { is_replacement: true, created: WallTime(u64::MAX) },
+            Some(oldest) => Seniority {
+                is_replacement: false,
+                created: oldest,
+            },
+            None => Seniority {
+                is_replacement: true,
+                created: WallTime(u64::MAX),
+            },
         }
     }
 
     fn count_ready(&mut self, replica: &Replica, is_added: bool, names: &mut NameClaims) {
-        let Some(liveness) = replica.ready_on else { return };
-        self.ready_created.update(replica.seniority.created, (), is_added);
+        let Some(liveness) = replica.ready_on else {
+            return;
+        };
+        self.ready_created
+            .update(replica.seniority.created, (), is_added);
         for (network, address) in &replica.addresses {
             let on = self.networks.entry(*network).or_default();
-            on.backends.update(*address, liveness, replica.canary_percent, is_added);
-            let changes = on.ready.update(liveness == Liveness::Suspect, *address, is_added);
+            on.backends
+                .update(*address, liveness, replica.canary_percent, is_added);
+            let changes = on
+                .ready
+                .update(liveness == Liveness::Suspect, *address, is_added);
             on.update_list(changes, names);
         }
     }

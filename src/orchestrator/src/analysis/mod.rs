@@ -61,7 +61,10 @@ pub struct StepAnalysis {
 
 impl Default for StepAnalysis {
     fn default() -> Self {
-        Self { recorded: SplitCounts::default(), boundaries: [SplitCounts::default()].into() }
+        Self {
+            recorded: SplitCounts::default(),
+            boundaries: [SplitCounts::default()].into(),
+        }
     }
 }
 
@@ -82,45 +85,80 @@ impl StepAnalysis {
         baseline: Option<&TrafficCounts>,
         thresholds: Option<&Thresholds>,
     ) -> Finding {
-        if self.boundaries.back().is_none_or(|last| last.canary != self.recorded.canary) {
+        if self
+            .boundaries
+            .back()
+            .is_none_or(|last| last.canary != self.recorded.canary)
+        {
             self.boundaries.push_back(self.recorded);
         }
         if self.boundaries.len() > MAX_INTERVALS + 1 {
             self.boundaries.pop_front();
         }
-        let with_baseline = |counts: SplitCounts| baseline.map_or(counts, |b| SplitCounts { stable: *b, ..counts });
+        let with_baseline = |counts: SplitCounts| {
+            baseline.map_or(counts, |b| SplitCounts {
+                stable: *b,
+                ..counts
+            })
+        };
         let total = with_baseline(*total);
-        let finding = |verdict, summary| Finding { verdict, summary, counts: total };
+        let finding = |verdict, summary| Finding {
+            verdict,
+            summary,
+            counts: total,
+        };
         let Some(thresholds) = thresholds else {
-            return finding(Verdict::Inconclusive, "the automatic analysis is off".to_owned());
+            return finding(
+                Verdict::Inconclusive,
+                "the automatic analysis is off".to_owned(),
+            );
         };
 
         let boundaries = &*self.boundaries.make_contiguous();
-        let recent = WINDOWS.iter().filter_map(|length| boundaries.get(boundaries.len().checked_sub(length + 1)?..));
+        let recent = WINDOWS
+            .iter()
+            .filter_map(|length| boundaries.get(boundaries.len().checked_sub(length + 1)?..));
         let recent = recent.map(|boundaries| {
             let counts = with_baseline(self.recorded.since(&boundaries[0]));
             (counts, counts, boundaries)
         });
         // The shortest window comes first, because it has the clearest numbers after a late change.
-        for (counts, timed, boundaries) in recent.chain([(total, with_baseline(self.recorded), boundaries)]) {
-            let is_significant = |test: Test, counts| test.score(&counts, thresholds) >= Some(SIGNIFICANT);
+        for (counts, timed, boundaries) in
+            recent.chain([(total, with_baseline(self.recorded), boundaries)])
+        {
+            let is_significant =
+                |test: Test, counts| test.score(&counts, thresholds) >= Some(SIGNIFICANT);
             let is_lasting = |test: Test| {
-                let mut gaps = boundaries.windows(boundaries.len().min(test.tolerated_intervals() + 1));
+                let mut gaps =
+                    boundaries.windows(boundaries.len().min(test.tolerated_intervals() + 1));
                 // Traffic whose time is unknown may be one burst, such as the failure of the previous
                 // leader's node. It is left out like a gap.
                 is_significant(test, timed)
                     && gaps.all(|gap| {
-                        is_significant(test, with_baseline(counts.since(&gap[gap.len() - 1].since(&gap[0]))))
+                        is_significant(
+                            test,
+                            with_baseline(counts.since(&gap[gap.len() - 1].since(&gap[0]))),
+                        )
                     })
             };
-            if let Some(test) = Test::ALL.into_iter().find(|test| is_significant(*test, counts) && is_lasting(*test)) {
-                return Finding { verdict: test.verdict(), summary: test.describe(&counts), counts };
+            if let Some(test) = Test::ALL
+                .into_iter()
+                .find(|test| is_significant(*test, counts) && is_lasting(*test))
+            {
+                return Finding {
+                    verdict: test.verdict(),
+                    summary: test.describe(&counts),
+                    counts,
+                };
             }
         }
 
         let scores = Test::ALL.map(|test| (test, test.score(&total, thresholds)));
         if let Some((test, _)) = scores.iter().find(|(_, score)| *score >= Some(DOUBTFUL)) {
-            return finding(Verdict::Inconclusive, format!("not yet certain: {}", test.describe(&total)));
+            return finding(
+                Verdict::Inconclusive,
+                format!("not yet certain: {}", test.describe(&total)),
+            );
         }
         let Some((test, _)) = scores.iter().find(|(_, score)| score.is_some()) else {
             let (canary, stable) = (total.canary.total(), total.stable.total());
@@ -130,14 +168,25 @@ impl StepAnalysis {
             );
             return finding(Verdict::Inconclusive, summary);
         };
-        let latency = latencies(&total, 0.5).map(|[canary, stable]| format!("; median {canary} against {stable}"));
+        let latency = latencies(&total, 0.5)
+            .map(|[canary, stable]| format!("; median {canary} against {stable}"));
         let mut summary = test.describe(&total) + &latency.unwrap_or_default();
-        if [*test, Test::Median].iter().any(|test| test.is_above_limit(&total, thresholds)) {
+        if [*test, Test::Median]
+            .iter()
+            .any(|test| test.is_above_limit(&total, thresholds))
+        {
             summary.push_str(" (above the limit, but not significantly)");
         }
-        let timed = total.stable.latency.count().min(total.canary.latency.count());
+        let timed = total
+            .stable
+            .latency
+            .count()
+            .min(total.canary.latency.count());
         if (MIN_REQUESTS..MIN_LATENCY_REQUESTS).contains(&timed) {
-            return finding(Verdict::Inconclusive, format!("too few requests to compare the latency: {summary}"));
+            return finding(
+                Verdict::Inconclusive,
+                format!("too few requests to compare the latency: {summary}"),
+            );
         }
         finding(Verdict::Acceptable, summary)
     }
@@ -153,7 +202,12 @@ enum Test {
 }
 
 impl Test {
-    const ALL: [Self; 4] = [Self::Errors, Self::FailedConnections, Self::Median, Self::Tail];
+    const ALL: [Self; 4] = [
+        Self::Errors,
+        Self::FailedConnections,
+        Self::Median,
+        Self::Tail,
+    ];
 
     fn verdict(self) -> Verdict {
         match self {
@@ -181,35 +235,56 @@ impl Test {
     }
 
     fn failures(self, counts: &TrafficCounts) -> Proportion {
-        let failed = if matches!(self, Self::FailedConnections) { counts.failed_connections } else { counts.errors };
+        let failed = if matches!(self, Self::FailedConnections) {
+            counts.failed_connections
+        } else {
+            counts.errors
+        };
         Proportion::new(failed, self.trials(counts))
     }
 
     /// Returns the z-score, or `None` if a revision has had too little traffic.
-    fn score(self, SplitCounts { stable, canary }: &SplitCounts, thresholds: &Thresholds) -> Option<f64> {
+    fn score(
+        self,
+        SplitCounts { stable, canary }: &SplitCounts,
+        thresholds: &Thresholds,
+    ) -> Option<f64> {
         let trials = self.trials(stable).min(self.trials(canary));
-        let Thresholds { max_error_increase: increase, max_latency_ratio: ratio } = *thresholds;
+        let Thresholds {
+            max_error_increase: increase,
+            max_latency_ratio: ratio,
+        } = *thresholds;
         match self {
-            Self::Errors | Self::FailedConnections if trials >= MIN_REQUESTS => {
-                Some(proportion_test(self.failures(stable), self.failures(canary), increase))
-            }
+            Self::Errors | Self::FailedConnections if trials >= MIN_REQUESTS => Some(
+                proportion_test(self.failures(stable), self.failures(canary), increase),
+            ),
             Self::Median if trials >= MIN_LATENCY_REQUESTS => {
                 Some(median_test(&stable.latency, &canary.latency, ratio))
             }
-            Self::Tail if trials >= MIN_LATENCY_REQUESTS => Some(tail_test(&stable.latency, &canary.latency, ratio)),
+            Self::Tail if trials >= MIN_LATENCY_REQUESTS => {
+                Some(tail_test(&stable.latency, &canary.latency, ratio))
+            }
             _ => None,
         }
     }
 
     /// Returns true if the observed value exceeds its threshold, even if that may be chance.
-    fn is_above_limit(self, SplitCounts { stable, canary }: &SplitCounts, thresholds: &Thresholds) -> bool {
+    fn is_above_limit(
+        self,
+        SplitCounts { stable, canary }: &SplitCounts,
+        thresholds: &Thresholds,
+    ) -> bool {
         let is_slower = |quantile| {
-            let both = canary.latency.quantile_ms(quantile).zip(stable.latency.quantile_ms(quantile));
+            let both = canary
+                .latency
+                .quantile_ms(quantile)
+                .zip(stable.latency.quantile_ms(quantile));
             both.is_some_and(|(canary, stable)| canary > stable * thresholds.max_latency_ratio)
         };
         match self {
             Self::Errors | Self::FailedConnections => {
-                self.failures(canary).rate() > self.failures(stable).rate() + thresholds.max_error_increase
+                self.failures(canary).rate()
+                    > self.failures(stable).rate() + thresholds.max_error_increase
             }
             Self::Median => is_slower(0.5),
             Self::Tail => is_slower(0.95),
@@ -217,9 +292,11 @@ impl Test {
     }
 
     fn describe(self, counts: &SplitCounts) -> String {
-        let [canary_trials, stable_trials] = [&counts.canary, &counts.stable].map(|counts| self.trials(counts));
+        let [canary_trials, stable_trials] =
+            [&counts.canary, &counts.stable].map(|counts| self.trials(counts));
         let failures = |unit| {
-            let [canary, stable] = [&counts.canary, &counts.stable].map(|counts| 100.0 * self.failures(counts).rate());
+            let [canary, stable] =
+                [&counts.canary, &counts.stable].map(|counts| 100.0 * self.failures(counts).rate());
             format!(
                 "the canary failed {canary:.1}% of {canary_trials} {unit}, \
                  the stable revision {stable:.1}% of {stable_trials}"
@@ -243,6 +320,15 @@ impl Test {
 
 /// Formats a quantile of the canary's latency and of the stable revision's.
 fn latencies(counts: &SplitCounts, quantile: f64) -> Option<[String; 2]> {
-    let both = [counts.canary.latency.quantile_ms(quantile)?, counts.stable.latency.quantile_ms(quantile)?];
-    Some(both.map(|ms| if ms < 10.0 { format!("{ms:.1} ms") } else { format!("{ms:.0} ms") }))
+    let both = [
+        counts.canary.latency.quantile_ms(quantile)?,
+        counts.stable.latency.quantile_ms(quantile)?,
+    ];
+    Some(both.map(|ms| {
+        if ms < 10.0 {
+            format!("{ms:.1} ms")
+        } else {
+            format!("{ms:.0} ms")
+        }
+    }))
 }

@@ -26,7 +26,10 @@ impl Proportion {
     /// Creates a proportion. Events beyond `trials` are ignored: a connection's failure can be
     /// reported later than the attempt.
     pub fn new(events: u64, trials: u64) -> Self {
-        Self { events: events.min(trials) as f64, trials: trials as f64 }
+        Self {
+            events: events.min(trials) as f64,
+            trials: trials as f64,
+        }
     }
 
     /// Returns the share of the trials that had the event, or 0 without trials.
@@ -36,7 +39,13 @@ impl Proportion {
 
     /// Returns the log-likelihood ratio of the observed rate to the probability `p`.
     fn log_likelihood_ratio(self, p: f64) -> f64 {
-        let term = |count: f64, p: f64| if count > 0.0 { count * ln(count / (self.trials * p)) } else { 0.0 };
+        let term = |count: f64, p: f64| {
+            if count > 0.0 {
+                count * ln(count / (self.trials * p))
+            } else {
+                0.0
+            }
+        };
         term(self.events, p) + term(self.trials - self.events, 1.0 - p)
     }
 
@@ -57,10 +66,16 @@ pub fn proportion_test(stable: Proportion, canary: Proportion, tolerance: f64) -
     let (mut low, mut high) = (stable.rate(), canary.rate() - tolerance);
     for _ in 0..32 {
         let p = (low + high) / 2.0;
-        if stable.slope(p) + canary.slope(p + tolerance) > 0.0 { low = p } else { high = p }
+        if stable.slope(p) + canary.slope(p + tolerance) > 0.0 {
+            low = p
+        } else {
+            high = p
+        }
     }
     let p = (low + high) / 2.0;
-    (2.0 * (stable.log_likelihood_ratio(p) + canary.log_likelihood_ratio(p + tolerance))).max(0.0).sqrt()
+    (2.0 * (stable.log_likelihood_ratio(p) + canary.log_likelihood_ratio(p + tolerance)))
+        .max(0.0)
+        .sqrt()
 }
 
 /// The Mann-Whitney U test of the hypothesis that the canary's latencies are not above the stable
@@ -84,14 +99,20 @@ pub fn median_test(stable: &LatencyHistogram, canary: &LatencyHistogram, ratio: 
 /// five percentage points.
 pub fn tail_test(stable: &LatencyHistogram, canary: &LatencyHistogram, ratio: f64) -> f64 {
     let beyond = |histogram: &LatencyHistogram, bucket: usize| {
-        let slower = histogram.0[bucket + 1..].iter().fold(0, |sum: u64, count| sum.saturating_add(*count));
+        let slower = histogram.0[bucket + 1..]
+            .iter()
+            .fold(0, |sum: u64, count| sum.saturating_add(*count));
         Proportion::new(slower, histogram.count())
     };
     let (mut bucket, mut tail, limit) = (LATENCY_BUCKETS - 1, 0.0, TAIL * stable.count() as f64);
     while bucket > 0 && tail + stable.0[bucket] as f64 <= limit {
         (tail, bucket) = (tail + stable.0[bucket] as f64, bucket - 1);
     }
-    proportion_test(beyond(stable, bucket), beyond(canary, tolerated_bucket(bucket, ratio, TAIL_ALLOWANCE_MS)), TAIL)
+    proportion_test(
+        beyond(stable, bucket),
+        beyond(canary, tolerated_bucket(bucket, ratio, TAIL_ALLOWANCE_MS)),
+        TAIL,
+    )
 }
 
 /// Returns the last bucket that is tolerated for a stable latency in `bucket`. It rounds up, so
@@ -99,7 +120,9 @@ pub fn tail_test(stable: &LatencyHistogram, canary: &LatencyHistogram, ratio: f6
 fn tolerated_bucket(bucket: usize, ratio: f64, allowance_ms: f64) -> usize {
     let bound = LatencyHistogram::upper_bound_ms(bucket);
     let limit = (bound * ratio).max(bound + allowance_ms);
-    (bucket..LATENCY_BUCKETS).find(|b| LatencyHistogram::upper_bound_ms(*b) >= limit).unwrap_or(LATENCY_BUCKETS - 1)
+    (bucket..LATENCY_BUCKETS)
+        .find(|b| LatencyHistogram::upper_bound_ms(*b) >= limit)
+        .unwrap_or(LATENCY_BUCKETS - 1)
 }
 
 /// Returns the natural logarithm of a positive number. The precision of [`f64::ln`] may differ
@@ -107,10 +130,16 @@ fn tolerated_bucket(bucket: usize, ratio: f64, allowance_ms: f64) -> usize {
 fn ln(x: f64) -> f64 {
     let exponent = (x.to_bits() >> 52) as f64 - 1023.0;
     let mantissa = f64::from_bits(x.to_bits() & ((1 << 52) - 1) | 1f64.to_bits());
-    let (exponent, mantissa) = if mantissa > SQRT_2 { (exponent + 1.0, mantissa / 2.0) } else { (exponent, mantissa) };
+    let (exponent, mantissa) = if mantissa > SQRT_2 {
+        (exponent + 1.0, mantissa / 2.0)
+    } else {
+        (exponent, mantissa)
+    };
     // ln(m) = 2 artanh(y), and the series of artanh converges quickly for |y| < 0.18.
     let y = (mantissa - 1.0) / (mantissa + 1.0);
-    let series = (0..10).rev().fold(0.0, |sum, k| sum * y * y + 1.0 / f64::from(2 * k + 1));
+    let series = (0..10)
+        .rev()
+        .fold(0.0, |sum, k| sum * y * y + 1.0 / f64::from(2 * k + 1));
     exponent * LN_2 + 2.0 * y * series
 }
 
@@ -120,8 +149,13 @@ mod tests {
 
     #[test]
     fn ln_matches_the_standard_library() {
-        for x in [1e-30, 0.001, 0.7, 0.999_999, 1.0, 1.000_001, 1.42, 2.0, 1e19] {
-            assert!((ln(x) - f64::ln(x)).abs() <= 1e-14 * f64::ln(x).abs(), "{x}");
+        for x in [
+            1e-30, 0.001, 0.7, 0.999_999, 1.0, 1.000_001, 1.42, 2.0, 1e19,
+        ] {
+            assert!(
+                (ln(x) - f64::ln(x)).abs() <= 1e-14 * f64::ln(x).abs(),
+                "{x}"
+            );
         }
     }
 
@@ -130,8 +164,18 @@ mod tests {
         // G = 2 (10 ln(10/20) + 90 ln(90/80) + 30 ln(30/20) + 70 ln(70/80)) = 12.9715
         let z = proportion_test(Proportion::new(10, 100), Proportion::new(30, 100), 0.0);
         assert!((z * z - 12.9715).abs() < 0.001, "{z}");
-        assert_eq!(proportion_test(Proportion::new(30, 100), Proportion::new(10, 100), 0.0), 0.0);
-        assert_eq!(proportion_test(Proportion::new(0, 1 << 40), Proportion::new(1 << 30, 1 << 40), 0.01), 0.0);
+        assert_eq!(
+            proportion_test(Proportion::new(30, 100), Proportion::new(10, 100), 0.0),
+            0.0
+        );
+        assert_eq!(
+            proportion_test(
+                Proportion::new(0, 1 << 40),
+                Proportion::new(1 << 30, 1 << 40),
+                0.01
+            ),
+            0.0
+        );
     }
 
     #[test]
@@ -139,7 +183,10 @@ mod tests {
         let (mut stable, mut canary) = (LatencyHistogram::default(), LatencyHistogram::default());
         (stable.0[10], canary.0[13]) = (30, 20);
         // U = 600, with a mean of 300 and a variance of 600 * 51 / 12.
-        assert_eq!(median_test(&stable, &canary, 2.0), 300.0 / f64::sqrt(2_550.0));
+        assert_eq!(
+            median_test(&stable, &canary, 2.0),
+            300.0 / f64::sqrt(2_550.0)
+        );
         assert_eq!(median_test(&stable, &canary, 2.1), 0.0);
     }
 }

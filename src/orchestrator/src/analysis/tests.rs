@@ -35,16 +35,27 @@ struct Behaviour {
     slow_share: f64,
 }
 
-const HEALTHY: Behaviour = Behaviour { error_rate: 0.0, median_ms: 10.0, spread: 0.15, slow_share: 0.0 };
+const HEALTHY: Behaviour = Behaviour {
+    error_rate: 0.0,
+    median_ms: 10.0,
+    spread: 0.15,
+    slow_share: 0.0,
+};
 
 impl Behaviour {
     fn serve(&self, counts: &mut TrafficCounts, random: &mut Random) {
         let quantile = random.uniform();
-        let factor = if random.uniform() < self.slow_share { 20.0 } else { 1.0 };
+        let factor = if random.uniform() < self.slow_share {
+            20.0
+        } else {
+            1.0
+        };
         let ms = self.median_ms * factor * (quantile / (1.0 - quantile)).powf(self.spread);
         counts.requests += 1;
         counts.errors += u64::from(random.uniform() < self.error_rate);
-        counts.latency.record(Duration::from_micros((ms * 1_000.0) as u64));
+        counts
+            .latency
+            .record(Duration::from_micros((ms * 1_000.0) as u64));
     }
 }
 
@@ -74,7 +85,11 @@ fn release(
             second += 1;
             total.add(&counts);
             analysis.record(&counts);
-            let finding = analysis.assess(&total, (*percent == 100).then_some(&previous), Some(&thresholds));
+            let finding = analysis.assess(
+                &total,
+                (*percent == 100).then_some(&previous),
+                Some(&thresholds),
+            );
             if finding.verdict.is_worse() {
                 return Some((second, finding));
             }
@@ -89,14 +104,24 @@ fn release(
 fn detection_times(stable: Behaviour, bad: Behaviour, delay: u32, expected: Verdict) -> Vec<u32> {
     let time = |seed| {
         let behaviour = |second| [stable, if second < delay { stable } else { bad }];
-        let rejection = release(&[(10, delay + 60)], 200, Thresholds::default(), &mut Random(seed), behaviour);
+        let rejection = release(
+            &[(10, delay + 60)],
+            200,
+            Thresholds::default(),
+            &mut Random(seed),
+            behaviour,
+        );
         let (second, finding) = rejection.unwrap_or_else(|| panic!("seed {seed} accepted {bad:?}"));
         assert_eq!(finding.verdict, expected, "{}", finding.summary);
         second - delay
     };
     let mut times: Vec<u32> = (0..if delay == 0 { 100 } else { 3 }).map(time).collect();
     times.sort_unstable();
-    println!("{bad:?} after {delay} s: median {} s, maximum {} s", times[times.len() / 2], times[times.len() - 1]);
+    println!(
+        "{bad:?} after {delay} s: median {} s, maximum {} s",
+        times[times.len() / 2],
+        times[times.len() - 1]
+    );
     times
 }
 
@@ -129,13 +154,25 @@ fn fewer_than_one_in_a_hundred_good_releases_is_rejected() {
                 canary.error_rate = 1.0;
             }
             // A dependency of both revisions fails.
-            for revision in [&mut stable, &mut canary].into_iter().filter(|_| (outage..outage + 15).contains(&second)) {
-                (revision.error_rate, revision.median_ms) = (revision.error_rate.max(0.5), revision.median_ms * 10.0);
+            for revision in [&mut stable, &mut canary]
+                .into_iter()
+                .filter(|_| (outage..outage + 15).contains(&second))
+            {
+                (revision.error_rate, revision.median_ms) =
+                    (revision.error_rate.max(0.5), revision.median_ms * 10.0);
             }
             [stable, canary]
         };
-        let rejection = release(&[(10, 60), (50, 60)], rate, Thresholds::default(), random, behaviour);
-        rejection.inspect(|(second, finding)| println!("seed {seed} at {second} s: {}", finding.summary)).is_some()
+        let rejection = release(
+            &[(10, 60), (50, 60)],
+            rate,
+            Thresholds::default(),
+            random,
+            behaviour,
+        );
+        rejection
+            .inspect(|(second, finding)| println!("seed {seed} at {second} s: {}", finding.summary))
+            .is_some()
     };
     let rejected = (0..RELEASES).filter(is_rejected).count() as u64;
     println!("{rejected} of {RELEASES} good releases were rejected");
@@ -144,48 +181,130 @@ fn fewer_than_one_in_a_hundred_good_releases_is_rejected() {
 
 #[test]
 fn equal_revision_without_tolerance_survives_hours_of_assessments() {
-    let thresholds = Thresholds { max_error_increase: 0.0, max_latency_ratio: 1.01 };
-    let noisy = Behaviour { error_rate: 0.05, median_ms: 100.0, spread: 0.5, slow_share: 0.05 };
-    assert_eq!(release(&[(25, 4 * 3_600)], 20, thresholds, &mut Random(1), |_| [noisy; 2]), None);
+    let thresholds = Thresholds {
+        max_error_increase: 0.0,
+        max_latency_ratio: 1.01,
+    };
+    let noisy = Behaviour {
+        error_rate: 0.05,
+        median_ms: 100.0,
+        spread: 0.5,
+        slow_share: 0.05,
+    };
+    assert_eq!(
+        release(
+            &[(25, 4 * 3_600)],
+            20,
+            thresholds,
+            &mut Random(1),
+            |_| [noisy; 2]
+        ),
+        None
+    );
 }
 
 #[test]
 fn release_with_errors_is_rejected_within_seconds() {
-    let times = detection_times(HEALTHY, Behaviour { error_rate: 0.2, ..HEALTHY }, 0, Verdict::MoreErrors);
+    let times = detection_times(
+        HEALTHY,
+        Behaviour {
+            error_rate: 0.2,
+            ..HEALTHY
+        },
+        0,
+        Verdict::MoreErrors,
+    );
     assert!(times[50] <= 7 && times[99] <= 12, "{times:?}");
-    let stable = Behaviour { error_rate: 0.02, ..HEALTHY };
-    let times = detection_times(stable, Behaviour { error_rate: 0.2, ..HEALTHY }, 0, Verdict::MoreErrors);
+    let stable = Behaviour {
+        error_rate: 0.02,
+        ..HEALTHY
+    };
+    let times = detection_times(
+        stable,
+        Behaviour {
+            error_rate: 0.2,
+            ..HEALTHY
+        },
+        0,
+        Verdict::MoreErrors,
+    );
     assert!(times[50] <= 10, "{times:?}");
 }
 
 #[test]
 fn five_times_slower_release_is_rejected_within_seconds() {
     for (median_ms, spread) in [(4.0, 0.0), (4.0, 0.15), (10.0, 0.15), (100.0, 0.5)] {
-        let stable = Behaviour { median_ms, spread, ..HEALTHY };
-        let times = detection_times(stable, Behaviour { median_ms: 5.0 * median_ms, ..stable }, 0, Verdict::Slower);
+        let stable = Behaviour {
+            median_ms,
+            spread,
+            ..HEALTHY
+        };
+        let times = detection_times(
+            stable,
+            Behaviour {
+                median_ms: 5.0 * median_ms,
+                ..stable
+            },
+            0,
+            Verdict::Slower,
+        );
         assert!(times[50] <= 8 && times[99] <= 12, "{times:?}");
     }
 }
 
 #[test]
 fn release_with_a_slow_tail_is_rejected() {
-    let times = detection_times(HEALTHY, Behaviour { slow_share: 0.25, ..HEALTHY }, 0, Verdict::Slower);
+    let times = detection_times(
+        HEALTHY,
+        Behaviour {
+            slow_share: 0.25,
+            ..HEALTHY
+        },
+        0,
+        Verdict::Slower,
+    );
     assert!(times[50] <= 15, "{times:?}");
 }
 
 #[test]
 fn release_that_degrades_late_in_a_step_is_rejected() {
-    let times = detection_times(HEALTHY, Behaviour { error_rate: 0.2, ..HEALTHY }, 900, Verdict::MoreErrors);
+    let times = detection_times(
+        HEALTHY,
+        Behaviour {
+            error_rate: 0.2,
+            ..HEALTHY
+        },
+        900,
+        Verdict::MoreErrors,
+    );
     assert!(times[2] <= 16, "{times:?}");
-    let times = detection_times(HEALTHY, Behaviour { median_ms: 50.0, ..HEALTHY }, 900, Verdict::Slower);
+    let times = detection_times(
+        HEALTHY,
+        Behaviour {
+            median_ms: 50.0,
+            ..HEALTHY
+        },
+        900,
+        Verdict::Slower,
+    );
     assert!(times[2] <= 16, "{times:?}");
 }
 
 #[test]
 fn step_with_all_traffic_is_compared_with_the_baseline() {
     let run = |stable_rate, canary_rate| {
-        let both = [stable_rate, canary_rate].map(|error_rate| Behaviour { error_rate, ..HEALTHY });
-        release(&[(0, 10), (100, 30)], 50, Thresholds::default(), &mut Random(1), |_| both).is_some()
+        let both = [stable_rate, canary_rate].map(|error_rate| Behaviour {
+            error_rate,
+            ..HEALTHY
+        });
+        release(
+            &[(0, 10), (100, 30)],
+            50,
+            Thresholds::default(),
+            &mut Random(1),
+            |_| both,
+        )
+        .is_some()
     };
     assert!(run(0.0, 0.2));
     assert!(!run(0.2, 0.2));
@@ -193,21 +312,45 @@ fn step_with_all_traffic_is_compared_with_the_baseline() {
 
 /// Assesses traffic that is older than all intervals, so that none of it is left out.
 fn assess(counts: &SplitCounts, thresholds: Option<&Thresholds>) -> Finding {
-    StepAnalysis { recorded: *counts, boundaries: [*counts].into() }.assess(counts, None, thresholds)
+    StepAnalysis {
+        recorded: *counts,
+        boundaries: [*counts].into(),
+    }
+    .assess(counts, None, thresholds)
 }
 
 #[test]
 fn verdict_needs_a_minimum_of_traffic_and_states_its_numbers() {
     let finding = |connections, failed_connections| {
-        let stable = TrafficCounts { connections: 1_000, ..TrafficCounts::default() };
-        let canary = TrafficCounts { connections, failed_connections, ..TrafficCounts::default() };
-        assess(&SplitCounts { stable, canary }, Some(&Thresholds::default()))
+        let stable = TrafficCounts {
+            connections: 1_000,
+            ..TrafficCounts::default()
+        };
+        let canary = TrafficCounts {
+            connections,
+            failed_connections,
+            ..TrafficCounts::default()
+        };
+        assess(
+            &SplitCounts { stable, canary },
+            Some(&Thresholds::default()),
+        )
     };
-    let verdicts = [(19, 19), (19, 0), (20, 3), (20, 0), (20, 20)].map(|(all, failed)| finding(all, failed).verdict);
+    let verdicts = [(19, 19), (19, 0), (20, 3), (20, 0), (20, 20)]
+        .map(|(all, failed)| finding(all, failed).verdict);
     assert_eq!(verdicts[..3], [Verdict::Inconclusive; 3]);
-    assert_eq!(verdicts[3..], [Verdict::Acceptable, Verdict::MoreFailedConnections]);
-    assert_eq!(finding(40, 30).summary, "the canary failed 75.0% of 40 connections, the stable revision 0.0% of 1000");
-    assert_eq!(assess(&finding(40, 30).counts, None).verdict, Verdict::Inconclusive);
+    assert_eq!(
+        verdicts[3..],
+        [Verdict::Acceptable, Verdict::MoreFailedConnections]
+    );
+    assert_eq!(
+        finding(40, 30).summary,
+        "the canary failed 75.0% of 40 connections, the stable revision 0.0% of 1000"
+    );
+    assert_eq!(
+        assess(&finding(40, 30).counts, None).verdict,
+        Verdict::Inconclusive
+    );
 }
 
 #[test]
@@ -216,14 +359,27 @@ fn acceptable_summary_mentions_a_value_above_its_limit() {
         let counts = |errors, ms| {
             let mut latency = LatencyHistogram::default();
             latency.0[LatencyHistogram::bucket(std::time::Duration::from_millis(ms))] = 100;
-            TrafficCounts { requests: 100, errors, latency, ..TrafficCounts::default() }
+            TrafficCounts {
+                requests: 100,
+                errors,
+                latency,
+                ..TrafficCounts::default()
+            }
         };
-        let split = SplitCounts { stable: counts(0, 1), canary: counts(errors, ms) };
+        let split = SplitCounts {
+            stable: counts(0, 1),
+            canary: counts(errors, ms),
+        };
         let finding = assess(&split, Some(&Thresholds::default()));
         assert_eq!(finding.verdict, Verdict::Acceptable, "{}", finding.summary);
-        finding.summary.ends_with("(above the limit, but not significantly)")
+        finding
+            .summary
+            .ends_with("(above the limit, but not significantly)")
     };
-    assert_eq!([is_mentioned(0, 1), is_mentioned(2, 1), is_mentioned(0, 4)], [false, true, true]);
+    assert_eq!(
+        [is_mentioned(0, 1), is_mentioned(2, 1), is_mentioned(0, 4)],
+        [false, true, true]
+    );
 }
 
 #[test]
@@ -238,13 +394,29 @@ fn extreme_counts_give_a_verdict_without_a_panic() {
         failed_connections: random.pick(&values),
     };
     for _ in 0..500 {
-        let split = SplitCounts { stable: counts(), canary: counts() };
+        let split = SplitCounts {
+            stable: counts(),
+            canary: counts(),
+        };
         let mut analysis = StepAnalysis::default();
-        analysis.record(&SplitCounts { stable: counts(), canary: counts() });
-        let summary = analysis.assess(&split, None, Some(&Thresholds::default())).summary;
+        analysis.record(&SplitCounts {
+            stable: counts(),
+            canary: counts(),
+        });
+        let summary = analysis
+            .assess(&split, None, Some(&Thresholds::default()))
+            .summary;
         assert!(summary.len() < 200 && !summary.contains("NaN"), "{summary}");
-        let equal = SplitCounts { canary: split.stable, ..split };
-        assert!(!assess(&equal, Some(&Thresholds::default())).verdict.is_worse(), "{equal:?}");
+        let equal = SplitCounts {
+            canary: split.stable,
+            ..split
+        };
+        assert!(
+            !assess(&equal, Some(&Thresholds::default()))
+                .verdict
+                .is_worse(),
+            "{equal:?}"
+        );
     }
 }
 
@@ -253,8 +425,17 @@ fn slow_release_is_not_acceptable_while_latency_cannot_be_compared() {
     let (mut counts, mut random) = (SplitCounts::default(), Random(1));
     for _ in 0..MIN_LATENCY_REQUESTS - 1 {
         HEALTHY.serve(&mut counts.stable, &mut random);
-        Behaviour { median_ms: 5_000.0, ..HEALTHY }.serve(&mut counts.canary, &mut random);
+        Behaviour {
+            median_ms: 5_000.0,
+            ..HEALTHY
+        }
+        .serve(&mut counts.canary, &mut random);
     }
     let finding = StepAnalysis::default().assess(&counts, None, Some(&Thresholds::default()));
-    assert_eq!(finding.verdict, Verdict::Inconclusive, "{}", finding.summary);
+    assert_eq!(
+        finding.verdict,
+        Verdict::Inconclusive,
+        "{}",
+        finding.summary
+    );
 }

@@ -5,7 +5,11 @@ use super::*;
 use peer_model::wire::message::PermitRequest;
 
 fn at_most_once_spec() -> ServiceSpec {
-    let mut spec = Deployment { replicas: 1, ..Deployment::default() }.spec();
+    let mut spec = Deployment {
+        replicas: 1,
+        ..Deployment::default()
+    }
+    .spec();
     spec.task.container.stop_after_disconnect = Some(Duration::from_secs(30));
     spec
 }
@@ -15,17 +19,30 @@ impl Harness {
     fn deliver_permit_requests(&mut self) {
         let up = |node: &NodeInfo| node.liveness != Liveness::Down;
         let now = self.mono;
-        for node in self.nodes.values().filter(|n| up(n)).map(|n| n.id).collect::<Vec<_>>() {
+        for node in self
+            .nodes
+            .values()
+            .filter(|n| up(n))
+            .map(|n| n.id)
+            .collect::<Vec<_>>()
+        {
             let is_running = |t: &&Task| {
                 let phase = self.status.get(&t.id).map(|s| s.phase);
-                t.node == Some(node) && matches!(phase, Some(TaskPhase::Starting | TaskPhase::Running))
+                t.node == Some(node)
+                    && matches!(phase, Some(TaskPhase::Starting | TaskPhase::Running))
             };
-            let requests = self.tasks.values().filter(is_running).map(|t| PermitRequest {
-                task: t.id,
-                may_be_running: true,
-                permit_valid: true,
-            });
-            self.orchestrator.permits().record_requests(node, now.0, requests.collect(), now);
+            let requests = self
+                .tasks
+                .values()
+                .filter(is_running)
+                .map(|t| PermitRequest {
+                    task: t.id,
+                    may_be_running: true,
+                    permit_valid: true,
+                });
+            self.orchestrator
+                .permits()
+                .record_requests(node, now.0, requests.collect(), now);
         }
         self.orchestrator.cluster_changed();
     }
@@ -42,7 +59,9 @@ impl Harness {
 fn task_on_lost_node_is_replaced_after_fencing_timeout() {
     let mut harness = Harness::with_spec(3, at_most_once_spec());
     harness.run_with_permit_requests(20);
-    let [task] = harness.serving()[..] else { panic!("expected exactly one serving task") };
+    let [task] = harness.serving()[..] else {
+        panic!("expected exactly one serving task")
+    };
     let (first, original_node) = (task.id, task.node.unwrap());
     let lost_at = harness.mono;
     harness.nodes.get_mut(&original_node).unwrap().liveness = Liveness::Down;
@@ -52,7 +71,9 @@ fn task_on_lost_node_is_replaced_after_fencing_timeout() {
         "the task may still be running"
     );
     harness.run_with_permit_requests(20);
-    let [task] = harness.serving()[..] else { panic!("expected exactly one serving task") };
+    let [task] = harness.serving()[..] else {
+        panic!("expected exactly one serving task")
+    };
     assert!(task.id != first && harness.mono.since(lost_at) < Duration::from_secs(49));
 }
 
@@ -67,7 +88,13 @@ fn update_waits_until_node_releases_old_permit() {
     // The final status arrives before the permit request that confirms the stop.
     harness.run_ticks(30);
     assert!(harness.status[&old].has_ended() && harness.serving().is_empty());
-    assert!(harness.tasks.values().filter(|t| t.revision == new).all(|t| t.desired == DesiredState::Ready));
+    assert!(
+        harness
+            .tasks
+            .values()
+            .filter(|t| t.revision == new)
+            .all(|t| t.desired == DesiredState::Ready)
+    );
     harness.run_with_permit_requests(10);
     assert_eq!(harness.serving_count(new), 1);
 }

@@ -14,7 +14,10 @@ fn job(tag: &str, mode: serde_json::Value) -> ServiceSpec {
 }
 
 fn replicated(tag: &str, concurrent: u32, total: u32) -> ServiceSpec {
-    job(tag, json!({"ReplicatedJob": {"MaxConcurrent": concurrent, "TotalCompletions": total}}))
+    job(
+        tag,
+        json!({"ReplicatedJob": {"MaxConcurrent": concurrent, "TotalCompletions": total}}),
+    )
 }
 
 fn global(tag: &str) -> ServiceSpec {
@@ -43,7 +46,10 @@ impl Harness {
 
     fn active_count(&self) -> usize {
         let has_ended = |t: &Task| self.status.get(&t.id).is_some_and(TaskStatus::has_ended);
-        self.tasks.values().filter(|t| t.desired.is_live() && !has_ended(t)).count()
+        self.tasks
+            .values()
+            .filter(|t| t.desired.is_live() && !has_ended(t))
+            .count()
     }
 }
 
@@ -54,7 +60,11 @@ fn job_runs_each_slot_once_within_concurrency_limit() {
         harness.run_ticks(1);
         assert!(harness.active_count() <= 2, "{:#?}", harness.tasks);
     }
-    let slots: Vec<Slot> = harness.completed_tasks().into_iter().map(|t| t.slot).collect();
+    let slots: Vec<Slot> = harness
+        .completed_tasks()
+        .into_iter()
+        .map(|t| t.slot)
+        .collect();
     assert_eq!(slots, (0..5).map(Slot::Replica).collect::<Vec<_>>());
     assert_eq!((harness.tasks.len(), &harness.rollout), (5, &None));
     // In Swarm, a new leader runs completed tasks again (moby#53632).
@@ -73,7 +83,13 @@ fn job_update_starts_new_run_and_keeps_limited_history() {
     harness.deploy_spec(replicated("2", 5, 5));
     harness.run_until("the second run", |s| s.completed_slots().len() == 5);
     harness.run_ticks(5);
-    assert!(first.iter().all(|id| harness.tasks[id].desired == DesiredState::Shutdown), "{:#?}", harness.tasks);
+    assert!(
+        first
+            .iter()
+            .all(|id| harness.tasks[id].desired == DesiredState::Shutdown),
+        "{:#?}",
+        harness.tasks
+    );
     assert_eq!(harness.tasks.len(), 10);
     // An update also restarts a run that is in progress.
     harness.deploy_spec(replicated("3", 1, 5));
@@ -81,13 +97,20 @@ fn job_update_starts_new_run_and_keeps_limited_history() {
     harness.deploy_spec(replicated("4", 3, 3));
     harness.run_until("the fourth run", |s| s.completed_slots().len() == 3);
     harness.run_ticks(5);
-    assert_eq!((harness.completed_tasks().len(), harness.active_count()), (3, 0));
+    assert_eq!(
+        (harness.completed_tasks().len(), harness.active_count()),
+        (3, 0)
+    );
     for run in 5..15 {
         harness.deploy_spec(replicated(&run.to_string(), 1, 1));
         harness.run_until("the next run", |s| s.completed_slots().len() == 1);
     }
     harness.run_ticks(5);
-    let in_first_slot = harness.tasks.values().filter(|t| t.slot == Slot::Replica(0)).count();
+    let in_first_slot = harness
+        .tasks
+        .values()
+        .filter(|t| t.slot == Slot::Replica(0))
+        .count();
     assert_eq!(in_first_slot, 1 + peer_model::limits::DEFAULT_TASK_HISTORY);
 }
 
@@ -99,7 +122,12 @@ fn only_unfinished_slots_move_from_lost_or_drained_node() {
     harness.behavior = |_| Behavior::Serves;
     harness.deploy_spec(replicated("2", 6, 6));
     harness.run_until("all tasks run", |s| s.serving().len() == 6);
-    let finished = harness.serving().iter().find(|t| t.node == Some(id(1))).map(|t| t.id).unwrap();
+    let finished = harness
+        .serving()
+        .iter()
+        .find(|t| t.node == Some(id(1)))
+        .map(|t| t.id)
+        .unwrap();
     let status = harness.status.get_mut(&finished).unwrap();
     (status.phase, status.will_not_restart) = (TaskPhase::Complete, true);
     harness.nodes.get_mut(&id(1)).unwrap().liveness = Liveness::Down;
@@ -107,11 +135,20 @@ fn only_unfinished_slots_move_from_lost_or_drained_node() {
     harness.run_until("the unfinished slots run on the third node", |s| {
         s.serving().len() == 5 && s.serving().iter().all(|t| t.node == Some(id(3)))
     });
-    assert_eq!(harness.completed_tasks().iter().map(|t| t.id).collect::<Vec<_>>(), [finished]);
+    assert_eq!(
+        harness
+            .completed_tasks()
+            .iter()
+            .map(|t| t.id)
+            .collect::<Vec<_>>(),
+        [finished]
+    );
     // The node returns. Its running tasks are stopped, and its completed task still counts.
     harness.nodes.get_mut(&id(1)).unwrap().liveness = Liveness::Alive;
     harness.behavior = |_| Behavior::Completes;
-    harness.run_until("the job completes", |s| s.completed_slots().len() == 6 && s.active_count() == 0);
+    harness.run_until("the job completes", |s| {
+        s.completed_slots().len() == 6 && s.active_count() == 0
+    });
     harness.run_ticks(20);
     assert_eq!(harness.active_count(), 0);
 }
@@ -121,15 +158,27 @@ fn rerun_stops_when_lost_node_reports_completion() {
     let mut harness = Harness::job(2, replicated("1", 1, 1));
     harness.behavior = |_| Behavior::Serves;
     harness.run_until("the task runs", |s| s.serving().len() == 1);
-    let (first, node) = harness.serving().iter().map(|t| (t.id, t.node.unwrap())).next().unwrap();
+    let (first, node) = harness
+        .serving()
+        .iter()
+        .map(|t| (t.id, t.node.unwrap()))
+        .next()
+        .unwrap();
     harness.nodes.get_mut(&node).unwrap().liveness = Liveness::Down;
-    harness.run_until("the task runs on another node", |s| s.serving().iter().any(|t| t.id != first));
+    harness.run_until("the task runs on another node", |s| {
+        s.serving().iter().any(|t| t.id != first)
+    });
     // The task completed on the lost node before that node received the shutdown.
     harness.nodes.get_mut(&node).unwrap().liveness = Liveness::Alive;
     let status = harness.status.get_mut(&first).unwrap();
     (status.phase, status.will_not_restart) = (TaskPhase::Complete, true);
     harness.run_ticks(20);
-    assert_eq!((harness.active_count(), harness.completed_slots().len()), (0, 1), "{:#?}", harness.tasks);
+    assert_eq!(
+        (harness.active_count(), harness.completed_slots().len()),
+        (0, 1),
+        "{:#?}",
+        harness.tasks
+    );
     harness.change_leader();
     harness.run_ticks(50);
     assert_eq!(harness.active_count(), 0);
@@ -139,10 +188,19 @@ fn rerun_stops_when_lost_node_reports_completion() {
 fn slot_with_exhausted_restarts_stays_failed_while_others_run() {
     let mut harness = Harness::job(3, replicated("1", 1, 3));
     harness.behavior = |_| Behavior::FailsPermanently;
-    harness.run_until("one task has failed", |s| s.status.values().any(|s| s.phase == TaskPhase::Failed));
+    harness.run_until("one task has failed", |s| {
+        s.status.values().any(|s| s.phase == TaskPhase::Failed)
+    });
     harness.behavior = |_| Behavior::Completes;
     harness.run_ticks(60);
-    assert_eq!((harness.completed_slots().len(), harness.tasks.len(), harness.active_count()), (2, 3, 0));
+    assert_eq!(
+        (
+            harness.completed_slots().len(),
+            harness.tasks.len(),
+            harness.active_count()
+        ),
+        (2, 3, 0)
+    );
 }
 
 #[test]
@@ -150,7 +208,12 @@ fn global_job_runs_once_per_node_including_late_nodes() {
     let mut harness = Harness::job(3, global("1"));
     harness.nodes.get_mut(&id(2)).unwrap().spec.availability = Availability::Drain;
     harness.run_ticks(30);
-    let completed_nodes = |s: &Harness| s.completed_tasks().iter().filter_map(|t| t.node).collect::<Vec<_>>();
+    let completed_nodes = |s: &Harness| {
+        s.completed_tasks()
+            .iter()
+            .filter_map(|t| t.node)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(completed_nodes(&harness), [id(1), id(3)]);
     harness.nodes.get_mut(&id(2)).unwrap().spec.availability = Availability::Active;
     harness.run_ticks(30);
@@ -169,11 +232,18 @@ fn duplicate_task_from_another_leader_is_stopped() {
     harness.behavior = |_| Behavior::Serves;
     harness.run_until("both tasks run", |s| s.serving().len() == 2);
     let original = harness.serving()[0].clone();
-    let duplicate = Task { id: TaskId::from_u128(1_000), node: Some(id(3)), ..original.clone() };
+    let duplicate = Task {
+        id: TaskId::from_u128(1_000),
+        node: Some(id(3)),
+        ..original.clone()
+    };
     harness.tasks.insert(duplicate.id, duplicate);
     harness.run_ticks(10);
     assert_eq!(harness.serving().len(), 2);
-    assert!(harness.tasks[&original.id].desired.is_live(), "the task that started first keeps running");
+    assert!(
+        harness.tasks[&original.id].desired.is_live(),
+        "the task that started first keeps running"
+    );
 }
 
 proptest! {
@@ -213,12 +283,20 @@ proptest! {
 #[test]
 fn rerun_keeps_every_slot_on_the_node_with_its_data() {
     let spec = |tag: &str| {
-        let container =
-            json!({"Image": format!("job:{tag}"), "Mounts": [{"Type": "bind", "Source": "/d", "Target": "/d"}]});
+        let container = json!({"Image": format!("job:{tag}"), "Mounts": [{"Type": "bind", "Source": "/d", "Target": "/d"}]});
         let mode = json!({"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 4}});
-        parse(&json!({"Name": "job", "TaskTemplate": {"ContainerSpec": container}, "Mode": mode}).to_string()).unwrap()
+        parse(
+            &json!({"Name": "job", "TaskTemplate": {"ContainerSpec": container}, "Mode": mode})
+                .to_string(),
+        )
+        .unwrap()
     };
-    let nodes = |h: &Harness| h.completed_tasks().iter().map(|t| (t.slot, t.node)).collect::<BTreeMap<_, _>>();
+    let nodes = |h: &Harness| {
+        h.completed_tasks()
+            .iter()
+            .map(|t| (t.slot, t.node))
+            .collect::<BTreeMap<_, _>>()
+    };
     let mut harness = Harness::job(3, spec("1"));
     harness.run_until("the first slots", |h| h.completed_slots().len() == 2);
     let used = harness.completed_tasks()[0].node.unwrap();

@@ -37,11 +37,16 @@ fn event_strategy() -> impl Strategy<Value = TestEvent> {
 const TAGS: [&str; 3] = ["1", "2", "bad"];
 
 fn apply_event(harness: &mut Harness, event: &TestEvent, policy: &Deployment) {
-    let update_node =
-        |harness: &mut Harness, n: u128, change: fn(&mut NodeInfo)| change(harness.nodes.get_mut(&id(n)).unwrap());
+    let update_node = |harness: &mut Harness, n: u128, change: fn(&mut NodeInfo)| {
+        change(harness.nodes.get_mut(&id(n)).unwrap())
+    };
     match event {
         TestEvent::Deploy { tag, replicas } => {
-            let deploy = Deployment { tag: TAGS[*tag], replicas: *replicas, ..*policy };
+            let deploy = Deployment {
+                tag: TAGS[*tag],
+                replicas: *replicas,
+                ..*policy
+            };
             if policy.canary.is_empty() {
                 harness.deploy(&deploy)
             } else {
@@ -51,16 +56,25 @@ fn apply_event(harness: &mut Harness, event: &TestEvent, policy: &Deployment) {
         TestEvent::RollBack => {
             if let Some(previous) = harness.service.previous {
                 harness.service.previous = Some(harness.service.current);
-                let revision = RevisionId { hlc: Hlc(harness.service.current.hlc.0 + 1), author: id(1) };
-                harness.specs.insert(revision, harness.specs[&previous].clone());
+                let revision = RevisionId {
+                    hlc: Hlc(harness.service.current.hlc.0 + 1),
+                    author: id(1),
+                };
+                harness
+                    .specs
+                    .insert(revision, harness.specs[&previous].clone());
                 harness.service.current = revision;
                 harness.service.rolled_back = true;
             }
         }
         TestEvent::NodeDown(n) => update_node(harness, *n, |n| n.liveness = Liveness::Down),
         TestEvent::NodeUp(n) => update_node(harness, *n, |n| n.liveness = Liveness::Alive),
-        TestEvent::Drain(n) => update_node(harness, *n, |n| n.spec.availability = Availability::Drain),
-        TestEvent::Activate(n) => update_node(harness, *n, |n| n.spec.availability = Availability::Active),
+        TestEvent::Drain(n) => {
+            update_node(harness, *n, |n| n.spec.availability = Availability::Drain)
+        }
+        TestEvent::Activate(n) => {
+            update_node(harness, *n, |n| n.spec.availability = Availability::Active)
+        }
         TestEvent::TaskFails(index) => {
             let running: Vec<TaskId> = harness.serving().iter().map(|t| t.id).collect();
             if !running.is_empty() {
@@ -94,7 +108,10 @@ fn policy_strategy() -> impl Strategy<Value = Deployment> {
 /// Returns the proptest configuration. Set `PROPTEST_CASES` to run more cases.
 ///
 /// Failing cases are shrunk, saved under `proptest-regressions/` and replayed first on later runs.
-#[allow(clippy::disallowed_methods, reason = "the variable configures only these tests")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the variable configures only these tests"
+)]
 fn config() -> ProptestConfig {
     match std::env::var_os("PROPTEST_CASES") {
         Some(_) => ProptestConfig::default(),

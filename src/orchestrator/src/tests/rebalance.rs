@@ -8,7 +8,10 @@ fn concentrated(nodes: u128, used: u128, spec: ServiceSpec) -> Harness {
     let mut harness = Harness::with_spec(nodes, spec);
     (used + 1..=nodes).for_each(|n| harness.node(id(n)).liveness = Liveness::Down);
     harness.run_ticks(20);
-    harness.nodes.values_mut().for_each(|node| node.liveness = Liveness::Alive);
+    harness
+        .nodes
+        .values_mut()
+        .for_each(|node| node.liveness = Liveness::Alive);
     harness
 }
 
@@ -22,16 +25,29 @@ fn planned_moves(harness: &Harness) -> Result<Moves, RebalanceError> {
 
 #[test]
 fn rebalancing_makes_fewest_moves_and_keeps_all_replicas_serving() {
-    for (nodes, used, replicas, expected) in [(3, 1, 6, 4), (3, 2, 7, 2), (5, 4, 4, 0), (4, 1, 2, 1), (2, 1, 3, 1)] {
+    for (nodes, used, replicas, expected) in [
+        (3, 1, 6, 4),
+        (3, 2, 7, 2),
+        (5, 4, 4, 0),
+        (4, 1, 2, 1),
+        (2, 1, 3, 1),
+    ] {
         let mut harness = concentrated(nodes, used, plain(replicas));
         harness.placement.moves = planned_moves(&harness).unwrap();
-        assert_eq!(harness.placement.moves.len(), expected, "{replicas} replicas on {used} of {nodes} nodes");
+        assert_eq!(
+            harness.placement.moves.len(),
+            expected,
+            "{replicas} replicas on {used} of {nodes} nodes"
+        );
         harness.run_until("the moves", |h| {
             assert!(h.serving().len() >= replicas as usize);
             h.placement.moves.is_empty()
         });
         let counts = harness.distribution();
-        assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1, "{counts:?}");
+        assert!(
+            counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1,
+            "{counts:?}"
+        );
     }
 }
 
@@ -39,8 +55,18 @@ fn rebalancing_makes_fewest_moves_and_keeps_all_replicas_serving() {
 fn rebalancing_follows_spread_preference() {
     let placement = json!({"Placement": {"Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]}});
     let mut harness = concentrated(3, 2, spec_with(2, json!({}), placement));
-    harness.node(id(3)).spec.labels.insert("zone".into(), "east".into());
-    assert_eq!(planned_moves(&harness).unwrap().into_values().collect::<Vec<_>>(), [id(3)]);
+    harness
+        .node(id(3))
+        .spec
+        .labels
+        .insert("zone".into(), "east".into());
+    assert_eq!(
+        planned_moves(&harness)
+            .unwrap()
+            .into_values()
+            .collect::<Vec<_>>(),
+        [id(3)]
+    );
 }
 
 #[test]
@@ -54,18 +80,30 @@ fn move_is_dropped_when_new_task_fails() {
     let mut harness = concentrated(2, 1, plain(2));
     harness.broken_nodes.insert(id(2));
     harness.placement.moves = planned_moves(&harness).unwrap();
-    harness.run_until("the end of the rebalancing", |h| h.placement.moves.is_empty());
+    harness.run_until("the end of the rebalancing", |h| {
+        h.placement.moves.is_empty()
+    });
     harness.run_ticks(10);
     assert_eq!(harness.distribution(), [2, 0]);
-    assert_eq!(harness.tasks.values().filter(|task| task.desired.is_live()).count(), 2);
+    assert_eq!(
+        harness
+            .tasks
+            .values()
+            .filter(|task| task.desired.is_live())
+            .count(),
+        2
+    );
 }
 
 #[test]
 fn policy_selects_services_for_automatic_rebalancing() {
     use RebalancePolicy::{Even, Off, Spread};
-    for (policy, used, expected) in
-        [(Off, 1, [6, 0, 0]), (Spread, 1, [2, 2, 2]), (Spread, 2, [3, 3, 0]), (Even, 2, [2, 2, 2])]
-    {
+    for (policy, used, expected) in [
+        (Off, 1, [6, 0, 0]),
+        (Spread, 1, [2, 2, 2]),
+        (Spread, 2, [3, 3, 0]),
+        (Even, 2, [2, 2, 2]),
+    ] {
         let mut harness = concentrated(3, used, plain(6));
         let before = harness.distribution();
         harness.placement.policy = policy;

@@ -9,11 +9,21 @@ use super::*;
 #[test]
 fn constraint_update_starts_rollout_and_waits_for_suitable_node() {
     let only_in_lyon = || {
-        let mut spec = Deployment { replicas: 2, ..Deployment::default() }.spec();
+        let mut spec = Deployment {
+            replicas: 2,
+            ..Deployment::default()
+        }
+        .spec();
         spec.task.placement.constraints = vec!["node.labels.place==lyon".parse().unwrap()];
         spec
     };
-    let mut harness = Harness::running(3, &Deployment { replicas: 2, ..Deployment::default() });
+    let mut harness = Harness::running(
+        3,
+        &Deployment {
+            replicas: 2,
+            ..Deployment::default()
+        },
+    );
     let before: Vec<TaskId> = harness.serving().iter().map(|t| t.id).collect();
     let revision = harness.deploy_spec(only_in_lyon());
     harness.run_ticks(10);
@@ -24,20 +34,45 @@ fn constraint_update_starts_rollout_and_waits_for_suitable_node() {
         before,
         "no task is stopped while no node is suitable"
     );
-    let free = *harness.nodes.keys().find(|id| harness.serving().iter().all(|t| t.node != Some(**id))).unwrap();
-    harness.nodes.get_mut(&free).unwrap().spec.labels.insert("place".to_owned(), "lyon".to_owned());
-    harness.run_until("the update is completed", |s| s.rollout_state() == Some(RolloutState::Completed));
-    assert!(harness.serving().iter().all(|t| t.node == Some(free) && t.revision == revision));
+    let free = *harness
+        .nodes
+        .keys()
+        .find(|id| harness.serving().iter().all(|t| t.node != Some(**id)))
+        .unwrap();
+    harness
+        .nodes
+        .get_mut(&free)
+        .unwrap()
+        .spec
+        .labels
+        .insert("place".to_owned(), "lyon".to_owned());
+    harness.run_until("the update is completed", |s| {
+        s.rollout_state() == Some(RolloutState::Completed)
+    });
+    assert!(
+        harness
+            .serving()
+            .iter()
+            .all(|t| t.node == Some(free) && t.revision == revision)
+    );
 
     // Changing a node label later moves the tasks but does not start a rollout.
     let rollout = harness.rollout.clone();
     let set_label = |harness: &mut Harness, id: NodeId, place: &str| {
-        harness.nodes.get_mut(&id).unwrap().spec.labels.insert("place".to_owned(), place.to_owned());
+        harness
+            .nodes
+            .get_mut(&id)
+            .unwrap()
+            .spec
+            .labels
+            .insert("place".to_owned(), place.to_owned());
     };
     set_label(&mut harness, free, "bern");
     let other = *harness.nodes.keys().find(|id| **id != free).unwrap();
     set_label(&mut harness, other, "lyon");
-    harness.run_until("all tasks have moved", |s| s.serving().iter().all(|t| t.node == Some(other)));
+    harness.run_until("all tasks have moved", |s| {
+        s.serving().iter().all(|t| t.node == Some(other))
+    });
     assert_eq!(harness.rollout, rollout);
 }
 
@@ -47,17 +82,36 @@ fn constraint_update_starts_rollout_and_waits_for_suitable_node() {
 fn failed_update_during_manual_rollback_restores_rollback_target() {
     for updates in [1, 2] {
         let mut harness = Harness::running(4, &Deployment::default());
-        harness.behavior = |tag| if tag == "3" { Behavior::Crashes } else { Behavior::Serves };
+        harness.behavior = |tag| {
+            if tag == "3" {
+                Behavior::Crashes
+            } else {
+                Behavior::Serves
+            }
+        };
         let first = harness.service.current;
-        let second = harness.deploy(&Deployment { tag: "2", ..Deployment::default() });
-        harness.run_until("the update", |s| s.rollout_state() == Some(RolloutState::Completed));
+        let second = harness.deploy(&Deployment {
+            tag: "2",
+            ..Deployment::default()
+        });
+        harness.run_until("the update", |s| {
+            s.rollout_state() == Some(RolloutState::Completed)
+        });
         (harness.service.current, harness.service.previous) = (first, Some(second));
         harness.service.rolled_back = true;
-        harness.run_until("the rollback replaces a task", |s| s.serving_count(first) == 1);
+        harness.run_until("the rollback replaces a task", |s| {
+            s.serving_count(first) == 1
+        });
         for _ in 0..updates {
-            harness.deploy(&Deployment { tag: "3", failure_action: "rollback", ..Deployment::default() });
+            harness.deploy(&Deployment {
+                tag: "3",
+                failure_action: "rollback",
+                ..Deployment::default()
+            });
         }
-        harness.run_until("the automatic rollback", |s| s.rollout_state() == Some(RolloutState::RollbackCompleted));
+        harness.run_until("the automatic rollback", |s| {
+            s.rollout_state() == Some(RolloutState::RollbackCompleted)
+        });
         assert_eq!(harness.serving_count(first), 4, "after {updates} updates");
     }
 }
@@ -66,36 +120,78 @@ fn failed_update_during_manual_rollback_restores_rollback_target() {
 fn update_pauses_when_rollback_target_is_missing() {
     let mut harness = Harness::running(4, &Deployment::default());
     let old = harness.service.current;
-    harness.behavior = |tag| if tag == "2" { Behavior::Crashes } else { Behavior::Serves };
-    let new = harness.deploy(&Deployment { tag: "2", failure_action: "rollback", ..Deployment::default() });
-    harness.run_until("the rollback", |s| s.rollout_state() == Some(RolloutState::RollbackStarted));
+    harness.behavior = |tag| {
+        if tag == "2" {
+            Behavior::Crashes
+        } else {
+            Behavior::Serves
+        }
+    };
+    let new = harness.deploy(&Deployment {
+        tag: "2",
+        failure_action: "rollback",
+        ..Deployment::default()
+    });
+    harness.run_until("the rollback", |s| {
+        s.rollout_state() == Some(RolloutState::RollbackStarted)
+    });
     let spec = harness.specs.remove(&old).unwrap();
     harness.run_ticks(90);
-    assert_eq!(harness.rollout_state(), Some(RolloutState::RollbackStarted), "the record may only be delayed");
-    harness.run_until("the update pauses", |s| s.rollout_state() == Some(RolloutState::Paused));
+    assert_eq!(
+        harness.rollout_state(),
+        Some(RolloutState::RollbackStarted),
+        "the record may only be delayed"
+    );
+    harness.run_until("the update pauses", |s| {
+        s.rollout_state() == Some(RolloutState::Paused)
+    });
     let message = harness.rollout.as_ref().unwrap().message.clone();
-    assert_eq!(message, "update paused: it failed, and the previous revision is no longer available");
+    assert_eq!(
+        message,
+        "update paused: it failed, and the previous revision is no longer available"
+    );
     harness.run_ticks(100);
-    assert_eq!(harness.serving_count(old), 3, "serving tasks are left alone");
+    assert_eq!(
+        harness.serving_count(old),
+        3,
+        "serving tasks are left alone"
+    );
     // The rollback does not resume if the record arrives late. The next deployment recovers the
     // service.
     harness.specs.insert(old, spec);
     harness.run_ticks(100);
-    assert_eq!((harness.rollout_state(), harness.service.current), (Some(RolloutState::Paused), new));
-    harness.deploy(&Deployment { tag: "3", ..Deployment::default() });
-    harness.run_until("the update", |s| s.rollout_state() == Some(RolloutState::Completed));
+    assert_eq!(
+        (harness.rollout_state(), harness.service.current),
+        (Some(RolloutState::Paused), new)
+    );
+    harness.deploy(&Deployment {
+        tag: "3",
+        ..Deployment::default()
+    });
+    harness.run_until("the update", |s| {
+        s.rollout_state() == Some(RolloutState::Completed)
+    });
 }
 
 /// Swarm overwrites the status of a paused rollback with "update completed".
 #[test]
 fn failed_rollback_stays_paused() {
     let mut harness = Harness::running(3, &Deployment::default());
-    harness.deploy(&Deployment { tag: "2", failure_action: "rollback", ..Deployment::default() });
+    harness.deploy(&Deployment {
+        tag: "2",
+        failure_action: "rollback",
+        ..Deployment::default()
+    });
     // All new tasks now crash, including those of the old revision.
     harness.behavior = |_| Behavior::Crashes;
-    harness.run_until("the rollback pauses", |s| s.rollout_state() == Some(RolloutState::RollbackPaused));
+    harness.run_until("the rollback pauses", |s| {
+        s.rollout_state() == Some(RolloutState::RollbackPaused)
+    });
     let message = harness.rollout.clone().unwrap().message;
-    assert!(message.starts_with("rollback paused due to failure or early termination of task "), "{message}");
+    assert!(
+        message.starts_with("rollback paused due to failure or early termination of task "),
+        "{message}"
+    );
     for _ in 0..3 {
         harness.run_ticks(100);
         harness.change_leader();
@@ -107,34 +203,63 @@ fn failed_rollback_stays_paused() {
 /// no leader. The rollback target must be the running revision, not the first of the two writes.
 #[test]
 fn two_updates_without_leader_roll_back_to_running_revision() {
-    let deploy = Deployment { replicas: 2, failure_action: "rollback", order: "start-first", ..Deployment::default() };
+    let deploy = Deployment {
+        replicas: 2,
+        failure_action: "rollback",
+        order: "start-first",
+        ..Deployment::default()
+    };
     let mut harness = Harness::running(3, &deploy);
     harness.behavior = crashes_unless_tag_1;
     let good = harness.service.current;
     harness.deploy(&Deployment { tag: "2", ..deploy });
-    harness.deploy(&Deployment { tag: "2", replicas: 4, ..deploy });
-    harness.run_until("the rollback", |s| s.rollout_state() == Some(RolloutState::RollbackCompleted));
-    assert_eq!((harness.serving_count(good), harness.serving().len()), (2, 2));
+    harness.deploy(&Deployment {
+        tag: "2",
+        replicas: 4,
+        ..deploy
+    });
+    harness.run_until("the rollback", |s| {
+        s.rollout_state() == Some(RolloutState::RollbackCompleted)
+    });
+    assert_eq!(
+        (harness.serving_count(good), harness.serving().len()),
+        (2, 2)
+    );
 }
 
 /// Regression: a container was killed during one rollout. Its task recovered, but paused every
 /// later rollout of the same image.
 #[test]
 fn failure_in_earlier_rollout_does_not_pause_later_rollout() {
-    let deploy = Deployment { replicas: 3, ..Deployment::default() };
+    let deploy = Deployment {
+        replicas: 3,
+        ..Deployment::default()
+    };
     let mut harness = Harness::running(3, &deploy);
     harness.deploy(&Deployment { tag: "2", ..deploy });
-    harness.run_until("a task of the new image", |s| s.serving_count(s.service.current) >= 1);
+    harness.run_until("a task of the new image", |s| {
+        s.serving_count(s.service.current) >= 1
+    });
     let new = harness.service.current;
-    let killed = harness.serving().iter().find(|t| t.revision == new).map(|t| t.id).unwrap();
+    let killed = harness
+        .serving()
+        .iter()
+        .find(|t| t.revision == new)
+        .map(|t| t.id)
+        .unwrap();
     harness.fail_task(killed);
-    harness.run_until("the pause", |s| s.rollout_state() == Some(RolloutState::Paused));
+    harness.run_until("the pause", |s| {
+        s.rollout_state() == Some(RolloutState::Paused)
+    });
     // Partly roll out a third image, then return to the image whose rollout was paused.
     harness.deploy(&Deployment { tag: "3", ..deploy });
-    harness.run_until("a task of the third image", |s| s.serving_count(s.service.current) >= 1);
+    harness.run_until("a task of the third image", |s| {
+        s.serving_count(s.service.current) >= 1
+    });
     let redeployed = harness.deploy(&Deployment { tag: "2", ..deploy });
     harness.run_until("the rollout ends", |s| {
-        s.rollout_state() != Some(RolloutState::Updating) && s.rollout.as_ref().is_some_and(|r| r.to == redeployed)
+        s.rollout_state() != Some(RolloutState::Updating)
+            && s.rollout.as_ref().is_some_and(|r| r.to == redeployed)
     });
     assert_eq!(harness.rollout_state(), Some(RolloutState::Completed));
 }
@@ -142,18 +267,30 @@ fn failure_in_earlier_rollout_does_not_pause_later_rollout() {
 /// In Swarm, a new leader resets the failure count.
 #[test]
 fn failure_count_survives_leader_change() {
-    let deploy = |tag| Deployment { tag, replicas: 8, parallelism: 1, max_failure_ratio: 0.3, ..Deployment::default() };
+    let deploy = |tag| Deployment {
+        tag,
+        replicas: 8,
+        parallelism: 1,
+        max_failure_ratio: 0.3,
+        ..Deployment::default()
+    };
     let mut harness = Harness::running(4, &deploy("1"));
     harness.deploy(&deploy("2"));
     harness.behavior = crashes_unless_tag_1;
     // Two failures out of eight are tolerated, regardless of which leader observed them. The third
     // pauses the rollout.
     for failures in [1, 2] {
-        harness.run_until("another failure", |s| s.rollout.as_ref().is_some_and(|r| r.failed.len() == failures));
+        harness.run_until("another failure", |s| {
+            s.rollout
+                .as_ref()
+                .is_some_and(|r| r.failed.len() == failures)
+        });
         assert_eq!(harness.rollout_state(), Some(RolloutState::Updating));
         harness.change_leader();
     }
-    harness.run_until("the rollout pauses", |s| s.rollout_state() == Some(RolloutState::Paused));
+    harness.run_until("the rollout pauses", |s| {
+        s.rollout_state() == Some(RolloutState::Paused)
+    });
     assert_eq!(harness.rollout.as_ref().unwrap().failed.len(), 3);
     assert_eq!(harness.serving().len(), 8 - 3, "no more slots were touched");
 }
@@ -162,20 +299,43 @@ fn failure_count_survives_leader_change() {
 /// still be pulling.
 #[test]
 fn start_first_keeps_old_task_across_leader_change_and_scaling() {
-    let deploy =
-        |tag, replicas| Deployment { tag, replicas, order: "start-first", parallelism: 2, ..Deployment::default() };
+    let deploy = |tag, replicas| Deployment {
+        tag,
+        replicas,
+        order: "start-first",
+        parallelism: 2,
+        ..Deployment::default()
+    };
     let mut harness = Harness::running(3, &deploy("1", 4));
-    harness.behavior = |tag| if tag == "1" { Behavior::Serves } else { Behavior::Hangs };
+    harness.behavior = |tag| {
+        if tag == "1" {
+            Behavior::Serves
+        } else {
+            Behavior::Hangs
+        }
+    };
     harness.deploy(&deploy("2", 4));
     harness.run_ticks(5);
-    assert_eq!(harness.tasks.values().filter(|t| t.replaces.is_some()).count(), 2, "two replacements have started");
+    assert_eq!(
+        harness
+            .tasks
+            .values()
+            .filter(|t| t.replaces.is_some())
+            .count(),
+        2,
+        "two replacements have started"
+    );
     harness.change_leader();
     harness.run_ticks(5);
     assert_eq!(harness.serving().len(), 4);
     // Scale during the update. This creates another revision with the same new image.
     harness.deploy(&deploy("2", 5));
     harness.run_ticks(5);
-    assert_eq!(harness.serving().len(), 4, "the fifth task hangs too, and no old task was stopped");
+    assert_eq!(
+        harness.serving().len(),
+        4,
+        "the fifth task hangs too, and no old task was stopped"
+    );
     harness.change_leader();
     harness.run_ticks(50);
     assert_eq!(harness.serving().len(), 4);
@@ -188,18 +348,42 @@ fn start_first_keeps_old_task_across_leader_change_and_scaling() {
 /// Swarm replaces the tasks of a lost node using the bad spec of the paused update.
 #[test]
 fn paused_revision_does_not_spread_when_nodes_fail_or_drain() {
-    let mut harness = Harness::running(4, &Deployment { replicas: 8, ..Deployment::default() });
+    let mut harness = Harness::running(
+        4,
+        &Deployment {
+            replicas: 8,
+            ..Deployment::default()
+        },
+    );
     let old = harness.service.current;
-    let bad = harness.deploy(&Deployment { tag: "2", replicas: 8, ..Deployment::default() });
+    let bad = harness.deploy(&Deployment {
+        tag: "2",
+        replicas: 8,
+        ..Deployment::default()
+    });
     harness.behavior = crashes_unless_tag_1;
-    harness.run_until("the rollout pauses", |s| s.rollout_state() == Some(RolloutState::Paused));
-    let live_bad = |s: &Harness| s.tasks.values().filter(|t| t.desired.is_live() && t.revision == bad).count();
+    harness.run_until("the rollout pauses", |s| {
+        s.rollout_state() == Some(RolloutState::Paused)
+    });
+    let live_bad = |s: &Harness| {
+        s.tasks
+            .values()
+            .filter(|t| t.desired.is_live() && t.revision == bad)
+            .count()
+    };
     harness.nodes.get_mut(&id(1)).unwrap().liveness = Liveness::Down;
     harness.nodes.get_mut(&id(2)).unwrap().spec.availability = Availability::Drain;
     harness.run_until("the tasks of both nodes are rescheduled", |s| {
-        s.serving().len() == 8 && s.serving().iter().all(|t| t.node != Some(id(1)) && t.node != Some(id(2)))
+        s.serving().len() == 8
+            && s.serving()
+                .iter()
+                .all(|t| t.node != Some(id(1)) && t.node != Some(id(2)))
     });
-    assert_eq!(harness.serving_count(old), 8, "every slot runs the old revision, including the failed one");
+    assert_eq!(
+        harness.serving_count(old),
+        8,
+        "every slot runs the old revision, including the failed one"
+    );
     assert_eq!(live_bad(&harness), 0);
     assert_eq!(harness.rollout_state(), Some(RolloutState::Paused));
 }
@@ -207,20 +391,45 @@ fn paused_revision_does_not_spread_when_nodes_fail_or_drain() {
 /// Regression: scaling retried the bad revision on a serving replica.
 #[test]
 fn scaling_does_not_resume_paused_update() {
-    let mut harness = Harness::running(4, &Deployment { replicas: 5, ..Deployment::default() });
+    let mut harness = Harness::running(
+        4,
+        &Deployment {
+            replicas: 5,
+            ..Deployment::default()
+        },
+    );
     let old = harness.service.current;
-    harness.deploy(&Deployment { tag: "2", replicas: 5, ..Deployment::default() });
+    harness.deploy(&Deployment {
+        tag: "2",
+        replicas: 5,
+        ..Deployment::default()
+    });
     harness.behavior = crashes_unless_tag_1;
-    harness.run_until("the rollout pauses", |s| s.rollout_state() == Some(RolloutState::Paused));
+    harness.run_until("the rollout pauses", |s| {
+        s.rollout_state() == Some(RolloutState::Paused)
+    });
     harness.run_until("all tasks are serving", |s| s.serving_count(old) == 5);
     for replicas in [7, 4] {
-        harness.deploy(&Deployment { tag: "2", replicas, ..Deployment::default() });
+        harness.deploy(&Deployment {
+            tag: "2",
+            replicas,
+            ..Deployment::default()
+        });
         let created_before = harness.last_task_id;
-        harness.run_until("the requested replicas are serving", |s| s.serving_count(old) == replicas as usize);
-        assert!(harness.last_task_id - created_before <= 2, "only the added replicas are created");
+        harness.run_until("the requested replicas are serving", |s| {
+            s.serving_count(old) == replicas as usize
+        });
+        assert!(
+            harness.last_task_id - created_before <= 2,
+            "only the added replicas are created"
+        );
         assert_eq!(harness.rollout_state(), Some(RolloutState::Paused));
     }
-    harness.deploy(&Deployment { tag: "2", replicas: 4, ..Deployment::default() });
+    harness.deploy(&Deployment {
+        tag: "2",
+        replicas: 4,
+        ..Deployment::default()
+    });
     harness.run_ticks(1);
     assert_eq!(
         harness.rollout_state(),
@@ -243,10 +452,26 @@ fn restart_policy_change_requires_replacement() {
 #[test]
 fn monitor_period_starts_when_task_serves() {
     let updating = |delay: Duration| {
-        let mut harness = Harness::running(2, &Deployment { replicas: 1, ..Deployment::default() });
-        let new = harness.deploy(&Deployment { tag: "2", replicas: 1, ..Deployment::default() });
+        let mut harness = Harness::running(
+            2,
+            &Deployment {
+                replicas: 1,
+                ..Deployment::default()
+            },
+        );
+        let new = harness.deploy(&Deployment {
+            tag: "2",
+            replicas: 1,
+            ..Deployment::default()
+        });
         // The time spent preparing does not count.
-        harness.behavior = |tag| if tag == "1" { Behavior::Serves } else { Behavior::Hangs };
+        harness.behavior = |tag| {
+            if tag == "1" {
+                Behavior::Serves
+            } else {
+                Behavior::Hangs
+            }
+        };
         harness.run_ticks(u32::try_from(2 * MONITOR.as_millis() / TICK.as_millis()).unwrap());
         assert_eq!(harness.rollout_state(), Some(RolloutState::Updating));
         harness.behavior = |_| Behavior::Serves;
@@ -259,7 +484,11 @@ fn monitor_period_starts_when_task_serves() {
         (harness, task)
     };
     let (mut early, task) = updating(MONITOR / 2);
-    assert_eq!(early.rollout_state(), Some(RolloutState::Updating), "not done before the period is over");
+    assert_eq!(
+        early.rollout_state(),
+        Some(RolloutState::Updating),
+        "not done before the period is over"
+    );
     early.fail_task(task);
     early.run_ticks(1);
     assert_eq!(early.rollout_state(), Some(RolloutState::Paused));
@@ -267,14 +496,30 @@ fn monitor_period_starts_when_task_serves() {
     assert_eq!(late.rollout_state(), Some(RolloutState::Completed));
     late.fail_task(task);
     late.run_ticks(1);
-    assert_eq!(late.rollout_state(), Some(RolloutState::Completed), "a later failure does not affect the update");
+    assert_eq!(
+        late.rollout_state(),
+        Some(RolloutState::Completed),
+        "a later failure does not affect the update"
+    );
 }
 
 /// Swarm waits forever for a task that neither starts nor fails.
 #[test]
 fn rollout_pauses_when_task_never_starts() {
-    let mut harness = Harness::running(2, &Deployment { replicas: 2, order: "start-first", ..Deployment::default() });
-    harness.deploy(&Deployment { tag: "2", replicas: 2, order: "start-first", ..Deployment::default() });
+    let mut harness = Harness::running(
+        2,
+        &Deployment {
+            replicas: 2,
+            order: "start-first",
+            ..Deployment::default()
+        },
+    );
+    harness.deploy(&Deployment {
+        tag: "2",
+        replicas: 2,
+        order: "start-first",
+        ..Deployment::default()
+    });
     // No node is suitable, so the successor stays pending.
     for node in harness.nodes.values_mut() {
         node.spec.availability = Availability::Pause;
@@ -293,17 +538,34 @@ fn rollout_pauses_when_task_never_starts() {
 #[test]
 fn replacement_backoff_is_unaffected_by_wall_clock_jump() {
     let tries = |set_back_ms| {
-        let deploy = |tag| Deployment { tag, replicas: 2, failure_action: "continue", ..Deployment::default() };
+        let deploy = |tag| Deployment {
+            tag,
+            replicas: 2,
+            failure_action: "continue",
+            ..Deployment::default()
+        };
         let mut harness = Harness::running(2, &deploy("1"));
-        harness.behavior = |tag| if tag == "1" { Behavior::Serves } else { Behavior::ImageMissing };
+        harness.behavior = |tag| {
+            if tag == "1" {
+                Behavior::Serves
+            } else {
+                Behavior::ImageMissing
+            }
+        };
         harness.deploy(&deploy("2"));
         harness.run_ticks(2_000);
         harness.clock_set_back_ms = set_back_ms;
         harness.deploy(&deploy("3"));
         let before = harness.last_task_id;
-        harness.run_until("each slot was tried", |s| s.rollout_state() == Some(RolloutState::Completed));
+        harness.run_until("each slot was tried", |s| {
+            s.rollout_state() == Some(RolloutState::Completed)
+        });
         harness.run_ticks(1_000);
-        assert_eq!(harness.serving().len(), 2, "a successor that cannot be prepared stops no task");
+        assert_eq!(
+            harness.serving().len(),
+            2,
+            "a successor that cannot be prepared stops no task"
+        );
         harness.last_task_id - before
     };
     let baseline = tries(0);
@@ -315,13 +577,30 @@ fn replacement_backoff_is_unaffected_by_wall_clock_jump() {
 /// first two slots alternated, and the others starved.
 #[test]
 fn every_slot_is_tried_before_any_is_retried() {
-    let deploy = |tag| Deployment { tag, replicas: 4, failure_action: "continue", ..Deployment::default() };
+    let deploy = |tag| Deployment {
+        tag,
+        replicas: 4,
+        failure_action: "continue",
+        ..Deployment::default()
+    };
     let mut harness = Harness::running(2, &deploy("1"));
-    harness.behavior = |tag| if tag == "1" { Behavior::Serves } else { Behavior::ImageMissing };
+    harness.behavior = |tag| {
+        if tag == "1" {
+            Behavior::Serves
+        } else {
+            Behavior::ImageMissing
+        }
+    };
     harness.deploy(&deploy("2"));
     let before = harness.last_task_id;
-    harness.run_until("each slot was tried", |s| s.rollout_state() == Some(RolloutState::Completed));
-    assert!(harness.last_task_id - before <= 5, "{} tries for 4 slots", harness.last_task_id - before);
+    harness.run_until("each slot was tried", |s| {
+        s.rollout_state() == Some(RolloutState::Completed)
+    });
+    assert!(
+        harness.last_task_id - before <= 5,
+        "{} tries for 4 slots",
+        harness.last_task_id - before
+    );
 }
 
 /// While one slot of a drained node is replaced, the next slot's successor is prepared and waits.
@@ -333,8 +612,16 @@ fn drain_prepares_next_successor_in_advance() {
     harness.run_ticks(20);
     harness.nodes.get_mut(&id(1)).unwrap().spec.availability = Availability::Drain;
     let ready = |s: &Harness| {
-        let is_ready = |t: &&Task| s.status.get(&t.id).is_some_and(|s| s.phase == TaskPhase::Ready);
-        s.tasks.values().filter(|t| t.desired == DesiredState::Ready).filter(is_ready).count()
+        let is_ready = |t: &&Task| {
+            s.status
+                .get(&t.id)
+                .is_some_and(|s| s.phase == TaskPhase::Ready)
+        };
+        s.tasks
+            .values()
+            .filter(|t| t.desired == DesiredState::Ready)
+            .filter(is_ready)
+            .count()
     };
     harness.run_until("one task is stopped", |s| s.serving().len() == 3);
     harness.run_until("the next successor is ready", |s| ready(s) == 1);
@@ -354,25 +641,45 @@ fn drain_prepares_next_successor_in_advance() {
 #[test]
 fn revision_that_exits_immediately_affects_only_one_slot() {
     let mut harness = Harness::running(3, &Deployment::default());
-    harness.behavior = |tag| if tag == "1" { Behavior::Serves } else { Behavior::FailsPermanently };
-    harness.deploy(&Deployment { tag: "2", ..Deployment::default() });
-    harness.run_until("the rollout pauses", |s| s.rollout_state() == Some(RolloutState::Paused));
+    harness.behavior = |tag| {
+        if tag == "1" {
+            Behavior::Serves
+        } else {
+            Behavior::FailsPermanently
+        }
+    };
+    harness.deploy(&Deployment {
+        tag: "2",
+        ..Deployment::default()
+    });
+    harness.run_until("the rollout pauses", |s| {
+        s.rollout_state() == Some(RolloutState::Paused)
+    });
     assert_eq!(harness.serving().len(), 3);
 }
 
 #[test]
 fn update_waits_for_delay_between_slots() {
     let delayed = |tag| {
-        let mut spec = Deployment { tag, ..Deployment::default() }.spec();
+        let mut spec = Deployment {
+            tag,
+            ..Deployment::default()
+        }
+        .spec();
         spec.update.delay = Duration::from_secs(3);
         spec
     };
     let mut harness = Harness::running(3, &Deployment::default());
     let new = harness.deploy_spec(delayed("2"));
     for replaced in 1..4 {
-        harness.run_until("one more new task serves", |s| s.serving_count(new) == replaced);
+        harness.run_until("one more new task serves", |s| {
+            s.serving_count(new) == replaced
+        });
         harness.run_ticks(29);
-        assert_eq!((harness.serving().len(), harness.serving_count(new)), (4, replaced));
+        assert_eq!(
+            (harness.serving().len(), harness.serving_count(new)),
+            (4, replaced)
+        );
     }
 }
 
@@ -380,20 +687,49 @@ fn update_waits_for_delay_between_slots() {
 #[test]
 fn drain_respects_update_config() {
     for (order, expected_minimum) in [("stop-first", 5), ("start-first", 6), ("", 6)] {
-        let mut harness = Harness::running(2, &Deployment { replicas: 6, order, ..Deployment::default() });
+        let mut harness = Harness::running(
+            2,
+            &Deployment {
+                replicas: 6,
+                order,
+                ..Deployment::default()
+            },
+        );
         harness.nodes.get_mut(&id(1)).unwrap().spec.availability = Availability::Drain;
         let mut min_serving = usize::MAX;
         harness.run_until("the node is empty", |s| {
             s.serving().len() == 6 && s.serving().iter().all(|t| t.node == Some(id(2)))
         });
-        let mut second_harness = Harness::running(2, &Deployment { replicas: 6, order, ..Deployment::default() });
-        second_harness.nodes.get_mut(&id(1)).unwrap().spec.availability = Availability::Drain;
+        let mut second_harness = Harness::running(
+            2,
+            &Deployment {
+                replicas: 6,
+                order,
+                ..Deployment::default()
+            },
+        );
+        second_harness
+            .nodes
+            .get_mut(&id(1))
+            .unwrap()
+            .spec
+            .availability = Availability::Drain;
         for _ in 0..100 {
             second_harness.run_ticks(1);
-            min_serving =
-                min_serving.min(second_harness.tasks.values().filter(|t| second_harness.is_serving(t)).count());
+            min_serving = min_serving.min(
+                second_harness
+                    .tasks
+                    .values()
+                    .filter(|t| second_harness.is_serving(t))
+                    .count(),
+            );
         }
-        assert!(second_harness.serving().iter().all(|t| t.node == Some(id(2))));
+        assert!(
+            second_harness
+                .serving()
+                .iter()
+                .all(|t| t.node == Some(id(2)))
+        );
         assert_eq!(min_serving, expected_minimum, "{order}");
     }
 }
@@ -403,7 +739,14 @@ fn drain_respects_update_config() {
 #[test]
 fn drain_completes_when_one_target_node_is_broken() {
     for order in ["stop-first", "start-first", ""] {
-        let mut harness = Harness::running(3, &Deployment { replicas: 6, order, ..Deployment::default() });
+        let mut harness = Harness::running(
+            3,
+            &Deployment {
+                replicas: 6,
+                order,
+                ..Deployment::default()
+            },
+        );
         harness.nodes.get_mut(&id(1)).unwrap().spec.availability = Availability::Drain;
         harness.broken_nodes.insert(id(2));
         harness.run_until("the node is empty", |s| {
@@ -415,11 +758,19 @@ fn drain_completes_when_one_target_node_is_broken() {
 /// A service that tolerates extra replicas moves at most `MAX_SURGE` tasks at a time.
 #[test]
 fn drain_without_update_config_uses_limited_surge() {
-    let mut harness = Harness::running(2, &Deployment { replicas: 20, order: "", ..Deployment::default() });
+    let mut harness = Harness::running(
+        2,
+        &Deployment {
+            replicas: 20,
+            order: "",
+            ..Deployment::default()
+        },
+    );
     harness.nodes.get_mut(&id(1)).unwrap().spec.availability = Availability::Drain;
     let mut max_starting = 0;
     harness.run_until("the node is empty", |s| {
-        let is_starting = |t: &&Task| t.replaces.is_some() && t.desired.is_live() && !s.is_serving(t);
+        let is_starting =
+            |t: &&Task| t.replaces.is_some() && t.desired.is_live() && !s.is_serving(t);
         max_starting = max_starting.max(s.tasks.values().filter(is_starting).count());
         s.serving().len() == 20 && s.serving().iter().all(|t| t.node == Some(id(2)))
     });
@@ -431,7 +782,12 @@ fn drain_without_update_config_uses_limited_surge() {
 /// slots must wait for them.
 #[test]
 fn slots_recreated_during_update_count_against_budget() {
-    let deploy = |tag, replicas| Deployment { tag, replicas, parallelism: 2, ..Deployment::default() };
+    let deploy = |tag, replicas| Deployment {
+        tag,
+        replicas,
+        parallelism: 2,
+        ..Deployment::default()
+    };
     let mut harness = Harness::running(3, &deploy("1", 5));
     let first = harness.service.current;
     harness.deploy(&deploy("2", 5));
@@ -441,19 +797,40 @@ fn slots_recreated_during_update_count_against_budget() {
     harness.deploy(&deploy("2", 5));
     harness.reconcile_and_apply();
     for _ in 0..100 {
-        let serving = harness.tasks.values().filter(|t| harness.is_serving(t)).count();
-        assert!(serving >= 3, "{serving} of 5 are serving, but the budget is 2");
+        let serving = harness
+            .tasks
+            .values()
+            .filter(|t| harness.is_serving(t))
+            .count();
+        assert!(
+            serving >= 3,
+            "{serving} of 5 are serving, but the budget is 2"
+        );
         harness.run_ticks(1);
     }
-    assert_eq!((harness.serving().len(), harness.serving_count(first)), (5, 0));
+    assert_eq!(
+        (harness.serving().len(), harness.serving_count(first)),
+        (5, 0)
+    );
     assert_eq!(harness.rollout_state(), Some(RolloutState::Completed));
 }
 
 /// Regression: `ps` showed these tasks as running forever, on a node that no longer existed.
 #[test]
 fn removed_node_keeps_only_ended_tasks_in_history() {
-    let mut harness = Harness::running(3, &Deployment { replicas: 3, ..Deployment::default() });
-    let tasks_on_node: Vec<TaskId> = harness.tasks.values().filter(|t| t.node == Some(id(1))).map(|t| t.id).collect();
+    let mut harness = Harness::running(
+        3,
+        &Deployment {
+            replicas: 3,
+            ..Deployment::default()
+        },
+    );
+    let tasks_on_node: Vec<TaskId> = harness
+        .tasks
+        .values()
+        .filter(|t| t.node == Some(id(1)))
+        .map(|t| t.id)
+        .collect();
     let failed = tasks_on_node[0];
     harness.fail_task(failed);
     let node = harness.nodes.get_mut(&id(1)).unwrap();
@@ -474,6 +851,11 @@ fn removed_node_keeps_only_ended_tasks_in_history() {
         harness.mono = harness.mono + TICK;
     }
     assert_eq!(harness.serving().len(), 3);
-    let remaining: Vec<TaskId> = harness.tasks.values().filter(|t| t.node == Some(id(1))).map(|t| t.id).collect();
+    let remaining: Vec<TaskId> = harness
+        .tasks
+        .values()
+        .filter(|t| t.node == Some(id(1)))
+        .map(|t| t.id)
+        .collect();
     assert_eq!(remaining, [failed]);
 }

@@ -15,12 +15,20 @@ fn database() -> (Harness, NodeId) {
 }
 
 fn waiting_message(harness: &Harness) -> &str {
-    &harness.tasks.values().find(|task| task.node.is_none() && task.desired.is_live()).unwrap().message
+    &harness
+        .tasks
+        .values()
+        .find(|task| task.node.is_none() && task.desired.is_live())
+        .unwrap()
+        .message
 }
 
 /// Makes the scheduler prefer every other node, by giving them more capacity.
 fn make_unattractive(harness: &mut Harness, node: NodeId) {
-    harness.nodes.values_mut().for_each(|info| info.description.memory_bytes = 1 << 40);
+    harness
+        .nodes
+        .values_mut()
+        .for_each(|info| info.description.memory_bytes = 1 << 40);
     harness.node(node).description.memory_bytes = 1 << 30;
 }
 
@@ -32,10 +40,20 @@ fn reserving() -> serde_json::Value {
 fn task_starts_only_after_binding_is_committed() {
     let mut harness = Harness::with_spec(3, spec_with(1, with_volume("data", "1"), json!({})));
     harness.reconcile_and_apply();
-    assert_eq!(harness.tasks.values().map(|task| task.desired).collect::<Vec<_>>(), [DesiredState::Ready]);
+    assert_eq!(
+        harness
+            .tasks
+            .values()
+            .map(|task| task.desired)
+            .collect::<Vec<_>>(),
+        [DesiredState::Ready]
+    );
     // The leader keeps requesting the commitment.
     harness.mono = harness.plan().wake_at.unwrap();
-    assert_eq!(harness.plan().awaited_volumes, BTreeSet::from(["data".to_owned()]));
+    assert_eq!(
+        harness.plan().awaited_volumes,
+        BTreeSet::from(["data".to_owned()])
+    );
 }
 
 #[test]
@@ -57,12 +75,19 @@ fn task_on_lost_node_waits_until_volume_is_released() {
     harness.node(node).liveness = Liveness::Down;
     harness.run_for(RESTART_GRACE * 2);
     assert_eq!(
-        harness.tasks.values().map(|task| (task.node, task.desired)).collect::<Vec<_>>(),
+        harness
+            .tasks
+            .values()
+            .map(|task| (task.node, task.desired))
+            .collect::<Vec<_>>(),
         [(Some(node), DesiredState::Running)]
     );
     harness.placement.volumes.clear();
     harness.run_until("a task elsewhere", |h| h.serving().len() == 1);
-    assert_eq!(harness.serving()[0].node, Some(harness.placement.volumes["data"].0.node));
+    assert_eq!(
+        harness.serving()[0].node,
+        Some(harness.placement.volumes["data"].0.node)
+    );
 }
 
 #[test]
@@ -73,7 +98,8 @@ fn drain_keeps_task_serving_and_names_commands() {
     assert_eq!(harness.serving()[0].node, Some(node));
     let message = waiting_message(&harness);
     assert!(
-        message.contains("`peer volume move data NODE`") && message.contains("`peer volume release data`"),
+        message.contains("`peer volume move data NODE`")
+            && message.contains("`peer volume release data`"),
         "{message}"
     );
 }
@@ -82,13 +108,22 @@ fn drain_keeps_task_serving_and_names_commands() {
 fn task_resumes_on_drained_node_when_coordinator_of_hold_restarts() {
     let (mut harness, node) = database();
     harness.node(node).spec.availability = Availability::Drain;
-    let hold =
-        VolumeHold { node: id(1), boot_id: harness.nodes[&id(1)].description.boot_id, purpose: HoldPurpose::Move };
+    let hold = VolumeHold {
+        node: id(1),
+        boot_id: harness.nodes[&id(1)].description.boot_id,
+        purpose: HoldPurpose::Move,
+    };
     harness.placement.volumes.get_mut("data").unwrap().0.hold = Some(hold);
     // The harness forbids stopping a serving task without a successor, which a hold must do.
-    harness.status.values_mut().for_each(|status| status.phase = TaskPhase::Starting);
+    harness
+        .status
+        .values_mut()
+        .for_each(|status| status.phase = TaskPhase::Starting);
     harness.run_ticks(50);
-    assert_eq!((harness.serving().len(), waiting_message(&harness)), (0, "volume data is being moved"));
+    assert_eq!(
+        (harness.serving().len(), waiting_message(&harness)),
+        (0, "volume data is being moved")
+    );
     harness.node(id(1)).description.boot_id += 1;
     harness.run_until("the task resumes", |h| h.serving().len() == 1);
     assert_eq!(harness.serving()[0].node, Some(node));
@@ -104,17 +139,28 @@ fn pinned_task_resumes_after_failed_move_and_is_updated_by_repeated_move() {
     harness.run_ticks(20);
     for (destination, expected) in [(node, original), (node, original), (target, revision)] {
         let boot_id = harness.nodes[&target].description.boot_id;
-        let hold = VolumeHold { node: target, boot_id, purpose: HoldPurpose::Move };
+        let hold = VolumeHold {
+            node: target,
+            boot_id,
+            purpose: HoldPurpose::Move,
+        };
         harness.placement.volumes.get_mut("data").unwrap().0.hold = Some(hold);
         // The harness forbids stopping a serving task without a successor, which a hold must do.
-        let running = harness.status.values_mut().filter(|status| status.phase == TaskPhase::Running);
+        let running = harness
+            .status
+            .values_mut()
+            .filter(|status| status.phase == TaskPhase::Running);
         running.for_each(|status| status.phase = TaskPhase::Starting);
         harness.run_ticks(50);
         assert!(harness.serving().is_empty());
         let (binding, is_committed) = harness.placement.volumes.get_mut("data").unwrap();
         (binding.node, binding.hold, *is_committed) = (destination, None, false);
         harness.run_ticks(100);
-        let serving: Vec<_> = harness.serving().iter().map(|task| (task.node, task.revision)).collect();
+        let serving: Vec<_> = harness
+            .serving()
+            .iter()
+            .map(|task| (task.node, task.revision))
+            .collect();
         assert_eq!(serving, [(Some(destination), expected)]);
     }
 }
@@ -124,12 +170,20 @@ fn slots_with_own_volumes_are_spread_and_scaled_down_from_highest() {
     let spec = |replicas| spec_with(replicas, with_volume("data-{{.Task.Slot}}", "1"), json!({}));
     let mut harness = Harness::with_spec(3, spec(3));
     harness.run_ticks(20);
-    assert_eq!((harness.distribution(), harness.placement.volumes.len()), (vec![1, 1, 1], 3));
+    assert_eq!(
+        (harness.distribution(), harness.placement.volumes.len()),
+        (vec![1, 1, 1], 3)
+    );
     let first = harness.placement.volumes["data-1"].0.node;
     harness.node(first).liveness = Liveness::Down;
     harness.deploy_spec(spec(2));
     harness.run_ticks(20);
-    let slots: Vec<Slot> = harness.tasks.values().filter(|task| task.desired.is_live()).map(|task| task.slot).collect();
+    let slots: Vec<Slot> = harness
+        .tasks
+        .values()
+        .filter(|task| task.desired.is_live())
+        .map(|task| task.slot)
+        .collect();
     assert_eq!(slots, [Slot::Replica(1), Slot::Replica(2)]);
 }
 
@@ -141,7 +195,10 @@ fn replicas_with_shared_volume_name_prefer_their_nodes() {
     make_unattractive(&mut harness, node);
     let revision = harness.deploy_spec(spec_with(2, with_volume("cache", "2"), reserving()));
     harness.run_until("the update", |h| h.serving_count(revision) == 2);
-    assert_eq!((harness.distribution(), harness.placement.volumes.len()), (before, 0));
+    assert_eq!(
+        (harness.distribution(), harness.placement.volumes.len()),
+        (before, 0)
+    );
 }
 
 #[test]
@@ -149,7 +206,8 @@ fn task_with_local_data_outlasts_short_engine_restart() {
     let mut harness = Harness::with_spec(4, spec_with(2, with_volume("cache", "1"), json!({})));
     harness.run_ticks(20);
     let task = harness.serving()[0].clone();
-    harness.node(task.node.unwrap()).description.engine = EngineState::Unreachable("refused".into());
+    harness.node(task.node.unwrap()).description.engine =
+        EngineState::Unreachable("refused".into());
     harness.run_for(RESTART_GRACE - TICK * 2);
     assert_eq!(harness.tasks[&task.id].desired, DesiredState::Running);
     harness.status.get_mut(&task.id).unwrap().phase = TaskPhase::Failed;
@@ -162,8 +220,16 @@ fn job_runs_on_node_of_its_volume() {
     let text = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": with_volume("data", "1")}, "Mode": {"ReplicatedJob": {}}});
     for node in [id(1), id(2)] {
         let mut harness = Harness::with_spec(3, parse(&text.to_string()).unwrap());
-        let binding = VolumeBinding { name: "data".into(), node, hold: None, is_automatic: true };
-        harness.placement.volumes.insert("data".into(), (binding, false));
+        let binding = VolumeBinding {
+            name: "data".into(),
+            node,
+            hold: None,
+            is_automatic: true,
+        };
+        harness
+            .placement
+            .volumes
+            .insert("data".into(), (binding, false));
         harness.run_ticks(20);
         assert_eq!(harness.serving()[0].node, Some(node));
     }

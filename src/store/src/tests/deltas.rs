@@ -12,7 +12,11 @@ fn large_state_replicates_in_several_pages() {
             (Key::NodeSpec(id), Some(Value::NodeSpec(NodeSpec::new(id))))
         })
         .collect();
-    cluster.stores.get_mut(&node(1)).unwrap().write(changes, Term::ZERO, now);
+    cluster
+        .stores
+        .get_mut(&node(1))
+        .unwrap()
+        .write(changes, Term::ZERO, now);
     cluster.process_outputs(node(1));
     cluster.in_flight.clear();
     cluster.run_anti_entropy();
@@ -24,7 +28,11 @@ fn large_state_replicates_in_several_pages() {
 /// size in bytes.
 fn measure_anti_entropy(cluster: &mut TestCluster) -> (usize, usize) {
     let (mut messages, mut bytes) = (0, 0);
-    cluster.stores.get_mut(&node(1)).unwrap().start_anti_entropy(node(2));
+    cluster
+        .stores
+        .get_mut(&node(1))
+        .unwrap()
+        .start_anti_entropy(node(2));
     cluster.process_outputs(node(1));
     while !cluster.in_flight.is_empty() {
         messages += 1;
@@ -38,19 +46,29 @@ fn measure_anti_entropy(cluster: &mut TestCluster) -> (usize, usize) {
 fn identical_stores_exchange_one_small_message_each() {
     let mut cluster = cluster_with_1000_logs();
     let (messages, bytes) = measure_anti_entropy(&mut cluster);
-    assert!(messages == 2 && bytes < 40, "{messages} messages, {bytes} bytes");
+    assert!(
+        messages == 2 && bytes < 40,
+        "{messages} messages, {bytes} bytes"
+    );
 }
 
 #[test]
 fn one_new_record_does_not_transfer_whole_version_vector() {
     let mut cluster = cluster_with_1000_logs();
     let now = cluster.now();
-    cluster.stores.get_mut(&node(2)).unwrap().handle_push(node(3), vec![node_spec_record(1_500, 2, now)], now);
+    cluster.stores.get_mut(&node(2)).unwrap().handle_push(
+        node(3),
+        vec![node_spec_record(1_500, 2, now)],
+        now,
+    );
     cluster.process_outputs(node(2));
     cluster.in_flight.clear();
     let (messages, bytes) = measure_anti_entropy(&mut cluster);
     cluster.assert_converged();
-    assert!(messages <= 6 && bytes < 3_000, "{messages} messages, {bytes} bytes");
+    assert!(
+        messages <= 6 && bytes < 3_000,
+        "{messages} messages, {bytes} bytes"
+    );
 }
 
 #[test]
@@ -62,7 +80,11 @@ fn peer_progress_tracks_all_logs_only_for_voters() {
     store.set_voters(BTreeSet::from([node(2)]));
     measure_anti_entropy(&mut cluster);
     let store = cluster.stores.get_mut(&node(1)).unwrap();
-    assert_eq!(store.peer_progress.len(), 1_000, "all logs are tracked for a voter");
+    assert_eq!(
+        store.peer_progress.len(),
+        1_000,
+        "all logs are tracked for a voter"
+    );
     store.set_voters(BTreeSet::new());
     assert_eq!(store.peer_progress.len(), 0);
 }
@@ -79,11 +101,24 @@ fn delta_requested_before_disk_rollback_does_not_advance_versions() {
     let disk = cluster.disks[&restored].clone();
     cluster.write(other, "second");
     cluster.run_anti_entropy();
-    cluster.stores.get_mut(&restored).unwrap().request_delta(other, 1);
+    cluster
+        .stores
+        .get_mut(&restored)
+        .unwrap()
+        .request_delta(other, 1);
     cluster.process_outputs(restored);
     cluster.deliver(0);
-    assert!(matches!(cluster.in_flight.as_slice(), [(_, _, Message::Delta { .. })]), "{:?}", cluster.in_flight);
-    cluster.stores.insert(restored, Store::load(restored, 2, Arc::new, &disk).unwrap());
+    assert!(
+        matches!(
+            cluster.in_flight.as_slice(),
+            [(_, _, Message::Delta { .. })]
+        ),
+        "{:?}",
+        cluster.in_flight
+    );
+    cluster
+        .stores
+        .insert(restored, Store::load(restored, 2, Arc::new, &disk).unwrap());
     cluster.disks.insert(restored, disk);
     cluster.deliver_all();
     cluster.run_anti_entropy();
@@ -91,7 +126,11 @@ fn delta_requested_before_disk_rollback_does_not_advance_versions() {
         cluster.stores[&restored].get(&Key::NodeSpec(node(200))),
         cluster.stores[&other].get(&Key::NodeSpec(node(200)))
     );
-    assert!(cluster.stores[&restored].get(&Key::NodeSpec(node(200))).is_some());
+    assert!(
+        cluster.stores[&restored]
+            .get(&Key::NodeSpec(node(200)))
+            .is_some()
+    );
 }
 
 #[test]
@@ -99,16 +138,26 @@ fn push_after_gap_is_dropped_and_triggers_delta_request() {
     let mut cluster = TestCluster::new(1);
     let now = cluster.now();
     let store = cluster.stores.get_mut(&node(1)).unwrap();
-    assert!(store.handle_push(node(3), vec![node_spec_record(1_000, 2, now)], now).is_empty());
+    assert!(
+        store
+            .handle_push(node(3), vec![node_spec_record(1_000, 2, now)], now)
+            .is_empty()
+    );
     assert!(
         store.is_empty() && store.version_vector().is_empty(),
         "the second record must be dropped: it could never be replicated if the first one is lost"
     );
     cluster.expire_gaps();
-    let requested = cluster
-        .in_flight
-        .iter()
-        .any(|(_, to, m)| *to == node(3) && matches!(m, Message::DeltaRequest { scope: Scope::All, .. }));
+    let requested = cluster.in_flight.iter().any(|(_, to, m)| {
+        *to == node(3)
+            && matches!(
+                m,
+                Message::DeltaRequest {
+                    scope: Scope::All,
+                    ..
+                }
+            )
+    });
     assert!(requested);
 }
 
@@ -122,7 +171,12 @@ fn reordered_pushes_need_no_delta() {
         cluster.deliver(index);
     }
     cluster.expire_gaps();
-    assert!(cluster.in_flight.iter().all(|(.., message)| matches!(message, Message::PushAck { .. })));
+    assert!(
+        cluster
+            .in_flight
+            .iter()
+            .all(|(.., message)| matches!(message, Message::PushAck { .. }))
+    );
     cluster.assert_converged();
 }
 
@@ -134,8 +188,15 @@ fn late_push_of_emptied_log_is_relayed_at_most_once() {
     let record = node_spec_record(1_000, 1, earlier);
     let now = cluster.now();
     let store = cluster.stores.get_mut(&node(1)).unwrap();
-    assert_eq!(store.handle_push(node(3), vec![record.clone()], now).len(), 1);
-    store.write(vec![(record.key.clone(), record.value.clone())], Term::ZERO, now);
+    assert_eq!(
+        store.handle_push(node(3), vec![record.clone()], now).len(),
+        1
+    );
+    store.write(
+        vec![(record.key.clone(), record.value.clone())],
+        Term::ZERO,
+        now,
+    );
     assert!(!store.version_vector().contains_key(&record.position().0));
     assert!(store.handle_push(node(3), vec![record], now).is_empty());
 }
@@ -148,18 +209,34 @@ fn paged_delta_is_merged_atomically() {
     let page_size = limits::MAX_DELTA_RECORDS;
     let (first, second) = (node(1), node(2));
     let now = cluster.now();
-    cluster.stores.get_mut(&first).unwrap().write(node_specs(0..page_size), Term::ZERO, now);
+    cluster
+        .stores
+        .get_mut(&first)
+        .unwrap()
+        .write(node_specs(0..page_size), Term::ZERO, now);
     cluster.process_outputs(first);
     cluster.in_flight.retain(|(_, to, _)| *to == second);
     cluster.deliver_all();
     // The second node supersedes half of the first node's writes.
     let now = cluster.now();
-    cluster.stores.get_mut(&second).unwrap().write(node_specs(0..page_size / 2), Term::ZERO, now);
-    cluster.stores.get_mut(&second).unwrap().write(node_specs(page_size..page_size * 3 + 5), Term::ZERO, now);
+    cluster
+        .stores
+        .get_mut(&second)
+        .unwrap()
+        .write(node_specs(0..page_size / 2), Term::ZERO, now);
+    cluster.stores.get_mut(&second).unwrap().write(
+        node_specs(page_size..page_size * 3 + 5),
+        Term::ZERO,
+        now,
+    );
     cluster.process_outputs(second);
     cluster.in_flight.clear();
     let receive_pages = |cluster: &mut TestCluster, pages: usize| {
-        cluster.stores.get_mut(&node(3)).unwrap().request_delta(second, 7);
+        cluster
+            .stores
+            .get_mut(&node(3))
+            .unwrap()
+            .request_delta(second, 7);
         cluster.process_outputs(node(3));
         for _ in 0..pages {
             // Deliver the request, then the page.
@@ -170,13 +247,22 @@ fn paged_delta_is_merged_atomically() {
     // Lose the second page twice. Nothing from the first page may be stored.
     for _ in 0..2 {
         receive_pages(&mut cluster, 1);
-        assert!(cluster.stores[&node(3)].is_empty() && cluster.stores[&node(3)].version_vector().is_empty());
+        assert!(
+            cluster.stores[&node(3)].is_empty()
+                && cluster.stores[&node(3)].version_vector().is_empty()
+        );
         assert!(!cluster.stores[&second].peer_has_writes(node(3), first, 1));
         cluster.in_flight.clear();
     }
     receive_pages(&mut cluster, 4);
-    assert_eq!(cluster.stores[&node(3)].records, cluster.stores[&second].records);
-    assert_eq!(cluster.stores[&node(3)].version_vector(), cluster.stores[&second].version_vector());
+    assert_eq!(
+        cluster.stores[&node(3)].records,
+        cluster.stores[&second].records
+    );
+    assert_eq!(
+        cluster.stores[&node(3)].version_vector(),
+        cluster.stores[&second].version_vector()
+    );
     cluster.deliver_all();
     let last = cluster.stores[&second].own_seq();
     assert!(cluster.stores[&second].peer_has_writes(node(3), second, last));
@@ -189,20 +275,35 @@ fn paged_delta_completes_while_sender_keeps_writing() {
     let mut cluster = TestCluster::new(2);
     let (writer, reader) = (node(1), node(2));
     let now = cluster.now();
-    cluster.stores.get_mut(&writer).unwrap().write(node_specs(0..limits::MAX_DELTA_RECORDS * 4), Term::ZERO, now);
+    cluster.stores.get_mut(&writer).unwrap().write(
+        node_specs(0..limits::MAX_DELTA_RECORDS * 4),
+        Term::ZERO,
+        now,
+    );
     cluster.process_outputs(writer);
     cluster.in_flight.clear();
-    cluster.stores.get_mut(&reader).unwrap().request_delta(writer, 7);
+    cluster
+        .stores
+        .get_mut(&reader)
+        .unwrap()
+        .request_delta(writer, 7);
     cluster.process_outputs(reader);
     let mut pages = 0;
     while cluster.stores[&reader].is_empty() {
-        let is_page = matches!(cluster.in_flight[0].2, Message::Delta { has_more: true, .. });
+        let is_page = matches!(
+            cluster.in_flight[0].2,
+            Message::Delta { has_more: true, .. }
+        );
         cluster.deliver(0);
         if is_page {
             pages += 1;
             assert!(pages < 40, "the delta was restarted");
             cluster.write(writer, &pages.to_string());
-            cluster.stores.get_mut(&writer).unwrap().start_anti_entropy(reader);
+            cluster
+                .stores
+                .get_mut(&writer)
+                .unwrap()
+                .start_anti_entropy(reader);
             cluster.process_outputs(writer);
         }
     }
@@ -217,14 +318,24 @@ fn delayed_page_is_ignored() {
     let mut cluster = TestCluster::new(3);
     let page_size = limits::MAX_DELTA_RECORDS;
     let now = cluster.now();
-    cluster.stores.get_mut(&node(1)).unwrap().write(node_specs(0..page_size * 3 + 5), Term::ZERO, now);
+    cluster.stores.get_mut(&node(1)).unwrap().write(
+        node_specs(0..page_size * 3 + 5),
+        Term::ZERO,
+        now,
+    );
     cluster.process_outputs(node(1));
     cluster.in_flight.clear();
-    cluster.stores.get_mut(&node(3)).unwrap().request_delta(node(1), 7);
+    cluster
+        .stores
+        .get_mut(&node(3))
+        .unwrap()
+        .request_delta(node(1), 7);
     cluster.process_outputs(node(3));
     let mut delivered_pages = Vec::new();
     for _ in 0..200 {
-        let Some((from, to, message)) = cluster.in_flight.first().cloned() else { break };
+        let Some((from, to, message)) = cluster.in_flight.first().cloned() else {
+            break;
+        };
         cluster.deliver(0);
         if let Message::Delta { has_more, .. } = message {
             delivered_pages.push((from, to, message));
@@ -236,14 +347,20 @@ fn delayed_page_is_ignored() {
         }
     }
     assert_eq!(delivered_pages.len(), 4, "no page may be requested twice");
-    assert_eq!(cluster.stores[&node(3)].version_vector(), cluster.stores[&node(1)].version_vector());
+    assert_eq!(
+        cluster.stores[&node(3)].version_vector(),
+        cluster.stores[&node(1)].version_vector()
+    );
     // Later pages have no effect on a node that lacks their base.
     cluster.disks.get_mut(&node(3)).unwrap().clear();
     cluster.restart(node(3));
     for page in &delivered_pages[1..] {
         cluster.in_flight = vec![page.clone()];
         cluster.deliver(0);
-        assert!(cluster.stores[&node(3)].is_empty() && cluster.stores[&node(3)].version_vector().is_empty());
+        assert!(
+            cluster.stores[&node(3)].is_empty()
+                && cluster.stores[&node(3)].version_vector().is_empty()
+        );
     }
 }
 
@@ -259,14 +376,31 @@ fn pages_with_large_configs_fit_message_limit() {
         let (name, labels, spec_json) = (n.to_string(), BTreeMap::new(), String::new());
         (
             Key::Object(kind, id),
-            Some(Value::Object(Object { id, kind, name, labels, spec_json, data, created, updated })),
+            Some(Value::Object(Object {
+                id,
+                kind,
+                name,
+                labels,
+                spec_json,
+                data,
+                created,
+                updated,
+            })),
         )
     };
     let now = cluster.now();
-    cluster.stores.get_mut(&node(1)).unwrap().write((0..6).map(config).collect(), Term::ZERO, now);
+    cluster
+        .stores
+        .get_mut(&node(1))
+        .unwrap()
+        .write((0..6).map(config).collect(), Term::ZERO, now);
     cluster.process_outputs(node(1));
     cluster.in_flight.clear();
-    cluster.stores.get_mut(&node(2)).unwrap().start_anti_entropy(node(1));
+    cluster
+        .stores
+        .get_mut(&node(2))
+        .unwrap()
+        .start_anti_entropy(node(1));
     cluster.process_outputs(node(2));
     while let Some((_, _, message)) = cluster.in_flight.first() {
         assert!(codec::encode(message).len() <= limits::MAX_MESSAGE_BYTES);
@@ -281,7 +415,11 @@ fn pages_with_large_configs_fit_message_limit() {
 fn forwarded_push_does_not_acknowledge_later_writes() {
     let mut cluster = TestCluster::new(2);
     let [author, voter] = [node(1), node(2)];
-    cluster.stores.get_mut(&author).unwrap().set_voters(BTreeSet::from([voter]));
+    cluster
+        .stores
+        .get_mut(&author)
+        .unwrap()
+        .set_voters(BTreeSet::from([voter]));
     cluster.write(author, "first");
     let first = cluster.stores[&author].own_seq();
     let forwarded = cluster.in_flight[0].2.clone();
@@ -301,15 +439,31 @@ fn forwarded_push_does_not_acknowledge_later_writes() {
 fn duplicate_position_persists_winning_record() {
     let mut cluster = TestCluster::new(2);
     let first = node_spec_record(1_000, 1, cluster.now());
-    let tombstone = Record { value: None, ..node_spec_record(1_000, 1, cluster.now()) };
-    let (base, up_to) = (VersionVector::from([(first.position().0, 0)]), VersionVector::from([first.position()]));
+    let tombstone = Record {
+        value: None,
+        ..node_spec_record(1_000, 1, cluster.now())
+    };
+    let (base, up_to) = (
+        VersionVector::from([(first.position().0, 0)]),
+        VersionVector::from([first.position()]),
+    );
     let records = vec![first, tombstone.clone()];
     cluster.in_flight.push((
         node(2),
         node(1),
-        Message::Delta { nonce: 0, scope: Scope::All, base, records, up_to, has_more: false },
+        Message::Delta {
+            nonce: 0,
+            scope: Scope::All,
+            base,
+            records,
+            up_to,
+            has_more: false,
+        },
     ));
     cluster.deliver_all();
     cluster.restart(node(1));
-    assert_eq!(cluster.stores[&node(1)].record(&tombstone.key), Some(&tombstone));
+    assert_eq!(
+        cluster.stores[&node(1)].record(&tombstone.key),
+        Some(&tombstone)
+    );
 }

@@ -3,7 +3,10 @@
 use super::*;
 
 const KEY: Key = Key::TaskHistoryLimit;
-const TERM: Term = Term { round: 1, node: NodeId::from_u128(1) };
+const TERM: Term = Term {
+    round: 1,
+    node: NodeId::from_u128(1),
+};
 
 fn propose(cluster: &mut TestCluster, author: u8, value: Option<u32>) -> WriteId {
     let now = cluster.now();
@@ -16,7 +19,13 @@ fn propose(cluster: &mut TestCluster, author: u8, value: Option<u32>) -> WriteId
 
 fn confirm(cluster: &mut TestCluster) {
     let now = cluster.now();
-    assert!(cluster.stores.get_mut(&node(1)).unwrap().confirm(BTreeSet::new(), TERM, now));
+    assert!(
+        cluster
+            .stores
+            .get_mut(&node(1))
+            .unwrap()
+            .confirm(BTreeSet::new(), TERM, now)
+    );
     cluster.process_outputs(node(1));
 }
 
@@ -38,7 +47,10 @@ fn later_proposal_of_outdated_version_loses_to_confirmed_write() {
     cluster.restart(node(3));
     cluster.run_anti_entropy();
     assert_all_have(&cluster, confirmed);
-    assert_eq!((cluster.lost_writes.len(), cluster.lost_writes[0]), (2, outdated));
+    assert_eq!(
+        (cluster.lost_writes.len(), cluster.lost_writes[0]),
+        (2, outdated)
+    );
 }
 
 #[test]
@@ -61,7 +73,11 @@ fn confirmed_tombstone_stays_until_it_is_released() {
     let removal = propose(&mut cluster, 1, None);
     confirm(&mut cluster);
     for ms in [1_000_000, 2_000_000] {
-        cluster.stores.get_mut(&node(1)).unwrap().collect_tombstones(&[node(1)], Duration::ZERO, time_at(ms));
+        cluster
+            .stores
+            .get_mut(&node(1))
+            .unwrap()
+            .collect_tombstones(&[node(1)], Duration::ZERO, time_at(ms));
     }
     assert_all_have(&cluster, removal);
 }
@@ -73,7 +89,11 @@ fn collect(cluster: &mut TestCluster, n: u8) {
         cluster.run_anti_entropy();
         cluster.now += 60_000;
         let now = cluster.now();
-        cluster.stores.get_mut(&node(n)).unwrap().collect_tombstones(&members, Duration::ZERO, now);
+        cluster
+            .stores
+            .get_mut(&node(n))
+            .unwrap()
+            .collect_tombstones(&members, Duration::ZERO, now);
         cluster.process_outputs(node(n));
     }
 }
@@ -89,7 +109,11 @@ fn cluster_with_release() -> TestCluster {
     }
     collect(&mut cluster, 1);
     let now = cluster.now();
-    cluster.stores.get_mut(&node(1)).unwrap().release(vec![KEY], now);
+    cluster
+        .stores
+        .get_mut(&node(1))
+        .unwrap()
+        .release(vec![KEY], now);
     cluster.process_outputs(node(1));
     assert!(cluster.stores[&node(1)].record(&KEY).unwrap().is_release());
     cluster
@@ -112,7 +136,12 @@ fn tombstone_is_not_released_before_every_member_has_it() {
 fn released_key_leaves_no_record() {
     let mut cluster = cluster_with_release();
     (1..=3).for_each(|n| collect(&mut cluster, n));
-    assert!(cluster.stores.values().all(|store| store.is_empty() && store.version_vector().is_empty()));
+    assert!(
+        cluster
+            .stores
+            .values()
+            .all(|store| store.is_empty() && store.version_vector().is_empty())
+    );
 }
 
 #[test]
@@ -139,11 +168,17 @@ fn write_that_is_concurrent_with_release_survives() {
 fn write_of_new_node_survives_arrival_of_release() {
     let mut cluster = cluster_with_release();
     cluster.deliver_all();
-    cluster.stores.insert(node(4), Store::load(node(4), 1, Arc::new, []).unwrap());
+    cluster
+        .stores
+        .insert(node(4), Store::load(node(4), 1, Arc::new, []).unwrap());
     cluster.disks.insert(node(4), BTreeMap::new());
     let write = propose(&mut cluster, 4, Some(2));
     cluster.in_flight.clear();
-    cluster.stores.get_mut(&node(4)).unwrap().request_delta(node(1), 1);
+    cluster
+        .stores
+        .get_mut(&node(4))
+        .unwrap()
+        .request_delta(node(1), 1);
     cluster.process_outputs(node(4));
     cluster.run_anti_entropy();
     assert_all_have(&cluster, write);

@@ -7,7 +7,11 @@ use super::*;
 fn write_with_future_timestamp(cluster: &mut TestCluster) -> Now {
     let future = time_at(limits::MAX_CLOCK_DRIFT.as_millis() as u64 + 10_000);
     let change = (Key::Cluster, Some(Value::Cluster(settings_labelled("x"))));
-    cluster.stores.get_mut(&node(1)).unwrap().write(vec![change], Term::ZERO, future);
+    cluster
+        .stores
+        .get_mut(&node(1))
+        .unwrap()
+        .write(vec![change], Term::ZERO, future);
     cluster.process_outputs(node(1));
     future
 }
@@ -20,7 +24,10 @@ fn record_from_far_future_is_rejected() {
     let other = &cluster.stores[&node(2)];
     assert_eq!(other.get(&Key::Cluster), None);
     assert!(other.rejected_count() > 0);
-    let (writer, seq) = (&cluster.stores[&node(1)], cluster.stores[&node(1)].own_seq());
+    let (writer, seq) = (
+        &cluster.stores[&node(1)],
+        cluster.stores[&node(1)].own_seq(),
+    );
     assert!(
         !other.has_writes(node(1), seq) && !writer.peer_has_writes(node(2), node(1), seq),
         "a rejected record must not be acknowledged"
@@ -38,7 +45,11 @@ fn log_superseded_by_rejected_records_is_still_acknowledged() {
         let now = cluster.now();
         let store = cluster.stores.get_mut(&author).unwrap();
         let settings = settings_labelled("old");
-        store.write(vec![(Key::Cluster, Some(Value::Cluster(settings)))], Term::ZERO, now);
+        store.write(
+            vec![(Key::Cluster, Some(Value::Cluster(settings)))],
+            Term::ZERO,
+            now,
+        );
         let seq = store.own_seq();
         cluster.process_outputs(author);
         cluster.deliver_all();
@@ -50,7 +61,10 @@ fn log_superseded_by_rejected_records_is_still_acknowledged() {
         leader.peer_progress.forget(node(1));
         leader.peer_progress.set_voters(BTreeSet::from([node(1)]));
         cluster.run_anti_entropy();
-        assert!(cluster.stores[&node(2)].peer_has_writes(node(1), author, seq), "the log of {author:?}");
+        assert!(
+            cluster.stores[&node(2)].peer_has_writes(node(1), author, seq),
+            "the log of {author:?}"
+        );
     }
 }
 
@@ -61,14 +75,41 @@ fn node_with_clock_far_behind_stores_nothing_until_corrected() {
     let mut cluster = TestCluster::new(3);
     let deliver_with_clock_behind = |cluster: &mut TestCluster| {
         for _ in 0..1_000 {
-            let Some(index) = cluster.in_flight.iter().position(|(_, to, _)| *to == node(2)) else { break };
+            let Some(index) = cluster
+                .in_flight
+                .iter()
+                .position(|(_, to, _)| *to == node(2))
+            else {
+                break;
+            };
             let (from, _, message) = cluster.in_flight.swap_remove(index);
-            let now = Now { wall: WallTime(cluster.now), ..cluster.now() };
+            let now = Now {
+                wall: WallTime(cluster.now),
+                ..cluster.now()
+            };
             let store = cluster.stores.get_mut(&node(2)).unwrap();
             match message {
                 Message::Push { records } => drop(store.handle_push(from, records, now)),
-                Message::Delta { nonce, scope, base, records, up_to, has_more } => {
-                    store.handle_delta(from, Delta { nonce, scope, base, records, up_to, has_more }, now);
+                Message::Delta {
+                    nonce,
+                    scope,
+                    base,
+                    records,
+                    up_to,
+                    has_more,
+                } => {
+                    store.handle_delta(
+                        from,
+                        Delta {
+                            nonce,
+                            scope,
+                            base,
+                            records,
+                            up_to,
+                            has_more,
+                        },
+                        now,
+                    );
                 }
                 other => {
                     cluster.in_flight.push((from, node(2), other));
@@ -84,17 +125,28 @@ fn node_with_clock_far_behind_stores_nothing_until_corrected() {
         deliver_with_clock_behind(&mut cluster);
         cluster.deliver_all();
     }
-    cluster.stores.get_mut(&node(2)).unwrap().start_anti_entropy(node(3));
+    cluster
+        .stores
+        .get_mut(&node(2))
+        .unwrap()
+        .start_anti_entropy(node(3));
     cluster.process_outputs(node(2));
     for _ in 0..20 {
         deliver_with_clock_behind(&mut cluster);
-        if let Some(index) = cluster.in_flight.iter().position(|(_, to, _)| *to != node(2)) {
+        if let Some(index) = cluster
+            .in_flight
+            .iter()
+            .position(|(_, to, _)| *to != node(2))
+        {
             cluster.deliver(index);
         }
     }
     let seq = cluster.stores[&node(1)].own_seq();
     assert!(cluster.stores[&node(1)].peer_has_writes(node(3), node(1), seq));
-    assert!(!cluster.stores[&node(1)].peer_has_writes(node(2), node(1), seq) && cluster.stores[&node(2)].is_empty());
+    assert!(
+        !cluster.stores[&node(1)].peer_has_writes(node(2), node(1), seq)
+            && cluster.stores[&node(2)].is_empty()
+    );
     // After its clock is corrected, the node receives all records.
     cluster.run_anti_entropy();
     cluster.assert_converged();
@@ -115,20 +167,33 @@ fn record_superseded_by_rejected_record_is_not_covered() {
     write_with_future_timestamp(&mut cluster);
     cluster.in_flight.clear();
 
-    cluster.stores.get_mut(&node(2)).unwrap().request_delta(node(1), 1);
+    cluster
+        .stores
+        .get_mut(&node(2))
+        .unwrap()
+        .request_delta(node(1), 1);
     cluster.process_outputs(node(2));
     cluster.deliver_all();
     let receiver = &cluster.stores[&node(2)];
-    assert!(receiver.has_writes(node(1), second - 1), "consecutive records are accepted");
+    assert!(
+        receiver.has_writes(node(1), second - 1),
+        "consecutive records are accepted"
+    );
     assert!(
         !receiver.has_writes(node(1), second),
         "the second write was superseded by a rejected record, so it must not be covered"
     );
-    cluster.stores.get_mut(&node(2)).unwrap().request_delta(node(3), 2);
+    cluster
+        .stores
+        .get_mut(&node(2))
+        .unwrap()
+        .request_delta(node(3), 2);
     cluster.process_outputs(node(2));
     cluster.deliver_all();
     assert!(cluster.stores[&node(2)].has_writes(node(1), second));
-    let Some(Value::Cluster(settings)) = cluster.stores[&node(2)].get(&Key::Cluster) else { panic!() };
+    let Some(Value::Cluster(settings)) = cluster.stores[&node(2)].get(&Key::Cluster) else {
+        panic!()
+    };
     assert_eq!(*settings, settings_labelled("second"));
 }
 
@@ -138,54 +203,122 @@ fn record_superseded_by_rejected_record_is_not_covered() {
 fn delta_is_complete_unless_sender_accepted_a_rejected_record() {
     let mut cluster = TestCluster::new(3);
     let future = write_with_future_timestamp(&mut cluster);
-    let Some((_, _, Message::Push { records })) = cluster.in_flight.pop() else { panic!() };
-    cluster.stores.get_mut(&node(3)).unwrap().handle_push(node(1), records, future);
+    let Some((_, _, Message::Push { records })) = cluster.in_flight.pop() else {
+        panic!()
+    };
+    cluster
+        .stores
+        .get_mut(&node(3))
+        .unwrap()
+        .handle_push(node(1), records, future);
     cluster.process_outputs(node(3));
     let mut merges_completely = |from: NodeId, now: Now| {
         cluster.in_flight.clear();
-        cluster.stores.get_mut(&node(2)).unwrap().request_delta(from, 1);
+        cluster
+            .stores
+            .get_mut(&node(2))
+            .unwrap()
+            .request_delta(from, 1);
         cluster.process_outputs(node(2));
         cluster.deliver(0);
         let (_, _, response) = cluster.in_flight.remove(0);
-        let Message::Delta { nonce, scope, base, records, up_to, has_more } = response else { panic!("{response:?}") };
-        let delta = Delta { nonce, scope, base, records, up_to, has_more };
-        cluster.stores.get_mut(&node(2)).unwrap().handle_delta(from, delta, now)
+        let Message::Delta {
+            nonce,
+            scope,
+            base,
+            records,
+            up_to,
+            has_more,
+        } = response
+        else {
+            panic!("{response:?}")
+        };
+        let delta = Delta {
+            nonce,
+            scope,
+            base,
+            records,
+            up_to,
+            has_more,
+        };
+        cluster
+            .stores
+            .get_mut(&node(2))
+            .unwrap()
+            .handle_delta(from, delta, now)
     };
-    assert!(merges_completely(node(1), time_at(1)), "only the author's clock is ahead");
-    assert!(!merges_completely(node(3), time_at(1)), "two nodes accepted the record, so the local clock is behind");
-    assert!(merges_completely(node(3), future), "the local clock is correct now");
+    assert!(
+        merges_completely(node(1), time_at(1)),
+        "only the author's clock is ahead"
+    );
+    assert!(
+        !merges_completely(node(3), time_at(1)),
+        "two nodes accepted the record, so the local clock is behind"
+    );
+    assert!(
+        merges_completely(node(3), future),
+        "the local clock is correct now"
+    );
 }
 
 #[test]
 fn foreign_status_is_rejected_and_node_removal_is_final() {
     let mut cluster = TestCluster::new(2);
-    let removed = NodeSpec { removed: true, ..NodeSpec::new(node(9)) };
+    let removed = NodeSpec {
+        removed: true,
+        ..NodeSpec::new(node(9))
+    };
     let now = cluster.now();
     let store = cluster.stores.get_mut(&node(1)).unwrap();
-    store.write(vec![(Key::NodeSpec(node(9)), Some(Value::NodeSpec(removed)))], Term::ZERO, now);
+    store.write(
+        vec![(Key::NodeSpec(node(9)), Some(Value::NodeSpec(removed)))],
+        Term::ZERO,
+        now,
+    );
     cluster.process_outputs(node(1));
     cluster.deliver_all();
-    let readded = NodeSpec { availability: Availability::Drain, ..NodeSpec::new(node(9)) };
+    let readded = NodeSpec {
+        availability: Availability::Drain,
+        ..NodeSpec::new(node(9))
+    };
     let now = cluster.now();
     let record = Record {
         key: Key::NodeSpec(node(9)),
         value: Some(Value::NodeSpec(readded)),
-        stamp: Stamp { term: Term::ZERO, hlc: Hlc::new(now.wall, 7), author: node(1) },
+        stamp: Stamp {
+            term: Term::ZERO,
+            hlc: Hlc::new(now.wall, 7),
+            author: node(1),
+        },
         seq: 2,
         extension: None,
         lineage: Default::default(),
     };
     let status = Record {
         key: Key::TaskStatus(TaskId::from_u128(1)),
-        value: Some(Value::TaskStatus(TaskStatus::new(TaskId::from_u128(1), node(2), now.wall))),
-        stamp: Stamp { term: Term::ZERO, hlc: Hlc::new(now.wall, 8), author: node(1) },
+        value: Some(Value::TaskStatus(TaskStatus::new(
+            TaskId::from_u128(1),
+            node(2),
+            now.wall,
+        ))),
+        stamp: Stamp {
+            term: Term::ZERO,
+            hlc: Hlc::new(now.wall, 8),
+            author: node(1),
+        },
         seq: 3,
         extension: None,
         lineage: Default::default(),
     };
     let store = cluster.stores.get_mut(&node(2)).unwrap();
-    assert!(store.handle_push(node(1), vec![record, status], now).is_empty());
-    let Some(Value::NodeSpec(spec)) = store.get(&Key::NodeSpec(node(9))) else { panic!() };
+    assert!(
+        store
+            .handle_push(node(1), vec![record, status], now)
+            .is_empty()
+    );
+    let Some(Value::NodeSpec(spec)) = store.get(&Key::NodeSpec(node(9))) else {
+        panic!()
+    };
     assert!(spec.removed);
     assert_eq!(store.status(TaskId::from_u128(1)), None);
 }
@@ -205,18 +338,46 @@ fn delta_with_skipped_records_is_incomplete() {
     let future = time_at(limits::MAX_CLOCK_DRIFT.as_millis() as u64 + 10_000);
     let id = node(250);
     let change = (Key::NodeSpec(id), Some(Value::NodeSpec(NodeSpec::new(id))));
-    cluster.stores.get_mut(&node(1)).unwrap().write(vec![change], Term::ZERO, future);
+    cluster
+        .stores
+        .get_mut(&node(1))
+        .unwrap()
+        .write(vec![change], Term::ZERO, future);
     cluster.process_outputs(node(1));
     cluster.in_flight.clear();
-    cluster.stores.get_mut(&node(3)).unwrap().request_delta(node(1), 1);
+    cluster
+        .stores
+        .get_mut(&node(3))
+        .unwrap()
+        .request_delta(node(1), 1);
     cluster.process_outputs(node(3));
     cluster.deliver(0);
     let (from, _, response) = cluster.in_flight.remove(0);
-    let Message::Delta { nonce, scope, base, records, up_to, has_more } = response else { panic!("{response:?}") };
-    let delta = Delta { nonce, scope, base, records, up_to, has_more };
+    let Message::Delta {
+        nonce,
+        scope,
+        base,
+        records,
+        up_to,
+        has_more,
+    } = response
+    else {
+        panic!("{response:?}")
+    };
+    let delta = Delta {
+        nonce,
+        scope,
+        base,
+        records,
+        up_to,
+        has_more,
+    };
     let now = cluster.now();
     let third = cluster.stores[&node(2)].own_seq();
     let receiver = cluster.stores.get_mut(&node(3)).unwrap();
-    assert!(!receiver.handle_delta(from, delta, now), "the last write of node 2 is missing");
+    assert!(
+        !receiver.handle_delta(from, delta, now),
+        "the last write of node 2 is missing"
+    );
     assert!(!receiver.has_writes(node(2), third));
 }

@@ -8,7 +8,11 @@ fn tombstone_is_collected_only_when_expired_and_acked_by_all() {
     let mut cluster = TestCluster::new(2);
     let service = ServiceId::from_name(ClusterId::from_u128(1), "web");
     let now = cluster.now();
-    cluster.stores.get_mut(&node(1)).unwrap().write(vec![(Key::Service(service), None)], Term::ZERO, now);
+    cluster.stores.get_mut(&node(1)).unwrap().write(
+        vec![(Key::Service(service), None)],
+        Term::ZERO,
+        now,
+    );
     cluster.process_outputs(node(1));
     let members = [node(1), node(2)];
     let later = time_at(limits::TOMBSTONE_RETENTION.as_millis() as u64 + 1_000);
@@ -30,29 +34,55 @@ fn tombstone_is_collected_only_when_expired_and_acked_by_all() {
         0,
         "older messages from node 2 may still be in flight"
     );
-    let later = Now { mono: later.mono + MAX_MESSAGE_DELAY, ..later };
-    assert_eq!(store.collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later), 1);
+    let later = Now {
+        mono: later.mono + MAX_MESSAGE_DELAY,
+        ..later
+    };
+    assert_eq!(
+        store.collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later),
+        1
+    );
     cluster.process_outputs(node(1));
     // The tombstone does not return from a node that has not collected it yet.
     let store = cluster.stores.get_mut(&node(2)).unwrap();
-    assert_eq!(store.collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later), 0);
-    cluster.run_anti_entropy();
-    assert!(cluster.stores[&node(1)].records.is_empty() && cluster.stores[&node(2)].records.len() == 1);
     assert_eq!(
-        cluster.stores.get_mut(&node(2)).unwrap().collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later),
+        store.collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later),
+        0
+    );
+    cluster.run_anti_entropy();
+    assert!(
+        cluster.stores[&node(1)].records.is_empty() && cluster.stores[&node(2)].records.len() == 1
+    );
+    assert_eq!(
+        cluster
+            .stores
+            .get_mut(&node(2))
+            .unwrap()
+            .collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later),
         1,
         "node 1 reported that it collected the tombstone"
     );
     cluster.process_outputs(node(2));
     cluster.run_anti_entropy();
-    assert!(cluster.stores.values().all(|s| s.records.is_empty() && s.version_vector().is_empty()));
+    assert!(
+        cluster
+            .stores
+            .values()
+            .all(|s| s.records.is_empty() && s.version_vector().is_empty())
+    );
 }
 
 /// Collects tombstones at `now`, and again after the maximum message delay. Returns the total
 /// number collected.
 fn collect_after_message_delay(store: &mut Store, members: &[NodeId], now: Now) -> usize {
-    let later = Now { mono: now.mono + MAX_MESSAGE_DELAY, ..now };
-    [now, later].map(|now| store.collect_tombstones(members, limits::TOMBSTONE_RETENTION, now)).iter().sum()
+    let later = Now {
+        mono: now.mono + MAX_MESSAGE_DELAY,
+        ..now
+    };
+    [now, later]
+        .map(|now| store.collect_tombstones(members, limits::TOMBSTONE_RETENTION, now))
+        .iter()
+        .sum()
 }
 
 /// Node 1 has acknowledgements from all members. Node 3 then fails permanently, and node 2 restarts
@@ -62,30 +92,40 @@ fn tombstone_collected_by_one_node_can_be_collected_by_others() {
     let mut cluster = TestCluster::new(3);
     let service = ServiceId::from_name(ClusterId::from_u128(1), "web");
     let now = cluster.now();
-    cluster.stores.get_mut(&node(1)).unwrap().write(vec![(Key::Service(service), None)], Term::ZERO, now);
+    cluster.stores.get_mut(&node(1)).unwrap().write(
+        vec![(Key::Service(service), None)],
+        Term::ZERO,
+        now,
+    );
     cluster.process_outputs(node(1));
     cluster.deliver_all();
     let members = [node(1), node(2), node(3)];
     let later = time_at(limits::TOMBSTONE_RETENTION.as_millis() as u64 + 1_000);
     let collect = |cluster: &mut TestCluster, n, now| {
-        let collected = collect_after_message_delay(cluster.stores.get_mut(&node(n)).unwrap(), &members, now);
+        let collected =
+            collect_after_message_delay(cluster.stores.get_mut(&node(n)).unwrap(), &members, now);
         cluster.process_outputs(node(n));
         collected
     };
     cluster.stores.remove(&node(3));
     cluster.restart(node(2));
     cluster.run_anti_entropy();
-    assert_eq!(collect(&mut cluster, 2, later), 0, "node 2 has no acknowledgement from node 3");
+    assert_eq!(
+        collect(&mut cluster, 2, later),
+        0,
+        "node 2 has no acknowledgement from node 3"
+    );
     assert_eq!(collect(&mut cluster, 1, later), 1);
     cluster.run_anti_entropy();
-    assert_eq!(collect(&mut cluster, 2, now), 0, "the tombstone has not expired on the local clock");
-    assert_eq!(collect(&mut cluster, 2, later), 1);
-    assert!(
-        cluster
-            .stores
-            .values()
-            .all(|s| s.records.is_empty() && s.version_vector().is_empty() && s.collected_by_peers.len() <= 1)
+    assert_eq!(
+        collect(&mut cluster, 2, now),
+        0,
+        "the tombstone has not expired on the local clock"
     );
+    assert_eq!(collect(&mut cluster, 2, later), 1);
+    assert!(cluster.stores.values().all(|s| s.records.is_empty()
+        && s.version_vector().is_empty()
+        && s.collected_by_peers.len() <= 1));
     assert_eq!(collect(&mut cluster, 2, later), 0);
     assert!(cluster.stores[&node(2)].collected_by_peers.is_empty());
 }
@@ -96,7 +136,11 @@ fn collected_tombstones_do_not_block_later_records_of_their_log() {
     let mut cluster = TestCluster::new(2);
     let removed = |n: u128| (Key::NodeSpec(NodeId::from_u128(1_000 + n)), None);
     let now = cluster.now();
-    cluster.stores.get_mut(&node(1)).unwrap().write((0..5_000).map(removed).collect(), Term::ZERO, now);
+    cluster.stores.get_mut(&node(1)).unwrap().write(
+        (0..5_000).map(removed).collect(),
+        Term::ZERO,
+        now,
+    );
     cluster.process_outputs(node(1));
     cluster.deliver_all();
     let later = time_at(limits::TOMBSTONE_RETENTION.as_millis() as u64 + 1_000);
@@ -113,5 +157,8 @@ fn collected_tombstones_do_not_block_later_records_of_their_log() {
     cluster.in_flight.clear();
     cluster.run_anti_entropy();
     assert_eq!(cluster.stores[&node(2)].records.len(), 2);
-    assert_eq!(cluster.stores[&node(1)].version_vector(), cluster.stores[&node(2)].version_vector());
+    assert_eq!(
+        cluster.stores[&node(1)].version_vector(),
+        cluster.stores[&node(2)].version_vector()
+    );
 }

@@ -26,8 +26,15 @@ impl Process {
     fn spawn(namespace: &Namespace, program: &str, arguments: &[&str]) -> Self {
         let mut command = Command::new(program);
         // wireguard-go otherwise refuses to run on Linux.
-        command.args(arguments).env("WG_I_PREFER_BUGGY_USERSPACE_TO_POLISHED_KMOD", "1").stdout(Stdio::piped());
-        Self(namespace.run(|| command.spawn()).unwrap_or_else(|error| panic!("cannot run {program}: {error}")))
+        command
+            .args(arguments)
+            .env("WG_I_PREFER_BUGGY_USERSPACE_TO_POLISHED_KMOD", "1")
+            .stdout(Stdio::piped());
+        Self(
+            namespace
+                .run(|| command.spawn())
+                .unwrap_or_else(|error| panic!("cannot run {program}: {error}")),
+        )
     }
 }
 
@@ -50,34 +57,88 @@ fn start_wireguard_go(node: &Node, peer: &Node) -> Process {
         std::thread::sleep(Duration::from_millis(20));
     };
     let hex = |key: [u8; 32]| key.map(|byte| format!("{byte:02x}")).concat();
-    let (private, public, port) = (hex(node.key().0), hex(peer.key().public_key()), node.endpoint.port());
-    let peer_settings = format!("public_key={public}\nendpoint={}\nallowed_ip={}", peer.endpoint, peer.prefix());
-    write!(control, "set=1\nprivate_key={private}\nlisten_port={port}\n{peer_settings}\n\n").unwrap();
-    assert_eq!(BufReader::new(control).lines().next().unwrap().unwrap(), "errno=0");
+    let (private, public, port) = (
+        hex(node.key().0),
+        hex(peer.key().public_key()),
+        node.endpoint.port(),
+    );
+    let peer_settings = format!(
+        "public_key={public}\nendpoint={}\nallowed_ip={}",
+        peer.endpoint,
+        peer.prefix()
+    );
+    write!(
+        control,
+        "set=1\nprivate_key={private}\nlisten_port={port}\n{peer_settings}\n\n"
+    )
+    .unwrap();
+    assert_eq!(
+        BufReader::new(control).lines().next().unwrap().unwrap(),
+        "errno=0"
+    );
     let address = node.address();
-    sh(&node.host, &format!("ip addr add {address}/16 dev {name}; ip link set {name} mtu 1400 up"));
+    sh(
+        &node.host,
+        &format!("ip addr add {address}/16 dev {name}; ip link set {name} mtu 1400 up"),
+    );
     for (chain, direction) in [("input", "iifname"), ("output", "oifname")] {
-        sh(&node.host, &format!("nft insert rule inet firewall {chain} {direction} {name} accept"));
+        sh(
+            &node.host,
+            &format!("nft insert rule inet firewall {chain} {direction} {name} accept"),
+        );
     }
     process
 }
 
 fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-    let user_and_system = stat.rsplit(") ").next().unwrap().split(' ').skip(11).take(2);
-    user_and_system.map(|ticks| ticks.parse::<f64>().unwrap()).sum::<f64>() / TICKS_PER_SECOND
+    let user_and_system = stat
+        .rsplit(") ")
+        .next()
+        .unwrap()
+        .split(' ')
+        .skip(11)
+        .take(2);
+    user_and_system
+        .map(|ticks| ticks.parse::<f64>().unwrap())
+        .sum::<f64>()
+        / TICKS_PER_SECOND
 }
 
 /// Returns the throughput in Gbit/s, and the CPU seconds that `pids` used per gigabyte.
 fn measure([client, server]: [(&Namespace, Ipv4Addr); 2], pids: &[u32]) -> [f64; 2] {
-    deliver(&bind(client.0, (client.1, 0)), &bind(server.0, (server.1, 0)), b"handshake");
-    let mut listener = Process::spawn(server.0, "iperf3", &["--server", "--one-off", "--forceflush"]);
-    BufReader::new(listener.0.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+    deliver(
+        &bind(client.0, (client.1, 0)),
+        &bind(server.0, (server.1, 0)),
+        b"handshake",
+    );
+    let mut listener = Process::spawn(
+        server.0,
+        "iperf3",
+        &["--server", "--one-off", "--forceflush"],
+    );
+    BufReader::new(listener.0.stdout.as_mut().unwrap())
+        .read_line(&mut String::new())
+        .unwrap();
     let used = || pids.iter().copied().map(cpu_seconds).sum::<f64>();
     let (start, used_before) = (Instant::now(), used());
-    let arguments = ["--client", &server.1.to_string(), "--bytes", &(GIGABYTES_PER_ROUND * 1e9).to_string()];
-    assert!(Process::spawn(client.0, "iperf3", &arguments).0.wait().unwrap().success());
-    [8.0 * GIGABYTES_PER_ROUND / start.elapsed().as_secs_f64(), (used() - used_before) / GIGABYTES_PER_ROUND]
+    let arguments = [
+        "--client",
+        &server.1.to_string(),
+        "--bytes",
+        &(GIGABYTES_PER_ROUND * 1e9).to_string(),
+    ];
+    assert!(
+        Process::spawn(client.0, "iperf3", &arguments)
+            .0
+            .wait()
+            .unwrap()
+            .success()
+    );
+    [
+        8.0 * GIGABYTES_PER_ROUND / start.elapsed().as_secs_f64(),
+        (used() - used_before) / GIGABYTES_PER_ROUND,
+    ]
 }
 
 #[test]
@@ -86,12 +147,21 @@ fn userspace_tunnel_is_as_fast_as_wireguard_go() {
     let lan = Lan::create();
     let ours = lan.add_cluster([Kind::Userspace; 2]);
     let theirs = [3, 4].map(|number| lan.add_node(number, Kind::Userspace));
-    let processes = [start_wireguard_go(&theirs[0], &theirs[1]), start_wireguard_go(&theirs[1], &theirs[0])];
+    let processes = [
+        start_wireguard_go(&theirs[0], &theirs[1]),
+        start_wireguard_go(&theirs[1], &theirs[0]),
+    ];
     let mut ratios = Vec::new();
     for _ in 0..ROUNDS {
-        let [speed, cpu] = measure(ours.each_ref().map(|node| (&node.router, node.address())), &[std::process::id()]);
+        let [speed, cpu] = measure(
+            ours.each_ref().map(|node| (&node.router, node.address())),
+            &[std::process::id()],
+        );
         let pids = processes.each_ref().map(|process| process.0.id());
-        let [go_speed, go_cpu] = measure(theirs.each_ref().map(|node| (&node.host, node.address())), &pids);
+        let [go_speed, go_cpu] = measure(
+            theirs.each_ref().map(|node| (&node.host, node.address())),
+            &pids,
+        );
         println!(
             "peer: {speed:.2} Gbit/s, {cpu:.1} CPU s/GB; wireguard-go: {go_speed:.2} Gbit/s, {go_cpu:.1} CPU s/GB"
         );

@@ -35,7 +35,15 @@ macro_rules! suite {
     )*};
 }
 
-suite!(vxlan, [Kind::Vxlan; 2], cfg(test), [container_cannot_inject_vxlan, changed_transport_replaces_device]);
+suite!(
+    vxlan,
+    [Kind::Vxlan; 2],
+    cfg(test),
+    [
+        container_cannot_inject_vxlan,
+        changed_transport_replaces_device
+    ]
+);
 suite!(
     userspace,
     [Kind::Userspace; 2],
@@ -52,22 +60,36 @@ suite!(
     kernel,
     [Kind::Kernel; 2],
     ignore = "needs WireGuard in the kernel",
-    [forged_source_is_dropped, peer_behind_nat_is_reached, ipv6_underlay_works, large_table_is_adopted]
+    [
+        forged_source_is_dropped,
+        peer_behind_nat_is_reached,
+        ipv6_underlay_works,
+        large_table_is_adopted
+    ]
 );
-suite!(kernel_and_userspace, [Kind::Userspace, Kind::Kernel], ignore = "needs WireGuard in the kernel", []);
+suite!(
+    kernel_and_userspace,
+    [Kind::Userspace, Kind::Kernel],
+    ignore = "needs WireGuard in the kernel",
+    []
+);
 
 /// Asserts that what `attack` sends does not reach `target`, while `honest` does.
 fn assert_dropped(honest: &UdpSocket, target: &UdpSocket, attack: impl Fn()) {
     for round in 0..3 {
         attack();
         let others = deliver(honest, target, &[round]);
-        assert!(others.iter().all(|datagram| datagram.len() == 1), "{others:?} arrived");
+        assert!(
+            others.iter().all(|datagram| datagram.len() == 1),
+            "{others:?} arrived"
+        );
     }
     assert!(receive(target).is_none_or(|datagram| datagram.len() == 1));
 }
 
 fn send(from: &UdpSocket, to: &UdpSocket) {
-    from.send_to(b"forbidden", to.local_addr().unwrap()).unwrap();
+    from.send_to(b"forbidden", to.local_addr().unwrap())
+        .unwrap();
 }
 
 fn tcp_stream_arrives_intact(lan: &Lan, kinds: [Kind; 2]) {
@@ -85,8 +107,14 @@ fn tcp_stream_arrives_without_checksum_offload(lan: &Lan, kinds: [Kind; 2]) {
 fn transfer_streams([a, b]: &[Node; 2]) {
     let data: Vec<u8> = (0..4_000_000u32).map(|i| (i % 251) as u8).collect();
     for (from, to) in [(a, b), (b, a)] {
-        let listener = to.router.run(|| TcpListener::bind((to.address(), 0))).unwrap();
-        let mut client = from.router.run(|| TcpStream::connect_timeout(&listener.local_addr()?, DEADLINE)).unwrap();
+        let listener = to
+            .router
+            .run(|| TcpListener::bind((to.address(), 0)))
+            .unwrap();
+        let mut client = from
+            .router
+            .run(|| TcpStream::connect_timeout(&listener.local_addr()?, DEADLINE))
+            .unwrap();
         let (mut server, source) = listener.accept().unwrap();
         assert_eq!(source.ip(), from.address());
         client.set_write_timeout(Some(DEADLINE)).unwrap();
@@ -111,8 +139,14 @@ fn payload_is_visible_only_with_vxlan(lan: &Lan, kinds: [Kind; 2]) {
     a.exchange_with(&b);
     let secret = b"a secret of the application ";
     let frames = lan.capture(|| drop(deliver(&a.socket(), &b.socket(), &secret.repeat(40))));
-    assert!(frames.len() > 40 * secret.len(), "the capture missed the packet");
-    assert_eq!(frames.windows(secret.len()).any(|window| window == secret), a.kind == Kind::Vxlan);
+    assert!(
+        frames.len() > 40 * secret.len(),
+        "the capture missed the packet"
+    );
+    assert_eq!(
+        frames.windows(secret.len()).any(|window| window == secret),
+        a.kind == Kind::Vxlan
+    );
 }
 
 fn agent_port_still_works(lan: &Lan, kinds: [Kind; 2]) {
@@ -121,14 +155,27 @@ fn agent_port_still_works(lan: &Lan, kinds: [Kind; 2]) {
     a.exchange_with(&b);
     // QUIC's short and long headers.
     for first_byte in [0x41, 0x48, 0xc0] {
-        let others = deliver(&agent_a, &agent_b, &[first_byte, 0, 0, 0, 0x70, 0x65, 0x72, 0]);
-        assert!(others.iter().all(|datagram| datagram[0] & 0x40 != 0), "the agent received tunnel packets");
+        let others = deliver(
+            &agent_a,
+            &agent_b,
+            &[first_byte, 0, 0, 0, 0x70, 0x65, 0x72, 0],
+        );
+        assert!(
+            others.iter().all(|datagram| datagram[0] & 0x40 != 0),
+            "the agent received tunnel packets"
+        );
     }
     drop(agent_b);
     let probe = bind(&a.host, (a.endpoint.ip(), 0));
     probe.set_read_timeout(Some(DEADLINE)).unwrap();
-    probe.connect(b.endpoint).and_then(|()| probe.send(&[0])).unwrap();
-    assert_eq!(probe.recv(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    probe
+        .connect(b.endpoint)
+        .and_then(|()| probe.send(&[0]))
+        .unwrap();
+    assert_eq!(
+        probe.recv(&mut [0]).unwrap_err().kind(),
+        ErrorKind::ConnectionRefused
+    );
     a.exchange_with(&b);
 }
 
@@ -137,9 +184,16 @@ fn removed_peer_loses_access(lan: &Lan, [first, second]: [Kind; 2]) {
     let mut non_member = lan.add_node(4, second);
     non_member.open(adding([&a]));
     a.exchange_with(&removed);
-    a.apply(TunnelChanges { peers: [(removed.id(), None)].into(), ..TunnelChanges::default() });
+    a.apply(TunnelChanges {
+        peers: [(removed.id(), None)].into(),
+        ..TunnelChanges::default()
+    });
     let (target, attackers) = (a.socket(), [removed.socket(), non_member.socket()]);
-    assert_dropped(&member.socket(), &target, || attackers.iter().for_each(|attacker| send(attacker, &target)));
+    assert_dropped(&member.socket(), &target, || {
+        attackers
+            .iter()
+            .for_each(|attacker| send(attacker, &target))
+    });
     assert!(!sh(&a.router, "ip route").contains(&removed.prefix().to_string()));
     a.apply(adding([&non_member]));
     a.exchange_with(&non_member);
@@ -170,8 +224,14 @@ fn reopening_adopts_device_and_prunes_routes(lan: &Lan, [first, second]: [Kind; 
     assert_eq!(index(&a), old_index);
     let start = Instant::now();
     deliver(&b.socket(), &a.socket(), b"sent with the old session");
-    assert!(start.elapsed() < Duration::from_secs(10), "the peer had to wait for its own timeout");
-    assert_eq!(sh(&a.router, "ip route | cut -d' ' -f1"), "10.9.2.0/24\n10.9.200.1\n");
+    assert!(
+        start.elapsed() < Duration::from_secs(10),
+        "the peer had to wait for its own timeout"
+    );
+    assert_eq!(
+        sh(&a.router, "ip route | cut -d' ' -f1"),
+        "10.9.2.0/24\n10.9.200.1\n"
+    );
     let (target, attacker) = (a.socket(), gone.socket());
     assert_dropped(&b.socket(), &target, || send(&attacker, &target));
 
@@ -206,7 +266,10 @@ fn repair_restores_rules_routes_and_device(lan: &Lan, kinds: [Kind; 2]) {
 fn routes_follow_changes(lan: &Lan, [first, second]: [Kind; 2]) {
     let [b, mut a, c] = lan.add_cluster([first, second, second]);
     let task = Ipv4Addr::new(10, 9, 1, 7);
-    let routing = |node| TunnelChanges { routes: [(task.into(), node)].into(), ..TunnelChanges::default() };
+    let routing = |node| TunnelChanges {
+        routes: [(task.into(), node)].into(),
+        ..TunnelChanges::default()
+    };
     let [on_b, on_c] = [&b, &c].map(|node| {
         sh(&node.router, &format!("ip addr add {task}/32 dev lo"));
         bind(&node.router, (task, 9))
@@ -220,9 +283,16 @@ fn routes_follow_changes(lan: &Lan, [first, second]: [Kind; 2]) {
     a.exchange_with(&c);
 
     for mtu in [Some(1_250), None] {
-        a.apply(TunnelChanges { mtus: [(b.id(), mtu)].into(), ..TunnelChanges::default() });
+        a.apply(TunnelChanges {
+            mtus: [(b.id(), mtu)].into(),
+            ..TunnelChanges::default()
+        });
         let routes = sh(&a.router, "ip route");
-        let limited: Vec<_> = routes.lines().filter(|line| line.contains("mtu 1250")).map(|line| &line[..11]).collect();
+        let limited: Vec<_> = routes
+            .lines()
+            .filter(|line| line.contains("mtu 1250"))
+            .map(|line| &line[..11])
+            .collect();
         assert_eq!(limited, Vec::from_iter(mtu.map(|_| "10.9.1.0/24")));
     }
 }
@@ -235,7 +305,9 @@ fn forged_source_is_dropped(lan: &Lan, [first, second]: [Kind; 2]) {
         bind(&forger.router, (address, 0))
     });
     let target = a.socket();
-    assert_dropped(&forger.socket(), &target, || forged.iter().for_each(|socket| send(socket, &target)));
+    assert_dropped(&forger.socket(), &target, || {
+        forged.iter().for_each(|socket| send(socket, &target))
+    });
 }
 
 fn peer_behind_nat_is_reached(lan: &Lan, [first, second]: [Kind; 2]) {
@@ -272,15 +344,26 @@ fn large_table_is_adopted(lan: &Lan, kinds: [Kind; 2]) {
             let mut other = peer;
             other.public_key[..4].copy_from_slice(&i.to_be_bytes());
             other.endpoint = SocketAddr::from((Ipv4Addr::from(0xc612_0000 + i), 7_000));
-            changes.peers.insert(peer_model::ids::NodeId::from_u128(u128::from(i) + 100), Some(other));
+            changes.peers.insert(
+                peer_model::ids::NodeId::from_u128(u128::from(i) + 100),
+                Some(other),
+            );
         }
-        changes.routes.extend((0..routes).map(|i| (Ipv4Net::from(Ipv4Addr::from(0x0a0a_0000 + i)), Some(b.id()))));
+        changes.routes.extend(
+            (0..routes).map(|i| (Ipv4Net::from(Ipv4Addr::from(0x0a0a_0000 + i)), Some(b.id()))),
+        );
         changes
     };
     a.apply(table(3_000));
     a.open(table(1));
-    assert_eq!(sh(&a.router, "ip route | cut -d' ' -f1"), "10.9.2.0/24\n10.10.0.0\n");
-    sh(&b.router, "ip addr add 10.10.0.0/32 dev lo; ip addr add 10.10.11.0/32 dev lo");
+    assert_eq!(
+        sh(&a.router, "ip route | cut -d' ' -f1"),
+        "10.9.2.0/24\n10.10.0.0\n"
+    );
+    sh(
+        &b.router,
+        "ip addr add 10.10.0.0/32 dev lo; ip addr add 10.10.11.0/32 dev lo",
+    );
     let [kept, removed] = [0, 11].map(|third| bind(&b.router, ([10, 10, third, 0], 0)));
     let target = a.socket();
     assert_dropped(&kept, &target, || send(&removed, &target));
@@ -291,14 +374,25 @@ fn container_cannot_inject_vxlan(lan: &Lan, kinds: [Kind; 2]) {
     let (honest, target, container) = (b.socket(), a.socket(), Namespace::create().unwrap());
     a.exchange_with(&b);
     let frames = lan.capture(|| drop(deliver(&honest, &target, b"replayed")));
-    let start = frames.windows(7).position(|bytes| bytes == [8, 0, 0, 0, 0x70, 0x65, 0x72]).unwrap();
+    let start = frames
+        .windows(7)
+        .position(|bytes| bytes == [8, 0, 0, 0, 0x70, 0x65, 0x72])
+        .unwrap();
     let mut packet = frames[start..start + 8 + 14 + 20 + 8 + 8].to_vec();
     // The inner UDP checksum was left to the network card. Zero means that there is none.
     packet[48..50].fill(0);
-    bind(&b.host, (b.endpoint.ip(), 0)).send_to(&packet, a.endpoint).unwrap();
+    bind(&b.host, (b.endpoint.ip(), 0))
+        .send_to(&packet, a.endpoint)
+        .unwrap();
     target.set_read_timeout(Some(DEADLINE)).unwrap();
-    assert_eq!(receive(&target).unwrap(), b"replayed", "a member's host can send this packet");
-    target.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+    assert_eq!(
+        receive(&target).unwrap(),
+        b"replayed",
+        "a member's host can send this packet"
+    );
+    target
+        .set_read_timeout(Some(Duration::from_millis(200)))
+        .unwrap();
 
     // The container is masqueraded by one member, and then forges that member on the other.
     for (node, source) in [(&b, [172, 17, 0, 2].into()), (&a, b.endpoint.ip())] {
@@ -309,11 +403,17 @@ fn container_cannot_inject_vxlan(lan: &Lan, kinds: [Kind; 2]) {
             path(&container)
         );
         sh(&node.host, &script);
-        let addresses = format!("ip addr add 172.17.0.2/24 dev eth0; ip addr replace {source}/32 dev eth0");
-        sh(&container, &format!("ip link set eth0 up; {addresses}; ip route add default via 172.17.0.1"));
+        let addresses =
+            format!("ip addr add 172.17.0.2/24 dev eth0; ip addr replace {source}/32 dev eth0");
+        sh(
+            &container,
+            &format!("ip link set eth0 up; {addresses}; ip route add default via 172.17.0.1"),
+        );
         let (attacker, agent) = (bind(&container, (source, 0)), bind(&a.host, a.endpoint));
         deliver(&attacker, &agent, b"other datagrams pass");
-        assert_dropped(&honest, &target, || assert!(attacker.send_to(&packet, a.endpoint).is_ok()));
+        assert_dropped(&honest, &target, || {
+            assert!(attacker.send_to(&packet, a.endpoint).is_ok())
+        });
         sh(&container, "ip link del eth0");
     }
 }

@@ -17,8 +17,13 @@ use tokio::runtime::Runtime;
 pub const DEADLINE: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-static RUNTIME: LazyLock<Runtime> =
-    LazyLock::new(|| tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap());
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap()
+});
 
 /// An implementation of the tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +41,11 @@ pub fn sh(namespace: &Namespace, script: &str) -> String {
 
 /// Returns a path that `ip` accepts as the name of `namespace`.
 pub fn path(namespace: &Namespace) -> String {
-    format!("/proc/{}/fd/{}", std::process::id(), namespace.as_fd().as_raw_fd())
+    format!(
+        "/proc/{}/fd/{}",
+        std::process::id(),
+        namespace.as_fd().as_raw_fd()
+    )
 }
 
 /// Opens a UDP socket in `namespace`.
@@ -50,7 +59,10 @@ pub fn bind(namespace: &Namespace, address: impl Into<SocketAddr>) -> UdpSocket 
 /// Returns the next datagram, or `None` if none arrives soon.
 pub fn receive(socket: &UdpSocket) -> Option<Vec<u8>> {
     let mut buffer = vec![0; 65_536];
-    socket.recv(&mut buffer).ok().map(|length| buffer[..length].to_vec())
+    socket
+        .recv(&mut buffer)
+        .ok()
+        .map(|length| buffer[..length].to_vec())
 }
 
 /// Sends `payload` until `to` receives it. Returns the other datagrams that arrived before.
@@ -75,7 +87,10 @@ impl Lan {
     /// Creates the network. Needs root, `ip`, `nft` and `/dev/net/tun`.
     pub fn create() -> Self {
         let namespace = Namespace::create().expect("this test needs root");
-        sh(&namespace, "ip link add lan up type bridge; nft list ruleset; test -c /dev/net/tun");
+        sh(
+            &namespace,
+            "ip link add lan up type bridge; nft list ruleset; test -c /dev/net/tun",
+        );
         Self(namespace)
     }
 
@@ -83,8 +98,21 @@ impl Lan {
     pub fn add_node(&self, number: u8, kind: Kind) -> Node {
         let (host, router) = (Namespace::create().unwrap(), Namespace::create().unwrap());
         let endpoint = SocketAddr::from(([192, 0, 2, number], 7_000 + u16::from(number)));
-        sh(&self.0, &format!("ip link add n{number} up master lan type veth peer name eth0 netns {}", path(&host)));
-        let node = Node { number, kind, endpoint, host, router, tunnel: None };
+        sh(
+            &self.0,
+            &format!(
+                "ip link add n{number} up master lan type veth peer name eth0 netns {}",
+                path(&host)
+            ),
+        );
+        let node = Node {
+            number,
+            kind,
+            endpoint,
+            host,
+            router,
+            tunnel: None,
+        };
         let (ip, ipv6, port) = (endpoint.ip(), node.ipv6(), endpoint.port());
         let script = format!(
             "ip link set lo up; ip link set eth0 up; ip addr add {ip}/24 dev eth0
@@ -101,7 +129,13 @@ impl Lan {
              }}'"
         );
         sh(&node.host, &script);
-        sh(&node.router, &format!("ip link set lo up; ip addr add {}/32 dev lo", node.address()));
+        sh(
+            &node.router,
+            &format!(
+                "ip link set lo up; ip addr add {}/32 dev lo",
+                node.address()
+            ),
+        );
         node
     }
 
@@ -116,7 +150,10 @@ impl Lan {
     pub fn capture(&self, work: impl FnOnce()) -> Vec<u8> {
         use socket2::{Domain, Socket, Type};
         let all_protocols = i32::from(3u16.to_be()).into();
-        let mut socket = self.0.run(|| Socket::new(Domain::PACKET, Type::RAW, Some(all_protocols))).unwrap();
+        let mut socket = self
+            .0
+            .run(|| Socket::new(Domain::PACKET, Type::RAW, Some(all_protocols)))
+            .unwrap();
         socket.set_nonblocking(true).unwrap();
         work();
         let (mut frames, mut buffer) = (Vec::new(), vec![0; 65_536]);
@@ -139,7 +176,12 @@ pub fn connect(nodes: &mut [Node]) {
 pub fn adding<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> TunnelChanges {
     let mut changes = TunnelChanges::default();
     for node in nodes {
-        let peer = Peer { endpoint: node.endpoint, public_key: node.key().public_key(), router: None, is_down: false };
+        let peer = Peer {
+            endpoint: node.endpoint,
+            public_key: node.key().public_key(),
+            router: None,
+            is_down: false,
+        };
         changes.peers.insert(node.id(), Some(peer));
         changes.routes.insert(node.prefix(), Some(node.id()));
     }
@@ -202,7 +244,11 @@ impl Node {
             Kind::Userspace => (Transport::WireGuard, "wireguard-userspace"),
             Kind::Kernel => (Transport::WireGuard, "wireguard"),
         };
-        let any: IpAddr = if self.endpoint.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { [0; 4].into() };
+        let any: IpAddr = if self.endpoint.is_ipv6() {
+            Ipv6Addr::UNSPECIFIED.into()
+        } else {
+            [0; 4].into()
+        };
         let config = TunnelConfig {
             transport,
             node: self.id(),
@@ -218,7 +264,9 @@ impl Node {
     }
 
     pub fn apply(&mut self, changes: TunnelChanges) {
-        self.host.run(|| RUNTIME.block_on(self.tunnel.as_mut().unwrap().apply(changes))).unwrap();
+        self.host
+            .run(|| RUNTIME.block_on(self.tunnel.as_mut().unwrap().apply(changes)))
+            .unwrap();
     }
 
     pub fn repair(&mut self) {
@@ -227,13 +275,23 @@ impl Node {
     }
 
     pub fn uninstall(&self) {
-        self.host.run(|| RUNTIME.block_on(Tunnel::uninstall())).unwrap();
+        self.host
+            .run(|| RUNTIME.block_on(Tunnel::uninstall()))
+            .unwrap();
     }
 
     /// Returns the port that the tunnel's socket is bound to.
     pub fn private_port(&self) -> u16 {
         let rules = sh(&self.host, "nft list table inet peer-tunnel");
-        rules.split("udp dport set ").nth(1).unwrap().split_whitespace().next().unwrap().parse().unwrap()
+        rules
+            .split("udp dport set ")
+            .nth(1)
+            .unwrap()
+            .split_whitespace()
+            .next()
+            .unwrap()
+            .parse()
+            .unwrap()
     }
 
     /// Waits until datagrams pass in both directions between the routers.

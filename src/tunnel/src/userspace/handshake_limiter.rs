@@ -62,7 +62,13 @@ impl HandshakeLimiter {
     }
 
     /// Checks an initiation or a response. `is_known` is true if `from` is a peer's endpoint.
-    pub fn check(&mut self, from: SocketAddr, is_known: bool, message: Packet, now: Instant) -> Verdict {
+    pub fn check(
+        &mut self,
+        from: SocketAddr,
+        is_known: bool,
+        message: Packet,
+        now: Instant,
+    ) -> Verdict {
         if now.duration_since(self.window_start) >= WINDOW {
             (self.window_start, self.without_cookie, self.from_unknown) = (now, 0, 0);
             self.by_address.clear();
@@ -72,12 +78,20 @@ impl HandshakeLimiter {
         if !is_known && !take(&mut self.from_unknown, FROM_UNKNOWN_ADDRESSES) {
             return Verdict::Drop;
         }
-        let limiter = if self.without_cookie < WITHOUT_COOKIE { &self.relaxed } else { &self.strict };
+        let limiter = if self.without_cookie < WITHOUT_COOKIE {
+            &self.relaxed
+        } else {
+            &self.strict
+        };
         match limiter.verify_packet(from, message) {
             Ok(message) => {
                 let is_allowed = take(&mut self.without_cookie, WITHOUT_COOKIE)
                     || take(self.by_address.entry(from.ip()).or_default(), PER_ADDRESS);
-                if is_allowed { Verdict::Accept(message) } else { Verdict::Drop }
+                if is_allowed {
+                    Verdict::Accept(message)
+                } else {
+                    Verdict::Drop
+                }
             }
             Err(TunnResult::WriteToNetwork(reply)) => Verdict::Challenge(reply),
             Err(_) => Verdict::Drop,
@@ -101,17 +115,36 @@ mod tests {
 
     #[test]
     fn handshake_flood_needs_a_cookie_and_is_limited_per_address() {
-        let (key, now) = (PublicKey::from(&StaticSecret::from([1; 32])), Instant::now());
+        let (key, now) = (
+            PublicKey::from(&StaticSecret::from([1; 32])),
+            Instant::now(),
+        );
         let mut limiter = HandshakeLimiter::new(&key, now);
-        let mut sender = Tunn::new([2; 32].into(), key, None, None, IndexTable::from_os_rng(), limiter.for_session());
+        let mut sender = Tunn::new(
+            [2; 32].into(),
+            key,
+            None,
+            None,
+            IndexTable::from_os_rng(),
+            limiter.for_session(),
+        );
         let from = SocketAddr::from(([192, 0, 2, 1], 7373));
-        let mut check = |message: &[u8], now| limiter.check(from, false, Packet::copy_from(message), now);
+        let mut check =
+            |message: &[u8], now| limiter.check(from, false, Packet::copy_from(message), now);
 
-        let plain = sender.format_handshake_initiation(true).unwrap().into_bytes();
+        let plain = sender
+            .format_handshake_initiation(true)
+            .unwrap()
+            .into_bytes();
         assert!((0..WITHOUT_COOKIE).all(|_| matches!(check(&plain, now), Verdict::Accept(_))));
-        let Verdict::Challenge(cookie) = check(&plain, now) else { panic!("no cookie was required") };
+        let Verdict::Challenge(cookie) = check(&plain, now) else {
+            panic!("no cookie was required")
+        };
         sender.handle_incoming_packet(cookie);
-        let proven = sender.format_handshake_initiation(true).unwrap().into_bytes();
+        let proven = sender
+            .format_handshake_initiation(true)
+            .unwrap()
+            .into_bytes();
         assert!((0..PER_ADDRESS).all(|_| matches!(check(&proven, now), Verdict::Accept(_))));
         assert!(matches!(check(&proven, now), Verdict::Drop));
         assert!(matches!(check(&plain, now + WINDOW), Verdict::Accept(_)));

@@ -58,22 +58,39 @@ impl UserspaceWireGuard {
     /// Adopts or creates the TUN device, and opens a socket in the calling thread's namespace.
     /// Packets wait in the kernel until [`Self::start`].
     pub async fn open(config: &TunnelConfig, links: &Links) -> io::Result<Self> {
-        let is_restart = links.find().await?.is_some_and(|link| link.kind == Some(InfoKind::Tun));
+        let is_restart = links
+            .find()
+            .await?
+            .is_some_and(|link| link.kind == Some(InfoKind::Tun));
         let tun = config.router.run(|| {
-            let tun = DeviceBuilder::new().name(DEVICE).offload(true).inherit_enable_state().build_sync()?;
+            let tun = DeviceBuilder::new()
+                .name(DEVICE)
+                .offload(true)
+                .inherit_enable_state()
+                .build_sync()?;
             tun.persist()?;
             tun.set_nonblocking(true)?;
             Ok(tun)
         });
         let shared = Shared {
-            tun: tun.map_err(|error| context("open /dev/net/tun, which a kernel without WireGuard needs", error))?,
-            socket: Socket::bind(config.listen.ip()).map_err(|error| context("open the tunnel's socket", error))?,
+            tun: tun.map_err(|error| {
+                context(
+                    "open /dev/net/tun, which a kernel without WireGuard needs",
+                    error,
+                )
+            })?,
+            socket: Socket::bind(config.listen.ip())
+                .map_err(|error| context("open the tunnel's socket", error))?,
             protocol: Mutex::new(Protocol::new(&config.private_key, config.keepalive_s())),
             timers_needed: Condvar::new(),
             is_stopping: AtomicBool::new(false),
             stop_event: eventfd(0, EventfdFlags::CLOEXEC)?,
         };
-        Ok(Self { shared: Arc::new(shared), threads: Vec::new(), is_restart })
+        Ok(Self {
+            shared: Arc::new(shared),
+            threads: Vec::new(),
+            is_restart,
+        })
     }
 
     /// Returns the port of the socket.
@@ -83,9 +100,13 @@ impl UserspaceWireGuard {
 
     /// Replaces the peers and their allowed IPs. No packet of a removed peer is decrypted later.
     pub fn update(&self, desired: &DesiredState) {
-        let peers = desired.peers_down_first().map(|(_, peer)| (peer.public_key, *peer)).collect();
+        let peers = desired
+            .peers_down_first()
+            .map(|(_, peer)| (peer.public_key, *peer))
+            .collect();
         let allowed_ips = desired.allowed_ips();
-        self.shared.with_protocol(|protocol, _| protocol.configure(&peers, allowed_ips));
+        self.shared
+            .with_protocol(|protocol, _| protocol.configure(&peers, allowed_ips));
     }
 
     /// Starts a handshake with each connected peer. While the port sharing rules were missing,
@@ -109,7 +130,8 @@ impl UserspaceWireGuard {
                     tracing::warn!(%error, "the tunnel's thread {name} failed; the tunnel will be reopened");
                 }
             });
-            self.threads.push(thread.map_err(|error| context("start the tunnel's threads", error))?);
+            self.threads
+                .push(thread.map_err(|error| context("start the tunnel's threads", error))?);
         }
         if std::mem::take(&mut self.is_restart) {
             self.shared.with_protocol(Protocol::connect_to_live_peers);
@@ -162,7 +184,13 @@ impl Shared {
 
     /// Blocks until `source` is readable or the threads must stop.
     fn wait_for(&self, source: &impl AsFd) -> io::Result<()> {
-        match poll(&mut [PollFd::new(source, PollFlags::IN), PollFd::new(&self.stop_event, PollFlags::IN)], None) {
+        match poll(
+            &mut [
+                PollFd::new(source, PollFlags::IN),
+                PollFd::new(&self.stop_event, PollFlags::IN),
+            ],
+            None,
+        ) {
             Ok(_) | Err(Errno::INTR) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -173,15 +201,22 @@ impl Shared {
         let mut segments = vec![[0; NETWORK_MTU as usize]; MAX_SEGMENTS];
         let mut sizes = [0; MAX_SEGMENTS];
         while self.is_running() {
-            match self.tun.recv_multiple(&mut unsegmented, &mut segments, &mut sizes, 0) {
+            match self
+                .tun
+                .recv_multiple(&mut unsegmented, &mut segments, &mut sizes, 0)
+            {
                 Ok(count) => self.with_protocol(|protocol, datagrams| {
                     for (segment, size) in segments.iter().zip(sizes).take(count) {
                         protocol.encrypt(&segment[..size], datagrams);
                     }
                 }),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait_for(&self.tun)?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.wait_for(&self.tun)?
+                }
                 // The device was deleted.
-                Err(error) if Errno::from_io_error(&error) == Some(Errno::BADFD) => return Err(error),
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::BADFD) => {
+                    return Err(error);
+                }
                 Err(error) => tracing::debug!(%error, "dropped a packet from the TUN device"),
             }
         }
@@ -191,15 +226,21 @@ impl Shared {
     fn decrypt_loop(&self) -> io::Result<()> {
         // The pages of this allocation use no memory until a datagram is written to them.
         let mut storage = vec![0; RECEIVE_BATCH * MAX_PACKET_BYTES];
-        let mut buffers: Vec<_> = storage.chunks_mut(MAX_PACKET_BYTES).map(IoSliceMut::new).collect();
+        let mut buffers: Vec<_> = storage
+            .chunks_mut(MAX_PACKET_BYTES)
+            .map(IoSliceMut::new)
+            .collect();
         let mut metadata = [RecvMeta::default(); RECEIVE_BATCH];
         let (mut packets, mut coalescer) = (Vec::new(), GROTable::new());
         while self.is_running() {
             let count = match self.socket.receive(&mut buffers, &mut metadata) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait_for(&self.socket).map(|()| 0),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.wait_for(&self.socket).map(|()| 0)
+                }
                 result => result,
             }?;
-            for (position, (buffer, meta)) in buffers.iter().zip(&metadata).take(count).enumerate() {
+            for (position, (buffer, meta)) in buffers.iter().zip(&metadata).take(count).enumerate()
+            {
                 self.with_protocol(|protocol, datagrams| {
                     for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
                         let packet = protocol.decrypt(canonical(meta.addr), datagram, datagrams);
@@ -207,7 +248,10 @@ impl Shared {
                     }
                 });
                 if packets.len() >= WRITE_BATCH || position + 1 == count {
-                    if let Err(error) = self.tun.send_multiple(&mut coalescer, &mut packets, VIRTIO_NET_HDR_LEN) {
+                    if let Err(error) =
+                        self.tun
+                            .send_multiple(&mut coalescer, &mut packets, VIRTIO_NET_HDR_LEN)
+                    {
                         tracing::debug!(%error, "dropped a packet for the TUN device");
                     }
                     packets.clear();
@@ -220,9 +264,14 @@ impl Shared {
     fn timer_loop(&self) -> io::Result<()> {
         while self.is_running() {
             self.with_protocol(Protocol::run_timers);
-            let protocol = self.timers_needed.wait_while(self.lock(), |p| self.is_running() && !p.needs_timers());
+            let protocol = self
+                .timers_needed
+                .wait_while(self.lock(), |p| self.is_running() && !p.needs_timers());
             let protocol = protocol.unwrap_or_else(PoisonError::into_inner);
-            drop(self.timers_needed.wait_timeout_while(protocol, TIMER_INTERVAL, |_| self.is_running()));
+            drop(
+                self.timers_needed
+                    .wait_timeout_while(protocol, TIMER_INTERVAL, |_| self.is_running()),
+            );
         }
         Ok(())
     }
@@ -260,7 +309,8 @@ impl ExpandBuffer for TunPacket {
     }
 
     fn buf_extend_from_slice(&mut self, bytes: &[u8]) {
-        self.0.reserve_exact(MAX_PACKET_BYTES.saturating_sub(self.0.len()));
+        self.0
+            .reserve_exact(MAX_PACKET_BYTES.saturating_sub(self.0.len()));
         self.0.extend_from_slice(bytes);
     }
 }

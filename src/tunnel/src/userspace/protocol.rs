@@ -27,7 +27,8 @@ const MAX_QUEUED: usize = 2_048;
 const MAX_HANDSHAKE_BURST: usize = 128;
 /// When an unanswered handshake is repeated. The standard 5 s would stall the first connections to
 /// a node that receives this node's key a moment later.
-const HANDSHAKE_RETRY: RangeInclusive<Duration> = Duration::from_millis(700)..=Duration::from_millis(1_300);
+const HANDSHAKE_RETRY: RangeInclusive<Duration> =
+    Duration::from_millis(700)..=Duration::from_millis(1_300);
 /// WireGuard pads packets to a multiple of this size.
 const PADDING_BYTES: usize = 16;
 const IPV4_HEADER_BYTES: usize = 20;
@@ -80,13 +81,19 @@ impl Protocol {
     }
 
     /// Replaces the peers and their prefixes. Ends the sessions of removed peers.
-    pub fn configure(&mut self, peers: &BTreeMap<PublicKey, Peer>, allowed_ips: BTreeMap<Ipv4Net, PublicKey>) {
+    pub fn configure(
+        &mut self,
+        peers: &BTreeMap<PublicKey, Peer>,
+        allowed_ips: BTreeMap<Ipv4Net, PublicKey>,
+    ) {
         self.allowed_ips = allowed_ips;
         if self.peers == *peers {
             return;
         }
         self.sessions.retain(|key, session| {
-            let (Some(old), Some(new)) = (self.peers.get(key), peers.get(key)) else { return false };
+            let (Some(old), Some(new)) = (self.peers.get(key), peers.get(key)) else {
+                return false;
+            };
             if old.endpoint != new.endpoint {
                 session.learned_endpoint = new.endpoint;
             }
@@ -94,18 +101,30 @@ impl Protocol {
         });
         self.peers.clone_from(peers);
         let (down, live): (Vec<&Peer>, _) = peers.values().partition(|peer| peer.is_down);
-        self.by_endpoint = down.into_iter().chain(live).map(|peer| (peer.endpoint, peer.public_key)).collect();
+        self.by_endpoint = down
+            .into_iter()
+            .chain(live)
+            .map(|peer| (peer.endpoint, peer.public_key))
+            .collect();
     }
 
     /// Encrypts an IP packet for the peer that has its destination. Queues it if there is no
     /// session yet, and drops it if there is no such peer.
     pub fn encrypt(&mut self, packet: &[u8], datagrams: &mut Datagrams) {
-        let Some(key) = Ipv4Header::parse(packet).and_then(|header| self.owner(header.destination)) else { return };
+        let Some(key) = Ipv4Header::parse(packet).and_then(|header| self.owner(header.destination))
+        else {
+            return;
+        };
         let mut padded = Packet::copy_from(packet);
-        let padded_len = packet.len().next_multiple_of(PADDING_BYTES).min(NETWORK_MTU.into());
+        let padded_len = packet
+            .len()
+            .next_multiple_of(PADDING_BYTES)
+            .min(NETWORK_MTU.into());
         padded.buf_mut().resize(padded_len.max(packet.len()), 0);
         let has_room = self.queued < MAX_QUEUED;
-        let Some(session) = self.session(key) else { return };
+        let Some(session) = self.session(key) else {
+            return;
+        };
         match session.noise.encapsulate_with_session(padded) {
             Ok(datagram) => datagrams.push((session.learned_endpoint, datagram.into_bytes())),
             Err(padded) => {
@@ -121,7 +140,12 @@ impl Protocol {
 
     /// Processes a datagram. Returns the IP packet in it, if the packet is authentic and its source
     /// address belongs to its sender.
-    pub fn decrypt(&mut self, from: SocketAddr, datagram: &[u8], datagrams: &mut Datagrams) -> Option<Packet> {
+    pub fn decrypt(
+        &mut self,
+        from: SocketAddr,
+        datagram: &[u8],
+        datagrams: &mut Datagrams,
+    ) -> Option<Packet> {
         let message = self.admit(from, datagram, datagrams)?;
         let key = self.identify(from, &message, datagrams)?;
         // The timestamps that reveal a replayed initiation end with the session, and a cookie reply
@@ -151,13 +175,23 @@ impl Protocol {
     }
 
     /// Parses a datagram, and applies the rate limit if it is part of a handshake.
-    fn admit(&mut self, from: SocketAddr, datagram: &[u8], datagrams: &mut Datagrams) -> Option<WgKind> {
+    fn admit(
+        &mut self,
+        from: SocketAddr,
+        datagram: &[u8],
+        datagrams: &mut Datagrams,
+    ) -> Option<WgKind> {
         let packet = Packet::copy_from(datagram);
         // Types 1 and 2 are the initiation and the response.
         if !matches!(datagram, [1 | 2, ..]) {
             return packet.try_into_wg().ok();
         }
-        match self.limiter.check(from, self.by_endpoint.contains_key(&from), packet, Instant::now()) {
+        match self.limiter.check(
+            from,
+            self.by_endpoint.contains_key(&from),
+            packet,
+            Instant::now(),
+        ) {
             Verdict::Accept(message) => return Some(message),
             Verdict::Challenge(reply) => datagrams.push((from, reply.into())),
             Verdict::Drop => {}
@@ -166,10 +200,16 @@ impl Protocol {
     }
 
     /// Returns the key that a message claims to be from.
-    fn identify(&mut self, from: SocketAddr, message: &WgKind, datagrams: &mut Datagrams) -> Option<PublicKey> {
+    fn identify(
+        &mut self,
+        from: SocketAddr,
+        message: &WgKind,
+        datagrams: &mut Datagrams,
+    ) -> Option<PublicKey> {
         let index = match message {
             WgKind::HandshakeInit(initiation) => {
-                let handshake = parse_handshake_anon(&self.private_key, &self.public_key, initiation);
+                let handshake =
+                    parse_handshake_anon(&self.private_key, &self.public_key, initiation);
                 return handshake.ok().map(|handshake| handshake.peer_static_public);
             }
             WgKind::HandshakeResp(response) => response.receiver_idx,
@@ -197,7 +237,11 @@ impl Protocol {
         let mut due = Vec::new();
         self.sessions.retain(|key, session| {
             let result = session.noise.update_timers();
-            result.map(|message| due.extend(message.map(|message| (*key, session.learned_endpoint, message)))).is_ok()
+            result
+                .map(|message| {
+                    due.extend(message.map(|message| (*key, session.learned_endpoint, message)))
+                })
+                .is_ok()
         });
         for (key, learned, message) in due {
             // The learned endpoint may be obsolete, so a handshake also tries the configured one.
@@ -211,14 +255,26 @@ impl Protocol {
         if self.keepalive_s.is_some() {
             self.connect_to_live_peers(datagrams);
         }
-        self.by_index.retain(|index, _| self.index_table.in_use(*index));
-        self.queued = self.sessions.values().map(|session| session.queue.len()).sum();
+        self.by_index
+            .retain(|index, _| self.index_table.in_use(*index));
+        self.queued = self
+            .sessions
+            .values()
+            .map(|session| session.queue.len())
+            .sum();
     }
 
     /// Starts handshakes with a bounded number of the live peers that have no session.
     pub fn connect_to_live_peers(&mut self, datagrams: &mut Datagrams) {
-        let unconnected = self.peers.iter().filter(|(key, peer)| !peer.is_down && !self.sessions.contains_key(*key));
-        for key in unconnected.map(|(key, _)| *key).take(MAX_HANDSHAKE_BURST).collect::<Vec<_>>() {
+        let unconnected = self
+            .peers
+            .iter()
+            .filter(|(key, peer)| !peer.is_down && !self.sessions.contains_key(*key));
+        for key in unconnected
+            .map(|(key, _)| *key)
+            .take(MAX_HANDSHAKE_BURST)
+            .collect::<Vec<_>>()
+        {
             self.initiate(key, datagrams);
         }
     }
@@ -232,7 +288,9 @@ impl Protocol {
 
     /// Starts a handshake, unless one is in progress.
     fn initiate(&mut self, key: PublicKey, datagrams: &mut Datagrams) {
-        let Some(session) = self.session(key) else { return };
+        let Some(session) = self.session(key) else {
+            return;
+        };
         let endpoint = session.learned_endpoint;
         if let Some(initiation) = session.noise.format_handshake_initiation(false) {
             self.send(key, endpoint, initiation.into(), datagrams);
@@ -255,9 +313,23 @@ impl Protocol {
         let peer = self.peers.get(&key)?;
         Some(self.sessions.entry(key).or_insert_with(|| {
             let (indexes, limiter) = (self.index_table.clone(), self.limiter.for_session());
-            let mut noise = Tunn::new(self.private_key.clone(), key.into(), None, self.keepalive_s, indexes, limiter);
-            noise.dangerously_set_timer_params(TimerParams { rekey_timeout: HANDSHAKE_RETRY, ..Default::default() });
-            Box::new(Session { noise, learned_endpoint: peer.endpoint, queue: VecDeque::new() })
+            let mut noise = Tunn::new(
+                self.private_key.clone(),
+                key.into(),
+                None,
+                self.keepalive_s,
+                indexes,
+                limiter,
+            );
+            noise.dangerously_set_timer_params(TimerParams {
+                rekey_timeout: HANDSHAKE_RETRY,
+                ..Default::default()
+            });
+            Box::new(Session {
+                noise,
+                learned_endpoint: peer.endpoint,
+                queue: VecDeque::new(),
+            })
         }))
     }
 
@@ -280,8 +352,14 @@ impl Ipv4Header {
     fn parse(packet: &[u8]) -> Option<Self> {
         let header: &[u8; IPV4_HEADER_BYTES] = packet.first_chunk()?;
         let total_len = usize::from(u16::from_be_bytes([header[2], header[3]]));
-        let address = |at: usize| Ipv4Addr::new(header[at], header[at + 1], header[at + 2], header[at + 3]);
-        let is_valid = header[0] >> 4 == 4 && (IPV4_HEADER_BYTES..=packet.len()).contains(&total_len);
-        is_valid.then(|| Self { total_len, source: address(12), destination: address(16) })
+        let address =
+            |at: usize| Ipv4Addr::new(header[at], header[at + 1], header[at + 2], header[at + 3]);
+        let is_valid =
+            header[0] >> 4 == 4 && (IPV4_HEADER_BYTES..=packet.len()).contains(&total_len);
+        is_valid.then(|| Self {
+            total_len,
+            source: address(12),
+            destination: address(16),
+        })
     }
 }

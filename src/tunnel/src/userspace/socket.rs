@@ -42,7 +42,12 @@ impl Socket {
         }
         let socket = UdpSocket::from(socket);
         let state = UdpSocketState::new((&socket).into())?;
-        Ok(Self { port: socket.local_addr()?.port(), max_segments: state.max_gso_segments(), socket, state })
+        Ok(Self {
+            port: socket.local_addr()?.port(),
+            max_segments: state.max_gso_segments(),
+            socket,
+            state,
+        })
     }
 
     /// Returns the local port.
@@ -51,7 +56,11 @@ impl Socket {
     }
 
     /// Receives into `buffers`, and returns how many were filled. Each may hold several datagrams.
-    pub fn receive(&self, buffers: &mut [IoSliceMut<'_>], metadata: &mut [RecvMeta]) -> io::Result<usize> {
+    pub fn receive(
+        &self,
+        buffers: &mut [IoSliceMut<'_>],
+        metadata: &mut [RecvMeta],
+    ) -> io::Result<usize> {
         self.state.recv((&self.socket).into(), buffers, metadata)
     }
 
@@ -59,9 +68,16 @@ impl Socket {
     pub fn send(&self, mut datagrams: &[(SocketAddr, Packet)]) {
         while let [(destination, first), ..] = datagrams {
             let batch;
-            (batch, datagrams) = datagrams.split_at(self.batch_len(*destination, first.len(), datagrams));
+            (batch, datagrams) =
+                datagrams.split_at(self.batch_len(*destination, first.len(), datagrams));
             // The port sharing rules recognize a batch by its size.
-            if batch.len() > 1 && batch.iter().map(|(_, datagram)| datagram.len()).sum::<usize>() > MAX_DATAGRAM_BYTES {
+            if batch.len() > 1
+                && batch
+                    .iter()
+                    .map(|(_, datagram)| datagram.len())
+                    .sum::<usize>()
+                    > MAX_DATAGRAM_BYTES
+            {
                 let parts: Vec<&[u8]> = batch.iter().map(|(_, datagram)| &**datagram).collect();
                 if self.transmit(*destination, &parts.concat(), Some(first.len())) {
                     continue;
@@ -76,7 +92,12 @@ impl Socket {
 
     /// Returns how many of the first datagrams form a batch. They have the same destination and
     /// size, except that the last one may be smaller.
-    fn batch_len(&self, destination: SocketAddr, size: usize, datagrams: &[(SocketAddr, Packet)]) -> usize {
+    fn batch_len(
+        &self,
+        destination: SocketAddr,
+        size: usize,
+        datagrams: &[(SocketAddr, Packet)],
+    ) -> usize {
         let limit = self.max_segments.min(MAX_BATCH_BYTES / size.max(1));
         let mut previous_size = size;
         let batch = datagrams.iter().take(limit).take_while(|(to, datagram)| {
@@ -86,10 +107,23 @@ impl Socket {
         batch.count().max(1)
     }
 
-    fn transmit(&self, destination: SocketAddr, contents: &[u8], segment_size: Option<usize>) -> bool {
-        let transmit = Transmit { destination, ecn: None, contents, segment_size, src_ip: None };
+    fn transmit(
+        &self,
+        destination: SocketAddr,
+        contents: &[u8],
+        segment_size: Option<usize>,
+    ) -> bool {
+        let transmit = Transmit {
+            destination,
+            ecn: None,
+            contents,
+            segment_size,
+            src_ip: None,
+        };
         let result = self.state.try_send((&self.socket).into(), &transmit);
-        result.inspect_err(|error| tracing::trace!(%error, %destination, "cannot send to a peer")).is_ok()
+        result
+            .inspect_err(|error| tracing::trace!(%error, %destination, "cannot send to a peer"))
+            .is_ok()
     }
 }
 

@@ -13,8 +13,13 @@ static DIR: LazyLock<tempfile::TempDir> =
 fuzz_target!(|data: &[u8]| {
     let file: PathBuf = DIR.path().join("compose.yml");
     std::fs::write(&file, data).expect("failed to write the Compose file");
-    let options =
-        LoadOptions { files: &[file], stack: "s", profiles: &[], environment: Variables::new(), env_files: &[] };
+    let options = LoadOptions {
+        files: &[file],
+        stack: "s",
+        profiles: &[],
+        environment: Variables::new(),
+        env_files: &[],
+    };
     if let Err(error) = load(&options) {
         assert!(!error.to_string().is_empty());
     }

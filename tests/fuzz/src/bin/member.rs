@@ -18,8 +18,14 @@ fuzz_target!(|data: &[u8]| {
             0 => node.feed(Event::LinkLost { node: id(2) }),
             1 => node.wait(Duration::from_millis(body.len() as u64)),
             2 => node.wait(Duration::from_secs(body.len() as u64 & 63)),
-            3 => node.feed(Event::Message { from: id(3), bytes: body.to_vec() }),
-            _ => node.feed(Event::Message { from: id(2), bytes: body.to_vec() }),
+            3 => node.feed(Event::Message {
+                from: id(3),
+                bytes: body.to_vec(),
+            }),
+            _ => node.feed(Event::Message {
+                from: id(2),
+                bytes: body.to_vec(),
+            }),
         }
     }
     Node::start(boot(1, node.disk, None)).expect("the node must boot from the disk that it wrote");

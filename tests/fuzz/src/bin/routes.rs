@@ -16,11 +16,17 @@ const MAX_EVENTS: usize = 200;
 fuzz_target!(|data: &[u8]| {
     let mut node = Node::founder();
     node.wait(Duration::from_secs(5));
-    node.request(Request::CreateService { spec_json: SPEC.to_owned(), auth: None });
+    node.request(Request::CreateService {
+        spec_json: SPEC.to_owned(),
+        auth: None,
+    });
     for (tag, body) in frames(data).take(MAX_EVENTS) {
         match tag & 3 {
             1 => node.wait(Duration::from_millis(body.len() as u64)),
-            _ => node.feed(Event::Message { from: id(2), bytes: body.to_vec() }),
+            _ => node.feed(Event::Message {
+                from: id(2),
+                bytes: body.to_vec(),
+            }),
         }
     }
 });

@@ -48,7 +48,9 @@ secrets: {token: {external: true}}
 ";
 
 fn main() -> io::Result<()> {
-    let dir = std::env::args_os().nth(1).ok_or_else(|| io::Error::other("usage: seeds DIR"))?;
+    let dir = std::env::args_os()
+        .nth(1)
+        .ok_or_else(|| io::Error::other("usage: seeds DIR"))?;
     let write = |target: &str, name: &str, bytes: &[u8]| {
         let dir = Path::new(&dir).join(target);
         std::fs::create_dir_all(&dir)?;
@@ -59,9 +61,17 @@ fn main() -> io::Result<()> {
         write("wire", &number.to_string(), bytes)?;
     }
     // Use the whole recording and two prefixes of it.
-    for (name, count) in [("hello", 4), ("half", received.len() / 2), ("all", received.len())] {
+    for (name, count) in [
+        ("hello", 4),
+        ("half", received.len() / 2),
+        ("all", received.len()),
+    ] {
         let mut input = Vec::new();
-        for (waited, bytes) in received.iter().take(count).filter(|(_, bytes)| bytes.len() < usize::from(u16::MAX)) {
+        for (waited, bytes) in received
+            .iter()
+            .take(count)
+            .filter(|(_, bytes)| bytes.len() < usize::from(u16::MAX))
+        {
             push_frame(&mut input, 1, &vec![0; waited.as_millis() as usize]);
             push_frame(&mut input, 4, bytes);
         }
@@ -70,7 +80,11 @@ fn main() -> io::Result<()> {
     }
     let mut input = Vec::new();
     for (key, value) in disk {
-        push_frame(&mut input, u8::try_from(key.len()).map_err(io::Error::other)?, &[key, value].concat());
+        push_frame(
+            &mut input,
+            u8::try_from(key.len()).map_err(io::Error::other)?,
+            &[key, value].concat(),
+        );
     }
     write("disk", "all", &input)?;
     for (number, spec) in SPECS.iter().enumerate() {
@@ -85,11 +99,28 @@ fn main() -> io::Result<()> {
     // Each seed has the tunnel kind, task id, target port and two datagrams. The mesh's fuzz
     // harness publishes this task and port.
     for kind in [1_u8, 3, 5] {
-        let header = [&[kind][..], &0x7065_6572_u128.to_be_bytes(), &80_u16.to_be_bytes()].concat();
-        write("tunnel", &kind.to_string(), &[&header[..], &[0, 3], b"one", &[0, 0]].concat())?;
+        let header = [
+            &[kind][..],
+            &0x7065_6572_u128.to_be_bytes(),
+            &80_u16.to_be_bytes(),
+        ]
+        .concat();
+        write(
+            "tunnel",
+            &kind.to_string(),
+            &[&header[..], &[0, 3], b"one", &[0, 0]].concat(),
+        )?;
     }
-    write("proxy", "v1", b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\nGET")?;
-    write("proxy", "v2", b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x01\x0a\0\0\x02\xdc\x04\x01\xbbGET")?;
+    write(
+        "proxy",
+        "v1",
+        b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\nGET",
+    )?;
+    write(
+        "proxy",
+        "v2",
+        b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x01\x0a\0\0\x02\xdc\x04\x01\xbbGET",
+    )?;
     let token = format!("PEERTKN-2-{0}-{0}-{1}", "0".repeat(25), "a".repeat(25));
     write("token", "good", token.as_bytes())
 }
@@ -104,8 +135,14 @@ fn record_traffic() -> (Vec<(Duration, Vec<u8>)>, peer_fuzz::Disk) {
         founder.wait(step);
         joiner.wait(step);
         waited += step;
-        if let Some(spec) = (round % 100 == 50).then(|| SPECS.get(round / 100)).flatten() {
-            joiner.request(Request::CreateService { spec_json: (*spec).to_owned(), auth: None });
+        if let Some(spec) = (round % 100 == 50)
+            .then(|| SPECS.get(round / 100))
+            .flatten()
+        {
+            joiner.request(Request::CreateService {
+                spec_json: (*spec).to_owned(),
+                auth: None,
+            });
         }
         // Deliver requests and their responses within the same round.
         for _ in 0..8 {

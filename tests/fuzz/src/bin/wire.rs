@@ -9,8 +9,8 @@ use peer_model::wire::message::Message;
 
 fuzz_target!(|data: &[u8]| {
     if let Ok(message) = codec::decode::<Message>(data, MAX_MESSAGE_BYTES) {
-        let decoded =
-            codec::decode::<Message>(&codec::encode(&message), usize::MAX).expect("an encoded message must decode");
+        let decoded = codec::decode::<Message>(&codec::encode(&message), usize::MAX)
+            .expect("an encoded message must decode");
         assert_eq!(decoded, message);
     }
 });

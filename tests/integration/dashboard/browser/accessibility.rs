@@ -69,8 +69,15 @@ async fn accessibility_violations(browser: &Browser) -> Vec<String> {
     let mut violations: Vec<String> = serde_json::from_value(browser.eval(script).await).unwrap();
     // Also check the browser's accessibility tree, which screen readers use.
     browser.devtools("Accessibility.enable", json!({})).await;
-    let tree = browser.devtools("Accessibility.getFullAXTree", json!({})).await;
-    for node in tree["nodes"].as_array().unwrap().iter().filter(|node| node["ignored"] != true) {
+    let tree = browser
+        .devtools("Accessibility.getFullAXTree", json!({}))
+        .await;
+    for node in tree["nodes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|node| node["ignored"] != true)
+    {
         let role = node["role"]["value"].as_str().unwrap_or_default();
         let name = node["name"]["value"].as_str().unwrap_or_default();
         let roles_needing_name = [
@@ -111,24 +118,41 @@ pub async fn assert_accessible(browser: &Browser, name: &str) {
     for scheme in ["dark", "light"] {
         emulate_scheme(browser, scheme).await;
         // New cards fade in. Spinners never finish.
-        let is_settled =
-            "document.getAnimations().every((a) => a.playState !== 'running' || a.animationName !== 'appear')";
+        let is_settled = "document.getAnimations().every((a) => a.playState !== 'running' || a.animationName !== 'appear')";
         browser.wait_until("the cards to appear", is_settled).await;
-        assert_eq!(accessibility_violations(browser).await, Vec::<String>::new(), "{scheme} {name}");
-        assert_eq!(axe_violations(browser, &axe).await, Vec::<String>::new(), "{scheme} {name}");
+        assert_eq!(
+            accessibility_violations(browser).await,
+            Vec::<String>::new(),
+            "{scheme} {name}"
+        );
+        assert_eq!(
+            axe_violations(browser, &axe).await,
+            Vec::<String>::new(),
+            "{scheme} {name}"
+        );
     }
     // At a width of 320 pixels (a small phone, or 400% zoom), only tables may scroll horizontally.
     let phone = json!({"width": 320, "height": 640, "deviceScaleFactor": 1, "mobile": false});
-    browser.devtools("Emulation.setDeviceMetricsOverride", phone).await;
+    browser
+        .devtools("Emulation.setDeviceMetricsOverride", phone)
+        .await;
     let fits = "innerWidth === 320 && document.documentElement.scrollWidth <= 320";
-    browser.wait_until(&format!("{name} to fit on a phone"), fits).await;
-    browser.screenshot(&format!("phone-{}", name.replace(['/', '#'], "-"))).await;
-    browser.devtools("Emulation.clearDeviceMetricsOverride", json!({})).await;
+    browser
+        .wait_until(&format!("{name} to fit on a phone"), fits)
+        .await;
+    browser
+        .screenshot(&format!("phone-{}", name.replace(['/', '#'], "-")))
+        .await;
+    browser
+        .devtools("Emulation.clearDeviceMetricsOverride", json!({}))
+        .await;
 }
 
 async fn emulate_scheme(browser: &Browser, scheme: &str) {
     let feature = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
-    browser.devtools("Emulation.setEmulatedMedia", feature).await;
+    browser
+        .devtools("Emulation.setEmulatedMedia", feature)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,32 +162,70 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
     deploy(&demo, 2).await;
     let (addr, token) = dashboard_link(&demo, 1);
     browser.open(&format!("http://{addr}/#token={token}")).await;
-    browser.wait_until("two running cards", &format!("{} === 2", card_count("[data-state=running]"))).await;
-    let container =
-        json!({"Image": "demo/greeter:1", "Mounts": [{"Type": "volume", "Source": "data", "Target": "/data"}]});
+    browser
+        .wait_until(
+            "two running cards",
+            &format!("{} === 2", card_count("[data-state=running]")),
+        )
+        .await;
+    let container = json!({"Image": "demo/greeter:1", "Mounts": [{"Type": "volume", "Source": "data", "Target": "/data"}]});
     let labels = json!({"com.docker.stack.namespace": "shop"});
     let network = json!({"Name": "back", "Driver": "overlay", "Labels": labels});
-    http::post("/networks/create", &network).send(&demo.socket(0)).await.expect_json(201);
+    http::post("/networks/create", &network)
+        .send(&demo.socket(0))
+        .await
+        .expect_json(201);
     let template = json!({"ContainerSpec": container, "Networks": [{"Target": "back"}]});
     let spec_json = json!({"Name": "db", "Labels": labels, "TaskTemplate": template}).to_string();
     demo.agent(0)
         .unwrap()
         .handle
-        .request(peer_core::io::Request::CreateService { spec_json, auth: None })
+        .request(peer_core::io::Request::CreateService {
+            spec_json,
+            auth: None,
+        })
         .await
         .unwrap();
     // Each view, with an element and the text that it shows once its data has arrived.
     let views = [
         ("", ".nodes", r"db\.1\srunning"),
-        ("services", "[data-part=services]", r"greeters\s+Healthy\s+2/2"),
-        ("service/greeters", "[data-part=memory]", r"Used\s[\d.]+ MiB"),
+        (
+            "services",
+            "[data-part=services]",
+            r"greeters\s+Healthy\s+2/2",
+        ),
+        (
+            "service/greeters",
+            "[data-part=memory]",
+            r"Used\s[\d.]+ MiB",
+        ),
         ("service/greeters/logs", ".log", "listening"),
-        ("service/greeters/history", "[data-part=history]", "Revision 1"),
-        ("stacks", ".stacks", "shop[^]*1 service · 1 network · 1 volume"),
-        ("stack/shop", "main", r"db\s+Healthy[^]*back\s+10\.[^]*data\s+node\d\s+db\s+bound"),
-        ("node/node2", "main", r"Used\s[\d.]+ [MG]iB[^]*node1\s+ready"),
+        (
+            "service/greeters/history",
+            "[data-part=history]",
+            "Revision 1",
+        ),
+        (
+            "stacks",
+            ".stacks",
+            "shop[^]*1 service · 1 network · 1 volume",
+        ),
+        (
+            "stack/shop",
+            "main",
+            r"db\s+Healthy[^]*back\s+10\.[^]*data\s+node\d\s+db\s+bound",
+        ),
+        (
+            "node/node2",
+            "main",
+            r"Used\s[\d.]+ [MG]iB[^]*node1\s+ready",
+        ),
         ("networks", "[data-part=networks]", r"ingress\s+10\."),
-        ("volumes", "[data-part=volumes]", r"data\s+node\d\s+db\s+bound"),
+        (
+            "volumes",
+            "[data-part=volumes]",
+            r"data\s+node\d\s+db\s+bound",
+        ),
         ("voters", "[data-part=voters]", "leader"),
         ("events", "[data-part=events]", "service create"),
     ];
@@ -175,9 +237,15 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
     // Tab must reach every control in document order, with a visible focus outline.
     // Reload first, because switching views moves the focus to the new view's content.
     browser.open("about:blank").await;
-    browser.open(&format!("http://{addr}/#/service/greeters")).await;
-    browser.wait_for_text("[data-part=events]", "service create").await;
-    browser.eval("document.activeElement.blur(); window.reached = []").await;
+    browser
+        .open(&format!("http://{addr}/#/service/greeters"))
+        .await;
+    browser
+        .wait_for_text("[data-part=events]", "service create")
+        .await;
+    browser
+        .eval("document.activeElement.blur(); window.reached = []")
+        .await;
     let count = browser
         .eval("return [...document.querySelectorAll('a[href], button, input, [tabindex=\"0\"]')].filter((e) => e.getClientRects().length).length")
         .await
@@ -192,19 +260,35 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
             has_outline,
             true,
             "no focus outline on: {}",
-            browser.eval("return document.activeElement.outerHTML").await
+            browser
+                .eval("return document.activeElement.outerHTML")
+                .await
         );
     }
     let reached = "new Set(window.reached.filter((e) => e.matches('a[href], button, input, [tabindex=\"0\"]'))).size";
     assert!(
-        browser.eval(&format!("return {reached}")).await.as_u64().unwrap() + 1 >= count,
+        browser
+            .eval(&format!("return {reached}"))
+            .await
+            .as_u64()
+            .unwrap()
+            + 1
+            >= count,
         "Tab should reach all controls, except one that was added or removed meanwhile"
     );
     let ordered = "window.reached.every((e, i) => !i || window.reached[i - 1].compareDocumentPosition(e) & 4 || e.matches('.skip'))";
-    assert_eq!(browser.eval(&format!("return {ordered}")).await, true, "the focus should follow document order");
+    assert_eq!(
+        browser.eval(&format!("return {ordered}")).await,
+        true,
+        "the focus should follow document order"
+    );
 
     // The theme follows the system until it is switched, and the choice outlasts a reload.
-    let background = async || browser.eval("return getComputedStyle(document.body).backgroundColor").await;
+    let background = async || {
+        browser
+            .eval("return getComputedStyle(document.body).backgroundColor")
+            .await
+    };
     let light = background().await;
     emulate_scheme(&browser, "dark").await;
     assert_ne!(background().await, light);

@@ -25,9 +25,15 @@ fn small_snapshot() -> Map<String, Value> {
             "cpus": 8_000_000_000u64, "memory": 16u64 << 30, "labels": {"zone": format!("z{n}")}, "blockedPorts": {}, "joined": 0, "leader": n == 0, "voter": n == 0});
         snapshot.insert(format!("node/n{n}"), node);
     }
-    snapshot.insert("usage/n0".to_owned(), json!({"cpu": [2_500, 8_000], "memory": [5u64 << 30, 16u64 << 30]}));
+    snapshot.insert(
+        "usage/n0".to_owned(),
+        json!({"cpu": [2_500, 8_000], "memory": [5u64 << 30, 16u64 << 30]}),
+    );
     // This engine is limited to a part of its machine, for example in a container.
-    snapshot.insert("usage/n1".to_owned(), json!({"cpu": null, "memory": [6u64 << 30, 64u64 << 30]}));
+    snapshot.insert(
+        "usage/n1".to_owned(),
+        json!({"cpu": null, "memory": [6u64 << 30, 64u64 << 30]}),
+    );
     let rollout = json!({"state": "updating", "message": "update in progress", "total": 8, "failed": 1, "started": 0});
     let service = json!({"id": "s0", "name": "web", "mode": "replicated", "replicas": 8, "running": 3, "desired": 8, "image": "shop:2", "ports": [],
         "rollout": rollout, "pending": null, "previous": true, "parallelism": 1, "order": "stop-first", "cpu": 500_000_000, "memory": 1u64 << 30, "updated": 0});
@@ -86,9 +92,12 @@ fn fake_task(index: usize, phase: &str) -> Value {
 
 fn asset_response(path: &str) -> String {
     let path = if path == "/" { "/index.html" } else { path };
-    let Ok(text) = std::fs::read_to_string(format!("{}/src/dashboard/src/assets{path}", env!("CARGO_MANIFEST_DIR")))
-    else {
-        return "HTTP/1.1 404 Not Found\r\nConnection: close\r\nContent-Length: 0\r\n\r\n".to_owned();
+    let Ok(text) = std::fs::read_to_string(format!(
+        "{}/src/dashboard/src/assets{path}",
+        env!("CARGO_MANIFEST_DIR")
+    )) else {
+        return "HTTP/1.1 404 Not Found\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
+            .to_owned();
     };
     let kind = match path.rsplit('.').next() {
         Some("css") => "text/css",
@@ -104,24 +113,36 @@ fn asset_response(path: &str) -> String {
 
 /// Serves the dashboard's assets, endless logs and a fake update stream. The stream sends
 /// `snapshot`. Then the first `changing_tasks` tasks fail and recover in turn.
-async fn serve_fake_dashboard(listener: TcpListener, snapshot: Map<String, Value>, changing_tasks: usize) {
+async fn serve_fake_dashboard(
+    listener: TcpListener,
+    snapshot: Map<String, Value>,
+    changing_tasks: usize,
+) {
     loop {
         let (mut socket, _) = listener.accept().await.unwrap();
         let snapshot = snapshot.clone();
         tokio::spawn(async move {
             let mut request = [0u8; 4096];
             let count = socket.read(&mut request).await.unwrap_or(0);
-            let line = String::from_utf8_lossy(&request[..count]).lines().next().unwrap_or_default().to_owned();
-            let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close\r\n\r\n";
+            let line = String::from_utf8_lossy(&request[..count])
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .to_owned();
+            let head =
+                "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close\r\n\r\n";
             let response = match line.split(' ').nth(1) {
                 Some("/logs/s0/follow") => {
                     let mut batch = head.to_owned();
                     for start in (0..).step_by(LOG_BATCH) {
-                        let line =
-                            |n| json!({"task": "t2", "at": 0, "stderr": false, "text": format!("<img> line {n}")});
+                        let line = |n| json!({"task": "t2", "at": 0, "stderr": false, "text": format!("<img> line {n}")});
                         let lines: Value = (start..start + LOG_BATCH).map(line).collect();
                         batch += &format!("event: lines\ndata: {lines}\n\n");
-                        if socket.write_all(std::mem::take(&mut batch).as_bytes()).await.is_err() {
+                        if socket
+                            .write_all(std::mem::take(&mut batch).as_bytes())
+                            .await
+                            .is_err()
+                        {
                             break;
                         }
                         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -129,19 +150,26 @@ async fn serve_fake_dashboard(listener: TcpListener, snapshot: Map<String, Value
                     return;
                 }
                 Some("/stream") => {
-                    let snapshot_event = format!("{head}event: snapshot\ndata: {}\n\n", Value::Object(snapshot));
+                    let snapshot_event = format!(
+                        "{head}event: snapshot\ndata: {}\n\n",
+                        Value::Object(snapshot)
+                    );
                     if socket.write_all(snapshot_event.as_bytes()).await.is_err() {
                         return;
                     }
                     // Each change carries the time at which it was sent.
                     for index in (0..changing_tasks).cycle() {
                         for phase in ["failed", "running"] {
-                            let sent =
-                                std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis();
+                            let sent = std::time::SystemTime::now()
+                                .duration_since(std::time::UNIX_EPOCH)
+                                .unwrap()
+                                .as_millis();
                             let mut task = fake_task(index, phase);
                             task["error"] = json!(format!("sent at {sent}"));
-                            let change =
-                                format!("event: change\ndata: {}\n\n", json!({format!("task/t{index}"): task}));
+                            let change = format!(
+                                "event: change\ndata: {}\n\n",
+                                json!({format!("task/t{index}"): task})
+                            );
                             if socket.write_all(change.as_bytes()).await.is_err() {
                                 return;
                             }
@@ -168,7 +196,9 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
     let addr: SocketAddr = listener.local_addr().unwrap();
     tokio::spawn(serve_fake_dashboard(listener, small_snapshot(), 0));
     browser.open(&format!("http://{addr}/")).await;
-    browser.wait_until("all cards", &format!("{} === 5", card_count(""))).await;
+    browser
+        .wait_until("all cards", &format!("{} === 5", card_count("")))
+        .await;
     // Each state has its own label and its own icon.
     let mut icons = std::collections::BTreeSet::new();
     for state in ["preparing", "starting", "running", "draining", "failed"] {
@@ -176,25 +206,42 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
         let text = browser.eval(&format!("return {card}.innerText")).await;
         assert!(text.as_str().unwrap().contains(state), "{state}: {text}");
         let icon = browser
-            .eval(&format!("return getComputedStyle({card}.querySelector('.status'), '::before').maskImage"))
+            .eval(&format!(
+                "return getComputedStyle({card}.querySelector('.status'), '::before').maskImage"
+            ))
             .await;
-        assert!(icon != "none" && icons.insert(icon.to_string()), "{state} has no icon of its own: {icon}");
+        assert!(
+            icon != "none" && icons.insert(icon.to_string()),
+            "{state} has no icon of its own: {icon}"
+        );
     }
     // Cards distinguish the old version from the new one.
     for (age, tag, count) in [("old", r"shop:1\nold", 1), ("new", r"shop:2\nnew", 4)] {
         let matching_cards = format!(
             "[...document.querySelectorAll('.task[data-age={age}]')].filter(t => t.innerText.includes('{tag}')).length"
         );
-        assert_eq!(browser.eval(&format!("return {matching_cards}")).await, count, "{age}");
+        assert_eq!(
+            browser.eval(&format!("return {matching_cards}")).await,
+            count,
+            "{age}"
+        );
     }
     let node_header = |n: usize| {
         let browser = &browser;
         async move {
-            let text = browser.eval(&format!("return document.querySelectorAll('.node .head')[{n}].innerText")).await;
+            let text = browser
+                .eval(&format!(
+                    "return document.querySelectorAll('.node .head')[{n}].innerText"
+                ))
+                .await;
             text.as_str().unwrap().to_owned()
         }
     };
-    let (first, second, third) = (node_header(0).await, node_header(1).await, node_header(2).await);
+    let (first, second, third) = (
+        node_header(0).await,
+        node_header(1).await,
+        node_header(2).await,
+    );
     for text in [
         "leader",
         "this node",
@@ -206,19 +253,29 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
         assert!(first.contains(text), "{text} is missing in\n{first}");
     }
     // Suspect and down nodes show their last-seen time. Unavailable stats are omitted.
-    for (text, status) in [(&second, ["suspect", "Not responding, last seen "]), (&third, ["down", "Last seen "])] {
+    for (text, status) in [
+        (&second, ["suspect", "Not responding, last seen "]),
+        (&third, ["down", "Last seen "]),
+    ] {
         assert!(
-            status.iter().all(|part| text.contains(part)) && text.contains("2023") && text.contains("drain"),
+            status.iter().all(|part| text.contains(part))
+                && text.contains("2023")
+                && text.contains("drain"),
             "{text}"
         );
     }
-    assert!(second.contains("6 GiB of 64 GiB\nengine has 16 GiB") && second.contains("CPU\n8 cores"), "{second}");
+    assert!(
+        second.contains("6 GiB of 64 GiB\nengine has 16 GiB") && second.contains("CPU\n8 cores"),
+        "{second}"
+    );
     assert!(!third.contains(" of "), "{third}");
     browser.screenshot("states").await;
     assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
     assert_accessible(&browser, "states").await;
     browser.click(".rollouts a").await;
-    browser.wait_for_text("[data-part=previous]", r"shop:1\s+web\.4\s+draining").await;
+    browser
+        .wait_for_text("[data-part=previous]", r"shop:1\s+web\.4\s+draining")
+        .await;
     assert_accessible(&browser, "rolling-update").await;
 }
 
@@ -229,25 +286,48 @@ async fn followed_logs_are_bounded_and_can_be_paused_and_filtered() {
     let addr = listener.local_addr().unwrap();
     tokio::spawn(serve_fake_dashboard(listener, small_snapshot(), 0));
     browser.open(&format!("http://{addr}/#token=any")).await;
-    browser.open(&format!("http://{addr}/#/service/web/logs")).await;
+    browser
+        .open(&format!("http://{addr}/#/service/web/logs"))
+        .await;
     let first_number = "Number(document.querySelector('.log-line')?.textContent.split(' ').at(-1))";
-    browser.wait_until("the oldest lines to be dropped", &format!("{first_number} > 0")).await;
-    let is_at_end =
-        "const log = document.querySelector('.log'); return log.scrollHeight - log.scrollTop - log.clientHeight < 2";
+    browser
+        .wait_until(
+            "the oldest lines to be dropped",
+            &format!("{first_number} > 0"),
+        )
+        .await;
+    let is_at_end = "const log = document.querySelector('.log'); return log.scrollHeight - log.scrollTop - log.clientHeight < 2";
     assert_eq!(browser.eval(is_at_end).await, true);
-    assert_eq!(browser.eval("return document.querySelectorAll('.log-line').length").await, 2_000);
+    assert_eq!(
+        browser
+            .eval("return document.querySelectorAll('.log-line').length")
+            .await,
+        2_000
+    );
 
     browser.click(".toolbar button").await;
     browser.wait_for_text(".toolbar", "Paused").await;
-    let first = browser.eval(&format!("return {first_number}")).await.as_u64().unwrap();
-    browser.wait_for_text(".toolbar", r"Paused, [1-9]\S* new lines").await;
+    let first = browser
+        .eval(&format!("return {first_number}"))
+        .await
+        .as_u64()
+        .unwrap();
+    browser
+        .wait_for_text(".toolbar", r"Paused, [1-9]\S* new lines")
+        .await;
     let last = first + 1_999;
-    browser.type_text(".toolbar input", &format!("LINE {last}")).await;
+    browser
+        .type_text(".toolbar input", &format!("LINE {last}"))
+        .await;
     // The markup in the line is shown as text.
-    browser.wait_for_text(".log", &format!(r"^\S+\sweb\.3\.t2\s<img> line {last}$")).await;
+    browser
+        .wait_for_text(".log", &format!(r"^\S+\sweb\.3\.t2\s<img> line {last}$"))
+        .await;
     browser.type_text(".toolbar input", "line").await;
     browser.click(".toolbar button").await;
-    browser.wait_until("newer lines", &format!("{first_number} > {last}")).await;
+    browser
+        .wait_until("newer lines", &format!("{first_number} > {last}"))
+        .await;
     assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
 }
 
@@ -260,9 +340,18 @@ async fn dashboard_renders_and_updates_200_nodes_with_5000_tasks() {
     tokio::spawn(serve_fake_dashboard(listener, large_snapshot(), TASKS));
     assert_eq!(http::get("/nothing").send(addr).await.status, 404);
     browser.open(&format!("http://{addr}/")).await;
-    browser.wait_until("all cards", &format!("{} === {TASKS}", card_count(""))).await;
-    assert_eq!(browser.eval("return document.querySelectorAll('.node').length").await, NODES);
-    let paint = browser.eval("return performance.getEntriesByName('first-contentful-paint')[0]?.startTime").await;
+    browser
+        .wait_until("all cards", &format!("{} === {TASKS}", card_count("")))
+        .await;
+    assert_eq!(
+        browser
+            .eval("return document.querySelectorAll('.node').length")
+            .await,
+        NODES
+    );
+    let paint = browser
+        .eval("return performance.getEntriesByName('first-contentful-paint')[0]?.startTime")
+        .await;
     // Measure the latency from sending a change to rendering it, and the render time alone, over 40
     // changes.
     let instrumentation = r#"
@@ -290,17 +379,24 @@ async fn dashboard_renders_and_updates_200_nodes_with_5000_tasks() {
         }).observe(document.querySelector("main"), { childList: true, characterData: true, subtree: true });
     "#;
     browser.eval(instrumentation).await;
-    browser.wait_until("forty changes", "window.latencies.length >= 40").await;
+    browser
+        .wait_until("forty changes", "window.latencies.length >= 40")
+        .await;
     let median_and_max = |name: &'static str| {
         let browser = &browser;
         async move {
-            let samples = browser.eval(&format!("return window.{name}.sort((a, b) => a - b)")).await;
+            let samples = browser
+                .eval(&format!("return window.{name}.sort((a, b) => a - b)"))
+                .await;
             let samples: Vec<f64> = serde_json::from_value(samples).unwrap();
             (samples[samples.len() / 2], samples[samples.len() - 1])
         }
     };
-    let (latency, render_time, timer_lag) =
-        (median_and_max("latencies").await, median_and_max("renderTimes").await, median_and_max("timerLags").await);
+    let (latency, render_time, timer_lag) = (
+        median_and_max("latencies").await,
+        median_and_max("renderTimes").await,
+        median_and_max("timerLags").await,
+    );
     println!(
         "{NODES} nodes, {TASKS} tasks: first paint {paint} ms; change latency median {} ms, max {} ms; render time median {:.1} ms, max {:.1} ms; timer lag max {:.0} ms",
         latency.0, latency.1, render_time.0, render_time.1, timer_lag.1

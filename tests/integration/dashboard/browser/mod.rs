@@ -22,7 +22,9 @@ fn card_count(css_suffix: &str) -> String {
 
 /// Makes the page's cluster state available to scripts as `model`.
 async fn expose_model(browser: &Browser) {
-    browser.eval("return import('/js/model.js').then((module) => { window.model = module.model; })").await;
+    browser
+        .eval("return import('/js/model.js').then((module) => { window.model = module.model; })")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -33,14 +35,23 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     browser.open(&format!("http://{addr}/#token={token}")).await;
 
     expose_model(&browser).await;
-    browser.wait_until("three ready nodes", "document.querySelectorAll('.node[data-status=ready]').length === 3").await;
+    browser
+        .wait_until(
+            "three ready nodes",
+            "document.querySelectorAll('.node[data-status=ready]').length === 3",
+        )
+        .await;
     browser
         .wait_until(
             "the hint for an empty cluster",
             "document.querySelector('.empty')?.innerText.includes('peer service create')",
         )
         .await;
-    assert_eq!(browser.eval("return location.hash").await, "#/", "the token must be removed from the address bar");
+    assert_eq!(
+        browser.eval("return location.hash").await,
+        "#/",
+        "the token must be removed from the address bar"
+    );
     browser
         .wait_until(
             "one leader",
@@ -50,15 +61,32 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     browser.screenshot("1-empty").await;
 
     deploy(&demo, 3).await;
-    browser.wait_until("three running cards", &format!("{} === 3", card_count("[data-state=running]"))).await;
-    browser.wait_until("no empty state", "!document.querySelector('.empty')").await;
+    browser
+        .wait_until(
+            "three running cards",
+            &format!("{} === 3", card_count("[data-state=running]")),
+        )
+        .await;
+    browser
+        .wait_until("no empty state", "!document.querySelector('.empty')")
+        .await;
     browser.screenshot("2-running").await;
 
     // Scale from the service view, which also shows the equivalent command.
     browser.click("nav a[data-view=services]").await;
-    browser.wait_until("the table", "document.querySelector('tbody tr')?.innerText.includes('3/3')").await;
+    browser
+        .wait_until(
+            "the table",
+            "document.querySelector('tbody tr')?.innerText.includes('3/3')",
+        )
+        .await;
     browser.click("tbody a").await;
-    browser.wait_until("the service view", "document.querySelector('form[aria-label=Scale]')").await;
+    browser
+        .wait_until(
+            "the service view",
+            "document.querySelector('form[aria-label=Scale]')",
+        )
+        .await;
     browser.type_text("form[aria-label=Scale] input", "5").await;
     browser
         .wait_until(
@@ -75,24 +103,55 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
         .await;
 
     // Update the image using only the keyboard, starting in the image field.
-    browser.type_text("form[aria-label='Update the image'] input", "demo/greeter:2").await;
+    browser
+        .type_text(
+            "form[aria-label='Update the image'] input",
+            "demo/greeter:2",
+        )
+        .await;
     browser.press(TAB).await;
-    browser.wait_until("the button has the focus", "document.activeElement.innerText === 'Update'").await;
+    browser
+        .wait_until(
+            "the button has the focus",
+            "document.activeElement.innerText === 'Update'",
+        )
+        .await;
     browser.press(ENTER).await;
     browser
-        .wait_until("the service has the new image", "model.service.values().next().value.image.endsWith(':2')")
+        .wait_until(
+            "the service has the new image",
+            "model.service.values().next().value.image.endsWith(':2')",
+        )
         .await;
     browser.open(&format!("http://{addr}/#/")).await;
     let five_updated = "[...document.querySelectorAll('.task')].filter(t => t.dataset.state === 'running' && t.innerText.includes('greeter:2')).length === 5";
-    browser.wait_until("five updated tasks run", five_updated).await;
+    browser
+        .wait_until("five updated tasks run", five_updated)
+        .await;
     browser.screenshot("3-updated").await;
 
     // A broken image pauses the rollout, and the dashboard shows the reason.
-    browser.open(&format!("http://{addr}/#/service/greeters")).await;
-    browser.wait_until("the form", "document.querySelector(\"form[aria-label='Update the image'] input\")").await;
-    browser.type_text("form[aria-label='Update the image'] input", "demo/greeter:bad").await;
-    browser.click("form[aria-label='Update the image'] button").await;
-    browser.wait_for_text("[data-part=update]", "Update paused due to failure").await;
+    browser
+        .open(&format!("http://{addr}/#/service/greeters"))
+        .await;
+    browser
+        .wait_until(
+            "the form",
+            "document.querySelector(\"form[aria-label='Update the image'] input\")",
+        )
+        .await;
+    browser
+        .type_text(
+            "form[aria-label='Update the image'] input",
+            "demo/greeter:bad",
+        )
+        .await;
+    browser
+        .click("form[aria-label='Update the image'] button")
+        .await;
+    browser
+        .wait_for_text("[data-part=update]", "Update paused due to failure")
+        .await;
     browser
         .wait_until(
             "the task's error message",
@@ -103,27 +162,49 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     // After a resume, the rollout fails again.
     let resume = "form[aria-label='Resume the update']";
     assert_eq!(
-        browser.eval(&format!("return document.querySelector(\"{resume} code\").innerText")).await,
+        browser
+            .eval(&format!(
+                "return document.querySelector(\"{resume} code\").innerText"
+            ))
+            .await,
         "peer service update greeters"
     );
-    let started = browser.eval("return model.service.values().next().value.rollout.started").await;
+    let started = browser
+        .eval("return model.service.values().next().value.rollout.started")
+        .await;
     browser.click(&format!("{resume} button")).await;
     let paused_again = format!(
         "(({{ state, started }}) => state === 'paused' && started !== {started})(model.service.values().next().value.rollout || {{}})"
     );
     browser.wait_until("paused once more", &paused_again).await;
-    for (view, selector) in
-        [("services", "[data-part=services]"), ("", ".rollouts"), ("service/greeters/rollout", "[data-part=update]")]
-    {
+    for (view, selector) in [
+        ("services", "[data-part=services]"),
+        ("", ".rollouts"),
+        ("service/greeters/rollout", "[data-part=update]"),
+    ] {
         browser.open(&format!("http://{addr}/#/{view}")).await;
-        browser.wait_for_text(selector, r"paused .* of 5 slots done, [1-9]\d* failures?").await;
+        browser
+            .wait_for_text(selector, r"paused .* of 5 slots done, [1-9]\d* failures?")
+            .await;
     }
-    browser.open(&format!("http://{addr}/#/service/greeters")).await;
+    browser
+        .open(&format!("http://{addr}/#/service/greeters"))
+        .await;
     let roll_back = "form[aria-label='Return to the previous revision'] button";
     browser.wait_for_text(roll_back, "Roll back").await;
     browser.click(roll_back).await;
-    browser.wait_for_text("[data-part=about]", "demo/greeter:2[^]*(Rolled back|Updated)").await;
-    browser.wait_until("nothing to resume", &format!("!document.querySelector(\"{resume}\")")).await;
+    browser
+        .wait_for_text(
+            "[data-part=about]",
+            "demo/greeter:2[^]*(Rolled back|Updated)",
+        )
+        .await;
+    browser
+        .wait_until(
+            "nothing to resume",
+            &format!("!document.querySelector(\"{resume}\")"),
+        )
+        .await;
     browser.click(".tabs a[href$=history]").await;
     browser
         .wait_until(
@@ -141,9 +222,14 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     // Drain a node.
     browser.open(&format!("http://{addr}/#/node/node3")).await;
     browser
-        .wait_until("the node view", "document.querySelector(\"form[aria-label='Move all tasks to other nodes']\")")
+        .wait_until(
+            "the node view",
+            "document.querySelector(\"form[aria-label='Move all tasks to other nodes']\")",
+        )
         .await;
-    browser.click("form[aria-label='Move all tasks to other nodes'] button").await;
+    browser
+        .click("form[aria-label='Move all tasks to other nodes'] button")
+        .await;
     browser.open(&format!("http://{addr}/#/")).await;
     let drained = "[...document.querySelectorAll('.node')].some(n => n.dataset.availability === 'drain' && n.querySelectorAll('.task').length === 0)";
     browser.wait_until("an empty, drained node", drained).await;
@@ -151,25 +237,45 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     browser.screenshot("5-drained").await;
 
     // The service's events and logs.
-    browser.open(&format!("http://{addr}/#/service/greeters")).await;
-    let shows_event =
-        |text: &str| format!("document.querySelector('[data-part=events]')?.innerText.includes('{text}')");
-    browser.wait_until("the task events of the drain", &shows_event("task create")).await;
-    browser.wait_until("the rollback, as an event", &shows_event("rollout")).await;
+    browser
+        .open(&format!("http://{addr}/#/service/greeters"))
+        .await;
+    let shows_event = |text: &str| {
+        format!("document.querySelector('[data-part=events]')?.innerText.includes('{text}')")
+    };
+    browser
+        .wait_until("the task events of the drain", &shows_event("task create"))
+        .await;
+    browser
+        .wait_until("the rollback, as an event", &shows_event("rollout"))
+        .await;
     browser.screenshot("6-service").await;
     browser.click(".tabs a[href$=logs]").await;
-    browser.wait_for_text(".log", r"greeters\.\d\.\w{6}\s.*listening").await;
+    browser
+        .wait_for_text(".log", r"greeters\.\d\.\w{6}\s.*listening")
+        .await;
 
     // One dashboard shows each node's own report of its peers.
     let peer_rows = "[...document.querySelectorAll('[data-part=network] tbody tr')].filter(r => r.innerText.includes('ms') && r.innerText.includes('none'))";
-    for (node, others) in [("node2", ["node1", "node3"]), ("node1", ["node2", "node3"]), ("node3", ["node1", "node2"])]
-    {
+    for (node, others) in [
+        ("node2", ["node1", "node3"]),
+        ("node1", ["node2", "node3"]),
+        ("node3", ["node1", "node2"]),
+    ] {
         browser.open(&format!("http://{addr}/#/node/{node}")).await;
-        let names = format!("{peer_rows}.map(r => r.children[0].innerText).sort().join() === '{}'", others.join(","));
-        browser.wait_until("recent contact with both peers", &names).await;
-        let shows_source =
-            format!("document.querySelector('[data-part=network]').innerText.includes('Peers as reported by {node}')");
-        browser.wait_until("the name of the reporting node", &shows_source).await;
+        let names = format!(
+            "{peer_rows}.map(r => r.children[0].innerText).sort().join() === '{}'",
+            others.join(",")
+        );
+        browser
+            .wait_until("recent contact with both peers", &names)
+            .await;
+        let shows_source = format!(
+            "document.querySelector('[data-part=network]').innerText.includes('Peers as reported by {node}')"
+        );
+        browser
+            .wait_until("the name of the reporting node", &shows_source)
+            .await;
     }
     browser
         .wait_until(
@@ -187,8 +293,18 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
                 "[...document.querySelectorAll('.node .head')].filter(h => /{pattern}/.test(h.innerText)).length === 3"
             )
         };
-        browser.wait_until("memory in use", &shows_stats(r"Memory\s[\d.]+ [MG]iB of [\d.]+ [GT]iB")).await;
-        browser.wait_until("processors in use", &shows_stats(r"CPU\s[\d.]+ of [\d.]+ cores")).await;
+        browser
+            .wait_until(
+                "memory in use",
+                &shows_stats(r"Memory\s[\d.]+ [MG]iB of [\d.]+ [GT]iB"),
+            )
+            .await;
+        browser
+            .wait_until(
+                "processors in use",
+                &shows_stats(r"CPU\s[\d.]+ of [\d.]+ cores"),
+            )
+            .await;
     }
 
     // The voters, the leader, the start of its lease and the leader changes.
@@ -209,7 +325,9 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
 
     // Without the token, the dashboard is read-only.
     let (other, _) = dashboard_link(&demo, 0);
-    browser.open(&format!("http://{other}/#/service/greeters")).await;
+    browser
+        .open(&format!("http://{other}/#/service/greeters"))
+        .await;
     browser
         .wait_until(
             "the hint on how to get a token",
@@ -217,11 +335,20 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
         )
         .await;
     let buttons = "[...document.querySelectorAll('form button')]";
-    assert_eq!(browser.eval(&format!("return {buttons}.length > 2 && {buttons}.every(b => b.disabled)")).await, true);
+    assert_eq!(
+        browser
+            .eval(&format!(
+                "return {buttons}.length > 2 && {buttons}.every(b => b.disabled)"
+            ))
+            .await,
+        true
+    );
     assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
     assert_accessible(&browser, "read-only").await;
     browser.click(".tabs a[href$=logs]").await;
-    browser.wait_for_text("main", "To read logs, run peer dashboard").await;
+    browser
+        .wait_for_text("main", "To read logs, run peer dashboard")
+        .await;
     demo.shutdown().await;
 }
 
@@ -232,10 +359,14 @@ async fn dashboard_reconnects_after_agent_restart() {
     let (addr, token) = dashboard_link(&demo, 1);
     demo.configs[1].dashboard = DashboardChoice::On(addr);
     browser.open(&format!("http://{addr}/#token={token}")).await;
-    browser.wait_until("two nodes", "document.querySelectorAll('.node[data-status=ready]').length === 2").await;
+    browser
+        .wait_until(
+            "two nodes",
+            "document.querySelectorAll('.node[data-status=ready]').length === 2",
+        )
+        .await;
     demo.kill(1).await;
-    let shows_disconnected =
-        "/Showing data as of .*:.*; reconnecting/.test(document.getElementById('notices').innerText)";
+    let shows_disconnected = "/Showing data as of .*:.*; reconnecting/.test(document.getElementById('notices').innerText)";
     browser
         .wait_until(
             "the disconnect notice with its time",
@@ -244,19 +375,43 @@ async fn dashboard_reconnects_after_agent_restart() {
         .await;
     deploy(&demo, 2).await;
     demo.restart(1).await.unwrap();
-    browser.wait_until("the reconnect", "document.getElementById('link').dataset.state === 'live'").await;
     browser
-        .wait_until("the changes made while disconnected", &format!("{} === 2", card_count("[data-state=running]")))
+        .wait_until(
+            "the reconnect",
+            "document.getElementById('link').dataset.state === 'live'",
+        )
+        .await;
+    browser
+        .wait_until(
+            "the changes made while disconnected",
+            &format!("{} === 2", card_count("[data-state=running]")),
+        )
         .await;
     // The restart invalidated the old token.
     let (new_addr, new_token) = dashboard_link(&demo, 1);
     assert!(new_addr == addr && new_token != token);
-    browser.open(&format!("http://{addr}/#/service/greeters")).await;
-    browser.wait_until("the hint on how to get a token", "document.body.innerText.includes('peer dashboard')").await;
-    browser.open(&format!("http://{addr}/#token={new_token}")).await;
-    browser.open(&format!("http://{addr}/#/service/greeters")).await;
+    browser
+        .open(&format!("http://{addr}/#/service/greeters"))
+        .await;
+    browser
+        .wait_until(
+            "the hint on how to get a token",
+            "document.body.innerText.includes('peer dashboard')",
+        )
+        .await;
+    browser
+        .open(&format!("http://{addr}/#token={new_token}"))
+        .await;
+    browser
+        .open(&format!("http://{addr}/#/service/greeters"))
+        .await;
     // The form from before the new token may remain briefly, with a disabled button.
-    browser.wait_until("the form", "document.querySelector('form[aria-label=Scale] button:enabled')").await;
+    browser
+        .wait_until(
+            "the form",
+            "document.querySelector('form[aria-label=Scale] button:enabled')",
+        )
+        .await;
     browser.type_text("form[aria-label=Scale] input", "1").await;
     browser.click("form[aria-label=Scale] button").await;
     browser
@@ -265,6 +420,9 @@ async fn dashboard_reconnects_after_agent_restart() {
             "document.querySelector('[data-part=about]').innerText.includes('1 running, 1 desired')",
         )
         .await;
-    assert_eq!(browser.console_errors(Some("/stream")).await, Vec::<String>::new());
+    assert_eq!(
+        browser.console_errors(Some("/stream")).await,
+        Vec::<String>::new()
+    );
     demo.shutdown().await;
 }

@@ -8,9 +8,16 @@ use anyhow::Result;
 /// Times the creation of services with 1, 5 and 50 replicas, and the removal of the largest.
 pub fn create(cluster: &Cluster) -> Result<Vec<Sample>> {
     let mut samples = Vec::new();
-    for (metric, replicas) in [(metrics::CREATE_1, 1), (metrics::CREATE_5, 5), (metrics::CREATE_50, 50)] {
+    for (metric, replicas) in [
+        (metrics::CREATE_1, 1),
+        (metrics::CREATE_5, 5),
+        (metrics::CREATE_50, 50),
+    ] {
         let before = cluster.cpu_s();
-        samples.push((metric, seconds(cluster.create(&service_spec("made", cluster.image(), replicas))?)));
+        samples.push((
+            metric,
+            seconds(cluster.create(&service_spec("made", cluster.image(), replicas))?),
+        ));
         if let (50, Some(before), Some(after)) = (replicas, before, cluster.cpu_s()) {
             samples.push((metrics::CONTAINER_CPU, Some((after - before) / 50.0)));
         }

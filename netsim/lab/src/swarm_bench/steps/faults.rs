@@ -26,7 +26,11 @@ pub fn drain(cluster: &Cluster) -> Result<Vec<Sample>> {
     cluster.create(&service_spec(SERVICE, cluster.image(), replicas))?;
     let node = cluster.worker()?;
     let drained_ids = [cluster.node_id(node)?];
-    let task_count = cluster.running(SERVICE)?.iter().filter(|node_id| **node_id == drained_ids[0]).count();
+    let task_count = cluster
+        .running(SERVICE)?
+        .iter()
+        .filter(|node_id| **node_id == drained_ids[0])
+        .count();
     if task_count != 8 {
         bail!("node {node} runs {task_count} of {replicas} replicas, not 8");
     }
@@ -41,7 +45,13 @@ pub fn drain(cluster: &Cluster) -> Result<Vec<Sample>> {
     let elapsed = started_at.elapsed();
     cluster.set_availability(node, "active")?;
     cluster.remove(SERVICE)?;
-    Ok(vec![(metrics::DRAIN, seconds(elapsed)), (metrics::DRAIN_MISSING, Some((replicas - min_running) as f64))])
+    Ok(vec![
+        (metrics::DRAIN, seconds(elapsed)),
+        (
+            metrics::DRAIN_MISSING,
+            Some((replicas - min_running) as f64),
+        ),
+    ])
 }
 
 /// Starts ten replicas, two per node, injects a fault into a worker, and times the rescheduling of
@@ -55,8 +65,9 @@ fn lose_worker(
     let node = cluster.worker()?;
     let lost_ids = [cluster.node_id(node)?];
     let started_at = inject_fault(cluster.lab, node)?;
-    cluster
-        .wait_until("its tasks run elsewhere", TIMEOUT, |c| Ok(c.count_running_outside(SERVICE, &lost_ids)? == 10))?;
+    cluster.wait_until("its tasks run elsewhere", TIMEOUT, |c| {
+        Ok(c.count_running_outside(SERVICE, &lost_ids)? == 10)
+    })?;
     Ok(vec![(metric, seconds(started_at.elapsed()))])
 }
 
@@ -110,18 +121,34 @@ fn kill_node(lab: &Lab, node: usize) -> Result<()> {
 
 /// Times the recovery after the leader loses power.
 pub fn leader_power(cluster: &Cluster) -> Result<Vec<Sample>> {
-    lose_leader(cluster, true, [metrics::LEADER_UPDATE, metrics::LEADER_SCHEDULE, metrics::LEADER_TASKS])
+    lose_leader(
+        cluster,
+        true,
+        [
+            metrics::LEADER_UPDATE,
+            metrics::LEADER_SCHEDULE,
+            metrics::LEADER_TASKS,
+        ],
+    )
 }
 
 /// Times the recovery after the leader's engine and agent are killed while its link stays up.
 pub fn leader_crash(cluster: &Cluster) -> Result<Vec<Sample>> {
-    let leader_metrics = [metrics::LEADER_CRASH_UPDATE, metrics::LEADER_CRASH_SCHEDULE, metrics::LEADER_CRASH_TASKS];
+    let leader_metrics = [
+        metrics::LEADER_CRASH_UPDATE,
+        metrics::LEADER_CRASH_SCHEDULE,
+        metrics::LEADER_CRASH_TASKS,
+    ];
     lose_leader(cluster, false, leader_metrics)
 }
 
 /// Fails the leader and measures three durations: until another manager accepts a change, until
 /// that change is applied, and until the leader's tasks run elsewhere.
-fn lose_leader(cluster: &Cluster, power_cut: bool, leader_metrics: [Metric; 3]) -> Result<Vec<Sample>> {
+fn lose_leader(
+    cluster: &Cluster,
+    power_cut: bool,
+    leader_metrics: [Metric; 3],
+) -> Result<Vec<Sample>> {
     cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
     let (leader, worker) = (cluster.leader()?, cluster.worker()?);
     create_canary(cluster, worker)?;
@@ -137,9 +164,17 @@ fn lose_leader(cluster: &Cluster, power_cut: bool, leader_metrics: [Metric; 3]) 
     // After a simulated power cut, the node's processes must still be killed. Killing them takes
     // time, so it runs in parallel with the write attempts.
     let accepted_after = std::thread::scope(|scope| {
-        let killer = scope.spawn(|| if power_cut { kill_node(cluster.lab, leader) } else { Ok(()) });
+        let killer = scope.spawn(|| {
+            if power_cut {
+                kill_node(cluster.lab, leader)
+            } else {
+                Ok(())
+            }
+        });
         let accepted_after = cluster.wait_write_accepted(others.clone(), TIMEOUT, CANARY, 2);
-        killer.join().unwrap_or_else(|_| bail!("a thread panicked"))?;
+        killer
+            .join()
+            .unwrap_or_else(|_| bail!("a thread panicked"))?;
         accepted_after?.context("no node accepted the change")
     })?;
     let cluster = cluster.via_node(others.clone().next().context("no other manager")?);
@@ -154,10 +189,12 @@ fn lose_leader(cluster: &Cluster, power_cut: bool, leader_metrics: [Metric; 3]) 
             if rescheduled_after.is_none() && c.count_running_outside(SERVICE, &lost_ids)? == 10 {
                 rescheduled_after = Some(started_at.elapsed());
             }
-            Ok(rescheduled_after.is_some() && (applied_after.is_some() || started_at.elapsed() > APPLY_TIMEOUT))
+            Ok(rescheduled_after.is_some()
+                && (applied_after.is_some() || started_at.elapsed() > APPLY_TIMEOUT))
         },
     )?;
-    let values = [Some(accepted_after), applied_after, rescheduled_after].map(|elapsed| elapsed.and_then(seconds));
+    let values = [Some(accepted_after), applied_after, rescheduled_after]
+        .map(|elapsed| elapsed.and_then(seconds));
     Ok(leader_metrics.into_iter().zip(values).collect())
 }
 
@@ -185,13 +222,20 @@ pub fn restart(cluster: &Cluster) -> Result<Vec<Sample>> {
     cluster.wait_container_count(10)?;
     let elapsed = started_at.elapsed();
     let after = running_containers(lab, node)?;
-    let stopped = before.iter().filter(|container| !after.contains(container)).count();
-    Ok(vec![(metrics::RESTART_STOPPED, Some(stopped as f64)), (metrics::RESTART_READY, seconds(elapsed))])
+    let stopped = before
+        .iter()
+        .filter(|container| !after.contains(container))
+        .count();
+    Ok(vec![
+        (metrics::RESTART_STOPPED, Some(stopped as f64)),
+        (metrics::RESTART_READY, seconds(elapsed)),
+    ])
 }
 
 fn create_canary(cluster: &Cluster, node: usize) -> Result<()> {
     let mut canary = service_spec(CANARY, cluster.image(), 1);
-    canary["TaskTemplate"]["Placement"] = json!({"Constraints": [format!("node.hostname==node{node}")]});
+    canary["TaskTemplate"]["Placement"] =
+        json!({"Constraints": [format!("node.hostname==node{node}")]});
     cluster.create(&canary).map(drop)
 }
 
@@ -201,16 +245,23 @@ pub fn partition(cluster: &Cluster) -> Result<Vec<Sample>> {
     cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
     let (leader, worker) = (cluster.leader()?, cluster.worker()?);
     let minority = [leader, worker];
-    let majority: Vec<usize> = (1..=cluster.nodes).filter(|node| !minority.contains(node)).collect();
+    let majority: Vec<usize> = (1..=cluster.nodes)
+        .filter(|node| !minority.contains(node))
+        .collect();
     let canary_node = *majority.last().context("the majority side is empty")?;
     create_canary(cluster, canary_node)?;
     let lost_ids = [cluster.node_id(leader)?, cluster.node_id(worker)?];
-    for (a, b) in minority.iter().flat_map(|a| majority.iter().map(move |b| (*a, *b))) {
+    for (a, b) in minority
+        .iter()
+        .flat_map(|a| majority.iter().map(move |b| (*a, *b)))
+    {
         cluster.lab.cut(a, b)?;
     }
     let started_at = Instant::now();
     let others = cluster.managers_except(leader);
-    cluster.wait_write_accepted(others.clone(), TIMEOUT, CANARY, 2)?.context("no node accepted the change")?;
+    cluster
+        .wait_write_accepted(others.clone(), TIMEOUT, CANARY, 2)?
+        .context("no node accepted the change")?;
     let accepted_after = started_at.elapsed();
     let cluster = cluster.via_node(others.clone().next().context("no other manager")?);
     cluster.wait_until("the minority's tasks run elsewhere", TIMEOUT, |c| {
@@ -219,7 +270,9 @@ pub fn partition(cluster: &Cluster) -> Result<Vec<Sample>> {
     let moved = started_at.elapsed();
     let started_at = Instant::now();
     cluster.lab.heal()?;
-    cluster.wait_until("all nodes are ready again", TIMEOUT, |c| Ok(c.ready_nodes()?.len() == c.nodes))?;
+    cluster.wait_until("all nodes are ready again", TIMEOUT, |c| {
+        Ok(c.ready_nodes()?.len() == c.nodes)
+    })?;
     let ready = started_at.elapsed();
     // Ten replicas of the service and two of the canary.
     cluster.wait_container_count(12)?;
@@ -236,23 +289,34 @@ pub fn partition(cluster: &Cluster) -> Result<Vec<Sample>> {
 pub fn two_managers_lost(cluster: &Cluster) -> Result<Vec<Sample>> {
     let leader = cluster.leader()?;
     let mut others = cluster.managers_except(leader);
-    let (second, survivor) = others.next().zip(others.next()).context("not three managers")?;
+    let (second, survivor) = others
+        .next()
+        .zip(others.next())
+        .context("not three managers")?;
     debug_assert_eq!(cluster.nodes, MANAGERS);
     create_canary(cluster, survivor)?;
     for node in [leader, second] {
         cut_power(cluster.lab, node)?;
     }
     let only_survivor = || std::iter::once(survivor);
-    let accepted_after = cluster.wait_write_accepted(only_survivor(), NO_QUORUM_TIMEOUT, CANARY, 2)?;
+    let accepted_after =
+        cluster.wait_write_accepted(only_survivor(), NO_QUORUM_TIMEOUT, CANARY, 2)?;
     let started_at = Instant::now();
     power_on(cluster, leader)?;
     if accepted_after.is_none() {
-        cluster.wait_write_accepted(only_survivor(), TIMEOUT, CANARY, 2)?.context("no node accepted the change")?;
+        cluster
+            .wait_write_accepted(only_survivor(), TIMEOUT, CANARY, 2)?
+            .context("no node accepted the change")?;
     }
     let survivor = cluster.via_node(survivor);
-    survivor.wait_until("the change is applied", TIMEOUT, |c| Ok(c.running(CANARY)?.len() == 2))?;
+    survivor.wait_until("the change is applied", TIMEOUT, |c| {
+        Ok(c.running(CANARY)?.len() == 2)
+    })?;
     Ok(vec![
-        (metrics::TWO_LOST_UPDATE, accepted_after.map(|elapsed| elapsed.as_secs_f64())),
+        (
+            metrics::TWO_LOST_UPDATE,
+            accepted_after.map(|elapsed| elapsed.as_secs_f64()),
+        ),
         (metrics::TWO_LOST_RETURN, seconds(started_at.elapsed())),
     ])
 }

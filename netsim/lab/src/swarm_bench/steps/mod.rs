@@ -23,11 +23,25 @@ pub struct Step {
 }
 
 const fn step(name: &'static str, measure: fn(&Cluster) -> Result<Vec<Sample>>) -> Step {
-    Step { name, nodes: 5, destructive: false, measure }
+    Step {
+        name,
+        nodes: 5,
+        destructive: false,
+        measure,
+    }
 }
 
-const fn destructive_step(name: &'static str, nodes: usize, measure: fn(&Cluster) -> Result<Vec<Sample>>) -> Step {
-    Step { name, nodes, destructive: true, measure }
+const fn destructive_step(
+    name: &'static str,
+    nodes: usize,
+    measure: fn(&Cluster) -> Result<Vec<Sample>>,
+) -> Step {
+    Step {
+        name,
+        nodes,
+        destructive: true,
+        measure,
+    }
 }
 
 /// All steps, in execution order.

@@ -30,7 +30,8 @@ const IDLE_DURATION: Duration = Duration::from_secs(30);
 /// node) or `ingress` (on every node).
 fn published_spec(cluster: &Cluster, mode: &str) -> Value {
     let mut spec = service_spec(SERVICE, cluster.image(), 5);
-    let port = json!({"Protocol": "tcp", "TargetPort": 5000, "PublishedPort": PORT, "PublishMode": mode});
+    let port =
+        json!({"Protocol": "tcp", "TargetPort": 5000, "PublishedPort": PORT, "PublishMode": mode});
     spec["EndpointSpec"] = json!({"Ports": [port]});
     spec["UpdateConfig"] = json!({"Parallelism": 1, "Order": "stop-first", "Monitor": 100_000_000});
     spec
@@ -45,7 +46,9 @@ fn count_failures_during(
 ) -> Result<(f64, Duration)> {
     cluster.create(&published_spec(cluster, mode))?;
     let target = |node: usize| Ok(SocketAddr::new(address(node).parse()?, PORT));
-    let targets = (1..=cluster.nodes).map(target).collect::<Result<Vec<_>>>()?;
+    let targets = (1..=cluster.nodes)
+        .map(target)
+        .collect::<Result<Vec<_>>>()?;
     for target in &targets {
         cluster.wait_until("the port responds", super::TIMEOUT, |_| {
             let probe = start_load(vec![*target])?;
@@ -62,7 +65,12 @@ fn count_failures_during(
     let elapsed = started_at.elapsed();
     std::thread::sleep(MARGIN);
     let report = load.stop();
-    eprintln!("    {} of {} requests failed (port {mode}): {:?}", report.failures(), report.requests(), report.failed);
+    eprintln!(
+        "    {} of {} requests failed (port {mode}): {:?}",
+        report.failures(),
+        report.requests(),
+        report.failed
+    );
     result?;
     Ok((report.failures() as f64, elapsed))
 }
@@ -70,7 +78,14 @@ fn count_failures_during(
 fn start_load(targets: Vec<SocketAddr>) -> Result<Load> {
     let timeout = Duration::from_secs(1);
     let expected_prefix = "Hello from greeter ".to_owned();
-    Load::start(LoadConfig { targets, mode: Mode::New, clients: 1, timeout, think_time: THINK_TIME, expected_prefix })
+    Load::start(LoadConfig {
+        targets,
+        mode: Mode::New,
+        clients: 1,
+        timeout,
+        think_time: THINK_TIME,
+        expected_prefix,
+    })
 }
 
 /// Counts failed requests during a rolling update and during a drain.
@@ -117,8 +132,17 @@ struct ResourceUsage {
 }
 
 fn resource_usage(lab: &Lab, node: usize) -> Result<ResourceUsage> {
-    let mut sum = ResourceUsage { rss_mb: 0.0, anonymous_mb: 0.0, cpu_s: 0.0, bytes: lab.link_bytes(node)? };
-    for pid in lab.peer_pids(node).into_iter().chain([dockerd_pid(lab, node)?]) {
+    let mut sum = ResourceUsage {
+        rss_mb: 0.0,
+        anonymous_mb: 0.0,
+        cpu_s: 0.0,
+        bytes: lab.link_bytes(node)?,
+    };
+    for pid in lab
+        .peer_pids(node)
+        .into_iter()
+        .chain([dockerd_pid(lab, node)?])
+    {
         sum.rss_mb += memory_kib(pid, "Rss")? as f64 * 1024.0 / 1e6;
         sum.anonymous_mb += memory_kib(pid, "Anonymous")? as f64 * 1024.0 / 1e6;
         sum.cpu_s += cpu_s(pid)?;
@@ -130,15 +154,31 @@ fn resource_usage(lab: &Lab, node: usize) -> Result<ResourceUsage> {
 /// minute and kB of traffic per minute.
 fn measure_idle(lab: &Lab) -> Result<Vec<[f64; 4]>> {
     std::thread::sleep(WARM_UP);
-    let sample_all = || (1..=lab.config.nodes).map(|node| resource_usage(lab, node)).collect::<Result<Vec<_>>>();
+    let sample_all = || {
+        (1..=lab.config.nodes)
+            .map(|node| resource_usage(lab, node))
+            .collect::<Result<Vec<_>>>()
+    };
     let (before, started_at) = (sample_all()?, Instant::now());
     std::thread::sleep(IDLE_DURATION);
     let minutes = started_at.elapsed().as_secs_f64() / 60.0;
     let difference = |(before, after): (ResourceUsage, ResourceUsage)| {
-        let (cpu_s, bytes) = (after.cpu_s - before.cpu_s, after.bytes.saturating_sub(before.bytes));
-        [after.rss_mb, after.anonymous_mb, cpu_s / minutes, bytes as f64 / minutes / 1e3]
+        let (cpu_s, bytes) = (
+            after.cpu_s - before.cpu_s,
+            after.bytes.saturating_sub(before.bytes),
+        );
+        [
+            after.rss_mb,
+            after.anonymous_mb,
+            cpu_s / minutes,
+            bytes as f64 / minutes / 1e3,
+        ]
     };
-    Ok(before.into_iter().zip(sample_all()?).map(difference).collect())
+    Ok(before
+        .into_iter()
+        .zip(sample_all()?)
+        .map(difference)
+        .collect())
 }
 
 /// Measures what an empty cluster adds to the resource use of freshly started engines.
@@ -152,12 +192,16 @@ pub fn idle(cluster: &Cluster) -> Result<Vec<Sample>> {
     let baseline = measure_idle(lab)?;
     restart_engines()?;
     orchestrator.prepare_nodes(lab)?;
-    let cluster = orchestrator.form_cluster(lab, cluster.nodes, cluster.image())?.cluster;
+    let cluster = orchestrator
+        .form_cluster(lab, cluster.nodes, cluster.image())?
+        .cluster;
     let clustered = measure_idle(lab)?;
     let (leader, worker) = (cluster.leader()?, cluster.worker()?);
     let added = |node: usize| -> Result<[f64; 4]> {
-        let (before, after) =
-            baseline.get(node - 1).zip(clustered.get(node - 1)).context("the node was not measured")?;
+        let (before, after) = baseline
+            .get(node - 1)
+            .zip(clustered.get(node - 1))
+            .context("the node was not measured")?;
         Ok(std::array::from_fn(|n| after[n] - before[n]))
     };
     let metrics_by_role = [

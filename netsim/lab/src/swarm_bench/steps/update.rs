@@ -20,10 +20,15 @@ struct UpdatePolicy {
     monitor_ms: Option<u64>,
 }
 
-const ONE_BY_ONE: UpdatePolicy = UpdatePolicy { parallelism: 1, order: "stop-first", monitor_ms: Some(100) };
+const ONE_BY_ONE: UpdatePolicy = UpdatePolicy {
+    parallelism: 1,
+    order: "stop-first",
+    monitor_ms: Some(100),
+};
 
 fn policy_json(policy: UpdatePolicy) -> Value {
-    let mut config = json!({"Parallelism": policy.parallelism, "Order": policy.order, "FailureAction": "pause"});
+    let mut config =
+        json!({"Parallelism": policy.parallelism, "Order": policy.order, "FailureAction": "pause"});
     // If omitted, both orchestrators use five seconds. Swarm treats 0 as the default, while peer
     // treats it as no monitoring.
     if let Some(ms) = policy.monitor_ms {
@@ -39,14 +44,19 @@ pub fn change_env(spec: &mut Value) {
 
 /// Runs a rolling update. Returns the time until all tasks are replaced and the time until the
 /// update is reported as completed.
-fn time_update(cluster: &Cluster, replicas: usize, policy: UpdatePolicy) -> Result<(Duration, Duration)> {
+fn time_update(
+    cluster: &Cluster,
+    replicas: usize,
+    policy: UpdatePolicy,
+) -> Result<(Duration, Duration)> {
     let mut spec = service_spec(SERVICE, cluster.image(), replicas);
     spec["UpdateConfig"] = policy_json(policy);
     cluster.create(&spec)?;
     let started_at = Instant::now();
     cluster.edit_spec(SERVICE, change_env)?;
     cluster.wait_until("all tasks are replaced", super::TIMEOUT, |c| {
-        Ok(c.running_up_to_date(SERVICE)?.len() == replicas && c.running(SERVICE)?.len() == replicas)
+        Ok(c.running_up_to_date(SERVICE)?.len() == replicas
+            && c.running(SERVICE)?.len() == replicas)
     })?;
     let replaced = started_at.elapsed();
     cluster.wait_update_state(SERVICE, "completed")?;
@@ -55,20 +65,55 @@ fn time_update(cluster: &Cluster, replicas: usize, policy: UpdatePolicy) -> Resu
     Ok((replaced, completed))
 }
 
-fn completion_sample(cluster: &Cluster, metric: Metric, replicas: usize, policy: UpdatePolicy) -> Result<Sample> {
+fn completion_sample(
+    cluster: &Cluster,
+    metric: Metric,
+    replicas: usize,
+    policy: UpdatePolicy,
+) -> Result<Sample> {
     Ok((metric, seconds(time_update(cluster, replicas, policy)?.1)))
 }
 
 /// Times rolling updates with several sizes and update policies.
 pub fn rolling(cluster: &Cluster) -> Result<Vec<Sample>> {
-    let start_first = UpdatePolicy { order: "start-first", ..ONE_BY_ONE };
+    let start_first = UpdatePolicy {
+        order: "start-first",
+        ..ONE_BY_ONE
+    };
     Ok(vec![
         completion_sample(cluster, metrics::ROLLING_5, 5, ONE_BY_ONE)?,
-        completion_sample(cluster, metrics::ROLLING_5_AT_ONCE, 5, UpdatePolicy { parallelism: 5, ..ONE_BY_ONE })?,
-        completion_sample(cluster, metrics::ROLLING_5_DEFAULT, 5, UpdatePolicy { monitor_ms: None, ..ONE_BY_ONE })?,
+        completion_sample(
+            cluster,
+            metrics::ROLLING_5_AT_ONCE,
+            5,
+            UpdatePolicy {
+                parallelism: 5,
+                ..ONE_BY_ONE
+            },
+        )?,
+        completion_sample(
+            cluster,
+            metrics::ROLLING_5_DEFAULT,
+            5,
+            UpdatePolicy {
+                monitor_ms: None,
+                ..ONE_BY_ONE
+            },
+        )?,
         completion_sample(cluster, metrics::ROLLING_10, 10, ONE_BY_ONE)?,
-        completion_sample(cluster, metrics::ROLLING_10_BY_5, 10, UpdatePolicy { parallelism: 5, ..ONE_BY_ONE })?,
-        (metrics::START_FIRST, seconds(time_update(cluster, 5, start_first)?.0)),
+        completion_sample(
+            cluster,
+            metrics::ROLLING_10_BY_5,
+            10,
+            UpdatePolicy {
+                parallelism: 5,
+                ..ONE_BY_ONE
+            },
+        )?,
+        (
+            metrics::START_FIRST,
+            seconds(time_update(cluster, 5, start_first)?.0),
+        ),
     ])
 }
 
@@ -76,14 +121,20 @@ pub fn rolling(cluster: &Cluster) -> Result<Vec<Sample>> {
 pub fn rollback(cluster: &Cluster) -> Result<Vec<Sample>> {
     let mut spec = service_spec(SERVICE, cluster.image(), 5);
     // Only the rollback is timed, so the update replaces all tasks at once.
-    spec["UpdateConfig"] = policy_json(UpdatePolicy { parallelism: 5, ..ONE_BY_ONE });
+    spec["UpdateConfig"] = policy_json(UpdatePolicy {
+        parallelism: 5,
+        ..ONE_BY_ONE
+    });
     spec["RollbackConfig"] = policy_json(ONE_BY_ONE);
     cluster.create(&spec)?;
     cluster.edit_spec(SERVICE, change_env)?;
     cluster.wait_update_state(SERVICE, "completed")?;
     let started_at = Instant::now();
     let service = cluster.get(&format!("/services/{SERVICE}"))?;
-    let path = format!("/services/{SERVICE}/update?version={}&rollback=previous", service["Version"]["Index"]);
+    let path = format!(
+        "/services/{SERVICE}/update?version={}&rollback=previous",
+        service["Version"]["Index"]
+    );
     cluster.post(&path, &service["Spec"])?;
     cluster.wait_update_state(SERVICE, "rollback_completed")?;
     let elapsed = started_at.elapsed();
@@ -96,17 +147,34 @@ pub fn rollback(cluster: &Cluster) -> Result<Vec<Sample>> {
 pub fn commands(cluster: &Cluster) -> Result<Vec<Sample>> {
     let tagged = image("exit");
     let create = |extra_args: &[&'static str]| {
-        let mut args = vec!["service", "create", "--quiet", "--name", SERVICE, "--replicas", "5"];
+        let mut args = vec![
+            "service",
+            "create",
+            "--quiet",
+            "--name",
+            SERVICE,
+            "--replicas",
+            "5",
+        ];
         args.extend(extra_args);
         args
     };
     let image = [tagged.as_str()];
-    let created = cluster.docker(&[&create(&["--update-monitor", "100ms"])[..], &image].concat())?;
-    let updated = cluster.docker(&["service", "update", "--quiet", "--env-add", "EDITION=1", SERVICE])?;
+    let created =
+        cluster.docker(&[&create(&["--update-monitor", "100ms"])[..], &image].concat())?;
+    let updated = cluster.docker(&[
+        "service",
+        "update",
+        "--quiet",
+        "--env-add",
+        "EDITION=1",
+        SERVICE,
+    ])?;
     cluster.remove(SERVICE)?;
     let by_default = cluster.docker(&[&create(&[])[..], &image].concat())?;
     cluster.remove(SERVICE)?;
-    let with_own_cli = cluster.own_cli(&[&create(&["--update-monitor", "100ms"])[..], &image].concat())?;
+    let with_own_cli =
+        cluster.own_cli(&[&create(&["--update-monitor", "100ms"])[..], &image].concat())?;
     cluster.remove(SERVICE)?;
     Ok(vec![
         (metrics::CLI_CREATE_DEFAULT, seconds(by_default)),

@@ -6,7 +6,16 @@ use serde_json::{Value, json};
 
 pub fn standby(pair: &mut Pair) {
     // The first response must already have the engine's API version.
-    for path in ["/swarm", "/swarm/unlockkey", "/nodes", "/nodes/a", "/services", "/tasks", "/secrets", "/configs/a"] {
+    for path in [
+        "/swarm",
+        "/swarm/unlockkey",
+        "/nodes",
+        "/nodes/a",
+        "/services",
+        "/tasks",
+        "/secrets",
+        "/configs/a",
+    ] {
         pair.get(path);
     }
     pair.get("/_ping");
@@ -16,21 +25,39 @@ pub fn standby(pair: &mut Pair) {
     pair.post("/swarm/unlock", json!({}));
     pair.post("/swarm/update?version=1", json!({}));
     pair.post("/secrets/create", json!({ "Name": "a", "Data": "YQ==" }));
-    pair.post("/networks/create", json!({ "Name": "a", "Driver": "overlay" }));
+    pair.post(
+        "/networks/create",
+        json!({ "Name": "a", "Driver": "overlay" }),
+    );
     let listen = "0.0.0.0:2377";
     pair.message("").send("POST", "/swarm/init", "{");
-    pair.message("").post("/swarm/init", json!({ "ListenAddr": listen, "AdvertiseAddr": "0.0.0.0" }));
-    pair.message("").post("/swarm/init", json!({ "ListenAddr": listen, "Spec": { "Labels": 1 } }));
-    pair.message("").post("/swarm/join", json!({ "ListenAddr": listen, "JoinToken": "x" }));
-    pair.tolerate("invalid-input", "status")
-        .post("/swarm/join", json!({ "listenaddr": listen, "remoteaddrs": ["127.0.0.1:1"], "jointoken": "x" }));
+    pair.message("").post(
+        "/swarm/init",
+        json!({ "ListenAddr": listen, "AdvertiseAddr": "0.0.0.0" }),
+    );
+    pair.message("").post(
+        "/swarm/init",
+        json!({ "ListenAddr": listen, "Spec": { "Labels": 1 } }),
+    );
+    pair.message("").post(
+        "/swarm/join",
+        json!({ "ListenAddr": listen, "JoinToken": "x" }),
+    );
+    pair.tolerate("invalid-input", "status").post(
+        "/swarm/join",
+        json!({ "listenaddr": listen, "remoteaddrs": ["127.0.0.1:1"], "jointoken": "x" }),
+    );
 }
 
 pub fn system(pair: &mut Pair) {
     pair.get("/swarm/unlockkey");
     pair.get("/_ping");
-    pair.tolerate("version", "/Components/*").tolerate("version", "/MinAPIVersion").get("/version");
-    pair.tolerate("data-path", "/Swarm/Cluster/DataPathPort").only("/Swarm").get("/info");
+    pair.tolerate("version", "/Components/*")
+        .tolerate("version", "/MinAPIVersion")
+        .get("/version");
+    pair.tolerate("data-path", "/Swarm/Cluster/DataPathPort")
+        .only("/Swarm")
+        .get("/info");
     pair.tolerate("data-path", "/DataPathPort").get("/swarm");
     pair.get("/v1.99/nodes");
     pair.get("/nodes/a/b/c/d");
@@ -40,15 +67,19 @@ pub fn system(pair: &mut Pair) {
     pair.post("/swarm/init", json!({}));
     pair.post("/swarm/join", json!({}));
     pair.post("/swarm/unlock", json!({ "UnlockKey": "x" }));
-    pair.message("You are attempting to leave the swarm on a node that is participating as a manager.")
-        .post("/swarm/leave", json!({}));
+    pair.message(
+        "You are attempting to leave the swarm on a node that is participating as a manager.",
+    )
+    .post("/swarm/leave", json!({}));
 }
 
 pub fn nodes(pair: &mut Pair) {
     const NODE: &str = "/nodes/${/nodes#/0/ID}";
     let update = format!("{NODE}/update?version=${{/nodes#/0/Version/Index}}");
-    pair.tolerate("node-plugins", "/Description/Engine/Plugins").get(NODE);
-    pair.only("/ID").get("/nodes/${/nodes#/0/Description/Hostname}");
+    pair.tolerate("node-plugins", "/Description/Engine/Plugins")
+        .get(NODE);
+    pair.only("/ID")
+        .get("/nodes/${/nodes#/0/Description/Hostname}");
     for spec in [
         json!({ "name": "x", "LABELS": { "Zone": "a", "zone": "" }, "role": "Manager", "availability": "PAUSE" }),
         json!({ "Name": "y", "Labels": null, "Role": "manager", "Availability": "drain", "Unknown": 1 }),
@@ -76,18 +107,32 @@ pub fn nodes(pair: &mut Pair) {
         }
         pair.get(&path);
     }
-    pair.message("nvalid filter 'colour'").get(r#"/nodes?filters={"colour":["red"]}"#);
-    pair.tolerate("invalid-input", "status").get(r#"/nodes?filters={"role":["boss"]}"#);
-    pair.tolerate("invalid-input", "status").get(r#"/nodes?filters={"membership":["x"]}"#);
-    pair.tolerate("filters", "/0").get(r#"/nodes?filters={"membership":{"accepted":true}}"#);
+    pair.message("nvalid filter 'colour'")
+        .get(r#"/nodes?filters={"colour":["red"]}"#);
+    pair.tolerate("invalid-input", "status")
+        .get(r#"/nodes?filters={"role":["boss"]}"#);
+    pair.tolerate("invalid-input", "status")
+        .get(r#"/nodes?filters={"membership":["x"]}"#);
+    pair.tolerate("filters", "/0")
+        .get(r#"/nodes?filters={"membership":{"accepted":true}}"#);
     let spec = json!({ "Role": "manager", "Availability": "active" });
     pair.post(&format!("{NODE}/update?version=1"), spec.clone());
-    pair.message("invalid node version").post(&format!("{NODE}/update"), spec.clone());
+    pair.message("invalid node version")
+        .post(&format!("{NODE}/update"), spec.clone());
     pair.post("/nodes/missing/update?version=1", spec.clone());
     pair.post(&update, json!({ "Availability": "active" }));
-    pair.post(&update, json!({ "Role": "manager", "Availability": "asleep" }));
-    pair.message("").post(&update, json!({ "Role": "worker", "Availability": "active" }));
-    pair.message("").post(&update, json!({ "Role": "manager", "Availability": "active", "Labels": [] }));
+    pair.post(
+        &update,
+        json!({ "Role": "manager", "Availability": "asleep" }),
+    );
+    pair.message("").post(
+        &update,
+        json!({ "Role": "worker", "Availability": "active" }),
+    );
+    pair.message("").post(
+        &update,
+        json!({ "Role": "manager", "Availability": "active", "Labels": [] }),
+    );
     pair.post(&update, spec);
     pair.get("/nodes/missing");
     pair.delete("/nodes/missing");
@@ -108,14 +153,31 @@ fn custom_spec() -> Value {
 pub fn settings(pair: &mut Pair) {
     let update = "/swarm/update?version=${/swarm#/Version/Index}";
     let limit = |limit: i64| json!({ "Orchestration": { "TaskHistoryRetentionLimit": limit } });
-    for spec in [json!("${/swarm#/Spec}"), custom_spec(), limit(-1), limit(1000), limit(0), json!({})] {
+    for spec in [
+        json!("${/swarm#/Spec}"),
+        custom_spec(),
+        limit(-1),
+        limit(1000),
+        limit(0),
+        json!({}),
+    ] {
         pair.post(update, spec);
         pair.only("/Spec").get("/swarm");
     }
-    let tokens = |pair: &Pair| [&pair.swarm, &pair.peer].map(|server| server.read("/swarm")["JoinTokens"].clone());
+    let tokens = |pair: &Pair| {
+        [&pair.swarm, &pair.peer].map(|server| server.read("/swarm")["JoinTokens"].clone())
+    };
     let before = tokens(pair);
-    pair.post(&format!("{update}&rotateWorkerToken=true&rotateManagerToken=true"), custom_spec());
-    assert!(before.iter().zip(tokens(pair)).all(|(old, new)| old["Worker"] != new["Worker"]));
+    pair.post(
+        &format!("{update}&rotateWorkerToken=true&rotateManagerToken=true"),
+        custom_spec(),
+    );
+    assert!(
+        before
+            .iter()
+            .zip(tokens(pair))
+            .all(|(old, new)| old["Worker"] != new["Worker"])
+    );
     pair.only("/Spec").get("/swarm");
     pair.only("/Swarm/Cluster/Spec").get("/info");
     let before = tokens(pair);
@@ -123,16 +185,25 @@ pub fn settings(pair: &mut Pair) {
     let after = tokens(pair);
     let [swarm, peer] = [0, 1].map(|side| {
         let body = json!({ "SameManagerToken": before[side]["Manager"] == after[side]["Manager"] });
-        Reply { status: 200, api_version: None, body }
+        Reply {
+            status: 200,
+            api_version: None,
+            body,
+        }
     });
     pair.compare("rotation of the worker token", &swarm, &peer);
 
     let before = tokens(pair);
     pair.post("/swarm/update?version=1&rotateWorkerToken=true", json!({}));
-    pair.message("invalid swarm version").post("/swarm/update", json!({}));
+    pair.message("invalid swarm version")
+        .post("/swarm/update", json!({}));
     pair.post(update, json!({ "Name": "other" }));
-    pair.message("").post(update, json!({ "Raft": { "SnapshotInterval": "often" } }));
-    pair.post(&format!("{update}&rotateManagerUnlockKey=true"), custom_spec());
+    pair.message("")
+        .post(update, json!({ "Raft": { "SnapshotInterval": "often" } }));
+    pair.post(
+        &format!("{update}&rotateManagerUnlockKey=true"),
+        custom_spec(),
+    );
     assert_eq!(tokens(pair), before);
     pair.only("/Spec").get("/swarm");
     for autolock in [true, false] {

@@ -43,7 +43,11 @@ impl Difference {
     /// Returns whether the place is `pattern` or below it. `*` matches any segment.
     pub fn is_within(&self, pattern: &str) -> bool {
         let mut segments = self.place.split('/');
-        pattern.split('/').all(|wanted| segments.next().is_some_and(|segment| wanted == "*" || wanted == segment))
+        pattern.split('/').all(|wanted| {
+            segments
+                .next()
+                .is_some_and(|segment| wanted == "*" || wanted == segment)
+        })
     }
 }
 
@@ -58,7 +62,10 @@ pub struct Comparer {
 impl Comparer {
     /// Creates a comparer for the clusters whose nodes have these hostnames: Swarm's, then peer's.
     pub fn new((swarm, peer): (&str, &str)) -> Self {
-        Self { ids: BTreeMap::from([(swarm.to_owned(), peer.to_owned())]), requested: BTreeSet::new() }
+        Self {
+            ids: BTreeMap::from([(swarm.to_owned(), peer.to_owned())]),
+            requested: BTreeSet::new(),
+        }
     }
 
     /// Records the strings of a request. Responses must repeat these exactly.
@@ -72,7 +79,11 @@ impl Comparer {
         let swarm = self.translate(swarm.trim());
         let text = text.unwrap_or(&swarm);
         let is_same = swarm.contains(text) && peer.contains(text);
-        (!is_same).then(|| Difference { place: "/message".to_owned(), swarm, peer: peer.to_owned() })
+        (!is_same).then(|| Difference {
+            place: "/message".to_owned(),
+            swarm,
+            peer: peer.to_owned(),
+        })
     }
 
     /// Compares two bodies, or their parts at the JSON pointer `place`.
@@ -91,36 +102,64 @@ impl Comparer {
         found
     }
 
-    fn walk(&mut self, place: &str, swarm: Option<&Value>, peer: Option<&Value>, found: &mut Vec<Difference>) {
+    fn walk(
+        &mut self,
+        place: &str,
+        swarm: Option<&Value>,
+        peer: Option<&Value>,
+        found: &mut Vec<Difference>,
+    ) {
         let key = place.rsplit('/').next().unwrap_or_default();
         let is_same = match (swarm, peer) {
             _ if matches!(place, "/Warning" | "/Warnings") => true,
-            (None, _) if NEWER.contains(&key) || (key.starts_with("Peer") && key != "Peers") => true,
+            (None, _) if NEWER.contains(&key) || (key.starts_with("Peer") && key != "Peers") => {
+                true
+            }
             (Some(Value::Object(swarm)), Some(Value::Object(peer))) => {
                 for key in swarm.keys().chain(peer.keys()).collect::<BTreeSet<_>>() {
-                    self.walk(&format!("{place}/{key}"), swarm.get(key), peer.get(key), found);
+                    self.walk(
+                        &format!("{place}/{key}"),
+                        swarm.get(key),
+                        peer.get(key),
+                        found,
+                    );
                 }
                 true
             }
             (Some(Value::Array(swarm)), Some(Value::Array(peer))) => {
                 for index in 0..swarm.len().max(peer.len()) {
-                    self.walk(&format!("{place}/{index}"), swarm.get(index), peer.get(index), found);
+                    self.walk(
+                        &format!("{place}/{index}"),
+                        swarm.get(index),
+                        peer.get(index),
+                        found,
+                    );
                 }
                 true
             }
             (Some(swarm), Some(peer)) if GENERATED.contains(&key) => {
-                let form = |value: &Value| (std::mem::discriminant(value), value == "" || value == 0);
+                let form =
+                    |value: &Value| (std::mem::discriminant(value), value == "" || value == 0);
                 form(swarm) == form(peer)
             }
-            (Some(Value::String(swarm)), Some(Value::String(peer))) => self.strings_match(swarm, peer),
-            (Some(Value::Number(swarm)), Some(Value::Number(peer))) if swarm.is_f64() || peer.is_f64() => {
+            (Some(Value::String(swarm)), Some(Value::String(peer))) => {
+                self.strings_match(swarm, peer)
+            }
+            (Some(Value::Number(swarm)), Some(Value::Number(peer)))
+                if swarm.is_f64() || peer.is_f64() =>
+            {
                 swarm.as_f64() == peer.as_f64()
             }
             _ => swarm == peer,
         };
         if !is_same {
-            let [swarm, peer] = [swarm, peer].map(|value| value.map_or("absent".to_owned(), Value::to_string));
-            found.push(Difference { place: place.to_owned(), swarm, peer });
+            let [swarm, peer] =
+                [swarm, peer].map(|value| value.map_or("absent".to_owned(), Value::to_string));
+            found.push(Difference {
+                place: place.to_owned(),
+                swarm,
+                peer,
+            });
         }
     }
 
@@ -129,9 +168,12 @@ impl Comparer {
             return swarm == peer;
         }
         if is_id(swarm) && swarm.len() == peer.len() && !self.ids.values().any(|id| id == peer) {
-            self.ids.entry(swarm.to_owned()).or_insert_with(|| peer.to_owned());
+            self.ids
+                .entry(swarm.to_owned())
+                .or_insert_with(|| peer.to_owned());
         }
-        self.translate(swarm) == peer || address_form(swarm).is_some_and(|form| address_form(peer) == Some(form))
+        self.translate(swarm) == peer
+            || address_form(swarm).is_some_and(|form| address_form(peer) == Some(form))
     }
 
     /// Replaces Swarm's ids and hostname in `text` with peer's.
@@ -139,7 +181,11 @@ impl Comparer {
         let is_separator = |c: char| !c.is_ascii_alphanumeric();
         let translate = |piece: &str| {
             let word = piece.trim_end_matches(is_separator);
-            format!("{}{}", self.ids.get(word).map_or(word, String::as_str), &piece[word.len()..])
+            format!(
+                "{}{}",
+                self.ids.get(word).map_or(word, String::as_str),
+                &piece[word.len()..]
+            )
         };
         text.split_inclusive(is_separator).map(translate).collect()
     }
@@ -147,7 +193,10 @@ impl Comparer {
 
 /// Returns whether `text` is the id of a cluster's object or of an engine's object.
 fn is_id(text: &str) -> bool {
-    matches!(text.len(), 25 | 64) && text.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
+    matches!(text.len(), 25 | 64)
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
 }
 
 /// If `text` is an IP address, returns the character before its prefix length or port, if any.
@@ -158,7 +207,10 @@ fn address_form(text: &str) -> Option<Option<char>> {
 
 /// Returns the key that orders a list of objects or tasks. Events have none and keep their order.
 fn sort_key(object: &Value) -> String {
-    format!("{} {} {} {}", object["Name"], object["Spec"]["Name"], object["ServiceID"], object["Slot"])
+    format!(
+        "{} {} {} {}",
+        object["Name"], object["Spec"]["Name"], object["ServiceID"], object["Slot"]
+    )
 }
 
 #[test]
@@ -168,16 +220,36 @@ fn comparer_ignores_generated_values_but_checks_references() {
     let mut comparer = Comparer::new(("node1", "node2"));
     comparer.note_request(r#"{"Subnet":"10.9.0.0/24"}"#);
     let mut places = |swarm: Value, peer: Value| -> Vec<String> {
-        comparer.bodies("", &swarm, &peer).into_iter().map(|difference| difference.place).collect()
+        comparer
+            .bodies("", &swarm, &peer)
+            .into_iter()
+            .map(|difference| difference.place)
+            .collect()
     };
     let [a, b, x, y] = ["a", "b", "x", "y"].map(|letter| letter.repeat(25));
     let swarm = json!({ "ID": a, "Index": 1, "Addr": "10.0.0.1/24", "Host": "node1" });
-    let peer = json!({ "ID": x, "Index": 2, "Addr": "10.1.0.1/20", "Host": "node2", "PeerNote": 1 });
+    let peer =
+        json!({ "ID": x, "Index": 2, "Addr": "10.1.0.1/20", "Host": "node2", "PeerNote": 1 });
     assert_eq!(places(swarm, peer), [""; 0]);
     assert_eq!(
-        places(json!({ "Reference": a, "New": b }), json!({ "Reference": y, "New": x })),
+        places(
+            json!({ "Reference": a, "New": b }),
+            json!({ "Reference": y, "New": x })
+        ),
         ["/New", "/Reference"]
     );
-    assert_eq!(places(json!({ "Subnet": "10.9.0.0/24" }), json!({ "Subnet": "10.8.0.0/24" })), ["/Subnet"]);
-    assert_eq!(places(json!({ "A": null, "Index": 1 }), json!({ "B": [], "Index": 0 })), ["/A", "/B", "/Index"]);
+    assert_eq!(
+        places(
+            json!({ "Subnet": "10.9.0.0/24" }),
+            json!({ "Subnet": "10.8.0.0/24" })
+        ),
+        ["/Subnet"]
+    );
+    assert_eq!(
+        places(
+            json!({ "A": null, "Index": 1 }),
+            json!({ "B": [], "Index": 0 })
+        ),
+        ["/A", "/B", "/Index"]
+    );
 }

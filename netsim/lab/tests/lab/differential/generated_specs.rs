@@ -84,14 +84,16 @@ fn accepted() -> Value {
                 "NoCopy": true, "Labels": { "NoCopy": "1" }, "DriverConfig": { "Options": { "o": "bind" } } } }],
         ],
     });
-    [service, process, files].iter().flat_map(|part| part.as_object().unwrap().clone()).collect()
+    [service, process, files]
+        .iter()
+        .flat_map(|part| part.as_object().unwrap().clone())
+        .collect()
 }
 
 /// Returns the values that Swarm refuses: path, value, and the part of the error to compare.
 /// `None` compares Swarm's whole message.
 fn refused() -> Vec<(&'static str, Value, Option<&'static str>)> {
-    let secret =
-        |name: &str| json!({ "SecretID": "${/secrets/generated#/ID}", "SecretName": name, "File": { "Name": "a" } });
+    let secret = |name: &str| json!({ "SecretID": "${/secrets/generated#/ID}", "SecretName": name, "File": { "Name": "a" } });
     let port = json!({ "TargetPort": 80, "PublishedPort": 80 });
     let whole_message = [
         ("Name", json!("-a")),
@@ -122,17 +124,36 @@ fn refused() -> Vec<(&'static str, Value, Option<&'static str>)> {
         ("C.Healthcheck", json!({ "Timeout": 5 })),
         ("C.Healthcheck", json!({ "Retries": -1 })),
         ("C.Mounts", json!([{ "Type": "nfs" }])),
-        ("C.Mounts", json!([{ "BindOptions": { "Propagation": "up" } }])),
+        (
+            "C.Mounts",
+            json!([{ "BindOptions": { "Propagation": "up" } }]),
+        ),
         ("C.Mounts", json!([{ "Target": "/a" }, { "Target": "/a" }])),
-        ("C.Secrets", json!([secret("generated"), secret("generated")])),
+        (
+            "C.Secrets",
+            json!([secret("generated"), secret("generated")]),
+        ),
         ("C.Secrets", json!([{ "SecretID": "x", "SecretName": "x" }])),
-        ("C.Secrets", json!([{ "SecretID": "0".repeat(25), "SecretName": "gone", "File": { "Name": "a" } }])),
-        ("C.Configs", json!([{ "ConfigID": "x", "ConfigName": "gone", "File": { "Name": "a" } }])),
+        (
+            "C.Secrets",
+            json!([{ "SecretID": "0".repeat(25), "SecretName": "gone", "File": { "Name": "a" } }]),
+        ),
+        (
+            "C.Configs",
+            json!([{ "ConfigID": "x", "ConfigName": "gone", "File": { "Name": "a" } }]),
+        ),
         ("C.Configs", json!([{ "ConfigID": "x", "ConfigName": "x" }])),
-        ("C.Privileges", json!({ "CredentialSpec": { "Config": "x" } })),
+        (
+            "C.Privileges",
+            json!({ "CredentialSpec": { "Config": "x" } }),
+        ),
     ];
     let part_of_message = [
-        ("C.Privileges", json!({ "CredentialSpec": {} }), "invalid CredentialSpec"),
+        (
+            "C.Privileges",
+            json!({ "CredentialSpec": {} }),
+            "invalid CredentialSpec",
+        ),
         ("C.Env", json!(["A={{.Nope}}"]), "expanding env failed"),
         ("C.Hostname", json!("{{"), "expanding hostname failed"),
         ("C.Env", json!("A=1"), "Env"),
@@ -141,8 +162,16 @@ fn refused() -> Vec<(&'static str, Value, Option<&'static str>)> {
         ("T.ForceUpdate", json!(-1), "ForceUpdate"),
         ("UpdateConfig", json!({ "Parallelism": 1.5 }), "Parallelism"),
     ];
-    let whole_message = whole_message.into_iter().map(|(path, value)| (path, value, None));
-    whole_message.chain(part_of_message.into_iter().map(|(path, value, text)| (path, value, Some(text)))).collect()
+    let whole_message = whole_message
+        .into_iter()
+        .map(|(path, value)| (path, value, None));
+    whole_message
+        .chain(
+            part_of_message
+                .into_iter()
+                .map(|(path, value, text)| (path, value, Some(text))),
+        )
+        .collect()
 }
 
 /// Sets the value at a dotted path. See [`accepted`] for its abbreviations.
@@ -156,10 +185,15 @@ pub fn set(spec: &mut Value, path: &str, value: Value) {
 }
 
 fn random_spec(rng: &mut Rng, fields: &Value) -> Value {
-    let mut spec = json!({ "Name": "generated", "TaskTemplate": { "ContainerSpec": { "Image": "busybox" } } });
+    let mut spec =
+        json!({ "Name": "generated", "TaskTemplate": { "ContainerSpec": { "Image": "busybox" } } });
     for (path, values) in fields.as_object().unwrap() {
         if rng.permille(300) {
-            set(&mut spec, path, rng.pick(values.as_array().unwrap()).unwrap().clone());
+            set(
+                &mut spec,
+                path,
+                rng.pick(values.as_array().unwrap()).unwrap().clone(),
+            );
         }
     }
     spec
@@ -167,11 +201,22 @@ fn random_spec(rng: &mut Rng, fields: &Value) -> Value {
 
 fn with_random_case(value: &Value, rng: &mut Rng) -> Value {
     match value {
-        Value::Array(items) => items.iter().map(|item| with_random_case(item, rng)).collect(),
+        Value::Array(items) => items
+            .iter()
+            .map(|item| with_random_case(item, rng))
+            .collect(),
         Value::Object(members) => {
             let member = |(key, value): (&String, &Value)| {
-                let spelling = [key.clone(), key.to_lowercase(), key.to_uppercase()][rng.index(3)].clone();
-                (spelling, if MAPS.contains(&key.as_str()) { value.clone() } else { with_random_case(value, rng) })
+                let spelling =
+                    [key.clone(), key.to_lowercase(), key.to_uppercase()][rng.index(3)].clone();
+                (
+                    spelling,
+                    if MAPS.contains(&key.as_str()) {
+                        value.clone()
+                    } else {
+                        with_random_case(value, rng)
+                    },
+                )
             };
             members.iter().map(member).collect()
         }
@@ -181,13 +226,19 @@ fn with_random_case(value: &Value, rng: &mut Rng) -> Value {
 
 fn set_availability(pair: &mut Pair, availability: &str) {
     let path = "/nodes/${/nodes#/0/ID}/update?version=${/nodes#/0/Version/Index}";
-    let [swarm, _] = pair.post(path, json!({ "Role": "manager", "Availability": availability }));
+    let [swarm, _] = pair.post(
+        path,
+        json!({ "Role": "manager", "Availability": availability }),
+    );
     assert_eq!(swarm.status, 200, "{swarm:?}");
 }
 
 pub fn specs(pair: &mut Pair) {
     set_availability(pair, "pause");
-    pair.post("/networks/create", json!({ "Name": "generated", "Driver": "overlay" }));
+    pair.post(
+        "/networks/create",
+        json!({ "Name": "generated", "Driver": "overlay" }),
+    );
     for path in ["/secrets/create", "/configs/create"] {
         pair.post(path, json!({ "Name": "generated", "Data": "YQ==" }));
     }
@@ -197,7 +248,8 @@ pub fn specs(pair: &mut Pair) {
         let [swarm, _] = pair.post("/services/create", spec.clone());
         assert_eq!(swarm.status, 201, "{swarm:?}: {spec}");
         pair.only("/Spec").get("/services/generated");
-        pair.only("/Spec").get("/services/generated?insertDefaults=true");
+        pair.only("/Spec")
+            .get("/services/generated?insertDefaults=true");
         pair.delete("/services/generated");
     }
     for (path, value, text) in refused() {

@@ -19,17 +19,32 @@ fn warnings(fixture: &Fixture, node: usize) -> String {
 }
 
 pub fn renamed_paused_and_disconnected_containers_are_repaired(fixture: &Fixture) {
-    let [renamed, paused, disconnected] = super::NODES.map(|node| fixture.wait_container(node, "web"));
-    let inspect = |node, id: &str, field: &str| fixture.run(node, &format!("docker inspect -f '{{{{{field}}}}}' {id}"));
+    let [renamed, paused, disconnected] =
+        super::NODES.map(|node| fixture.wait_container(node, "web"));
+    let inspect = |node, id: &str, field: &str| {
+        fixture.run(node, &format!("docker inspect -f '{{{{{field}}}}}' {id}"))
+    };
     let name = inspect(1, &renamed, ".Name");
     fixture.run(1, &format!("docker rename {renamed} mine"));
     fixture.run(2, &format!("docker pause {paused}"));
-    fixture.run(3, &format!("docker network disconnect front {disconnected}"));
-    fixture.wait_until(1, "the name is restored", || inspect(1, &renamed, ".Name") == name);
-    fixture.wait_until(1, "the container is resumed", || inspect(2, &paused, ".State.Status").trim() == "running");
-    fixture.wait_until(1, "the container is replaced", || !fixture.containers(3, "web").contains(&disconnected));
+    fixture.run(
+        3,
+        &format!("docker network disconnect front {disconnected}"),
+    );
+    fixture.wait_until(1, "the name is restored", || {
+        inspect(1, &renamed, ".Name") == name
+    });
+    fixture.wait_until(1, "the container is resumed", || {
+        inspect(2, &paused, ".State.Status").trim() == "running"
+    });
+    fixture.wait_until(1, "the container is replaced", || {
+        !fixture.containers(3, "web").contains(&disconnected)
+    });
     wait_recovered(fixture);
-    assert_eq!([1, 2].map(|node| fixture.wait_container(node, "web")), [renamed, paused]);
+    assert_eq!(
+        [1, 2].map(|node| fixture.wait_container(node, "web")),
+        [renamed, paused]
+    );
 }
 
 pub fn pruned_container_image_and_network_are_restored(fixture: &Fixture) {
@@ -37,16 +52,25 @@ pub fn pruned_container_image_and_network_are_restored(fixture: &Fixture) {
     fixture.lab.signal_agent(2, "STOP").unwrap();
     let pruned = fixture.run(2, "docker kill $(docker ps -q) && docker system prune -af");
     fixture.lab.signal_agent(2, "CONT").unwrap();
-    assert!(pruned.contains("front") && pruned.contains("deleted: sha256"), "{pruned}");
+    assert!(
+        pruned.contains("front") && pruned.contains("deleted: sha256"),
+        "{pruned}"
+    );
     wait_recovered(fixture);
     wait_all_serve(fixture);
     let tasks = fixture.tasks(1, "web");
-    assert!(tasks.iter().all(|task| task.state != "Rejected"), "{tasks:?}");
+    assert!(
+        tasks.iter().all(|task| task.state != "Rejected"),
+        "{tasks:?}"
+    );
 }
 
 pub fn engine_swarm_mode_does_not_disturb_tasks(fixture: &Fixture) {
     let container = fixture.wait_container(1, "web");
-    fixture.run(1, &format!("docker swarm init --advertise-addr {}", address(1)));
+    fixture.run(
+        1,
+        &format!("docker swarm init --advertise-addr {}", address(1)),
+    );
     wait_all_serve(fixture);
     fixture.run(1, "docker swarm leave --force");
     wait_all_serve(fixture);
@@ -65,14 +89,26 @@ pub fn new_address_is_announced_or_reported(fixture: &Fixture) {
     // The lab starts its agents with `--advertise-addr`.
     move_to(&address(103));
     let lost = format!("no longer has its advertised address {}", address(3));
-    fixture.wait_until(3, "the status reports the lost address", || warnings(fixture, 3).contains(&lost));
-    assert!(std::fs::read_to_string(fixture.lab.log_file(3)).unwrap().contains(&lost));
+    fixture.wait_until(3, "the status reports the lost address", || {
+        warnings(fixture, 3).contains(&lost)
+    });
+    assert!(
+        std::fs::read_to_string(fixture.lab.log_file(3))
+            .unwrap()
+            .contains(&lost)
+    );
 
     fixture.lab.stop_agent(3).unwrap();
     fixture.lab.start_agent_with_detected_address(3).unwrap();
     let wait_announced = |new: &str| {
         fixture.wait_until(1, &format!("node 3 has the address {new}"), || {
-            fixture.peer(1, &["node", "inspect", "--format", "{{.Status.Addr}}", "node3"]).trim() == new
+            fixture
+                .peer(
+                    1,
+                    &["node", "inspect", "--format", "{{.Status.Addr}}", "node3"],
+                )
+                .trim()
+                == new
         });
         wait_recovered(fixture);
         wait_all_serve(fixture);
@@ -80,8 +116,12 @@ pub fn new_address_is_announced_or_reported(fixture: &Fixture) {
     wait_announced(&address(103));
     // VXLAN depends on both ends' addresses. WireGuard would follow a moved peer by itself.
     fixture.peer(1, &["network", "settings", "--encryption", "off"]);
-    fixture.wait_until(3, "node 3 uses VXLAN", || fixture.peer(3, &["status"]).contains("VXLAN"));
+    fixture.wait_until(3, "node 3 uses VXLAN", || {
+        fixture.peer(3, &["status"]).contains("VXLAN")
+    });
     move_to(&address(104));
     wait_announced(&address(104));
-    fixture.wait_until(3, "node 3 has no warning", || warnings(fixture, 3).is_empty());
+    fixture.wait_until(3, "node 3 has no warning", || {
+        warnings(fixture, 3).is_empty()
+    });
 }

@@ -55,35 +55,64 @@ fn run(cluster: Cluster, checks: &[Check]) {
         }
         eprintln!("{name} took {:.1?}", started_at.elapsed());
     }
-    assert!(failed.is_empty(), "failed checks: {failed:?}\n{}", fixture.log_tails());
+    assert!(
+        failed.is_empty(),
+        "failed checks: {failed:?}\n{}",
+        fixture.log_tails()
+    );
     fixture.0.tear_down();
 }
 
 impl Fixture {
     fn new(cluster: Cluster) -> Self {
         let fixture = Self(cluster);
-        fixture.run(1, &format!("peer network create --subnet {FRONT}.0/24 front"));
-        fixture.run(1, &format!("peer network create --subnet {BACK}.0/24 --internal back"));
+        fixture.run(
+            1,
+            &format!("peer network create --subnet {FRONT}.0/24 front"),
+        );
+        fixture.run(
+            1,
+            &format!("peer network create --subnet {BACK}.0/24 --internal back"),
+        );
         let hostname = "--hostname 'host-{{.Node.Hostname}}'";
-        fixture.create_service("web", &format!("--mode global --network name=front,alias=www {hostname} -p 9000:5000"));
-        fixture.create_service("db", "--mode global --network back --endpoint-mode dnsrr --cap-add NET_ADMIN");
+        fixture.create_service(
+            "web",
+            &format!("--mode global --network name=front,alias=www {hostname} -p 9000:5000"),
+        );
+        fixture.create_service(
+            "db",
+            "--mode global --network back --endpoint-mode dnsrr --cap-add NET_ADMIN",
+        );
         fixture.wait_connected();
         fixture
     }
 
     /// Creates a service of the busybox image and waits until it runs.
     fn create_service(&self, name: &str, flags: &str) {
-        let (common, image) = ("--restart-delay 500ms --update-monitor 500ms", busybox_image());
-        self.run(1, &format!("timeout 90 peer service create -q --name {name} {common} {flags} {image}"));
+        let (common, image) = (
+            "--restart-delay 500ms --update-monitor 500ms",
+            busybox_image(),
+        );
+        self.run(
+            1,
+            &format!("timeout 90 peer service create -q --name {name} {common} {flags} {image}"),
+        );
     }
 
     fn container(&self, node: usize, service: &str) -> Container<'_> {
-        Container { cluster: self, node, id: self.wait_container(node, service) }
+        Container {
+            cluster: self,
+            node,
+            id: self.wait_container(node, service),
+        }
     }
 
     /// Returns the addresses of a global service's tasks on one network.
     fn addresses(&self, service: &str, network: &str) -> BTreeSet<Ipv4Addr> {
-        NODES.iter().map(|node| self.container(*node, service).address(network)).collect()
+        NODES
+            .iter()
+            .map(|node| self.container(*node, service).address(network))
+            .collect()
     }
 
     /// Waits until every task of `web` resolves and reaches all others.
@@ -92,7 +121,9 @@ impl Fixture {
         for node in NODES {
             let client = self.container(node, "web");
             client.wait_resolves("tasks.web", &addresses);
-            addresses.iter().for_each(|address| client.wait_reaches(*address));
+            addresses
+                .iter()
+                .for_each(|address| client.wait_reaches(*address));
         }
     }
 }
@@ -100,16 +131,26 @@ impl Fixture {
 impl Container<'_> {
     #[track_caller]
     fn run(&self, script: &str) -> String {
-        self.cluster.exec(self.node, &self.id, script).trim().to_owned()
+        self.cluster
+            .exec(self.node, &self.id, script)
+            .trim()
+            .to_owned()
     }
 
     fn succeeds(&self, script: &str) -> bool {
-        self.cluster.try_exec(self.node, &self.id, script).status.success()
+        self.cluster
+            .try_exec(self.node, &self.id, script)
+            .status
+            .success()
     }
 
     /// Returns the container's address on the network with these first three octets.
     fn address(&self, network: &str) -> Ipv4Addr {
-        self.run(&format!("ip -4 -o address | grep -o 'inet {network}.[0-9]*' | cut -c6-")).parse().unwrap()
+        self.run(&format!(
+            "ip -4 -o address | grep -o 'inet {network}.[0-9]*' | cut -c6-"
+        ))
+        .parse()
+        .unwrap()
     }
 
     fn reaches(&self, address: Ipv4Addr) -> bool {
@@ -118,18 +159,23 @@ impl Container<'_> {
 
     fn wait_reaches(&self, address: Ipv4Addr) {
         let description = format!("a task on node {} reaches {address}", self.node);
-        self.cluster.wait_until(self.node, &description, || self.reaches(address));
+        self.cluster
+            .wait_until(self.node, &description, || self.reaches(address));
     }
 
     /// Returns the A records of `name`, which are empty if the lookup fails.
     fn resolve(&self, name: &str) -> BTreeSet<Ipv4Addr> {
         let output = self.run(&format!("nslookup -type=a {name} || true"));
-        output.lines().filter_map(|line| line.strip_prefix("Address: ")?.parse().ok()).collect()
+        output
+            .lines()
+            .filter_map(|line| line.strip_prefix("Address: ")?.parse().ok())
+            .collect()
     }
 
     fn wait_resolves(&self, name: &str, expected: &BTreeSet<Ipv4Addr>) {
         let description = format!("{name} resolves to {expected:?} on node {}", self.node);
-        self.cluster.wait_until(self.node, &description, || self.resolve(name) == *expected);
+        self.cluster
+            .wait_until(self.node, &description, || self.resolve(name) == *expected);
     }
 
     /// Sends a datagram that the greeter at `to` prints. Does not wait for the response.
@@ -138,7 +184,9 @@ impl Container<'_> {
     }
 
     fn send_logged_to_port(&self, from: Ipv4Addr, to: Ipv4Addr, port: u16, text: &str) {
-        self.run(&format!("timeout 1 /greeter --udp {to}:{port} 'log {text}' {from} || true"));
+        self.run(&format!(
+            "timeout 1 /greeter --udp {to}:{port} 'log {text}' {from} || true"
+        ));
     }
 
     fn log(&self) -> String {
@@ -146,7 +194,10 @@ impl Container<'_> {
     }
 
     fn wait_logged(&self, text: &str) {
-        self.cluster.wait_until(self.node, &format!("a task has received {text}"), || self.log().contains(text));
+        self.cluster
+            .wait_until(self.node, &format!("a task has received {text}"), || {
+                self.log().contains(text)
+            });
     }
 }
 
@@ -210,16 +261,23 @@ fn one_node_runs_200_networks() {
     let fixture = Fixture(cluster);
     // Ten services with twenty networks each need fewer containers than one service per network.
     for service in 0..10 {
-        let networks: Vec<String> = (0..20).map(|number| format!("net{service}-{number}")).collect();
+        let networks: Vec<String> = (0..20)
+            .map(|number| format!("net{service}-{number}"))
+            .collect();
         for network in &networks {
             fixture.peer(1, &["network", "create", network]);
         }
-        fixture.create_service(&format!("s{service}"), &format!("--network {}", networks.join(" --network ")));
+        fixture.create_service(
+            &format!("s{service}"),
+            &format!("--network {}", networks.join(" --network ")),
+        );
     }
     for service in 0..10 {
         let request = format!("timeout 5 wget -qO- http://s{service}.net{service}-$n:5000/");
         let task = fixture.container(1, &format!("s{service}"));
-        task.run(&format!("for n in $(seq 0 19); do {request} || exit 1; done"));
+        task.run(&format!(
+            "for n in $(seq 0 19); do {request} || exit 1; done"
+        ));
     }
     fixture.0.tear_down();
 }

@@ -10,9 +10,24 @@ pub fn every_kind_of_name_resolves(fixture: &Fixture) {
     let (client, remote) = (fixture.container(1, "web"), fixture.container(2, "web"));
     let (tasks, remote_address) = (fixture.addresses("web", FRONT), remote.address(FRONT));
     let virtual_ip = client.resolve("web");
-    assert!(virtual_ip.len() == 1 && virtual_ip.is_disjoint(&tasks), "{virtual_ip:?}");
-    let reported = fixture.peer(3, &["service", "inspect", "--format", "{{json .Endpoint.VirtualIPs}}", "web"]);
-    assert!(reported.contains(&format!("\"{}/24\"", virtual_ip.first().unwrap())), "{reported}");
+    assert!(
+        virtual_ip.len() == 1 && virtual_ip.is_disjoint(&tasks),
+        "{virtual_ip:?}"
+    );
+    let reported = fixture.peer(
+        3,
+        &[
+            "service",
+            "inspect",
+            "--format",
+            "{{json .Endpoint.VirtualIPs}}",
+            "web",
+        ],
+    );
+    assert!(
+        reported.contains(&format!("\"{}/24\"", virtual_ip.first().unwrap())),
+        "{reported}"
+    );
     for name in ["web", "WEB", "www", "web.front"] {
         assert_eq!(remote.resolve(name), virtual_ip, "{name}");
     }
@@ -20,28 +35,52 @@ pub fn every_kind_of_name_resolves(fixture: &Fixture) {
         assert_eq!(client.resolve(name), tasks, "{name}");
     }
     let label = "{{index .Config.Labels \"com.docker.swarm.task.name\"}}";
-    let task_name = fixture.docker(2, &["inspect", "--format", label, &remote.id]).trim().to_owned();
+    let task_name = fixture
+        .docker(2, &["inspect", "--format", label, &remote.id])
+        .trim()
+        .to_owned();
     for name in [&task_name, &format!("{task_name}.front"), "host-node2"] {
         assert_eq!(client.resolve(name), [remote_address].into(), "{name}");
     }
     let reverse = client.run(&format!("nslookup {remote_address}"));
-    assert!(reverse.contains(&format!("name = {task_name}.front")), "{reverse}");
+    assert!(
+        reverse.contains(&format!("name = {task_name}.front")),
+        "{reverse}"
+    );
     // The service `db` has the endpoint mode `dnsrr`.
-    fixture.container(3, "db").wait_resolves("db", &fixture.addresses("db", BACK));
+    fixture
+        .container(3, "db")
+        .wait_resolves("db", &fixture.addresses("db", BACK));
 }
 
 pub fn names_do_not_cross_networks(fixture: &Fixture) {
-    fixture.create_service("both", "--network front --network back --constraint node.hostname==node1");
-    let (web, db, both) = (fixture.container(1, "web"), fixture.container(1, "db"), fixture.container(1, "both"));
-    for (outsider, names) in [(&db, ["web", "tasks.web", "web.front"]), (&web, ["db", "tasks.db", "db.back"])] {
+    fixture.create_service(
+        "both",
+        "--network front --network back --constraint node.hostname==node1",
+    );
+    let (web, db, both) = (
+        fixture.container(1, "web"),
+        fixture.container(1, "db"),
+        fixture.container(1, "both"),
+    );
+    for (outsider, names) in [
+        (&db, ["web", "tasks.web", "web.front"]),
+        (&web, ["db", "tasks.db", "db.back"]),
+    ] {
         for name in names {
-            assert!(!both.resolve(name).is_empty(), "{name} should resolve on its own network");
+            assert!(
+                !both.resolve(name).is_empty(),
+                "{name} should resolve on its own network"
+            );
             assert_eq!(outsider.resolve(name), BTreeSet::new(), "{name}");
         }
     }
     web.wait_resolves("tasks.both", &[both.address(FRONT)].into());
     db.wait_resolves("tasks.both", &[both.address(BACK)].into());
-    let reverse = db.run(&format!("nslookup {} || true", fixture.container(2, "web").address(FRONT)));
+    let reverse = db.run(&format!(
+        "nslookup {} || true",
+        fixture.container(2, "web").address(FRONT)
+    ));
     assert!(!reverse.contains("name ="), "{reverse}");
     both.run("timeout 5 wget -qO- http://web:5000/ && timeout 5 wget -qO- http://db:5000/");
 }
@@ -49,13 +88,31 @@ pub fn names_do_not_cross_networks(fixture: &Fixture) {
 pub fn stack_services_resolve_by_short_name(fixture: &Fixture) {
     let service = |node: usize| {
         let placement = format!("{{constraints: [node.hostname == node{node}]}}");
-        format!("{{image: '{}', deploy: {{placement: {placement}}}}}", busybox_image())
+        format!(
+            "{{image: '{}', deploy: {{placement: {placement}}}}}",
+            busybox_image()
+        )
     };
     let file = fixture.lab.config.dir.join("stack.yml");
-    std::fs::write(&file, format!("services:\n  agent: {}\n  app: {}\n", service(2), service(3))).unwrap();
-    fixture.peer(1, &["stack", "deploy", "-d", "-c", file.to_str().unwrap(), "st"]);
+    std::fs::write(
+        &file,
+        format!(
+            "services:\n  agent: {}\n  app: {}\n",
+            service(2),
+            service(3)
+        ),
+    )
+    .unwrap();
+    fixture.peer(
+        1,
+        &["stack", "deploy", "-d", "-c", file.to_str().unwrap(), "st"],
+    );
     let app = fixture.container(3, "st_app");
-    let agent = fixture.container(2, "st_agent").run("hostname -i").parse().unwrap();
+    let agent = fixture
+        .container(2, "st_agent")
+        .run("hostname -i")
+        .parse()
+        .unwrap();
     app.wait_resolves("tasks.agent", &[agent].into());
     assert_eq!(app.resolve("tasks.st_agent"), [agent].into());
     assert_eq!(app.resolve("agent"), app.resolve("st_agent"));
@@ -74,13 +131,22 @@ pub fn outside_names_resolve_except_on_internal_network(fixture: &Fixture) {
          chain user {{ type nat hook prerouting priority -100; ip daddr 192.0.2.53 udp dport 53 dnat to {user_server}; }}; \
          chain source {{ type nat hook postrouting priority 100; oifname eth0 ip saddr 127.0.0.0/8 masquerade; }}; }}"
     );
-    fixture.run(1, &format!("echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet && nft '{rules}'"));
-    fixture.create_service("custom", "--network front --dns 192.0.2.53 --constraint node.hostname==node1");
+    fixture.run(
+        1,
+        &format!("echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet && nft '{rules}'"),
+    );
+    fixture.create_service(
+        "custom",
+        "--network front --dns 192.0.2.53 --constraint node.hostname==node1",
+    );
     let (web, custom) = (fixture.container(1, "web"), fixture.container(1, "custom"));
     assert_eq!(web.resolve("example.org"), [from_node].into());
     assert_eq!(custom.resolve("example.org"), [from_user].into());
     assert_eq!(custom.resolve("web"), web.resolve("web"));
-    assert_eq!(fixture.container(1, "db").resolve("example.org"), BTreeSet::new());
+    assert_eq!(
+        fixture.container(1, "db").resolve("example.org"),
+        BTreeSet::new()
+    );
     fixture.run(1, "nft delete table ip lab_dns");
 }
 
@@ -89,18 +155,34 @@ pub fn outside_names_resolve_except_on_internal_network(fixture: &Fixture) {
 fn start_dns_server(record: Ipv4Addr) -> String {
     const HEADER_LEN: usize = 12;
     let socket = UdpSocket::bind((address(254), 0)).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(60)))
+        .unwrap();
     let local = socket.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         let mut query = [0; 512];
         while let Ok((_, client)) = socket.recv_from(&mut query) {
             // The question is a name that ends with a zero, followed by a type and a class.
-            let question_len = query[HEADER_LEN..].iter().position(|byte| *byte == 0).unwrap() + 5;
+            let question_len = query[HEADER_LEN..]
+                .iter()
+                .position(|byte| *byte == 0)
+                .unwrap()
+                + 5;
             let flags_and_counts = [0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0];
             let answer = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4];
             let question = &query[HEADER_LEN..][..question_len];
             socket
-                .send_to(&[&query[..2], &flags_and_counts, question, &answer, &record.octets()].concat(), client)
+                .send_to(
+                    &[
+                        &query[..2],
+                        &flags_and_counts,
+                        question,
+                        &answer,
+                        &record.octets(),
+                    ]
+                    .concat(),
+                    client,
+                )
                 .unwrap();
         }
     });

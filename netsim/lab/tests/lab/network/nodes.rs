@@ -6,9 +6,17 @@ use netsim_lab::{address, wait_until};
 
 pub fn killed_network_daemon_is_replaced(fixture: &Fixture) {
     let containers = fixture.containers(2, "web");
-    let old = fixture.lab.network_daemon_pid(2).expect("the daemon should run");
+    let old = fixture
+        .lab
+        .network_daemon_pid(2)
+        .expect("the daemon should run");
     fixture.lab.kill_network_daemon(2).unwrap();
-    fixture.wait_until(2, "a new daemon runs", || fixture.lab.network_daemon_pid(2).is_some_and(|new| new != old));
+    fixture.wait_until(2, "a new daemon runs", || {
+        fixture
+            .lab
+            .network_daemon_pid(2)
+            .is_some_and(|new| new != old)
+    });
     fixture.wait_connected();
     assert_eq!(fixture.containers(2, "web"), containers);
 }
@@ -20,7 +28,9 @@ pub fn crashed_container_keeps_address_without_leader(fixture: &Fixture) {
     for node in [2, 3] {
         fixture.lab.kill_agent(node).unwrap();
     }
-    fixture.wait_until(1, "the cluster has no leader", || fixture.leader(1).is_none());
+    fixture.wait_until(1, "the cluster has no leader", || {
+        fixture.leader(1).is_none()
+    });
     fixture.docker(1, &["kill", &crashing.id]);
     assert_eq!(fixture.container(1, "web").address(FRONT), address);
     // The client's node forwards packets and resolves names without its agent.
@@ -29,7 +39,11 @@ pub fn crashed_container_keeps_address_without_leader(fixture: &Fixture) {
     for node in [2, 3] {
         fixture.lab.start_agent(node, None).unwrap();
     }
-    assert_eq!(fixture.lab.network_daemon_pid(2), daemon, "the daemon should outlive its agent");
+    assert_eq!(
+        fixture.lab.network_daemon_pid(2),
+        daemon,
+        "the daemon should outlive its agent"
+    );
     wait_recovered(fixture);
 }
 
@@ -64,17 +78,29 @@ pub fn network_check_names_blocked_node(fixture: &Fixture) {
         &format!("nft 'table ip lab_block {{ chain c {{ type filter hook prerouting priority -350; {rule}; }}; }}'"),
     );
     let output = check();
-    let report = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    let (client, blocked) = (fixture.container(1, "web"), fixture.container(3, "web").address(FRONT));
+    let report = format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let (client, blocked) = (
+        fixture.container(1, "web"),
+        fixture.container(3, "web").address(FRONT),
+    );
     fixture.wait_until(1, "the blocked node is out of routing", || {
         let tasks = client.resolve("tasks.web");
         tasks.len() == 2 && !tasks.contains(&blocked)
     });
     let status = String::from_utf8_lossy(&fixture.try_peer(1, &["status"]).stdout).into_owned();
     fixture.run(3, "nft delete table ip lab_block");
-    assert!(!output.status.success() && report.contains("node3") && report.contains("7373"), "{report}");
+    assert!(
+        !output.status.success() && report.contains("node3") && report.contains("7373"),
+        "{report}"
+    );
     assert!(status.contains("cannot reach node3"), "{status}");
-    fixture.wait_until(1, "the network check passes again", || check().status.success());
+    fixture.wait_until(1, "the network check passes again", || {
+        check().status.success()
+    });
     wait_recovered(fixture);
 }
 
@@ -83,9 +109,15 @@ pub fn large_responses_cross_path_that_drops_large_frames(fixture: &Fixture) {
     let ping = |size: u16| format!("busybox ping -c1 -W1 -s {size} {}", address(2));
     fixture.run(1, &format!("{} && ! {}", ping(1_200), ping(1_400)));
     for (from, to) in [(1, 2), (2, 1)] {
-        let (client, server) = (fixture.container(from, "web"), fixture.container(to, "web").address(FRONT));
-        let download = format!("test $(timeout 3 wget -qO- http://{server}:5000/large | wc -c) = 1000000");
-        fixture.wait_until(1, &format!("a large response reaches node {from}"), || client.succeeds(&download));
+        let (client, server) = (
+            fixture.container(from, "web"),
+            fixture.container(to, "web").address(FRONT),
+        );
+        let download =
+            format!("test $(timeout 3 wget -qO- http://{server}:5000/large | wc -c) = 1000000");
+        fixture.wait_until(1, &format!("a large response reaches node {from}"), || {
+            client.succeeds(&download)
+        });
     }
     fixture.lab.set_path_mtu(2, 1_500).unwrap();
 }
@@ -97,13 +129,26 @@ pub fn removed_node_loses_access(fixture: &Fixture) {
     // Without its agent, the node does not learn of its removal and keeps its keys and routes.
     fixture.lab.kill_agent(3).unwrap();
     fixture.wait_until(1, "node 3 is removed", || {
-        fixture.try_peer(1, &["node", "rm", "--force", "node3"]).status.success()
+        fixture
+            .try_peer(1, &["node", "rm", "--force", "node3"])
+            .status
+            .success()
     });
-    fixture.wait_until(1, "the removed node gets no response", || !removed.reaches(target));
+    fixture.wait_until(1, "the removed node gets no response", || {
+        !removed.reaches(target)
+    });
     let other_target = member.address(FRONT);
-    fixture.wait_until(1, "the removed node gets no response from node 2", || !removed.reaches(other_target));
-    assert!(fixture.lab.network_daemon_pid(3).is_some(), "the removed node's daemon should still run");
-    assert!(removed.reaches(source), "the removed node's container should still run");
+    fixture.wait_until(1, "the removed node gets no response from node 2", || {
+        !removed.reaches(other_target)
+    });
+    assert!(
+        fixture.lab.network_daemon_pid(3).is_some(),
+        "the removed node's daemon should still run"
+    );
+    assert!(
+        removed.reaches(source),
+        "the removed node's container should still run"
+    );
     removed.send_logged(source, other_target, "from a removed node");
     server.send_logged(target, other_target, "from a member");
     member.wait_logged("from a member");
@@ -117,11 +162,16 @@ pub fn removed_node_loses_access(fixture: &Fixture) {
 pub fn leave_removes_devices_routes_rules_and_daemon(fixture: &Fixture) {
     let remains = || {
         let state = "ip -o link; ip route show table all; ip rule; nft list tables; iptables-save";
-        fixture.run(2, &format!("({state}) | grep -E 'peer[^l]|peer$|pb-|veth|10\\.(19|20)[0-9]\\.' || true"))
+        fixture.run(
+            2,
+            &format!("({state}) | grep -E 'peer[^l]|peer$|pb-|veth|10\\.(19|20)[0-9]\\.' || true"),
+        )
     };
     assert!(remains().contains("pb-") && fixture.lab.network_daemon_pid(2).is_some());
     fixture.run(2, "timeout 90 peer leave");
-    fixture.wait_until(1, "the daemon has exited", || fixture.lab.network_daemon_pid(2).is_none());
+    fixture.wait_until(1, "the daemon has exited", || {
+        fixture.lab.network_daemon_pid(2).is_none()
+    });
     let removed = wait_until("nothing remains", TIMEOUT, || remains().is_empty());
     assert!(removed.is_ok(), "{}", remains());
 }

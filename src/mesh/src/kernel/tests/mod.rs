@@ -42,7 +42,9 @@ struct Namespace(Child);
 impl Namespace {
     fn new() -> Self {
         let mut command = Command::new("unshare");
-        command.args(["-n", "sh", "-c", "echo; exec sleep 600"]).stdout(Stdio::piped());
+        command
+            .args(["-n", "sh", "-c", "echo; exec sleep 600"])
+            .stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         // The child prints a line once it is inside the new namespace.
         child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
@@ -58,13 +60,30 @@ impl Namespace {
     fn sh(&self, script: &str) {
         let mut shell = Command::new("nsenter");
         let full_script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
-        let output = shell.args(["-t", &self.pid().to_string(), "-n", "sh", "-ec", &full_script]).output().unwrap();
-        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = shell
+            .args([
+                "-t",
+                &self.pid().to_string(),
+                "-n",
+                "sh",
+                "-ec",
+                &full_script,
+            ])
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{script}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 
     /// Runs `work` on a thread in this namespace. Threads and processes that it starts inherit the
     /// namespace.
-    fn spawn<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> std::thread::JoinHandle<T> {
+    fn spawn<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> std::thread::JoinHandle<T> {
         let namespace = std::fs::File::open(format!("/proc/{}/ns/net", self.pid())).unwrap();
         std::thread::spawn(move || {
             use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -97,7 +116,9 @@ impl Namespace {
     /// Connects `times` times and returns the sorted names of the replicas that responded.
     fn responders(&self, times: usize, ip: Ipv4Addr, port: u16) -> Vec<String> {
         let name = |greeting: String| greeting.split(' ').next().unwrap_or_default().to_owned();
-        let mut names: Vec<String> = (0..times).map(|_| name(self.read_greeting(ip, port).unwrap())).collect();
+        let mut names: Vec<String> = (0..times)
+            .map(|_| name(self.read_greeting(ip, port).unwrap()))
+            .collect();
         names.sort();
         names
     }
@@ -162,8 +183,11 @@ fn create_namespaces() -> [Namespace; 6] {
 }
 
 fn read_greeting(addr: SocketAddr) -> Result<String, ErrorKind> {
-    let mut client = TcpStream::connect_timeout(&addr, Duration::from_secs(5)).map_err(|e| e.kind())?;
-    client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    let mut client =
+        TcpStream::connect_timeout(&addr, Duration::from_secs(5)).map_err(|e| e.kind())?;
+    client
+        .set_read_timeout(Some(Duration::from_secs(5)))
+        .unwrap();
     let mut greeting = [0; 64];
     let length = client.read(&mut greeting).map_err(|e| e.kind())?;
     Ok(String::from_utf8_lossy(&greeting[..length]).into_owned())
@@ -179,8 +203,14 @@ impl TunnelOpener for NoTunnels {
 
 fn missing_prerequisite() -> Option<String> {
     let succeeds = |script: &str| {
-        let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
-        let output = Command::new("sh").args(["-c", script]).env("PATH", path).output();
+        let path = format!(
+            "{}:/usr/sbin:/sbin",
+            std::env::var("PATH").unwrap_or_default()
+        );
+        let output = Command::new("sh")
+            .args(["-c", script])
+            .env("PATH", path)
+            .output();
         output.is_ok_and(|output| output.status.success())
     };
     if !succeeds("test \"$(id -u)\" = 0") {
@@ -192,7 +222,8 @@ fn missing_prerequisite() -> Option<String> {
         .find(|tool| !succeeds(&format!("command -v {tool}")))
         .map(|tool| format!("{tool} is not installed"));
     missing_tool.or_else(|| {
-        (!succeeds("unshare -n nft list ruleset")).then(|| "the kernel does not support nftables".to_owned())
+        (!succeeds("unshare -n nft list ruleset"))
+            .then(|| "the kernel does not support nftables".to_owned())
     })
 }
 
@@ -201,18 +232,34 @@ fn task(ip: Ipv4Addr) -> TaskId {
 }
 
 fn backend(ip: Ipv4Addr, target: u16) -> Backend {
-    let remote = BackendAddress::Remote { agent: SocketAddr::from(([10, 88, 0, 2], 7373)), ingress_ip: Some(ip) };
+    let remote = BackendAddress::Remote {
+        agent: SocketAddr::from(([10, 88, 0, 2], 7373)),
+        ingress_ip: Some(ip),
+    };
     let (node, address) = match ip {
         OTHER => (OTHER_NODE, remote),
         _ => (NodeId::from_u128(1), BackendAddress::Local(ip.into())),
     };
-    Backend { task: task(ip), node, target, address }
+    Backend {
+        task: task(ip),
+        node,
+        target,
+        address,
+    }
 }
 
 fn table(replicas: &[Ipv4Addr]) -> Arc<RouteTable> {
-    let local = [(ONE, Protocol::Tcp, 80), (TWO, Protocol::Tcp, 80), (ONE, Protocol::Udp, 53)];
-    let local =
-        local.map(|(ip, protocol, target)| ((task(ip), (protocol, target)), SocketAddr::new(ip.into(), target)));
+    let local = [
+        (ONE, Protocol::Tcp, 80),
+        (TWO, Protocol::Tcp, 80),
+        (ONE, Protocol::Udp, 53),
+    ];
+    let local = local.map(|(ip, protocol, target)| {
+        (
+            (task(ip), (protocol, target)),
+            SocketAddr::new(ip.into(), target),
+        )
+    });
     Arc::new(RouteTable {
         ports: BTreeMap::<_, peer_routing::Backends>::from([
             (WEB, replicas.iter().map(|ip| backend(*ip, 80)).collect()),
@@ -220,10 +267,16 @@ fn table(replicas: &[Ipv4Addr]) -> Arc<RouteTable> {
         ])
         .into(),
         local_targets: local.into_iter().collect(),
-        ingress_targets: [((Protocol::Tcp, SocketAddrV4::new(ONE_INGRESS, 80)), SocketAddr::new(ONE.into(), 80))]
-            .into_iter()
-            .collect(),
-        subnets: Subnets { ingress: "10.192.0.0/24".parse().ok(), internal: BTreeSet::new() },
+        ingress_targets: [(
+            (Protocol::Tcp, SocketAddrV4::new(ONE_INGRESS, 80)),
+            SocketAddr::new(ONE.into(), 80),
+        )]
+        .into_iter()
+        .collect(),
+        subnets: Subnets {
+            ingress: "10.192.0.0/24".parse().ok(),
+            internal: BTreeSet::new(),
+        },
         ..RouteTable::default()
     })
 }
@@ -239,7 +292,10 @@ struct Node {
 impl Node {
     /// Must be called in the node's namespace, so that all runtime threads inherit it.
     fn start() -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         let (event_sender, events) = mpsc::channel(16);
         let stop = CancellationToken::new();
         let config = RuleConfig::default();
@@ -257,7 +313,12 @@ impl Node {
             .await
             .unwrap()
         });
-        Self { plane: Some(Arc::new(plane)), events, stop, runtime }
+        Self {
+            plane: Some(Arc::new(plane)),
+            events,
+            stop,
+            runtime,
+        }
     }
 
     fn await_event(&mut self, expected: &MeshEvent) {
@@ -284,10 +345,21 @@ impl Node {
     fn replica_states(&self) -> Vec<(TaskId, ReplicaState, u64)> {
         let plane = self.plane.clone().unwrap();
         // Run on a runtime thread, because those are in the namespace.
-        let view = self.runtime.block_on(self.runtime.spawn(async move { plane.view() })).unwrap();
-        let web = view.ports.iter().find(|port| (port.protocol, port.port) == WEB).unwrap();
+        let view = self
+            .runtime
+            .block_on(self.runtime.spawn(async move { plane.view() }))
+            .unwrap();
+        let web = view
+            .ports
+            .iter()
+            .find(|port| (port.protocol, port.port) == WEB)
+            .unwrap();
         assert_eq!((view.plane, web.path), ("kernel", "kernel"));
-        let mut states: Vec<_> = web.replicas.iter().map(|r| (r.task, r.state, r.open)).collect();
+        let mut states: Vec<_> = web
+            .replicas
+            .iter()
+            .map(|r| (r.task, r.state, r.open))
+            .collect();
         states.sort_by_key(|(task, ..)| *task);
         states
     }
@@ -303,7 +375,10 @@ impl Node {
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + DEADLINE;
     while !condition() {
-        assert!(std::time::Instant::now() < deadline, "timed out waiting until {description}");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "timed out waiting until {description}"
+        );
         std::thread::park_timeout(Duration::from_millis(20));
     }
 }
@@ -311,7 +386,12 @@ fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
 fn has_table(node: &Namespace) -> bool {
     node.run(|| {
         let mut nft = Command::new("nft");
-        nft.env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin").args(["list", "table", "ip", rules::TABLE]);
+        nft.env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin").args([
+            "list",
+            "table",
+            "ip",
+            rules::TABLE,
+        ]);
         nft.output().unwrap().status.success()
     })
 }
@@ -326,20 +406,55 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
     let mut agent = node.run(Node::start);
     agent.apply(1, &[ONE, TWO, OTHER]);
     let all_replicas = ["one", "one", "other", "other", "two", "two"];
-    assert_eq!(client.responders(6, NODE, WEB.1), all_replicas, "from outside");
-    assert_eq!(node.responders(6, NODE, WEB.1), all_replicas, "from the machine itself");
-    assert_eq!(three.responders(6, NODE, WEB.1), all_replicas, "from a container");
-    assert_eq!(three.responders(6, GATEWAY, WEB.1), all_replicas, "through another address of the machine");
-    let greetings: BTreeSet<String> = (0..3).map(|_| client.read_greeting(NODE, WEB.1).unwrap()).collect();
-    let expected = [format!("one {CLIENT}"), format!("two {CLIENT}"), format!("other {NODE_INGRESS}")];
-    assert_eq!(greetings, expected.into(), "client addresses seen by the replicas");
+    assert_eq!(
+        client.responders(6, NODE, WEB.1),
+        all_replicas,
+        "from outside"
+    );
+    assert_eq!(
+        node.responders(6, NODE, WEB.1),
+        all_replicas,
+        "from the machine itself"
+    );
+    assert_eq!(
+        three.responders(6, NODE, WEB.1),
+        all_replicas,
+        "from a container"
+    );
+    assert_eq!(
+        three.responders(6, GATEWAY, WEB.1),
+        all_replicas,
+        "through another address of the machine"
+    );
+    let greetings: BTreeSet<String> = (0..3)
+        .map(|_| client.read_greeting(NODE, WEB.1).unwrap())
+        .collect();
+    let expected = [
+        format!("one {CLIENT}"),
+        format!("two {CLIENT}"),
+        format!("other {NODE_INGRESS}"),
+    ];
+    assert_eq!(
+        greetings,
+        expected.into(),
+        "client addresses seen by the replicas"
+    );
     // The userspace listener handles these connections. It has no tunnels in this test, so it
     // reaches only local replicas.
     let local = ["one", "one", "two", "two"];
-    assert_eq!(one.responders(4, NODE, WEB.1), local, "from a replica, which can also reach itself");
+    assert_eq!(
+        one.responders(4, NODE, WEB.1),
+        local,
+        "from a replica, which can also reach itself"
+    );
     for loopback in ["127.0.0.1:9000", "[::1]:9000"] {
-        let greeting = node.run(move || read_greeting(loopback.parse().unwrap())).unwrap();
-        assert!(local.iter().any(|name| greeting.starts_with(name)), "{loopback}: {greeting}");
+        let greeting = node
+            .run(move || read_greeting(loopback.parse().unwrap()))
+            .unwrap();
+        assert!(
+            local.iter().any(|name| greeting.starts_with(name)),
+            "{loopback}: {greeting}"
+        );
     }
 
     // A deregistered replica gets no new connections. It is drained once its existing ones are
@@ -354,13 +469,22 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
         }
         stream_to_one.unwrap()
     });
-    let state_of_one = agent.replica_states().into_iter().find(|(task_id, ..)| *task_id == task(ONE)).unwrap();
-    assert!(state_of_one.1 == ReplicaState::Routable && state_of_one.2 >= 1, "{state_of_one:?}");
+    let state_of_one = agent
+        .replica_states()
+        .into_iter()
+        .find(|(task_id, ..)| *task_id == task(ONE))
+        .unwrap();
+    assert!(
+        state_of_one.1 == ReplicaState::Routable && state_of_one.2 >= 1,
+        "{state_of_one:?}"
+    );
     // Create an ended connection. Its entry must be deleted before the container stops.
     client.run(|| {
         for _ in 0..3 {
             let stream = TcpStream::connect((NODE, WEB.1)).unwrap();
-            socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
+            socket2::SockRef::from(&stream)
+                .set_linger(Some(Duration::ZERO))
+                .unwrap();
         }
     });
     let ended_entries_of_one = || {
@@ -368,26 +492,50 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
             let mut netlink = Netlink::open().unwrap();
             // The kernel's filters must give the same result as filtering here.
             let all = conntrack::list(&mut netlink, EntryFilter::All).unwrap();
-            let entries_of_one: Vec<&ConntrackEntry> = all.iter().filter(|e| *e.backend_addr.ip() == ONE).collect();
-            assert_eq!(conntrack::list(&mut netlink, EntryFilter::BackendIp(ONE)).unwrap().len(), entries_of_one.len());
+            let entries_of_one: Vec<&ConntrackEntry> =
+                all.iter().filter(|e| *e.backend_addr.ip() == ONE).collect();
+            assert_eq!(
+                conntrack::list(&mut netlink, EntryFilter::BackendIp(ONE))
+                    .unwrap()
+                    .len(),
+                entries_of_one.len()
+            );
             let unreplied = all.iter().filter(|e| !e.replied).count();
-            assert_eq!(conntrack::list(&mut netlink, EntryFilter::Unreplied).unwrap().len(), unreplied);
+            assert_eq!(
+                conntrack::list(&mut netlink, EntryFilter::Unreplied)
+                    .unwrap()
+                    .len(),
+                unreplied
+            );
             entries_of_one.iter().filter(|e| e.has_ended()).count()
         })
     };
-    assert_eq!(ended_entries_of_one(), 1, "round robin sends one of three connections to this replica");
+    assert_eq!(
+        ended_entries_of_one(),
+        1,
+        "round robin sends one of three connections to this replica"
+    );
     agent.apply(2, &[TWO, OTHER]);
     let drain_started = std::time::Instant::now();
     agent.plane.as_ref().unwrap().await_drained(task(ONE), true);
-    assert_eq!(client.responders(4, NODE, WEB.1), ["other", "other", "two", "two"]);
-    let draining = agent.replica_states().into_iter().filter(|(_, state, _)| *state == ReplicaState::Draining);
+    assert_eq!(
+        client.responders(4, NODE, WEB.1),
+        ["other", "other", "two", "two"]
+    );
+    let draining = agent
+        .replica_states()
+        .into_iter()
+        .filter(|(_, state, _)| *state == ReplicaState::Draining);
     assert_eq!(
         draining.map(|(task, ..)| task).collect::<Vec<_>>(),
         [task(ONE)],
         "a replica is listed as draining while it has connections"
     );
     agent.await_event(&MeshEvent::Drained { task: task(ONE) });
-    assert!(drain_started.elapsed() > Duration::from_secs(2), "recent traffic must delay the drain");
+    assert!(
+        drain_started.elapsed() > Duration::from_secs(2),
+        "recent traffic must delay the drain"
+    );
     assert_eq!(ended_entries_of_one(), 0);
     existing_connection.write_all(b"still there?").unwrap();
     assert_eq!(existing_connection.peer_addr().unwrap().port(), WEB.1);
@@ -398,13 +546,21 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
             e.backend_addr == SocketAddrV4::new(ONE, 80) && e.state == ConnectionState::Established
         };
         node.run(move || {
-            conntrack::list(&mut Netlink::open().unwrap(), EntryFilter::BackendIp(ONE)).unwrap().iter().any(is_open)
+            conntrack::list(&mut Netlink::open().unwrap(), EntryFilter::BackendIp(ONE))
+                .unwrap()
+                .iter()
+                .any(is_open)
         })
     };
     let mut unpublished = RouteTable::clone(&table(&[]));
     unpublished.ports.remove(&WEB);
     let target = (task(ONE), (Protocol::Tcp, 80));
-    unpublished.draining_targets.extend(unpublished.local_targets.remove(&target).map(|addr| (target, addr)));
+    unpublished.draining_targets.extend(
+        unpublished
+            .local_targets
+            .remove(&target)
+            .map(|addr| (target, addr)),
+    );
     agent.apply_table(3, unpublished.clone().into());
     assert!(is_established());
     unpublished.draining_targets.clear();
@@ -414,18 +570,25 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
 
     // A refused connection is retried on another replica, and the client sees no error.
     stop_two.send(()).unwrap();
-    wait_until("the replica has closed its port", || two.read_greeting(TWO, 80) == Err(ErrorKind::ConnectionRefused));
+    wait_until("the replica has closed its port", || {
+        two.read_greeting(TWO, 80) == Err(ErrorKind::ConnectionRefused)
+    });
     assert_eq!(client.responders(2, NODE, WEB.1), ["other", "other"]);
 
     let echo = one.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53)).unwrap());
     let udp_client = client.run(|| UdpSocket::bind((CLIENT, 0)).unwrap());
-    udp_client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    udp_client
+        .set_read_timeout(Some(Duration::from_secs(5)))
+        .unwrap();
     let mut buffer = [0; 5];
     for _ in 0..2 {
         udp_client.send_to(b"hello", (NODE, DNS.1)).unwrap();
         let (_, from) = echo.recv_from(&mut buffer).unwrap();
         echo.send_to(&buffer, from).unwrap();
-        assert_eq!(udp_client.recv_from(&mut buffer).unwrap().1, SocketAddr::new(NODE.into(), DNS.1));
+        assert_eq!(
+            udp_client.recv_from(&mut buffer).unwrap().1,
+            SocketAddr::new(NODE.into(), DNS.1)
+        );
         assert_eq!(from.ip(), IpAddr::V4(CLIENT));
     }
 
@@ -437,9 +600,13 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
     agent.apply_table(6, remote_only.into());
     let busy_client = client.run(|| UdpSocket::bind((CLIENT, 0)).unwrap());
     busy_client.send_to(b"hello", (NODE, DNS.1)).unwrap();
-    assert_eq!(remote_replica.recv_from(&mut buffer).unwrap().1.ip(), IpAddr::V4(NODE_INGRESS));
+    assert_eq!(
+        remote_replica.recv_from(&mut buffer).unwrap().1.ip(),
+        IpAddr::V4(NODE_INGRESS)
+    );
     agent.apply(7, &[TWO, OTHER]);
-    echo.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    echo.set_read_timeout(Some(Duration::from_millis(100)))
+        .unwrap();
     wait_until("the flow is rerouted", || {
         busy_client.send_to(b"hello", (NODE, DNS.1)).unwrap();
         echo.recv_from(&mut buffer).is_ok()
@@ -451,13 +618,18 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
         let ipv6_client = node.run(|| {
             let socket = UdpSocket::bind("[::1]:0").unwrap();
             socket.connect(("::1", DNS.1)).unwrap();
-            socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            socket
+                .set_read_timeout(Some(Duration::from_secs(5)))
+                .unwrap();
             socket.send(b"hello").unwrap();
             socket
         });
         let (_, from) = echo.recv_from(&mut buffer).unwrap();
         echo.send_to(&buffer, from).unwrap();
-        assert_eq!((ipv6_client.recv(&mut [0; 5]).unwrap(), from.ip()), (5, IpAddr::V4(GATEWAY)));
+        assert_eq!(
+            (ipv6_client.recv(&mut [0; 5]).unwrap(), from.ip()),
+            (5, IpAddr::V4(GATEWAY))
+        );
     }
 
     node.sh("nft flush ruleset");
@@ -467,13 +639,19 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
     // The rules survive an agent exit. The restarted agent adopts them, and removes them when the
     // node leaves.
     agent.exit();
-    assert_eq!(client.responders(2, NODE, WEB.1), ["other", "other"], "without an agent");
+    assert_eq!(
+        client.responders(2, NODE, WEB.1),
+        ["other", "other"],
+        "without an agent"
+    );
     let mut agent = node.run(Node::start);
     assert!(has_table(&node));
     agent.apply(1, &[ONE]);
     assert_eq!(client.responders(2, NODE, WEB.1), ["one", "one"]);
     // Run on a runtime thread, because the test thread is not in the namespace.
-    let uninstalling = agent.runtime.spawn(agent.plane.as_ref().unwrap().uninstall());
+    let uninstalling = agent
+        .runtime
+        .spawn(agent.plane.as_ref().unwrap().uninstall());
     agent.runtime.block_on(uninstalling).unwrap();
     assert!(!has_table(&node));
     agent.exit();

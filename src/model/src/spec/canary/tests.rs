@@ -12,7 +12,9 @@ fn service(labels: Value) -> Value {
 }
 
 fn refusal(spec: &Value) -> String {
-    parse_with_warnings(&spec.to_string()).unwrap_err().to_string()
+    parse_with_warnings(&spec.to_string())
+        .unwrap_err()
+        .to_string()
 }
 
 #[test]
@@ -44,7 +46,12 @@ fn invalid_steps_report_specific_error() {
 
 #[test]
 fn labels_set_thresholds() {
-    let policy = |labels| parse_with_warnings(&service(labels).to_string()).unwrap().0.canary;
+    let policy = |labels| {
+        parse_with_warnings(&service(labels).to_string())
+            .unwrap()
+            .0
+            .canary
+    };
     let tuned = policy(json!({
         "peer.canary": "10",
         "peer.canary.max-error-increase": "0.5%",
@@ -52,10 +59,24 @@ fn labels_set_thresholds() {
         "peer.canary.min-requests": "200",
     }))
     .unwrap();
-    assert_eq!(tuned.analysis, Some(Thresholds { max_error_increase: 0.005, max_latency_ratio: 1.5 }));
+    assert_eq!(
+        tuned.analysis,
+        Some(Thresholds {
+            max_error_increase: 0.005,
+            max_latency_ratio: 1.5
+        })
+    );
     assert_eq!(tuned.min_requests, 200);
-    assert_eq!(policy(json!({ "peer.canary": "10", "peer.canary.analysis": "off" })).unwrap().analysis, None);
-    assert_eq!(policy(json!({ "peer.canary": "off", "peer.canary.min-requests": "5" })), None);
+    assert_eq!(
+        policy(json!({ "peer.canary": "10", "peer.canary.analysis": "off" }))
+            .unwrap()
+            .analysis,
+        None
+    );
+    assert_eq!(
+        policy(json!({ "peer.canary": "off", "peer.canary.min-requests": "5" })),
+        None
+    );
 }
 
 #[test]
@@ -67,12 +88,19 @@ fn invalid_label_is_refused_in_new_spec_and_ignored_in_stored_spec() {
         ("peer.canary.max-error-increase", "NaN%", "such as 0.5%"),
         ("peer.canary.max-latency-ratio", "1", "above 1"),
         ("peer.canary.min-requests", "-1", "a whole number"),
-        ("peer.canary.steps", "10", r#"unknown label "peer.canary.steps""#),
+        (
+            "peer.canary.steps",
+            "10",
+            r#"unknown label "peer.canary.steps""#,
+        ),
     ] {
         let mut spec = service(json!({ "peer.canary": "10" }));
         spec["Labels"][key] = json!(value);
         let error = refusal(&spec);
-        assert!(error.starts_with(&format!("Labels.{key}: ")) && error.contains(expected), "{error}");
+        assert!(
+            error.starts_with(&format!("Labels.{key}: ")) && error.contains(expected),
+            "{error}"
+        );
         assert_eq!(parse(&spec.to_string()).unwrap().canary, None);
     }
 }
@@ -85,10 +113,18 @@ fn service_that_cannot_run_twice_is_refused() {
     for (field, value, expected) in [
         ("Mode", json!({ "Global": {} }), "is global"),
         ("Mode", json!({ "ReplicatedJob": {} }), "is a job"),
-        ("Labels", json!({ "peer.canary": "10", "peer.stop-after-disconnect": "30s" }), "at most once"),
+        (
+            "Labels",
+            json!({ "peer.canary": "10", "peer.stop-after-disconnect": "30s" }),
+            "at most once",
+        ),
         ("TaskTemplate", volume, "writes to a volume"),
         ("TaskTemplate", read_only, "reads a volume"),
-        ("EndpointSpec", json!({ "Ports": [{ "TargetPort": 80, "PublishMode": "host" }] }), "mode=host"),
+        (
+            "EndpointSpec",
+            json!({ "Ports": [{ "TargetPort": 80, "PublishMode": "host" }] }),
+            "mode=host",
+        ),
         ("EndpointSpec", json!({ "Mode": "dnsrr" }), "dnsrr"),
     ] {
         let mut spec = service(json!({ "peer.canary": "10" }));
@@ -100,11 +136,22 @@ fn service_that_cannot_run_twice_is_refused() {
 
 #[test]
 fn policy_without_analyzed_http_port_warns() {
-    let warns = |labels| !parse_with_warnings(&service(labels).to_string()).unwrap().1.is_empty();
+    let warns = |labels| {
+        !parse_with_warnings(&service(labels).to_string())
+            .unwrap()
+            .1
+            .is_empty()
+    };
     assert!(warns(json!({ "peer.canary": "10" })));
-    assert!(warns(json!({ "peer.canary": "10", "peer.port.80": "protocol=http,preview=true" })));
-    assert!(!warns(json!({ "peer.canary": "10", "peer.port.80": "protocol=http" })));
-    assert!(!warns(json!({ "peer.canary": "10", "peer.canary.analysis": "off" })));
+    assert!(warns(
+        json!({ "peer.canary": "10", "peer.port.80": "protocol=http,preview=true" })
+    ));
+    assert!(!warns(
+        json!({ "peer.canary": "10", "peer.port.80": "protocol=http" })
+    ));
+    assert!(!warns(
+        json!({ "peer.canary": "10", "peer.canary.analysis": "off" })
+    ));
     assert!(!warns(json!({ "peer.canary": BLUE_GREEN_STEPS })));
 }
 

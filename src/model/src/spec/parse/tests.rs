@@ -12,7 +12,12 @@ const UPDATE: &str = include_str!("../testdata/update-options.json");
 const STACK: &str = include_str!("../testdata/stack-web.json");
 
 fn warnings(json: &str) -> Vec<String> {
-    parse_with_warnings(json).unwrap().1.into_iter().map(|warning| warning.message).collect()
+    parse_with_warnings(json)
+        .unwrap()
+        .1
+        .into_iter()
+        .map(|warning| warning.message)
+        .collect()
 }
 
 /// Returns the smallest valid spec.
@@ -66,15 +71,39 @@ fn minimal_spec_gets_swarm_defaults() {
 #[test]
 fn null_and_empty_values_count_as_absent() {
     let mut spec = minimal();
-    for key in ["Labels", "Mode", "UpdateConfig", "RollbackConfig", "EndpointSpec", "Networks"] {
+    for key in [
+        "Labels",
+        "Mode",
+        "UpdateConfig",
+        "RollbackConfig",
+        "EndpointSpec",
+        "Networks",
+    ] {
         spec[key] = Value::Null;
     }
-    for key in ["Resources", "RestartPolicy", "Placement", "Networks", "LogDriver", "Runtime", "ForceUpdate"] {
+    for key in [
+        "Resources",
+        "RestartPolicy",
+        "Placement",
+        "Networks",
+        "LogDriver",
+        "Runtime",
+        "ForceUpdate",
+    ] {
         spec["TaskTemplate"][key] = Value::Null;
     }
-    for key in
-        ["Labels", "Command", "Env", "Hostname", "Init", "Mounts", "Healthcheck", "Secrets", "Configs", "Privileges"]
-    {
+    for key in [
+        "Labels",
+        "Command",
+        "Env",
+        "Hostname",
+        "Init",
+        "Mounts",
+        "Healthcheck",
+        "Secrets",
+        "Configs",
+        "Privileges",
+    ] {
         spec["TaskTemplate"]["ContainerSpec"][key] = Value::Null;
     }
     let plain = parse(&minimal().to_string()).unwrap();
@@ -93,7 +122,10 @@ fn null_and_empty_values_count_as_absent() {
 fn recorded_create_request_parses() {
     let spec = parse(CREATE).unwrap();
     assert_eq!(spec.mode, Mode::Replicated(1));
-    assert_eq!(spec.task.placement.platforms, [("linux".to_owned(), "amd64".to_owned())]);
+    assert_eq!(
+        spec.task.placement.platforms,
+        [("linux".to_owned(), "amd64".to_owned())]
+    );
     assert_eq!(spec.task.container.init, Some(false));
     let port = PublishedPort {
         name: String::new(),
@@ -122,27 +154,52 @@ fn recorded_update_request_parses() {
 fn recorded_spec_with_many_options_parses() {
     let spec = parse(&with_valid_ids(RICH)).unwrap();
     let container = &spec.task.container;
-    let files: Vec<_> =
-        container.files.iter().map(|f| (f.kind, f.name.as_str(), f.target.as_str(), f.uid, f.mode)).collect();
+    let files: Vec<_> = container
+        .files
+        .iter()
+        .map(|f| (f.kind, f.name.as_str(), f.target.as_str(), f.uid, f.mode))
+        .collect();
     let secret = (ObjectKind::Secret, "token", "/run/secrets/token", 0, 0o444);
-    assert_eq!(files, [secret, (ObjectKind::Config, "motd", "/etc/motd", 0, 0o444)]);
+    assert_eq!(
+        files,
+        [secret, (ObjectKind::Config, "motd", "/etc/motd", 0, 0o444)]
+    );
     assert_eq!(container.networks.len(), 1);
     assert_eq!(container.hostname.as_deref(), Some("h-{{.Task.Slot}}"));
     assert_eq!(container.args, ["/greeter"]);
-    assert_eq!((container.dir.as_deref(), container.user.as_deref()), (Some("/"), Some("0")));
+    assert_eq!(
+        (container.dir.as_deref(), container.user.as_deref()),
+        (Some("/"), Some("0"))
+    );
     assert_eq!(container.stop_signal.as_deref(), Some("SIGTERM"));
     assert_eq!(container.stop_grace, Some(Duration::from_secs(5)));
     assert_eq!(container.healthcheck.as_ref().unwrap().test, ["NONE"]);
     assert_eq!(container.hosts, ["10.0.0.9 db"]);
     assert_eq!(container.labels["c"], "d");
-    let mounts: Vec<_> = container.mounts.iter().map(|m| (m.kind, m.source.as_deref(), m.target.as_str())).collect();
-    assert_eq!(mounts, [(MountKind::Volume, Some("data"), "/data"), (MountKind::Tmpfs, None, "/run")]);
+    let mounts: Vec<_> = container
+        .mounts
+        .iter()
+        .map(|m| (m.kind, m.source.as_deref(), m.target.as_str()))
+        .collect();
+    assert_eq!(
+        mounts,
+        [
+            (MountKind::Volume, Some("data"), "/data"),
+            (MountKind::Tmpfs, None, "/run")
+        ]
+    );
     assert_eq!(spec.task.resources.limit_nano_cpus, 500_000_000);
     assert_eq!(spec.task.resources.reserve_memory, 16 << 20);
     assert_eq!(spec.task.restart.condition, RestartCondition::OnFailure);
     assert_eq!(spec.task.restart.max_attempts, 3);
-    assert_eq!(spec.task.placement.constraints[0].to_string(), "node.role==worker");
-    assert_eq!(spec.task.placement.spread, [NodeAttribute::Label("zone".into())]);
+    assert_eq!(
+        spec.task.placement.constraints[0].to_string(),
+        "node.role==worker"
+    );
+    assert_eq!(
+        spec.task.placement.spread,
+        [NodeAttribute::Label("zone".into())]
+    );
     assert_eq!(spec.update.failure_action, FailureAction::Rollback);
     assert_eq!(spec.rollback.parallelism, 0);
     assert_eq!(spec.labels["tier"], "front");
@@ -152,12 +209,26 @@ fn recorded_spec_with_many_options_parses() {
 #[test]
 fn recorded_stack_service_parses() {
     let spec = parse(&with_valid_ids(STACK)).unwrap();
-    let files: Vec<_> = spec.task.container.files.iter().map(|f| (f.target.as_str(), f.mode)).collect();
+    let files: Vec<_> = spec
+        .task
+        .container
+        .files
+        .iter()
+        .map(|f| (f.target.as_str(), f.mode))
+        .collect();
     assert_eq!(files, [("/run/secrets/token", 0o444), ("/etc/motd", 0o444)]);
     assert_eq!(spec.task.container.networks[0].aliases, ["web"]);
-    assert_eq!(spec.update.monitor, Duration::from_secs(5), "the stack omits this field");
+    assert_eq!(
+        spec.update.monitor,
+        Duration::from_secs(5),
+        "the stack omits this field"
+    );
     assert_eq!(spec.task.restart.delay, Duration::from_secs(5));
-    assert_eq!(spec.ports[0].protocol, Protocol::Tcp, "the stack omits this field");
+    assert_eq!(
+        spec.ports[0].protocol,
+        Protocol::Tcp,
+        "the stack omits this field"
+    );
     assert_eq!(spec.endpoint_mode, EndpointMode::DnsRr);
 }
 
@@ -176,76 +247,255 @@ fn value_that_swarm_stores_is_accepted_with_warning() {
     const ID: &str = "0dc70b6my1rq90l953qsl6ipg";
     let mount = |kind: &str, source: &str, target: &str| json!([{"Type": kind, "Source": source, "Target": target}]);
     let secret = |file: Value| json!({"SecretID": ID, "SecretName": "token", "File": file});
-    let resource =
-        |spec: &str, kind: &str, value: Value| json!({"GenericResources": [{spec: {"Kind": kind, "Value": value}}]});
+    let resource = |spec: &str, kind: &str, value: Value| json!({"GenericResources": [{spec: {"Kind": kind, "Value": value}}]});
     let container = [
         ("Isolation", json!("hyperv"), AreRejected, "only on Windows"),
-        ("Privileges.CredentialSpec", json!({"File": "x"}), AreRejected, "only on Windows"),
-        ("Privileges.Seccomp", json!({"Mode": "custom"}), AreRejected, "expected a seccomp profile"),
+        (
+            "Privileges.CredentialSpec",
+            json!({"File": "x"}),
+            AreRejected,
+            "only on Windows",
+        ),
+        (
+            "Privileges.Seccomp",
+            json!({"Mode": "custom"}),
+            AreRejected,
+            "expected a seccomp profile",
+        ),
         // The profile is the word "unconfined", which would turn the filter off in the engine.
-        ("Privileges.Seccomp", json!({"Mode": "custom", "Profile": "dW5jb25maW5lZA=="}), AreRejected, "JSON object"),
-        ("Privileges.Seccomp", json!({"Profile": "e30="}), Run, "requires the mode"),
-        ("Env", json!(["A=1", "=x"]), AreRejected, "has no name: expected KEY=VALUE"),
+        (
+            "Privileges.Seccomp",
+            json!({"Mode": "custom", "Profile": "dW5jb25maW5lZA=="}),
+            AreRejected,
+            "JSON object",
+        ),
+        (
+            "Privileges.Seccomp",
+            json!({"Profile": "e30="}),
+            Run,
+            "requires the mode",
+        ),
+        (
+            "Env",
+            json!(["A=1", "=x"]),
+            AreRejected,
+            "has no name: expected KEY=VALUE",
+        ),
         ("Env", json!(["A=\u{0}"]), AreRejected, "NUL"),
         ("Dir", json!("srv"), AreRejected, "not absolute"),
-        ("StopSignal", json!("SIGNOPE"), AreRejected, "is not a signal"),
+        (
+            "StopSignal",
+            json!("SIGNOPE"),
+            AreRejected,
+            "is not a signal",
+        ),
         ("StopGracePeriod", json!(-1), Run, "negative"),
-        ("Hosts", json!(["db 10.0.0.9"]), AreRejected, "expected IP_ADDRESS HOSTNAME"),
+        (
+            "Hosts",
+            json!(["db 10.0.0.9"]),
+            AreRejected,
+            "expected IP_ADDRESS HOSTNAME",
+        ),
         ("Hosts", json!(["db"]), Run, "ignored"),
-        ("DNSConfig.Nameservers", json!(["dns.example"]), Run, "not an IP address"),
-        ("Ulimits", json!([{"Name": "nofile", "Soft": 9, "Hard": 8}]), AreRejected, "more than the hard limit"),
+        (
+            "DNSConfig.Nameservers",
+            json!(["dns.example"]),
+            Run,
+            "not an IP address",
+        ),
+        (
+            "Ulimits",
+            json!([{"Name": "nofile", "Soft": 9, "Hard": 8}]),
+            AreRejected,
+            "more than the hard limit",
+        ),
         ("Ulimits", json!([{"Soft": 9}]), AreRejected, "missing"),
         ("OomScoreAdj", json!(1001), AreRejected, "out of range"),
         ("CapabilityAdd", json!([""]), AreRejected, "empty"),
-        ("Healthcheck.Test", json!(["RUN", "x"]), AreRejected, "expected NONE, CMD or CMD-SHELL"),
-        ("Healthcheck.Test", json!(["CMD"]), AreRejected, "expected a command"),
-        ("Mounts", mount("volume", "data", "data"), AreRejected, "not absolute"),
-        ("Mounts", mount("volume", "data", "/./"), AreRejected, "root"),
-        ("Mounts", mount("volume", "/srv", "/data"), AreRejected, "a mount of type bind for a path"),
-        ("Mounts", mount("bind", "srv", "/data"), AreRejected, "a bind mount needs an absolute path"),
-        ("Mounts", mount("tmpfs", "data", "/data"), AreRejected, "must not have a source"),
-        ("Mounts", mount("npipe", "data", "/data"), AreRejected, "npipe are not supported"),
+        (
+            "Healthcheck.Test",
+            json!(["RUN", "x"]),
+            AreRejected,
+            "expected NONE, CMD or CMD-SHELL",
+        ),
+        (
+            "Healthcheck.Test",
+            json!(["CMD"]),
+            AreRejected,
+            "expected a command",
+        ),
+        (
+            "Mounts",
+            mount("volume", "data", "data"),
+            AreRejected,
+            "not absolute",
+        ),
+        (
+            "Mounts",
+            mount("volume", "data", "/./"),
+            AreRejected,
+            "root",
+        ),
+        (
+            "Mounts",
+            mount("volume", "/srv", "/data"),
+            AreRejected,
+            "a mount of type bind for a path",
+        ),
+        (
+            "Mounts",
+            mount("bind", "srv", "/data"),
+            AreRejected,
+            "a bind mount needs an absolute path",
+        ),
+        (
+            "Mounts",
+            mount("tmpfs", "data", "/data"),
+            AreRejected,
+            "must not have a source",
+        ),
+        (
+            "Mounts",
+            mount("npipe", "data", "/data"),
+            AreRejected,
+            "npipe are not supported",
+        ),
         (
             "Mounts",
             json!([{"Type": "tmpfs", "Target": "/a"}, {"Type": "tmpfs", "Target": "/a/"}]),
             AreRejected,
             "twice",
         ),
-        ("Secrets", json!([secret(json!({"Name": "x", "UID": "root"}))]), AreRejected, "not a number"),
-        ("Secrets", json!([secret(json!({"Name": "/x/.."}))]), AreRejected, "is a directory"),
-        ("Secrets", json!([secret(json!({"Name": "x", "Mode": 0o17777}))]), Run, "are ignored"),
+        (
+            "Secrets",
+            json!([secret(json!({"Name": "x", "UID": "root"}))]),
+            AreRejected,
+            "not a number",
+        ),
+        (
+            "Secrets",
+            json!([secret(json!({"Name": "/x/.."}))]),
+            AreRejected,
+            "is a directory",
+        ),
+        (
+            "Secrets",
+            json!([secret(json!({"Name": "x", "Mode": 0o17777}))]),
+            Run,
+            "are ignored",
+        ),
         (
             "Secrets",
             json!([secret(json!({"Name": "x"})), secret(json!({"Name": "./x"}))]),
             AreRejected,
             "target of two",
         ),
-        ("Configs", json!([{"ConfigID": ID, "ConfigName": "c", "Runtime": {}}]), Run, "has no effect"),
+        (
+            "Configs",
+            json!([{"ConfigID": ID, "ConfigName": "c", "Runtime": {}}]),
+            Run,
+            "has no effect",
+        ),
     ];
     let task = [
-        ("Placement.Constraints", json!(["node.color!=red"]), StayPending, "unknown node attribute"),
-        ("Placement.Constraints", json!(["node.role==leader"]), StayPending, "expected manager or worker"),
-        ("Placement.Constraints", json!(["node.ip!=10.0.0.0/33"]), StayPending, "neither an IP address"),
-        ("Placement.Preferences", json!([{"Spread": {"SpreadDescriptor": "zone"}}]), Run, "unknown node attribute"),
-        ("Resources.Reservations", resource("NamedResourceSpec", "gpu", json!("a")), StayPending, "not a named unit"),
-        ("Resources.Reservations", resource("DiscreteResourceSpec", "a b", json!(1)), StayPending, "not a valid"),
-        ("Resources.Reservations", resource("DiscreteResourceSpec", "gpu", json!(-1)), Run, "negative"),
-        ("Networks", json!([{"Target": "front"}, {"Target": "host"}]), AreRejected, "cannot also be attached"),
-        ("Networks", json!([{"Target": "front"}, {"Target": "bridge"}]), Run, "not also attached"),
+        (
+            "Placement.Constraints",
+            json!(["node.color!=red"]),
+            StayPending,
+            "unknown node attribute",
+        ),
+        (
+            "Placement.Constraints",
+            json!(["node.role==leader"]),
+            StayPending,
+            "expected manager or worker",
+        ),
+        (
+            "Placement.Constraints",
+            json!(["node.ip!=10.0.0.0/33"]),
+            StayPending,
+            "neither an IP address",
+        ),
+        (
+            "Placement.Preferences",
+            json!([{"Spread": {"SpreadDescriptor": "zone"}}]),
+            Run,
+            "unknown node attribute",
+        ),
+        (
+            "Resources.Reservations",
+            resource("NamedResourceSpec", "gpu", json!("a")),
+            StayPending,
+            "not a named unit",
+        ),
+        (
+            "Resources.Reservations",
+            resource("DiscreteResourceSpec", "a b", json!(1)),
+            StayPending,
+            "not a valid",
+        ),
+        (
+            "Resources.Reservations",
+            resource("DiscreteResourceSpec", "gpu", json!(-1)),
+            Run,
+            "negative",
+        ),
+        (
+            "Networks",
+            json!([{"Target": "front"}, {"Target": "host"}]),
+            AreRejected,
+            "cannot also be attached",
+        ),
+        (
+            "Networks",
+            json!([{"Target": "front"}, {"Target": "bridge"}]),
+            Run,
+            "not also attached",
+        ),
     ];
     let service = [
-        ("EndpointSpec.Ports", json!([{"PublishedPort": 80}]), Run, "not published"),
-        ("EndpointSpec.Ports", json!([{"TargetPort": 80, "PublishedPort": 65_536}]), AreRejected, "out of range"),
-        ("RollbackConfig.MaxFailureRatio", json!(2), Run, "the default is used"),
+        (
+            "EndpointSpec.Ports",
+            json!([{"PublishedPort": 80}]),
+            Run,
+            "not published",
+        ),
+        (
+            "EndpointSpec.Ports",
+            json!([{"TargetPort": 80, "PublishedPort": 65_536}]),
+            AreRejected,
+            "out of range",
+        ),
+        (
+            "RollbackConfig.MaxFailureRatio",
+            json!(2),
+            Run,
+            "the default is used",
+        ),
     ];
-    for (parent, rows) in [("TaskTemplate.ContainerSpec.", &container[..]), ("TaskTemplate.", &task), ("", &service)] {
+    for (parent, rows) in [
+        ("TaskTemplate.ContainerSpec.", &container[..]),
+        ("TaskTemplate.", &task),
+        ("", &service),
+    ] {
         for (key, value, tasks, reason) in rows {
             let path = format!("{parent}{key}");
-            let (spec, warnings) = parse_with_warnings(&spec_with(&path, value.clone())).expect(&path);
-            let [Warning { message, .. }] = &warnings[..] else { panic!("{path}: {warnings:?}") };
-            assert!(message.starts_with(&path) && message.contains(reason), "{message}");
-            assert_eq!(spec.task.container.rejection.is_some(), *tasks == AreRejected, "{message}");
-            let is_unknown = |c: &crate::spec::Constraint| matches!(c.attribute, NodeAttribute::Unknown(_));
+            let (spec, warnings) =
+                parse_with_warnings(&spec_with(&path, value.clone())).expect(&path);
+            let [Warning { message, .. }] = &warnings[..] else {
+                panic!("{path}: {warnings:?}")
+            };
+            assert!(
+                message.starts_with(&path) && message.contains(reason),
+                "{message}"
+            );
+            assert_eq!(
+                spec.task.container.rejection.is_some(),
+                *tasks == AreRejected,
+                "{message}"
+            );
+            let is_unknown =
+                |c: &crate::spec::Constraint| matches!(c.attribute, NodeAttribute::Unknown(_));
             let is_unschedulable = spec.task.placement.constraints.iter().any(is_unknown)
                 || !spec.task.resources.reserve_generic.is_empty();
             assert_eq!(is_unschedulable, *tasks == StayPending, "{message}");
@@ -258,7 +508,13 @@ fn top_level_networks_apply_unless_task_has_its_own() {
     let mut spec = minimal();
     spec["Networks"] = json!([{"Target": "outer", "DriverOpts": {"a": "b"}}]);
     let networks = |spec: &Value| parse(&spec.to_string()).unwrap().task.container.networks;
-    assert_eq!((&*networks(&spec)[0].target, &*networks(&spec)[0].driver_options["a"]), ("outer", "b"));
+    assert_eq!(
+        (
+            &*networks(&spec)[0].target,
+            &*networks(&spec)[0].driver_options["a"]
+        ),
+        ("outer", "b")
+    );
     spec["TaskTemplate"]["Networks"] = json!([{"Target": "bridge"}]);
     assert_eq!(networks(&spec), []);
 }
@@ -266,10 +522,18 @@ fn top_level_networks_apply_unless_task_has_its_own() {
 #[test]
 fn security_options_are_parsed() {
     use crate::spec::{Seccomp, SecurityOptions, SelinuxLabel};
-    let parsed = |value| parse_valid("TaskTemplate.ContainerSpec.Privileges", value).task.container.security;
+    let parsed = |value| {
+        parse_valid("TaskTemplate.ContainerSpec.Privileges", value)
+            .task
+            .container
+            .security
+    };
     let defaults = json!({"Seccomp": {"Mode": "default"}, "AppArmor": {"Mode": "default"}, "SELinuxContext": null});
     assert_eq!(parsed(defaults), SecurityOptions::default());
-    assert_eq!(parsed(json!({"Seccomp": {"Mode": "unconfined"}})).seccomp, Seccomp::Unconfined);
+    assert_eq!(
+        parsed(json!({"Seccomp": {"Mode": "unconfined"}})).seccomp,
+        Seccomp::Unconfined
+    );
     let all = json!({
         "NoNewPrivileges": true, "Seccomp": {"Mode": "custom", "Profile": "eyB9"}, "AppArmor": {"Mode": "disabled"},
         "SELinuxContext": {"Disable": false, "User": "", "Type": "svirt_t", "Level": "s0:c1"},
@@ -278,7 +542,11 @@ fn security_options_are_parsed() {
         no_new_privileges: true,
         seccomp: Seccomp::Custom("{}".to_owned()),
         apparmor_disabled: true,
-        selinux: SelinuxLabel { kind: Some("svirt_t".into()), level: Some("s0:c1".into()), ..Default::default() },
+        selinux: SelinuxLabel {
+            kind: Some("svirt_t".into()),
+            level: Some("s0:c1".into()),
+            ..Default::default()
+        },
     };
     assert_eq!(parsed(all), expected);
 }
@@ -288,45 +556,92 @@ fn job_parses_counts_and_restarts_only_on_failure() {
     let mode = |value| parse(&spec_with("Mode", value)).unwrap().mode;
     let replicated = |concurrent, total| Mode::ReplicatedJob { concurrent, total };
     assert_eq!(mode(json!({"ReplicatedJob": {}})), replicated(1, 1));
-    assert_eq!(mode(json!({"ReplicatedJob": {"MaxConcurrent": 3}})), replicated(3, 3));
-    assert_eq!(mode(json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 7}})), replicated(2, 7));
+    assert_eq!(
+        mode(json!({"ReplicatedJob": {"MaxConcurrent": 3}})),
+        replicated(3, 3)
+    );
+    assert_eq!(
+        mode(json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 7}})),
+        replicated(2, 7)
+    );
     assert_eq!(mode(json!({"GlobalJob": {}})), Mode::GlobalJob);
     let job = parse(&spec_with("Mode", json!({"GlobalJob": {}}))).unwrap();
-    assert_eq!(job.task.restart.condition, RestartCondition::OnFailure, "Swarm treats `any` as `on-failure` for jobs");
+    assert_eq!(
+        job.task.restart.condition,
+        RestartCondition::OnFailure,
+        "Swarm treats `any` as `on-failure` for jobs"
+    );
     for (bad, expected) in [
-        (json!({"ReplicatedJob": {}, "GlobalJob": {}}), "both ReplicatedJob and GlobalJob"),
-        (json!({"Replicated": {}, "ReplicatedJob": {}}), "both Replicated and ReplicatedJob"),
-        (json!({"ReplicatedJob": {"TotalCompletions": -1}}), "is negative"),
-        (json!({"ReplicatedJob": {"MaxConcurrent": 1_000_000}}), "is too large"),
+        (
+            json!({"ReplicatedJob": {}, "GlobalJob": {}}),
+            "both ReplicatedJob and GlobalJob",
+        ),
+        (
+            json!({"Replicated": {}, "ReplicatedJob": {}}),
+            "both Replicated and ReplicatedJob",
+        ),
+        (
+            json!({"ReplicatedJob": {"TotalCompletions": -1}}),
+            "is negative",
+        ),
+        (
+            json!({"ReplicatedJob": {"MaxConcurrent": 1_000_000}}),
+            "is too large",
+        ),
     ] {
         let error = parse(&spec_with("Mode", bad)).unwrap_err();
-        assert!(error.field.starts_with("Mode") && error.reason.contains(expected), "{error}");
+        assert!(
+            error.field.starts_with("Mode") && error.reason.contains(expected),
+            "{error}"
+        );
     }
 }
 
 #[test]
 fn file_targets_match_docker_and_invalid_ones_are_rejected() {
     const ID: &str = "0dc70b6my1rq90l953qsl6ipg";
-    let secret = |file: serde_json::Value| json!([{ "SecretID": ID, "SecretName": "token", "File": file }]);
+    let secret =
+        |file: serde_json::Value| json!([{ "SecretID": ID, "SecretName": "token", "File": file }]);
     let path = "TaskTemplate.ContainerSpec.Secrets";
     let target = |kind: &str, file: serde_json::Value| {
-        let list = json!([{ format!("{kind}ID"): ID, format!("{kind}Name"): "token", "File": file }]);
-        let spec = parse(&spec_with(&format!("TaskTemplate.ContainerSpec.{kind}s"), list)).unwrap();
+        let list =
+            json!([{ format!("{kind}ID"): ID, format!("{kind}Name"): "token", "File": file }]);
+        let spec = parse(&spec_with(
+            &format!("TaskTemplate.ContainerSpec.{kind}s"),
+            list,
+        ))
+        .unwrap();
         let file = spec.task.container.files[0].clone();
         (file.target, file.uid, file.gid, file.mode)
     };
-    assert_eq!(target("Secret", json!({ "Name": "x" })), ("/run/secrets/x".to_owned(), 0, 0, 0));
+    assert_eq!(
+        target("Secret", json!({ "Name": "x" })),
+        ("/run/secrets/x".to_owned(), 0, 0, 0)
+    );
     let owned = json!({ "Name": "/etc/x", "UID": "5", "GID": "6", "Mode": 0o400 });
     assert_eq!(target("Secret", owned), ("/etc/x".to_owned(), 5, 6, 0o400));
     assert_eq!(target("Config", json!({ "Name": "x" })).0, "/x");
     assert_eq!(target("Secret", json!({ "Name": "../x/" })).0, "/run/x");
-    assert_eq!(parse(&spec_with(path, secret(json!(null)))).unwrap_err().field, format!("{path}[0].File"));
+    assert_eq!(
+        parse(&spec_with(path, secret(json!(null))))
+            .unwrap_err()
+            .field,
+        format!("{path}[0].File")
+    );
     let twice = json!([
         { "SecretID": ID, "SecretName": "a", "File": { "Name": "x" } },
         { "SecretID": ID, "SecretName": "b", "File": { "Name": "x" } }]);
-    assert!(parse(&spec_with(path, twice)).unwrap_err().reason.contains("target of two"));
+    assert!(
+        parse(&spec_with(path, twice))
+            .unwrap_err()
+            .reason
+            .contains("target of two")
+    );
     let bad_id = json!([{ "SecretID": "x", "SecretName": "a", "File": { "Name": "x" } }]);
-    assert_eq!(parse(&spec_with(path, bad_id)).unwrap_err().field, format!("{path}[0].SecretID"));
+    assert_eq!(
+        parse(&spec_with(path, bad_id)).unwrap_err().field,
+        format!("{path}[0].SecretID")
+    );
 }
 
 #[test]
@@ -336,12 +651,17 @@ fn invalid_value_error_names_its_field() {
     const RESOURCES: &str = "TaskTemplate.Resources";
     let port = |change: Value| {
         let mut port = json!({"TargetPort": 80, "PublishedPort": 8080});
-        port.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
+        port.as_object_mut()
+            .unwrap()
+            .extend(change.as_object().unwrap().clone());
         json!([port])
     };
     let mount = |change: Value| {
         let mut mount = json!({"Type": "volume", "Source": "data", "Target": "/data"});
-        mount.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
+        mount
+            .as_object_mut()
+            .unwrap()
+            .extend(change.as_object().unwrap().clone());
         json!([mount])
     };
     let table: Vec<(String, Value, String, &str)> = [
@@ -428,15 +748,27 @@ fn invalid_value_error_names_its_field() {
     for (path, value, path_suffix, expected) in table {
         let error = parse(&spec_with(&path, value)).expect_err(&path);
         assert_eq!(error.field, format!("{path}{path_suffix}"), "{error}");
-        assert!(error.reason.contains(expected), "{error} (expected: {expected})");
+        assert!(
+            error.reason.contains(expected),
+            "{error} (expected: {expected})"
+        );
     }
 }
 
 #[test]
 fn dnsrr_endpoint_rejects_ingress_port() {
-    let text = spec_with("EndpointSpec", json!({"Mode": "dnsrr", "Ports": [{"TargetPort": 80}]}));
-    assert_eq!(parse(&text).unwrap_err().field, "EndpointSpec.Ports[0].PublishMode");
-    parse_valid("EndpointSpec", json!({"Mode": "dnsrr", "Ports": [{"TargetPort": 80, "PublishMode": "host"}]}));
+    let text = spec_with(
+        "EndpointSpec",
+        json!({"Mode": "dnsrr", "Ports": [{"TargetPort": 80}]}),
+    );
+    assert_eq!(
+        parse(&text).unwrap_err().field,
+        "EndpointSpec.Ports[0].PublishMode"
+    );
+    parse_valid(
+        "EndpointSpec",
+        json!({"Mode": "dnsrr", "Ports": [{"TargetPort": 80, "PublishMode": "host"}]}),
+    );
 }
 
 #[test]
@@ -452,27 +784,53 @@ fn ports_with_different_protocol_or_no_number_do_not_collide() {
 
 #[test]
 fn omitted_or_zero_monitor_is_five_seconds() {
-    assert_eq!(parse_valid("UpdateConfig", json!({"Parallelism": 1})).update.monitor, Duration::from_secs(5));
-    assert_eq!(parse_valid("UpdateConfig.Monitor", json!(0)).update.monitor, Duration::from_secs(5));
-    assert_eq!(parse_valid("UpdateConfig.Monitor", json!(1)).update.monitor, Duration::ZERO);
-    assert_eq!(parse_valid("TaskTemplate.RestartPolicy.Delay", json!(0)).task.restart.delay, Duration::ZERO);
-    assert_eq!(parse_valid("UpdateConfig", json!({})).update.parallelism, 0, "as in Docker");
+    assert_eq!(
+        parse_valid("UpdateConfig", json!({"Parallelism": 1}))
+            .update
+            .monitor,
+        Duration::from_secs(5)
+    );
+    assert_eq!(
+        parse_valid("UpdateConfig.Monitor", json!(0)).update.monitor,
+        Duration::from_secs(5)
+    );
+    assert_eq!(
+        parse_valid("UpdateConfig.Monitor", json!(1)).update.monitor,
+        Duration::ZERO
+    );
+    assert_eq!(
+        parse_valid("TaskTemplate.RestartPolicy.Delay", json!(0))
+            .task
+            .restart
+            .delay,
+        Duration::ZERO
+    );
+    assert_eq!(
+        parse_valid("UpdateConfig", json!({})).update.parallelism,
+        0,
+        "as in Docker"
+    );
 }
 
 #[test]
 fn healthcheck_key_accepts_both_spellings() {
-    let check =
-        json!({"Test": ["CMD-SHELL", "true"], "Interval": 1_000_000_000, "StartInterval": 5_000_000, "Retries": 2});
+    let check = json!({"Test": ["CMD-SHELL", "true"], "Interval": 1_000_000_000, "StartInterval": 5_000_000, "Retries": 2});
     let spec = parse_valid("TaskTemplate.ContainerSpec.Healthcheck", check.clone());
     let found = spec.task.container.healthcheck.as_ref().unwrap();
     assert_eq!((found.interval, found.retries), (Duration::from_secs(1), 2));
-    assert_eq!(parse_valid("TaskTemplate.ContainerSpec.HealthCheck", check), spec);
+    assert_eq!(
+        parse_valid("TaskTemplate.ContainerSpec.HealthCheck", check),
+        spec
+    );
 }
 
 #[test]
 fn rollback_failure_action_rollback_becomes_pause() {
     let text = spec_with("RollbackConfig.FailureAction", json!("rollback"));
-    assert_eq!(parse(&text).unwrap().rollback.failure_action, FailureAction::Pause);
+    assert_eq!(
+        parse(&text).unwrap().rollback.failure_action,
+        FailureAction::Pause
+    );
     assert_eq!(
         warnings(&text),
         ["RollbackConfig.FailureAction: has no effect: a rollback that fails is always paused"]
@@ -490,13 +848,18 @@ fn options_of_other_mount_type_are_dropped_with_warning() {
     assert_eq!(mount.options.keys().collect::<Vec<_>>(), ["BindOptions"]);
     assert_eq!(
         warnings(&text),
-        ["TaskTemplate.ContainerSpec.Mounts[0].VolumeOptions: ignored: the mount has a different type"]
+        [
+            "TaskTemplate.ContainerSpec.Mounts[0].VolumeOptions: ignored: the mount has a different type"
+        ]
     );
 }
 
 #[test]
 fn unknown_fields_are_ignored() {
-    parse_valid("TaskTemplate.ContainerSpec.FromTheFuture", json!({"a": [1]}));
+    parse_valid(
+        "TaskTemplate.ContainerSpec.FromTheFuture",
+        json!({"a": [1]}),
+    );
 }
 
 #[test]
@@ -504,7 +867,10 @@ fn malformed_json_error_includes_position() {
     let error = parse("{\n \"Name\": \"web\",\n}").unwrap_err();
     assert_eq!(error.field, "ServiceSpec");
     assert!(error.reason.contains("line 3 column 1"), "{error}");
-    assert_eq!(parse("[]").unwrap_err().to_string(), "ServiceSpec: expected an object");
+    assert_eq!(
+        parse("[]").unwrap_err().to_string(),
+        "ServiceSpec: expected an object"
+    );
     let deep = "[".repeat(100_000);
     assert!(parse(&deep).unwrap_err().reason.contains("recursion limit"));
 }
@@ -512,7 +878,10 @@ fn malformed_json_error_includes_position() {
 #[test]
 fn oversized_spec_is_rejected_before_parsing() {
     let error = parse(&"x".repeat(crate::limits::MAX_SPEC_BYTES + 1)).unwrap_err();
-    assert_eq!(error.to_string(), "ServiceSpec: 1048577 bytes, more than the 1048576 allowed");
+    assert_eq!(
+        error.to_string(),
+        "ServiceSpec: 1048577 bytes, more than the 1048576 allowed"
+    );
 }
 
 proptest::proptest! {
@@ -568,7 +937,10 @@ fn port_option_labels_are_validated_with_spec() {
     let (good, warnings) = spec(json!({"peer.port.80": "protocol=http,prefer=local"})).unwrap();
     assert!(good.port_options(&good.ports[0]).is_http() && warnings.is_empty());
     let error = spec(json!({"peer.port.80": "protocol=smtp"})).unwrap_err();
-    assert_eq!(error.to_string(), "Labels.peer.port.80: invalid protocol \"smtp\": expected tcp, http or h2c");
+    assert_eq!(
+        error.to_string(),
+        "Labels.peer.port.80: invalid protocol \"smtp\": expected tcp, http or h2c"
+    );
     let (_, warnings) = spec(json!({"peer.port.81": "protocol=http"})).unwrap();
     assert_eq!(
         warnings,
@@ -587,11 +959,16 @@ fn mount_templates_are_validated_without_expansion() {
         {"Type": "bind", "Source": "{{index .Service.Labels \"dir\"}}", "Target": "{{.Service.Name}}"},
     ]);
     let spec = parse_valid("TaskTemplate.ContainerSpec.Mounts", mounts);
-    assert_eq!(spec.task.container.mounts[0].source.as_deref(), Some("data-{{.Task.Slot}}"));
-    let options =
-        json!([{"Type": "volume", "Target": "/x", "VolumeOptions": {"DriverConfig": {"Options": {"o": "{{.Nope}}"}}}}]);
+    assert_eq!(
+        spec.task.container.mounts[0].source.as_deref(),
+        Some("data-{{.Task.Slot}}")
+    );
+    let options = json!([{"Type": "volume", "Target": "/x", "VolumeOptions": {"DriverConfig": {"Options": {"o": "{{.Nope}}"}}}}]);
     let error = parse(&spec_with("TaskTemplate.ContainerSpec.Mounts", options)).unwrap_err();
-    assert_eq!(error.field, "TaskTemplate.ContainerSpec.Mounts[0].VolumeOptions.DriverConfig.Options");
+    assert_eq!(
+        error.field,
+        "TaskTemplate.ContainerSpec.Mounts[0].VolumeOptions.DriverConfig.Options"
+    );
 }
 
 #[test]
@@ -603,24 +980,44 @@ fn host_network_reaches_only_target_port_in_host_mode() {
         parse_with_warnings(&spec.to_string()).unwrap()
     };
     let host = || json!([{"Target": "host", "Aliases": ["web"]}]);
-    let port =
-        |published: u16, mode: &str| json!([{"TargetPort": 80, "PublishedPort": published, "PublishMode": mode}]);
+    let port = |published: u16, mode: &str| json!([{"TargetPort": 80, "PublishedPort": published, "PublishMode": mode}]);
     let (spec, warnings) = parse_with(host(), port(80, "host"));
     assert_eq!(warnings, []);
     assert!(spec.task.container.host_network && spec.task.container.networks.is_empty());
-    assert_eq!(spec.host_ports().count(), 1, "the scheduler needs the host port");
-    let rejection = parse_with(host(), port(80, "ingress")).0.task.container.rejection.unwrap();
-    assert!(rejection.starts_with("EndpointSpec.Ports[0].PublishMode: a container on the host network"), "{rejection}");
+    assert_eq!(
+        spec.host_ports().count(),
+        1,
+        "the scheduler needs the host port"
+    );
+    let rejection = parse_with(host(), port(80, "ingress"))
+        .0
+        .task
+        .container
+        .rejection
+        .unwrap();
+    assert!(
+        rejection.starts_with("EndpointSpec.Ports[0].PublishMode: a container on the host network"),
+        "{rejection}"
+    );
     let (spec, warnings) = parse_with(host(), port(8080, "host"));
-    assert!(spec.task.container.rejection.is_none() && warnings[0].message.ends_with("its target port 80"));
+    assert!(
+        spec.task.container.rejection.is_none()
+            && warnings[0].message.ends_with("its target port 80")
+    );
 }
 
 #[test]
 fn hardware_labels_change_container_spec() {
     let plain = parse_valid("Labels", json!({}));
-    let labelled = parse_valid("Labels", json!({"peer.privileged": "true", "peer.devices": "/dev/fuse"}));
+    let labelled = parse_valid(
+        "Labels",
+        json!({"peer.privileged": "true", "peer.devices": "/dev/fuse"}),
+    );
     assert!(labelled.task.container.hardware.privileged);
-    assert!(labelled.needs_replacement(&plain), "unlike other labels, these change the container");
+    assert!(
+        labelled.needs_replacement(&plain),
+        "unlike other labels, these change the container"
+    );
     let error = parse(&spec_with("Labels", json!({"peer.gpus": "many"}))).unwrap_err();
     assert_eq!(error.field, "Labels.peer.gpus");
 }
@@ -628,7 +1025,13 @@ fn hardware_labels_change_container_spec() {
 #[test]
 fn docker_socket_label_is_validated_and_replaces_tasks() {
     let plain = parse_valid("Labels", json!({}));
-    for (pointer, field) in [("", "Labels"), ("/TaskTemplate/ContainerSpec", "TaskTemplate.ContainerSpec.Labels")] {
+    for (pointer, field) in [
+        ("", "Labels"),
+        (
+            "/TaskTemplate/ContainerSpec",
+            "TaskTemplate.ContainerSpec.Labels",
+        ),
+    ] {
         let with_label = |value: &str| {
             let mut spec = minimal();
             spec.pointer_mut(pointer).unwrap()["Labels"] = json!({"peer.docker-socket": value});
@@ -636,9 +1039,16 @@ fn docker_socket_label_is_validated_and_replaces_tasks() {
         };
         let engine = with_label("engine").unwrap();
         assert!(engine.task.container.docker_socket == crate::spec::DockerSocket::Engine);
-        assert!(engine.needs_replacement(&plain) && with_label("read-only").unwrap().needs_replacement(&plain));
-        assert_eq!(with_label("cluster").unwrap().task.container.docker_socket, crate::spec::DockerSocket::Cluster);
-        let expected = format!("{field}.peer.docker-socket: \"no\": expected cluster, engine or read-only");
+        assert!(
+            engine.needs_replacement(&plain)
+                && with_label("read-only").unwrap().needs_replacement(&plain)
+        );
+        assert_eq!(
+            with_label("cluster").unwrap().task.container.docker_socket,
+            crate::spec::DockerSocket::Cluster
+        );
+        let expected =
+            format!("{field}.peer.docker-socket: \"no\": expected cluster, engine or read-only");
         assert_eq!(with_label("no").unwrap_err().to_string(), expected);
     }
 }
@@ -648,18 +1058,33 @@ fn stop_after_disconnect_label_is_parsed_and_requires_stop_first() {
     let plain = parse_valid("Labels", json!({}));
     let labels = json!({"peer.stop-after-disconnect": "1m30s"});
     let labelled = parse_valid("Labels", labels.clone());
-    assert_eq!(labelled.task.container.stop_after_disconnect, Some(std::time::Duration::from_secs(90)));
+    assert_eq!(
+        labelled.task.container.stop_after_disconnect,
+        Some(std::time::Duration::from_secs(90))
+    );
     assert!(
         labelled.needs_replacement(&plain) && plain.needs_replacement(&labelled),
         "adding or removing the label replaces the tasks"
     );
-    let error = parse(&spec_with("Labels", json!({"peer.stop-after-disconnect": "1s"}))).unwrap_err();
-    assert_eq!(error.to_string(), "Labels.peer.stop-after-disconnect: \"1s\" is out of range: expected 10s to 1h");
+    let error = parse(&spec_with(
+        "Labels",
+        json!({"peer.stop-after-disconnect": "1s"}),
+    ))
+    .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "Labels.peer.stop-after-disconnect: \"1s\" is out of range: expected 10s to 1h"
+    );
     for config in ["UpdateConfig", "RollbackConfig"] {
-        let mut spec: serde_json::Value = serde_json::from_str(&spec_with("Labels", labels.clone())).unwrap();
+        let mut spec: serde_json::Value =
+            serde_json::from_str(&spec_with("Labels", labels.clone())).unwrap();
         spec[config] = json!({"Order": "start-first"});
         let error = parse(&spec.to_string()).unwrap_err();
-        assert!(error.field == format!("{config}.Order") && error.reason.contains("expected stop-first"), "{error}");
+        assert!(
+            error.field == format!("{config}.Order")
+                && error.reason.contains("expected stop-first"),
+            "{error}"
+        );
     }
 }
 
@@ -667,9 +1092,21 @@ fn stop_after_disconnect_label_is_parsed_and_requires_stop_first() {
 fn generic_resources_are_reserved_by_number() {
     const PATH: &str = "TaskTemplate.Resources.Reservations.GenericResources";
     let gpu = |count: i64| json!({"DiscreteResourceSpec": {"Kind": "gpu", "Value": count}});
-    let spec = parse_valid(PATH, json!([gpu(2), {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 0}}]));
-    assert_eq!(spec.task.resources.reserve_generic, [("gpu".to_owned(), 2)].into());
-    assert_eq!(parse_valid(PATH, json!([gpu(1), gpu(2)])).task.resources.reserve_generic["gpu"], 3);
+    let spec = parse_valid(
+        PATH,
+        json!([gpu(2), {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 0}}]),
+    );
+    assert_eq!(
+        spec.task.resources.reserve_generic,
+        [("gpu".to_owned(), 2)].into()
+    );
+    assert_eq!(
+        parse_valid(PATH, json!([gpu(1), gpu(2)]))
+            .task
+            .resources
+            .reserve_generic["gpu"],
+        3
+    );
 }
 
 #[test]
@@ -681,19 +1118,47 @@ fn extra_replica_is_tolerated_only_by_stateless_services() {
     };
     let tolerates = |spec: &Value| parse(&spec.to_string()).unwrap().tolerates_extra_replica();
     assert!(tolerates(&with_replicas(2)));
-    assert!(!tolerates(&with_replicas(1)), "a single replica may require exclusivity");
+    assert!(
+        !tolerates(&with_replicas(1)),
+        "a single replica may require exclusivity"
+    );
     let container = "/TaskTemplate/ContainerSpec";
     let volume = |kind: &str, read_only: bool| json!([{"Type": kind, "Source": "/data", "Target": "/data", "ReadOnly": read_only}]);
     for (pointer, key, value, expected) in [
         ("", "UpdateConfig", json!({"Parallelism": 2}), false),
         ("", "RollbackConfig", json!({"Order": "stop-first"}), false),
-        ("", "Labels", json!({"peer.stop-after-disconnect": "30s"}), false),
-        ("", "EndpointSpec", json!({"Ports": [{"TargetPort": 80, "PublishedPort": 80, "PublishMode": "host"}]}), true),
-        ("/TaskTemplate", "RestartPolicy", json!({"Condition": "on-failure"}), false),
-        ("/TaskTemplate", "RestartPolicy", json!({"Condition": "any", "MaxAttempts": 3}), false),
+        (
+            "",
+            "Labels",
+            json!({"peer.stop-after-disconnect": "30s"}),
+            false,
+        ),
+        (
+            "",
+            "EndpointSpec",
+            json!({"Ports": [{"TargetPort": 80, "PublishedPort": 80, "PublishMode": "host"}]}),
+            true,
+        ),
+        (
+            "/TaskTemplate",
+            "RestartPolicy",
+            json!({"Condition": "on-failure"}),
+            false,
+        ),
+        (
+            "/TaskTemplate",
+            "RestartPolicy",
+            json!({"Condition": "any", "MaxAttempts": 3}),
+            false,
+        ),
         (container, "Mounts", volume("bind", false), false),
         (container, "Mounts", volume("bind", true), true),
-        (container, "Mounts", json!([{"Type": "tmpfs", "Target": "/tmp"}]), true),
+        (
+            container,
+            "Mounts",
+            json!([{"Type": "tmpfs", "Target": "/tmp"}]),
+            true,
+        ),
         (container, "Env", json!(["SHARD={{.Task.Slot}}"]), false),
         (container, "Env", json!(["WHERE={{.Node.Hostname}}"]), true),
         (container, "Hostname", json!("kafka-{{.Task.Slot}}"), false),
