@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use crate::serde_support::{null_as_default, string_enum};
 use crate::{Platform, Resources, StringMap, TlsInfo, Version};
 
-/// A node. peer reports every node as a manager.
+/// A node. peer reports a full node as a manager.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Node {
@@ -27,7 +27,7 @@ pub struct Node {
     pub description: NodeDescription,
     /// The observed state.
     pub status: NodeStatus,
-    /// The manager state. It is absent only on workers of Docker Swarm.
+    /// The manager state. It is absent on workers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manager_status: Option<ManagerStatus>,
     /// The state that Docker has no field for. It is absent in Docker Swarm.
@@ -67,7 +67,7 @@ pub struct NodeSpec {
     /// The node labels.
     #[serde(deserialize_with = "null_as_default")]
     pub labels: StringMap,
-    /// The role. peer accepts only `manager`.
+    /// The role.
     pub role: NodeRole,
     /// Whether the node accepts tasks.
     pub availability: Availability,
@@ -79,9 +79,9 @@ pub struct NodeSpec {
 string_enum! {
     /// The role of a node.
     pub enum NodeRole {
-        /// The node only runs tasks. This role exists only in Docker Swarm.
+        /// The node only runs tasks.
         Worker = "worker",
-        /// The node also serves the API and can become the leader.
+        /// The node also serves the API and can become the leader. peer calls it a full node.
         Manager = "manager",
     }
 }

@@ -114,7 +114,7 @@ pub struct SwarmInfo {
     pub error: String,
     /// Whether the node is a member of a cluster.
     pub local_node_state: LocalNodeState,
-    /// The number of managers. In peer, it equals `nodes`.
+    /// The number of managers, which peer calls full nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub managers: Option<usize>,
     /// The IP address of the node, or `""` on standby.
