@@ -22,13 +22,16 @@ pub(crate) fn find_key<'a>(
     object: &'a Map<String, Value>,
     field: &str,
 ) -> Option<(&'a String, &'a Value)> {
-    object.get_key_value(field).or_else(|| {
-        object
-            .iter()
-            .find(|(key, _)| key.eq_ignore_ascii_case(field))
-    })
+    if let Some(exact) = object.get_key_value(field) {
+        return Some(exact);
+    }
+
+    object
+        .iter()
+        .find(|(key, _)| key.eq_ignore_ascii_case(field))
 }
 
+/// A deserializer that renames the keys of an object to the fields of the requested struct.
 struct AnyCase<'a>(&'a Value);
 
 impl<'de> IntoDeserializer<'de, Error> for AnyCase<'de> {
@@ -47,10 +50,12 @@ impl<'de> Deserializer<'de> for AnyCase<'de> {
             Value::Array(list) => {
                 SeqDeserializer::new(list.iter().map(AnyCase)).deserialize_any(visitor)
             }
-            Value::Object(map) => visitor.visit_map(MapDeserializer::new(
-                map.iter()
-                    .map(|(key, value)| (key.as_str(), AnyCase(value))),
-            )),
+            Value::Object(map) => {
+                let entries = map
+                    .iter()
+                    .map(|(key, value)| (key.as_str(), AnyCase(value)));
+                visitor.visit_map(MapDeserializer::new(entries))
+            }
             scalar => scalar.deserialize_any(visitor),
         }
     }
@@ -69,17 +74,15 @@ impl<'de> Deserializer<'de> for AnyCase<'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let object = self
-            .0
-            .as_object()
-            .ok_or_else(|| Error::custom("expected an object"))?;
-        let entries = fields
-            .iter()
-            .filter_map(|field| Some((*field, find_key(object, field)?.1)));
-        let entries = entries.filter(|(_, value)| !value.is_null());
-        visitor.visit_map(MapDeserializer::new(
-            entries.map(|(key, value)| (key, AnyCase(value))),
-        ))
+        let Some(object) = self.0.as_object() else {
+            return Err(Error::custom("expected an object"));
+        };
+
+        let entries = fields.iter().filter_map(|field| {
+            let (_, value) = find_key(object, field)?;
+            (!value.is_null()).then_some((*field, AnyCase(value)))
+        });
+        visitor.visit_map(MapDeserializer::new(entries))
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
@@ -100,7 +103,7 @@ impl<'de> Deserializer<'de> for AnyCase<'de> {
     }
 
     forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct seq tuple
-        tuple_struct map identifier ignored_any
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct
+        seq tuple tuple_struct map identifier ignored_any
     }
 }

@@ -243,13 +243,13 @@ impl Warnings {
 
     /// Creates the warnings of a `/peer` endpoint that returns an empty list as `[]`.
     pub fn never_null(coded: Vec<Warning>) -> Self {
+        let messages = coded
+            .iter()
+            .map(|warning| warning.message.clone())
+            .collect();
+
         Self {
-            messages: Some(
-                coded
-                    .iter()
-                    .map(|warning| warning.message.clone())
-                    .collect(),
-            ),
+            messages: Some(messages),
             coded,
         }
     }
@@ -259,6 +259,7 @@ impl Warnings {
         if !self.coded.is_empty() {
             return self.coded.clone();
         }
+
         self.messages
             .iter()
             .flatten()
@@ -274,10 +275,12 @@ impl Warnings {
     }
 }
 
+/// Returns `field`, and `message` without its `<field>: ` prefix.
 fn field_and_reason<'a>(field: Option<&'a str>, message: &'a str) -> Option<(&'a str, &'a str)> {
     let field = field?;
     let reason = message
         .strip_prefix(field)
         .and_then(|rest| rest.strip_prefix(": "));
+
     Some((field, reason.unwrap_or(message)))
 }

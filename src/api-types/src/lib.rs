@@ -83,5 +83,6 @@ pub fn percent_encode(text: &str) -> String {
         .remove(b'_')
         .remove(b'.')
         .remove(b'~');
+
     utf8_percent_encode(text, RESERVED).to_string()
 }

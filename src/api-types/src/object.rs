@@ -76,14 +76,16 @@ lossless_struct! {
 impl ObjectSpec {
     /// Sets the template driver. `None` is sent as `null`, which makes `renew` remove the driver.
     pub fn set_template_driver(&mut self, name: Option<String>) {
-        self.templating = name.map(|name| Driver {
-            name: Some(name),
-            ..Driver::default()
-        });
-        match self.templating {
-            Some(_) => self.extra.remove("Templating"),
-            None => self.extra.insert("Templating".to_owned(), Value::Null),
-        };
+        if name.is_some() {
+            self.templating = Some(Driver {
+                name,
+                ..Driver::default()
+            });
+            self.extra.remove("Templating");
+        } else {
+            self.templating = None;
+            self.extra.insert("Templating".to_owned(), Value::Null);
+        }
     }
 }
 

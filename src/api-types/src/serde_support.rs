@@ -56,13 +56,19 @@ macro_rules! string_enum {
         }
 
         impl serde::Serialize for $name {
-            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            fn serialize<S>(&self, serializer: S) -> Result<S::Ok, S::Error>
+            where
+                S: serde::Serializer,
+            {
                 serializer.serialize_str(self.as_str())
             }
         }
 
         impl<'de> serde::Deserialize<'de> for $name {
-            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            fn deserialize<D>(deserializer: D) -> Result<Self, D::Error>
+            where
+                D: serde::Deserializer<'de>,
+            {
                 let text: String = $crate::serde_support::null_as_default(deserializer)?;
                 Ok(Self::from(text.as_str()))
             }
@@ -105,28 +111,41 @@ macro_rules! lossless_struct {
         }
 
         impl serde::Serialize for $name {
-            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            fn serialize<S>(&self, serializer: S) -> Result<S::Ok, S::Error>
+            where
+                S: serde::Serializer,
+            {
                 use serde::ser::SerializeMap;
 
                 let mut map = serializer.serialize_map(None)?;
                 $(if let Some(value) = &self.$field {
                     map.serialize_entry($key, value)?;
                 })*
+
+                // A field that is set takes precedence over the same key in `extra`.
                 for (key, value) in &self.extra {
                     match key.as_str() {
                         $($key if self.$field.is_some() => {})*
                         _ => map.serialize_entry(key, value)?,
                     }
                 }
+
                 map.end()
             }
         }
 
         impl<'de> serde::Deserialize<'de> for $name {
-            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            fn deserialize<D>(deserializer: D) -> Result<Self, D::Error>
+            where
+                D: serde::Deserializer<'de>,
+            {
                 #[allow(unused_mut, reason = "some structs declare no fields")]
                 let mut extra = $crate::serde_support::null_as_default(deserializer)?;
-                Ok(Self { $($field: $crate::serde_support::take_field(&mut extra, $key),)* extra })
+
+                Ok(Self {
+                    $($field: $crate::serde_support::take_field(&mut extra, $key),)*
+                    extra,
+                })
             }
         }
     };
@@ -149,20 +168,28 @@ pub(crate) fn take_field<T: DeserializeOwned>(
     object: &mut Map<String, Value>,
     key: &str,
 ) -> Option<T> {
-    let spelling = find_key(object, key)?.0.clone();
+    let (spelling, _) = find_key(object, key)?;
+    let spelling = spelling.clone();
     let value = object.remove(&spelling)?;
-    let parse = |value| {
-        from_any_case(value)
-            .or_else(|_| from_any_case(&with_empty_strings(value)))
-            .ok()
-    };
-    let field = Some(&value)
-        .filter(|value| !value.is_null())
-        .and_then(parse);
+
+    let field = parse_field(&value);
     if field.is_none() {
         object.insert(key.to_owned(), value);
     }
     field
+}
+
+/// Converts the value of a field. Returns `None` if it is `null` or is not a `T`.
+fn parse_field<T: DeserializeOwned>(value: &Value) -> Option<T> {
+    if value.is_null() {
+        return None;
+    }
+
+    match from_any_case(value) {
+        Ok(field) => Some(field),
+        // A list or map of strings may have `null` entries.
+        Err(_) => from_any_case(&with_empty_strings(value)).ok(),
+    }
 }
 
 /// Keeps only the `known` keys of `extra`. Returns the first of them whose value is not `null`.
@@ -171,10 +198,13 @@ pub(crate) fn drop_unknown_keys(
     known: &[&'static str],
 ) -> Result<(), &'static str> {
     extra.retain(|key, _| known.contains(&key.as_str()));
-    known
-        .iter()
-        .find(|key| extra.get(**key).is_some_and(|value| !value.is_null()))
-        .map_or(Ok(()), |key| Err(key))
+
+    for &key in known {
+        if extra.get(key).is_some_and(|value| !value.is_null()) {
+            return Err(key);
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether a field has its zero value, which Go's `omitempty` leaves out.
@@ -196,19 +226,19 @@ pub(crate) fn empty_as_null<S: Serializer>(
 
 /// Replaces the `null` entries of a list or map with `""`, which is how the server reads them.
 fn with_empty_strings(collection: &Value) -> Value {
-    let replace = |entry: &Value| {
-        if entry.is_null() {
-            Value::from("")
-        } else {
-            entry.clone()
-        }
-    };
     match collection {
-        Value::Array(list) => list.iter().map(replace).collect(),
+        Value::Array(list) => list.iter().map(null_as_empty_string).collect(),
         Value::Object(map) => map
             .iter()
-            .map(|(key, entry)| (key.clone(), replace(entry)))
+            .map(|(key, entry)| (key.clone(), null_as_empty_string(entry)))
             .collect(),
+        other => other.clone(),
+    }
+}
+
+fn null_as_empty_string(entry: &Value) -> Value {
+    match entry {
+        Value::Null => Value::from(""),
         other => other.clone(),
     }
 }

@@ -74,10 +74,13 @@ impl Service {
 
     /// Returns the spec that `peer service rollback` restores.
     pub fn rollback_spec(&self) -> Option<&ServiceSpec> {
-        self.peer_rollback_spec.as_ref().or(self
-            .previous_spec
+        if let Some(spec) = &self.peer_rollback_spec {
+            return Some(spec);
+        }
+
+        self.previous_spec
             .as_ref()
-            .filter(|previous| **previous != self.spec))
+            .filter(|previous| **previous != self.spec)
     }
 
     /// Returns the state of the latest update or rollback.

@@ -80,23 +80,18 @@ impl ServiceSpec {
 
     /// Returns which mode the spec selects, if any.
     pub fn mode_kind(&self) -> Option<ModeKind> {
-        match self.mode.as_ref()? {
-            ServiceMode {
-                global: Some(_), ..
-            } => Some(ModeKind::Global),
-            ServiceMode {
-                replicated: Some(_),
-                ..
-            } => Some(ModeKind::Replicated),
-            ServiceMode {
-                replicated_job: Some(_),
-                ..
-            } => Some(ModeKind::ReplicatedJob),
-            ServiceMode {
-                global_job: Some(_),
-                ..
-            } => Some(ModeKind::GlobalJob),
-            _ => None,
+        let mode = self.mode.as_ref()?;
+
+        if mode.global.is_some() {
+            Some(ModeKind::Global)
+        } else if mode.replicated.is_some() {
+            Some(ModeKind::Replicated)
+        } else if mode.replicated_job.is_some() {
+            Some(ModeKind::ReplicatedJob)
+        } else if mode.global_job.is_some() {
+            Some(ModeKind::GlobalJob)
+        } else {
+            None
         }
     }
 

@@ -158,11 +158,10 @@ string_enum! {
 impl TaskState {
     /// Returns the position in the lifecycle, starting at 1 for `new`, or 0 for an unknown state.
     pub fn rank(&self) -> u64 {
-        Self::ALL
-            .iter()
-            .zip(1..)
-            .find(|(state, _)| *state == self)
-            .map_or(0, |(_, rank)| rank)
+        match Self::ALL.iter().position(|state| state == self) {
+            Some(index) => index as u64 + 1,
+            None => 0,
+        }
     }
 
     /// Returns whether the state comes after `running`.
