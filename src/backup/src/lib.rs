@@ -1,11 +1,12 @@
 //! The encrypted file that holds a backup of a cluster.
 //!
-//! The file is in the [age](https://age-encryption.org/v1) format, so the `age` tool can decrypt it.
-//! Its plaintext is one JSON object with the fields `format`, `version` and `backup`. The last one is
-//! a [`Backup`].
+//! The file is in the [age](https://age-encryption.org/v1) format, so the `age` tool can decrypt
+//! it. Its plaintext is one JSON object with the fields `format`, `version` and `backup`. The last
+//! one is a [`Backup`].
 //!
-//! age authenticates the whole file, so a truncated or changed file is never read in part. It does not
-//! authenticate the sender: a recipient's public key is enough to make a file for that recipient.
+//! age authenticates the whole file, so a truncated or changed file is never read in part. It does
+//! not authenticate the sender: a recipient's public key is enough to make a file for that
+//! recipient.
 
 use age::secrecy::SecretString;
 use age::{DecryptError, Decryptor, Encryptor, pq, scrypt, x25519};
@@ -16,7 +17,8 @@ use std::io::{Read, Write};
 
 /// The value of the field `format`.
 const FORMAT: &str = "peer backup";
-/// The version of the plaintext. It increases when older releases would restore a file incompletely.
+/// The version of the plaintext. It increases when older releases would restore a file
+/// incompletely.
 const VERSION: u32 = 1;
 /// The binary logarithm of scrypt's cost. It is the `age` tool's value, and needs 256 MiB.
 const WORK_FACTOR: u8 = 18;
@@ -51,7 +53,8 @@ pub enum BackupError {
     WrongKey,
     /// The file is encrypted with a passphrase whose cost is above the limit.
     #[error(
-        "the passphrase of this file needs more than 1 GiB of memory: encrypt it again with the age tool"
+        "the passphrase of this file needs more than 1 GiB of memory: \
+         encrypt it again with the age tool"
     )]
     ExcessiveWork,
     /// The file fails authentication.
@@ -89,13 +92,15 @@ impl std::str::FromStr for Recipient {
         reason = "most installed versions of age-keygen generate only X25519 keys"
     )]
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let key: Box<dyn age::Recipient + Send + Sync> = match text.parse::<pq::Recipient>() {
-            Ok(key) => Box::new(key),
-            Err(_) => Box::new(
-                text.parse::<x25519::Recipient>()
-                    .map_err(|_| BackupError::InvalidRecipient)?,
-            ),
-        };
+        let key: Box<dyn age::Recipient + Send + Sync> =
+            if let Ok(key) = text.parse::<pq::Recipient>() {
+                Box::new(key)
+            } else if let Ok(key) = text.parse::<x25519::Recipient>() {
+                Box::new(key)
+            } else {
+                return Err(BackupError::InvalidRecipient);
+            };
+
         Ok(Self {
             text: text.to_owned(),
             key,
@@ -125,13 +130,13 @@ impl DecryptionKey {
 
     /// Parses a file that `age-keygen` has written.
     pub fn from_identity_file(content: &[u8]) -> Result<Self, BackupError> {
-        let identities = age::IdentityFile::from_buffer(content)
-            .ok()
-            .and_then(|file| file.into_identities().ok());
-        identities
-            .filter(|identities| !identities.is_empty())
-            .map(Self)
-            .ok_or(BackupError::InvalidIdentity)
+        let file =
+            age::IdentityFile::from_buffer(content).map_err(|_| BackupError::InvalidIdentity)?;
+
+        match file.into_identities() {
+            Ok(identities) if !identities.is_empty() => Ok(Self(identities)),
+            _ => Err(BackupError::InvalidIdentity),
+        }
     }
 
     /// Wraps a passphrase.
@@ -155,26 +160,26 @@ pub fn check_recipients(recipients: &[Recipient]) -> Result<(), BackupError> {
     if !(1..=MAX_RECIPIENTS).contains(&recipients.len()) {
         return Err(BackupError::RecipientCount);
     }
+
     let post_quantum = recipients
         .iter()
         .filter(|recipient| recipient.text.parse::<pq::Recipient>().is_ok())
         .count();
-    if [0, recipients.len()].contains(&post_quantum) {
-        Ok(())
-    } else {
-        Err(BackupError::MixedRecipients)
+    if post_quantum > 0 && post_quantum < recipients.len() {
+        return Err(BackupError::MixedRecipients);
     }
+
+    Ok(())
 }
 
 /// Returns the file for `backup`. Each of the `recipients` can decrypt it.
 pub fn encrypt(backup: &Backup, recipients: &[Recipient]) -> Result<Vec<u8>, BackupError> {
     check_recipients(recipients)?;
-    encrypt_bytes(
-        &encode(backup)?,
-        recipients
-            .iter()
-            .map(|recipient| recipient.key.as_ref() as &dyn age::Recipient),
-    )
+
+    let keys = recipients
+        .iter()
+        .map(|recipient| recipient.key.as_ref() as &dyn age::Recipient);
+    encrypt_bytes(&encode(backup)?, keys)
 }
 
 /// Decrypts `file` with `key`, and encrypts it again with `passphrase`. This takes about a second.
@@ -187,13 +192,13 @@ pub fn protect_with_passphrase(
 ) -> Result<Vec<u8>, BackupError> {
     let mut recipient = scrypt::Recipient::new(SecretString::from(passphrase));
     recipient.set_work_factor(WORK_FACTOR);
-    encrypt_bytes(
-        &decrypt_bytes(file, key)?,
-        [&recipient as &dyn age::Recipient].into_iter(),
-    )
+
+    let plaintext = decrypt_bytes(file, key)?;
+    encrypt_bytes(&plaintext, [&recipient as &dyn age::Recipient].into_iter())
 }
 
-/// Returns true if `file` is encrypted with a passphrase, and false if it is encrypted to recipients.
+/// Returns true if `file` is encrypted with a passphrase, and false if it is encrypted to
+/// recipients.
 pub fn needs_passphrase(file: &[u8]) -> Result<bool, BackupError> {
     Ok(read_header(file)?.is_scrypt())
 }
@@ -204,12 +209,12 @@ pub fn decrypt(file: &[u8], key: &DecryptionKey) -> Result<Backup, BackupError> 
 }
 
 fn encode(backup: &Backup) -> Result<Vec<u8>, BackupError> {
-    serde_json::to_vec(&Payload {
+    let payload = Payload {
         format: FORMAT.to_owned(),
         version: VERSION,
         backup,
-    })
-    .map_err(encryption_error)
+    };
+    serde_json::to_vec(&payload).map_err(encryption_error)
 }
 
 fn decode(plaintext: &[u8]) -> Result<Backup, BackupError> {
@@ -218,6 +223,8 @@ fn decode(plaintext: &[u8]) -> Result<Backup, BackupError> {
         line: error.line(),
         column: error.column(),
     };
+
+    // Check the format and the version first, because another version may have another structure.
     let header: Payload<serde::de::IgnoredAny> =
         serde_json::from_slice(plaintext).map_err(malformed)?;
     if header.format != FORMAT {
@@ -226,9 +233,9 @@ fn decode(plaintext: &[u8]) -> Result<Backup, BackupError> {
     if header.version != VERSION {
         return Err(BackupError::UnsupportedVersion(header.version));
     }
-    Ok(serde_json::from_slice::<Payload<Backup>>(plaintext)
-        .map_err(malformed)?
-        .backup)
+
+    let payload: Payload<Backup> = serde_json::from_slice(plaintext).map_err(malformed)?;
+    Ok(payload.backup)
 }
 
 fn encrypt_bytes<'a>(
@@ -241,11 +248,11 @@ fn encrypt_bytes<'a>(
         .map_err(encryption_error)?;
     writer.write_all(plaintext).map_err(encryption_error)?;
     let file = writer.finish().map_err(encryption_error)?;
+
     if file.len() > MAX_BACKUP_BYTES {
-        Err(BackupError::TooLarge)
-    } else {
-        Ok(file)
+        return Err(BackupError::TooLarge);
     }
+    Ok(file)
 }
 
 fn encryption_error(error: impl ToString) -> BackupError {
@@ -271,6 +278,7 @@ fn decrypt_bytes(file: &[u8], key: &DecryptionKey) -> Result<Vec<u8>, BackupErro
             DecryptError::ExcessiveWork { .. } => BackupError::ExcessiveWork,
             _ => BackupError::Damaged,
         })?;
+
     let mut plaintext = Vec::new();
     reader
         .read_to_end(&mut plaintext)
