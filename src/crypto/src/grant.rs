@@ -24,7 +24,8 @@ const ENCAPSULATED_KEY_BYTES: usize = 32;
 pub struct NodeSecrets {
     /// The node's private X25519 key, which opens its grants.
     pub encryption_key: [u8; 32],
-    /// Seeds the generator of new keys. It must be secret, and different for every run of the agent.
+    /// Seeds the generator of new keys. It must be secret, and different for every run of the
+    /// agent.
     pub entropy: [u8; 32],
 }
 
@@ -36,11 +37,8 @@ impl fmt::Debug for NodeSecrets {
 
 /// Returns the public key of a private X25519 key.
 pub fn encryption_public_key(encryption_key: &[u8; 32]) -> PublicKey {
-    PublicKey(
-        X25519HkdfSha256::sk_to_pk(&private_key(encryption_key))
-            .to_bytes()
-            .into(),
-    )
+    let public_key = X25519HkdfSha256::sk_to_pk(&private_key(encryption_key));
+    PublicKey(public_key.to_bytes().into())
 }
 
 fn private_key(bytes: &[u8; 32]) -> PrivateKey {
@@ -51,17 +49,16 @@ impl ClusterSecret {
     /// Encrypts this key to a node. Returns `None` if `recipient` is not a usable X25519 key.
     pub fn grant(&self, recipient: &PublicKey, rng: &mut impl CryptoRng) -> Option<KeyGrant> {
         let recipient = Deserializable::from_bytes(&recipient.0).ok()?;
-        let (encapsulated, ciphertext) = hpke::single_shot_seal_with_rng::<
+        let sealed = hpke::single_shot_seal_with_rng::<
             ChaCha20Poly1305,
             HkdfSha256,
             X25519HkdfSha256,
-        >(
-            &OpModeS::Base, &recipient, INFO, &self.0, &[], rng
-        )
-        .ok()?;
-        Some(KeyGrant(
-            [&encapsulated.to_bytes()[..], &ciphertext].concat(),
-        ))
+        >(&OpModeS::Base, &recipient, INFO, &self.0, &[], rng);
+        let (encapsulated, ciphertext) = sealed.ok()?;
+
+        let mut bytes = encapsulated.to_bytes().to_vec();
+        bytes.extend(ciphertext);
+        Some(KeyGrant(bytes))
     }
 
     /// Decrypts a grant of the key `id` with the recipient's private key.
@@ -76,6 +73,7 @@ impl ClusterSecret {
             .ok_or(SealError::Damaged)?;
         let encapsulated =
             Deserializable::from_bytes(encapsulated).map_err(|_| SealError::Damaged)?;
+
         let plaintext = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
             &OpModeR::Base,
             &private_key(encryption_key),
@@ -83,12 +81,14 @@ impl ClusterSecret {
             INFO,
             ciphertext,
             &[],
-        );
-        let key = plaintext
-            .ok()
-            .and_then(|bytes| bytes.try_into().ok())
-            .map(Self);
-        key.filter(|key| key.id() == id).ok_or(SealError::Damaged)
+        )
+        .map_err(|_| SealError::Damaged)?;
+
+        let key = Self(plaintext.try_into().map_err(|_| SealError::Damaged)?);
+        if key.id() != id {
+            return Err(SealError::Damaged);
+        }
+        Ok(key)
     }
 }
 

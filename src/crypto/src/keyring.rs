@@ -28,7 +28,8 @@ pub enum SealError {
     Damaged,
     /// The value has this format version, which a later release has introduced.
     #[error(
-        "the value is encrypted in format {0}, which this build does not support: upgrade peer on this node"
+        "the value is encrypted in format {0}, which this build does not support: \
+         upgrade peer on this node"
     )]
     UnknownVersion(u8),
 }
@@ -45,14 +46,17 @@ impl ClusterSecret {
 
     /// Returns the key's id.
     pub fn id(&self) -> KeyId {
-        KeyId(u64::from_be_bytes(prefix(&self.expand(b"id", &[], &[]))))
+        let subkey = self.expand(b"id", &[], &[]);
+        KeyId(u64::from_be_bytes(prefix(&subkey)))
     }
 
     /// Derives a subkey. No `label` is a prefix of another, and `salt` has one length per label.
     fn expand(&self, label: &[u8], salt: &[u8], context: &[u8]) -> [u8; 32] {
-        let (mut bytes, info) = ([0; 32], [b"peer 1 ", label, salt, context]);
+        let info = [b"peer 1 ", label, salt, context];
         let key = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &self.0);
+
         // HKDF fails only for outputs longer than 255 hashes.
+        let mut bytes = [0; 32];
         key.expand(&info, hkdf::HKDF_SHA256)
             .and_then(|okm| okm.fill(&mut bytes))
             .expect("one hash from HKDF");
@@ -67,17 +71,21 @@ impl ClusterSecret {
     }
 
     fn seal(&self, context: &[u8], plaintext: &[u8], random: [u8; 16]) -> Sealed {
+        // The salt depends on the plaintext, so two plaintexts never share a data key.
         let salt_key = hmac::Key::new(hmac::HMAC_SHA256, &self.expand(b"salt", &random, context));
         let id = DataKeyId {
             key: self.id(),
             salt: prefix(hmac::sign(&salt_key, plaintext).as_ref()),
         };
-        let mut body = plaintext.to_vec();
+
         // AES-GCM fails only for 64 GB or more.
+        let mut body = plaintext.to_vec();
         cipher(&self.data_key(context, id))
             .seal_in_place_append_tag(nonce(), Aad::from(context), &mut body)
             .expect("a plaintext within the limit of AES-GCM");
-        Sealed([&[VERSION][..], &id.key.0.to_be_bytes(), &id.salt, &body].concat())
+
+        let key_id = id.key.0.to_be_bytes();
+        Sealed([&[VERSION][..], &key_id, &id.salt, &body].concat())
     }
 }
 
@@ -144,20 +152,18 @@ impl Keyring {
         context: &[u8],
         sealed: &(impl AsRef<[u8]> + ?Sized),
     ) -> Result<Vec<u8>, SealError> {
-        open_with(
-            &self.data_key(context, sealed.as_ref())?,
-            context,
-            sealed.as_ref(),
-        )
+        let sealed = sealed.as_ref();
+        let key = self.data_key(context, sealed)?;
+
+        open_with(&key, context, sealed)
     }
 
     /// Returns the key that opens only this value.
     pub fn data_key(&self, context: &[u8], sealed: &[u8]) -> Result<DataKey, SealError> {
         let id = data_key_id(sealed)?;
-        Ok(self
-            .get(id.key)
-            .ok_or(SealError::NoKey)?
-            .data_key(context, id))
+        let cluster_key = self.get(id.key).ok_or(SealError::NoKey)?;
+
+        Ok(cluster_key.data_key(context, id))
     }
 
     /// Derives a secret from the current key. It changes with every rotation.
@@ -173,11 +179,12 @@ impl Keyring {
 
     /// Adds the keys in a result of [`Keyring::export`]. The keyring must have the successor.
     pub fn import(&mut self, exported: &Sealed) -> Result<(), SealError> {
-        let keys = self.open(OLDER_KEYS_CONTEXT, exported)?;
-        keys.as_chunks()
-            .0
-            .iter()
-            .for_each(|key| self.insert(ClusterSecret(*key)));
+        let plaintext = self.open(OLDER_KEYS_CONTEXT, exported)?;
+
+        let (keys, _remainder) = plaintext.as_chunks();
+        for key in keys {
+            self.insert(ClusterSecret(*key));
+        }
         Ok(())
     }
 
@@ -195,35 +202,41 @@ pub fn data_key_id(sealed: &[u8]) -> Result<DataKeyId, SealError> {
 
 /// Decrypts and authenticates a sealed value with its data key.
 pub fn open_with(key: &DataKey, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, SealError> {
-    let mut body = split(sealed)?.1.to_vec();
-    let len = cipher(key)
+    let (_, body) = split(sealed)?;
+    let mut body = body.to_vec();
+
+    // The plaintext replaces the ciphertext at the start of the buffer. The tag remains after it.
+    let plaintext_len = cipher(key)
         .open_in_place(nonce(), Aad::from(context), &mut body)
         .map_err(|_| SealError::Damaged)?
         .len();
-    body.truncate(len);
+    body.truncate(plaintext_len);
+
     Ok(body)
 }
 
+/// Splits a sealed value into the id of its data key and the ciphertext with its tag.
 fn split(sealed: &[u8]) -> Result<(DataKeyId, &[u8]), SealError> {
     let (version, rest) = sealed.split_first().ok_or(SealError::Damaged)?;
     if *version != VERSION {
         return Err(SealError::UnknownVersion(*version));
     }
+
     let (key, rest) = rest.split_first_chunk().ok_or(SealError::Damaged)?;
     let (salt, body) = rest.split_first_chunk().ok_or(SealError::Damaged)?;
-    Ok((
-        DataKeyId {
-            key: KeyId(u64::from_be_bytes(*key)),
-            salt: *salt,
-        },
-        body,
-    ))
+    let id = DataKeyId {
+        key: KeyId(u64::from_be_bytes(*key)),
+        salt: *salt,
+    };
+
+    Ok((id, body))
 }
 
 fn cipher(key: &DataKey) -> LessSafeKey {
     LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key.bytes).expect("a key of 32 bytes"))
 }
 
+/// Returns the constant nonce. It is safe because a data key encrypts only one plaintext.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }

@@ -35,12 +35,8 @@ impl SigningKey {
 
     /// Signs `message` for `purpose`, which must not contain a zero byte.
     pub fn sign(&self, purpose: &str, message: &[u8]) -> Signature {
-        Signature(
-            self.pair()
-                .sign(&signed_bytes(purpose, message))
-                .as_ref()
-                .to_vec(),
-        )
+        let signature = self.pair().sign(&signed_bytes(purpose, message));
+        Signature(signature.as_ref().to_vec())
     }
 
     /// Returns the key in the PKCS #8 format (DER), for TLS.

@@ -66,10 +66,8 @@ impl TokenSecret {
     }
 
     fn derive(&self, purpose: &[u8], cluster: ClusterId) -> [u8; 32] {
-        hmac_sha256(
-            &self.0,
-            &[purpose, &cluster.as_u128().to_be_bytes()].concat(),
-        )
+        let message = [purpose, &cluster.as_u128().to_be_bytes()].concat();
+        hmac_sha256(&self.0, &message)
     }
 }
 
@@ -133,8 +131,10 @@ fn first_half(digest: &[u8]) -> [u8; 16] {
 }
 
 fn hmac_sha256(key: &[u8], message: &[u8]) -> [u8; 32] {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, key);
+
     let mut tag = [0; 32];
-    tag.copy_from_slice(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message).as_ref());
+    tag.copy_from_slice(hmac::sign(&key, message).as_ref());
     tag
 }
 

@@ -40,14 +40,15 @@ impl UnlockKey {
 
     /// Parses the result of [`Self::to_text`]. Surrounding whitespace is ignored.
     pub fn parse(text: &str) -> Result<Self, UnlockError> {
-        let bytes = text
-            .trim()
-            .strip_prefix(PREFIX)
-            .and_then(|encoded| STANDARD_NO_PAD.decode(encoded).ok());
-        bytes
-            .and_then(|bytes| bytes.try_into().ok())
-            .map(Self)
-            .ok_or(UnlockError::Malformed)
+        let Some(encoded) = text.trim().strip_prefix(PREFIX) else {
+            return Err(UnlockError::Malformed);
+        };
+
+        let bytes = STANDARD_NO_PAD
+            .decode(encoded)
+            .map_err(|_| UnlockError::Malformed)?;
+        let key = bytes.try_into().map_err(|_| UnlockError::Malformed)?;
+        Ok(Self(key))
     }
 
     /// Returns the key as operators see it.
@@ -65,21 +66,21 @@ impl UnlockKey {
                 &mut bytes,
             )
             .expect("only inputs of 256 GiB are too long");
+
         [nonce.as_slice(), &bytes].concat()
     }
 
     /// Decrypts the result of [`Self::encrypt`].
     pub fn decrypt(&self, bytes: &[u8]) -> Result<Vec<u8>, UnlockError> {
         let (nonce, ciphertext) = bytes.split_first_chunk().ok_or(UnlockError::WrongKey)?;
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+
         let mut buffer = ciphertext.to_vec();
-        let opened = self.cipher().open_in_place(
-            Nonce::assume_unique_for_key(*nonce),
-            Aad::from(PURPOSE),
-            &mut buffer,
-        );
-        opened
-            .map(|plaintext| plaintext.to_vec())
-            .map_err(|_| UnlockError::WrongKey)
+        let plaintext = self
+            .cipher()
+            .open_in_place(nonce, Aad::from(PURPOSE), &mut buffer)
+            .map_err(|_| UnlockError::WrongKey)?;
+        Ok(plaintext.to_vec())
     }
 
     fn cipher(&self) -> LessSafeKey {
