@@ -1,9 +1,11 @@
 //! Built-in template functions: those of Go, and those that Docker adds for `--format`.
 
 use crate::FunctionError;
-use serde_json::Value;
+use serde_json::{Number, Value};
 use std::cmp::Ordering;
+use std::iter::Peekable;
 use std::ops::Range;
+use std::str::Chars;
 
 const BUILTIN_NAMES: [&str; 23] = [
     "and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index", "slice", "print",
@@ -26,101 +28,68 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, FunctionError> {
     // String functions treat a missing value, such as an absent label, as an empty string.
     let takes_string = ["split", "lower", "upper", "title", "pad", "truncate"].contains(&name);
     if takes_string && args.first().is_some_and(Value::is_null) {
-        let args = [&[Value::String(String::new())], &args[1..]].concat();
+        let mut args = args.to_vec();
+        args[0] = Value::from("");
         return call(name, &args);
     }
-    match (name, args) {
-        ("and", [_, ..]) => Ok(args
+
+    let result = match (name, args) {
+        // As in Go, `and` and `or` return the argument that decides the result.
+        ("and", [.., last]) => args
             .iter()
             .find(|arg| !is_true(arg))
-            .or(args.last())
-            .cloned()
-            .unwrap_or_default()),
-        ("or", [_, ..]) => Ok(args
-            .iter()
-            .find(|arg| is_true(arg))
-            .or(args.last())
-            .cloned()
-            .unwrap_or_default()),
-        ("not", [arg]) => Ok(Value::Bool(!is_true(arg))),
-        ("eq", [first, others @ ..]) if !others.is_empty() => {
-            let mut equal = false;
-            for other in others {
-                equal |= values_equal(first, other)?;
-            }
-            Ok(Value::Bool(equal))
-        }
-        ("ne", [a, b]) => Ok(Value::Bool(!values_equal(a, b)?)),
-        ("lt", [a, b]) => Ok(Value::Bool(compare(a, b)? == Ordering::Less)),
-        ("le", [a, b]) => Ok(Value::Bool(compare(a, b)? != Ordering::Greater)),
-        ("gt", [a, b]) => Ok(Value::Bool(compare(a, b)? == Ordering::Greater)),
-        ("ge", [a, b]) => Ok(Value::Bool(compare(a, b)? != Ordering::Less)),
-        ("len", [arg]) => length(arg).map(Value::from),
-        ("index", [collection, keys @ ..]) if !keys.is_empty() => {
-            keys.iter().try_fold(collection.clone(), |collection, key| {
-                index_into(&collection, key)
-            })
-        }
+            .unwrap_or(last)
+            .clone(),
+        ("or", [.., last]) => args.iter().find(|arg| is_true(arg)).unwrap_or(last).clone(),
+        ("not", [arg]) => Value::Bool(!is_true(arg)),
+
+        // Comparisons.
+        ("eq", [first, others @ ..]) if !others.is_empty() => equals_any(first, others)?.into(),
+        ("ne", [left, right]) => Value::Bool(!values_equal(left, right)?),
+        ("lt", [left, right]) => compare(left, right)?.is_lt().into(),
+        ("le", [left, right]) => compare(left, right)?.is_le().into(),
+        ("gt", [left, right]) => compare(left, right)?.is_gt().into(),
+        ("ge", [left, right]) => compare(left, right)?.is_ge().into(),
+
+        // Collections.
+        ("len", [arg]) => length(arg)?.into(),
+        ("index", [collection, keys @ ..]) if !keys.is_empty() => index(collection, keys)?,
         ("slice", [Value::String(text), bounds @ ..]) if bounds.len() <= 2 => {
             // As in Go, the bounds count bytes.
-            Ok(String::from_utf8_lossy(&text.as_bytes()[slice_range(bounds, text.len())?]).into())
+            let range = slice_range(bounds, text.len())?;
+            String::from_utf8_lossy(&text.as_bytes()[range]).into()
         }
         ("slice", [Value::Array(list), bounds @ ..]) if bounds.len() <= 2 => {
-            Ok(list[slice_range(bounds, list.len())?].into())
+            let range = slice_range(bounds, list.len())?;
+            list[range].into()
         }
-        ("print", _) => Ok(args
-            .iter()
-            .map(format_go_value)
-            .collect::<Vec<_>>()
-            .join(" ")
-            .into()),
-        ("println", _) => Ok(format!(
-            "{}\n",
-            args.iter()
-                .map(format_go_value)
-                .collect::<Vec<_>>()
-                .join(" ")
-        )
-        .into()),
-        ("printf", [Value::String(format), args @ ..]) => printf(format, args).map(Value::String),
-        ("json", [arg]) => Ok(arg.to_string().into()),
-        ("join", [Value::Array(list), Value::String(separator)])
-            if list.len().saturating_mul(separator.len()) > MAX_SEPARATOR_BYTES =>
-        {
-            Err(FunctionError::OutputTooLarge(MAX_SEPARATOR_BYTES))
-        }
-        ("join", [Value::Array(list), Value::String(separator)]) => Ok(list
-            .iter()
-            .map(format_go_value)
-            .collect::<Vec<_>>()
-            .join(separator)
-            .into()),
-        ("join", [Value::Null, Value::String(_)]) => Ok(String::new().into()),
+
+        // Formatting.
+        ("print", _) => format_all(args, " ").into(),
+        ("println", _) => format!("{}\n", format_all(args, " ")).into(),
+        ("printf", [Value::String(format), args @ ..]) => printf(format, args)?.into(),
+        ("json", [arg]) => arg.to_string().into(),
+
+        // Strings.
+        ("join", [Value::Array(list), Value::String(separator)]) => join(list, separator)?.into(),
+        ("join", [Value::Null, Value::String(_)]) => Value::from(""),
         ("split", [Value::String(text), Value::String(separator)]) if !separator.is_empty() => {
-            Ok(text.split(separator.as_str()).map(Value::from).collect())
+            text.split(separator.as_str()).map(Value::from).collect()
         }
-        ("lower", [Value::String(text)]) => Ok(text.to_lowercase().into()),
-        ("upper", [Value::String(text)]) => Ok(text.to_uppercase().into()),
-        ("title", [Value::String(text)]) => Ok(title(text).into()),
-        ("pad", [Value::String(text), before, after]) if !text.is_empty() => Ok(format!(
-            "{}{text}{}",
-            " ".repeat(width(before)?),
-            " ".repeat(width(after)?)
-        )
-        .into()),
-        ("pad", [Value::String(_), _, _]) => Ok(String::new().into()),
-        ("truncate", [Value::String(text), max_chars]) => {
-            let max_chars = max_chars
-                .as_u64()
-                .and_then(|n| usize::try_from(n).ok())
-                .ok_or(FunctionError::InvalidLength)?;
-            Ok(text.chars().take(max_chars).collect::<String>().into())
+        ("lower", [Value::String(text)]) => text.to_lowercase().into(),
+        ("upper", [Value::String(text)]) => text.to_uppercase().into(),
+        ("title", [Value::String(text)]) => title(text).into(),
+        ("pad", [Value::String(text), before, after]) => pad(text, before, after)?.into(),
+        ("truncate", [Value::String(text), max_chars]) => truncate(text, max_chars)?.into(),
+
+        (_, []) => return Err(FunctionError::NoArguments),
+        _ => {
+            let types = args.iter().map(type_name).collect();
+            return Err(FunctionError::WrongArguments(types));
         }
-        (_, []) => Err(FunctionError::NoArguments),
-        _ => Err(FunctionError::WrongArguments(
-            args.iter().map(type_name).collect(),
-        )),
-    }
+    };
+
+    Ok(result)
 }
 
 /// Returns the value's type name for error messages.
@@ -139,8 +108,8 @@ pub fn type_name(value: &Value) -> &'static str {
 pub fn is_true(value: &Value) -> bool {
     match value {
         Value::Null => false,
-        Value::Bool(b) => *b,
-        Value::Number(n) => n.as_f64() != Some(0.0),
+        Value::Bool(flag) => *flag,
+        Value::Number(number) => number.as_f64() != Some(0.0),
         Value::String(text) => !text.is_empty(),
         Value::Array(list) => !list.is_empty(),
         Value::Object(map) => !map.is_empty(),
@@ -153,13 +122,7 @@ pub fn format_go_value(value: &Value) -> String {
         Value::Null => "<nil>".to_owned(),
         Value::String(text) => text.clone(),
         Value::Bool(_) | Value::Number(_) => value.to_string(),
-        Value::Array(list) => format!(
-            "[{}]",
-            list.iter()
-                .map(format_go_value)
-                .collect::<Vec<_>>()
-                .join(" ")
-        ),
+        Value::Array(list) => format!("[{}]", format_all(list, " ")),
         Value::Object(map) => {
             let pairs: Vec<String> = map
                 .iter()
@@ -170,27 +133,49 @@ pub fn format_go_value(value: &Value) -> String {
     }
 }
 
-fn values_equal(a: &Value, b: &Value) -> Result<bool, FunctionError> {
-    match (a, b) {
+/// Formats each value the way Go prints it, with `separator` between them.
+fn format_all(values: &[Value], separator: &str) -> String {
+    let texts: Vec<String> = values.iter().map(format_go_value).collect();
+    texts.join(separator)
+}
+
+/// Implements `eq`. An argument of the wrong type is an error even if an earlier one is equal.
+fn equals_any(first: &Value, others: &[Value]) -> Result<bool, FunctionError> {
+    let mut is_equal = false;
+    for other in others {
+        is_equal |= values_equal(first, other)?;
+    }
+    Ok(is_equal)
+}
+
+fn values_equal(left: &Value, right: &Value) -> Result<bool, FunctionError> {
+    match (left, right) {
         // A missing value is only equal to another missing value.
-        (Value::Null, _) | (_, Value::Null) => Ok(a == b),
-        (Value::Bool(a), Value::Bool(b)) => Ok(a == b),
-        _ => compare(a, b).map(|order| order == Ordering::Equal),
+        (Value::Null, _) | (_, Value::Null) => Ok(left == right),
+        (Value::Bool(left), Value::Bool(right)) => Ok(left == right),
+        _ => compare(left, right).map(Ordering::is_eq),
     }
 }
 
-fn compare(a: &Value, b: &Value) -> Result<Ordering, FunctionError> {
-    match (a, b) {
-        (Value::String(a), Value::String(b)) => Ok(a.cmp(b)),
-        (Value::Number(a), Value::Number(b)) => match (a.as_i64(), b.as_i64()) {
-            (Some(a), Some(b)) => Ok(a.cmp(&b)),
-            _ => a
-                .as_f64()
-                .partial_cmp(&b.as_f64())
-                .ok_or(FunctionError::NotANumber),
-        },
-        _ => Err(FunctionError::Incomparable(type_name(a), type_name(b))),
+fn compare(left: &Value, right: &Value) -> Result<Ordering, FunctionError> {
+    match (left, right) {
+        (Value::String(left), Value::String(right)) => Ok(left.cmp(right)),
+        (Value::Number(left), Value::Number(right)) => compare_numbers(left, right),
+        _ => Err(FunctionError::Incomparable(
+            type_name(left),
+            type_name(right),
+        )),
     }
+}
+
+fn compare_numbers(left: &Number, right: &Number) -> Result<Ordering, FunctionError> {
+    // Large integers would lose precision as floating-point numbers.
+    if let (Some(left), Some(right)) = (left.as_i64(), right.as_i64()) {
+        return Ok(left.cmp(&right));
+    }
+
+    let order = left.as_f64().partial_cmp(&right.as_f64());
+    order.ok_or(FunctionError::NotANumber)
 }
 
 fn length(value: &Value) -> Result<usize, FunctionError> {
@@ -203,28 +188,32 @@ fn length(value: &Value) -> Result<usize, FunctionError> {
     }
 }
 
-/// Implements `index`. As in Go, a missing map key returns a zero value, which is an empty string
+/// Implements `index`, which descends one level for each key.
+fn index(collection: &Value, keys: &[Value]) -> Result<Value, FunctionError> {
+    let mut value = collection.clone();
+    for key in keys {
+        value = index_into(&value, key)?;
+    }
+    Ok(value)
+}
+
+/// Looks up one key. As in Go, a missing map key returns a zero value, which is an empty string
 /// here.
 fn index_into(collection: &Value, key: &Value) -> Result<Value, FunctionError> {
     match (collection, key) {
-        (Value::Object(map), Value::String(key)) => Ok(map
-            .get(key)
-            .cloned()
-            .unwrap_or_else(|| String::new().into())),
-        (Value::Null, Value::String(_)) => Ok(String::new().into()),
-        (Value::Array(list), Value::Number(index)) => {
-            let found = index
-                .as_u64()
-                .and_then(|index| usize::try_from(index).ok())
-                .and_then(|index| list.get(index));
-            found
-                .cloned()
-                .ok_or_else(|| FunctionError::IndexOutOfRange {
-                    index: index.clone(),
-                    len: list.len(),
-                })
-        }
-        (collection, key) => Err(FunctionError::InvalidIndex {
+        (Value::Object(map), Value::String(key)) => match map.get(key) {
+            Some(value) => Ok(value.clone()),
+            None => Ok(Value::from("")),
+        },
+        (Value::Null, Value::String(_)) => Ok(Value::from("")),
+        (Value::Array(list), Value::Number(index)) => match as_usize(key) {
+            Some(position) if position < list.len() => Ok(list[position].clone()),
+            _ => Err(FunctionError::IndexOutOfRange {
+                index: index.clone(),
+                len: list.len(),
+            }),
+        },
+        _ => Err(FunctionError::InvalidIndex {
             key: type_name(key),
             collection: type_name(collection),
         }),
@@ -233,112 +222,207 @@ fn index_into(collection: &Value, key: &Value) -> Result<Value, FunctionError> {
 
 /// Returns the range that the optional start and end of `slice` select from `len` elements.
 fn slice_range(bounds: &[Value], len: usize) -> Result<Range<usize>, FunctionError> {
-    let bound = |value: Option<&Value>, max: usize, default: usize| match value {
-        None => Ok(default),
-        Some(Value::Number(index)) => {
-            let valid = index
-                .as_u64()
-                .and_then(|index| usize::try_from(index).ok())
-                .filter(|index| *index <= max);
-            valid.ok_or_else(|| FunctionError::IndexOutOfRange {
-                index: index.clone(),
-                len: max,
-            })
-        }
-        Some(other) => Err(FunctionError::InvalidIndex {
-            key: type_name(other),
-            collection: "a slice",
-        }),
+    let end = match bounds.get(1) {
+        Some(end) => slice_bound(end, len)?,
+        None => len,
     };
-    let end = bound(bounds.get(1), len, len)?;
-    Ok(bound(bounds.first(), end, 0)?..end)
+    let start = match bounds.first() {
+        Some(start) => slice_bound(start, end)?,
+        None => 0,
+    };
+
+    Ok(start..end)
 }
 
-fn title(text: &str) -> String {
-    let mut at_start = true;
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        if at_start {
-            out.extend(c.to_uppercase())
-        } else {
-            out.push(c)
-        }
-        at_start = c.is_whitespace();
+/// Reads one bound of `slice`, which must be an integer from 0 to `max`.
+fn slice_bound(value: &Value, max: usize) -> Result<usize, FunctionError> {
+    let Value::Number(index) = value else {
+        return Err(FunctionError::InvalidIndex {
+            key: type_name(value),
+            collection: "a slice",
+        });
+    };
+
+    match as_usize(value) {
+        Some(bound) if bound <= max => Ok(bound),
+        _ => Err(FunctionError::IndexOutOfRange {
+            index: index.clone(),
+            len: max,
+        }),
     }
-    out
 }
 
-fn width(value: &Value) -> Result<usize, FunctionError> {
-    let width = value
-        .as_u64()
-        .and_then(|n| usize::try_from(n).ok())
-        .filter(|n| *n <= MAX_WIDTH);
-    width.ok_or(FunctionError::InvalidWidth)
+/// Returns the value if it is a non-negative integer.
+fn as_usize(value: &Value) -> Option<usize> {
+    usize::try_from(value.as_u64()?).ok()
+}
+
+fn join(list: &[Value], separator: &str) -> Result<String, FunctionError> {
+    if list.len().saturating_mul(separator.len()) > MAX_SEPARATOR_BYTES {
+        return Err(FunctionError::OutputTooLarge(MAX_SEPARATOR_BYTES));
+    }
+    Ok(format_all(list, separator))
+}
+
+/// Converts the first character of each word to uppercase.
+fn title(text: &str) -> String {
+    let mut result = String::with_capacity(text.len());
+    let mut starts_word = true;
+
+    for c in text.chars() {
+        if starts_word {
+            result.extend(c.to_uppercase());
+        } else {
+            result.push(c);
+        }
+        starts_word = c.is_whitespace();
+    }
+
+    result
+}
+
+/// Adds the given numbers of spaces before and after `text`, unless it is empty.
+fn pad(text: &str, before: &Value, after: &Value) -> Result<String, FunctionError> {
+    if text.is_empty() {
+        return Ok(String::new());
+    }
+    Ok(format!("{}{text}{}", spaces(before)?, spaces(after)?))
+}
+
+fn spaces(width: &Value) -> Result<String, FunctionError> {
+    match as_usize(width) {
+        Some(width) if width <= MAX_WIDTH => Ok(" ".repeat(width)),
+        _ => Err(FunctionError::InvalidWidth),
+    }
+}
+
+fn truncate(text: &str, max_chars: &Value) -> Result<String, FunctionError> {
+    let max_chars = as_usize(max_chars).ok_or(FunctionError::InvalidLength)?;
+    Ok(text.chars().take(max_chars).collect())
 }
 
 /// Implements `printf` for `%s %v %d %q %t %%`, with an optional width and a `-` or `0` flag. A
 /// precision limits the length of a string.
 fn printf(format: &str, args: &[Value]) -> Result<String, FunctionError> {
-    let (mut out, mut args, mut chars) = (String::new(), args.iter(), format.chars().peekable());
+    let mut output = String::new();
+    let mut args = args.iter();
+    let mut chars = format.chars().peekable();
+
     while let Some(c) = chars.next() {
         if c != '%' {
-            out.push(c);
+            output.push(c);
             continue;
         }
-        let (mut left, mut zeros, mut digits) = (false, false, String::new());
-        while let Some(c) = chars.peek().copied() {
-            match c {
-                '-' if digits.is_empty() => left = true,
-                '0' if digits.is_empty() => zeros = true,
-                '0'..='9' => digits.push(c),
-                _ => break,
-            }
-            chars.next();
+
+        let directive = Directive::parse(&mut chars)?;
+        if directive.verb == '%' {
+            output.push('%');
+            continue;
         }
-        let precision = chars.next_if_eq(&'.').map(|_| {
-            let digits = std::iter::from_fn(|| chars.next_if(char::is_ascii_digit)?.to_digit(10));
-            digits.fold(0usize, |number, digit| {
-                number.saturating_mul(10).saturating_add(digit as usize)
-            })
-        });
+
+        let Some(arg) = args.next() else {
+            return Err(FunctionError::MissingArgument(directive.verb));
+        };
+        let text = directive.format(arg)?;
+        output.push_str(&directive.pad(&text)?);
+    }
+
+    if args.next().is_some() {
+        return Err(FunctionError::ExtraArguments);
+    }
+    Ok(output)
+}
+
+/// One placeholder of a `printf` format, such as `%-10.3s`.
+struct Directive {
+    /// The flag `-`.
+    aligns_left: bool,
+    /// The flag `0`. It has no effect together with `-`.
+    pads_with_zeros: bool,
+    /// The digits of the minimum width. They are empty if there is none.
+    width: String,
+    /// The maximum number of characters of a string.
+    precision: Option<usize>,
+    verb: char,
+}
+
+impl Directive {
+    /// Reads the characters that follow a `%`.
+    fn parse(chars: &mut Peekable<Chars<'_>>) -> Result<Self, FunctionError> {
+        let mut aligns_left = false;
+        let mut pads_with_zeros = false;
+        while let Some(flag) = chars.next_if(|c| matches!(c, '-' | '0')) {
+            if flag == '-' {
+                aligns_left = true;
+            } else {
+                pads_with_zeros = true;
+            }
+        }
+
+        let width = take_digits(chars);
+
+        let mut precision = None;
+        if chars.next_if_eq(&'.').is_some() {
+            precision = Some(saturating_number(&take_digits(chars)));
+        }
+
         let verb = chars.next().ok_or(FunctionError::MissingVerb)?;
-        if verb == '%' {
-            out.push('%');
-            continue;
+        Ok(Self {
+            aligns_left,
+            pads_with_zeros,
+            width,
+            precision,
+            verb,
+        })
+    }
+
+    /// Formats `arg` without padding.
+    fn format(&self, arg: &Value) -> Result<String, FunctionError> {
+        match (self.verb, arg, self.precision) {
+            ('s' | 'v', Value::String(text), Some(max_chars)) => {
+                Ok(text.chars().take(max_chars).collect())
+            }
+            ('s' | 'v', _, None) => Ok(format_go_value(arg)),
+            ('d', Value::Number(number), None) if is_whole(number) => Ok(number.to_string()),
+            ('t', Value::Bool(flag), None) => Ok(flag.to_string()),
+            ('q', Value::String(text), None) => Ok(format!("{text:?}")),
+            _ => Err(FunctionError::InvalidVerb(self.verb, type_name(arg))),
         }
-        let arg = args.next().ok_or(FunctionError::MissingArgument(verb))?;
-        let text = match (verb, arg) {
-            ('s' | 'v', Value::String(text)) => {
-                text.chars().take(precision.unwrap_or(usize::MAX)).collect()
-            }
-            _ if precision.is_some() => {
-                return Err(FunctionError::InvalidVerb(verb, type_name(arg)));
-            }
-            ('s' | 'v', arg) => format_go_value(arg),
-            ('d', Value::Number(n)) if n.as_f64().is_some_and(|n| n.fract() == 0.0) => {
-                n.to_string()
-            }
-            ('t', Value::Bool(b)) => b.to_string(),
-            ('q', Value::String(text)) => format!("{text:?}"),
-            _ => return Err(FunctionError::InvalidVerb(verb, type_name(arg))),
-        };
-        let min_width: usize = if digits.is_empty() {
-            0
-        } else {
-            digits.parse().unwrap_or(usize::MAX)
-        };
+    }
+
+    /// Extends `text` to the minimum width.
+    fn pad(&self, text: &str) -> Result<String, FunctionError> {
+        let min_width = saturating_number(&self.width);
         if min_width > MAX_WIDTH {
-            return Err(FunctionError::WidthTooLarge(digits));
+            return Err(FunctionError::WidthTooLarge(self.width.clone()));
         }
-        let fill = min_width.saturating_sub(text.chars().count());
-        match (left, zeros) {
-            (true, _) => out.extend([text, " ".repeat(fill)]),
-            (false, true) => out.extend(["0".repeat(fill), text]),
-            (false, false) => out.extend([" ".repeat(fill), text]),
+
+        let missing = min_width.saturating_sub(text.chars().count());
+        if self.aligns_left {
+            return Ok(format!("{text}{}", " ".repeat(missing)));
         }
+
+        let fill = if self.pads_with_zeros { "0" } else { " " };
+        Ok(format!("{}{text}", fill.repeat(missing)))
     }
-    match args.next() {
-        None => Ok(out),
-        Some(_) => Err(FunctionError::ExtraArguments),
+}
+
+fn take_digits(chars: &mut Peekable<Chars<'_>>) -> String {
+    let mut digits = String::new();
+    while let Some(digit) = chars.next_if(char::is_ascii_digit) {
+        digits.push(digit);
     }
+    digits
+}
+
+/// Parses decimal digits. No digits are 0, and a number that is too large is `usize::MAX`.
+fn saturating_number(digits: &str) -> usize {
+    if digits.is_empty() {
+        return 0;
+    }
+    digits.parse().unwrap_or(usize::MAX)
+}
+
+fn is_whole(number: &Number) -> bool {
+    number.as_f64().is_some_and(|value| value.fract() == 0.0)
 }
