@@ -15,44 +15,54 @@ pub enum Segment<'t> {
 /// Splits a template into segments. Drops comments, and the whitespace before `{{-` and after
 /// `-}}`.
 pub fn split_segments(text: &str) -> Result<Vec<Segment<'_>>, ParseError> {
-    let mut out = Vec::new();
-    let (mut rest, mut trim_start) = (text, false);
+    let mut segments = Vec::new();
+    let mut rest = text;
+
     while let Some(open) = rest.find("{{") {
-        let (mut before, inside) = (&rest[..open], &rest[open + 2..]);
-        let close = end_of_action(inside)
-            .ok_or_else(|| ParseError::UnclosedAction(excerpt(&rest[open..])))?;
-        let (mut action, after) = (&inside[..close], &inside[close + 2..]);
-        if trim_start {
-            before = before.trim_start();
-        }
-        if let Some(marked) = action
-            .strip_prefix('-')
-            .filter(|marked| marked.starts_with(char::is_whitespace))
+        let inside = &rest[open + 2..];
+        let Some(close) = end_of_action(inside) else {
+            return Err(ParseError::UnclosedAction(excerpt(&rest[open..])));
+        };
+
+        let mut before = &rest[..open];
+        let mut action = &inside[..close];
+        let mut after = &inside[close + 2..];
+
+        // A dash is a trim marker only if whitespace separates it from the action: `{{-3}}` is a
+        // number.
+        if let Some(unmarked) = action.strip_prefix('-')
+            && unmarked.starts_with(char::is_whitespace)
         {
-            (action, before) = (marked, before.trim_end());
+            action = unmarked;
+            before = before.trim_end();
         }
-        trim_start = false;
-        if let Some(marked) = action
-            .strip_suffix('-')
-            .filter(|marked| marked.ends_with(char::is_whitespace))
+        if let Some(unmarked) = action.strip_suffix('-')
+            && unmarked.ends_with(char::is_whitespace)
         {
-            (action, trim_start) = (marked, true);
+            action = unmarked;
+            after = after.trim_start();
         }
-        out.push(Segment::Text(before));
+
+        if !before.is_empty() {
+            segments.push(Segment::Text(before));
+        }
         let action = action.trim();
-        let is_comment = action.starts_with("/*") && action.ends_with("*/") && action.len() >= 4;
-        if !is_comment {
-            out.push(Segment::Action(action));
+        if !is_comment(action) {
+            segments.push(Segment::Action(action));
         }
         rest = after;
     }
-    out.push(Segment::Text(if trim_start {
-        rest.trim_start()
-    } else {
-        rest
-    }));
-    out.retain(|segment| *segment != Segment::Text(""));
-    Ok(out)
+
+    if !rest.is_empty() {
+        segments.push(Segment::Text(rest));
+    }
+    Ok(segments)
+}
+
+fn is_comment(action: &str) -> bool {
+    action
+        .strip_prefix("/*")
+        .is_some_and(|rest| rest.ends_with("*/"))
 }
 
 /// Returns the start of `text`, for an error message.
@@ -67,17 +77,23 @@ fn end_of_action(text: &str) -> Option<usize> {
         let end = text.find("*/")? + 2;
         return Some(end + text[end..].find("}}")?);
     }
-    let (mut quote, mut escaped) = (None, false);
-    text.char_indices().find_map(|(offset, c)| {
-        match quote {
+
+    let mut open_quote = None;
+    let mut is_escaped = false;
+    for (offset, c) in text.char_indices() {
+        match open_quote {
             None if text[offset..].starts_with("}}") => return Some(offset),
-            None if matches!(c, '"' | '`' | '\'') => quote = Some(c),
-            Some(open) if c == open && !escaped => quote = None,
+            None if matches!(c, '"' | '`' | '\'') => open_quote = Some(c),
+            Some(quote) if c == quote && !is_escaped => open_quote = None,
             _ => {}
         }
-        escaped = matches!(quote, Some('"' | '\'')) && c == '\\' && !escaped;
-        None
-    })
+
+        // A backslash has no special meaning between backticks.
+        let allows_escapes = matches!(open_quote, Some('"' | '\''));
+        is_escaped = allows_escapes && c == '\\' && !is_escaped;
+    }
+
+    None
 }
 
 /// A token inside an action.
@@ -105,63 +121,75 @@ pub enum Token {
     Comma,
 }
 
+impl Token {
+    /// Returns true if the token is a value, or ends one.
+    fn is_operand(&self) -> bool {
+        !matches!(
+            self,
+            Self::Pipe | Self::OpenParen | Self::Comma | Self::Assign | Self::Declare
+        )
+    }
+}
+
 /// Splits an action into tokens.
 pub fn tokenize(action: &str) -> Result<Vec<Token>, SyntaxError> {
-    let mut out = Vec::new();
+    let is_separator = |c: char| c.is_whitespace() || "|(),=:".contains(c);
+    let mut tokens = Vec::new();
     let mut rest = action.trim_start();
+
     while let Some(first) = rest.chars().next() {
-        let (token, tail) = match first {
-            '|' => (Token::Pipe, &rest[1..]),
-            '(' => (Token::OpenParen, &rest[1..]),
-            ',' => (Token::Comma, &rest[1..]),
-            '=' => (Token::Assign, &rest[1..]),
-            ':' if rest.starts_with(":=") => (Token::Declare, &rest[2..]),
-            ')' => {
-                let (names, tail) = field_path(&rest[1..]);
-                (Token::CloseParen(names), tail)
-            }
-            '.' if !rest[1..].starts_with(|c: char| c.is_ascii_digit()) => {
-                let (names, tail) = field_path(rest);
-                let tail = if names.is_empty() { &rest[1..] } else { tail };
-                (Token::Field(names), tail)
-            }
-            '$' => {
-                let (name, tail) = identifier(&rest[1..]);
-                let (names, tail) = field_path(tail);
-                (Token::Variable(name.to_owned(), names), tail)
-            }
-            '"' => quoted_string(rest)?,
-            '`' => {
-                let end = rest[1..]
-                    .find('`')
-                    .ok_or_else(|| SyntaxError::UnterminatedString(excerpt(rest)))?;
-                (
-                    Token::Literal(Value::String(rest[1..=end].to_owned())),
-                    &rest[end + 2..],
-                )
-            }
-            c if c.is_ascii_digit() || matches!(c, '-' | '+' | '.') => number(rest)?,
-            c if c.is_alphabetic() || c == '_' => {
-                let (name, tail) = identifier(rest);
-                (name_or_literal(name), tail)
-            }
-            c => return Err(SyntaxError::UnexpectedChar(c)),
-        };
+        let (token, tail) = next_token(first, rest)?;
+
         // As in Go, operands must be separated from each other.
-        let is_operand = !matches!(
-            token,
-            Token::Pipe | Token::OpenParen | Token::Comma | Token::Assign | Token::Declare
-        );
-        if is_operand
-            && !tail.is_empty()
-            && !tail.starts_with(|c: char| c.is_whitespace() || "|(),=:".contains(c))
-        {
+        let is_separated = tail.is_empty() || tail.starts_with(is_separator);
+        if token.is_operand() && !is_separated {
             return Err(SyntaxError::UnexpectedText(excerpt(tail)));
         }
-        out.push(token);
+
+        tokens.push(token);
         rest = tail.trim_start();
     }
-    Ok(out)
+
+    Ok(tokens)
+}
+
+/// Reads one token from `input`, whose first character is `first`. Also returns the remaining text.
+fn next_token(first: char, input: &str) -> Result<(Token, &str), SyntaxError> {
+    let after_first = &input[first.len_utf8()..];
+
+    match first {
+        '|' => Ok((Token::Pipe, after_first)),
+        '(' => Ok((Token::OpenParen, after_first)),
+        ',' => Ok((Token::Comma, after_first)),
+        '=' => Ok((Token::Assign, after_first)),
+        ':' if input.starts_with(":=") => Ok((Token::Declare, &input[2..])),
+        ')' => {
+            let (names, tail) = field_path(after_first);
+            Ok((Token::CloseParen(names), tail))
+        }
+        '.' if !after_first.starts_with(|c: char| c.is_ascii_digit()) => {
+            let (names, tail) = field_path(input);
+            // `field_path` does not consume a lone `.`.
+            let tail = if names.is_empty() { after_first } else { tail };
+            Ok((Token::Field(names), tail))
+        }
+        '$' => {
+            let (name, tail) = identifier(after_first);
+            let (names, tail) = field_path(tail);
+            Ok((Token::Variable(name.to_owned(), names), tail))
+        }
+        '"' => quoted_string(input),
+        '`' => match after_first.split_once('`') {
+            Some((text, tail)) => Ok((Token::Literal(Value::from(text)), tail)),
+            None => Err(SyntaxError::UnterminatedString(excerpt(input))),
+        },
+        '0'..='9' | '-' | '+' | '.' => number(input),
+        _ if first.is_alphabetic() || first == '_' => {
+            let (name, tail) = identifier(input);
+            Ok((name_or_literal(name), tail))
+        }
+        _ => Err(SyntaxError::UnexpectedChar(first)),
+    }
 }
 
 fn name_or_literal(name: &str) -> Token {
@@ -173,6 +201,7 @@ fn name_or_literal(name: &str) -> Token {
     }
 }
 
+/// Splits `text` after its leading letters, digits and underscores.
 fn identifier(text: &str) -> (&str, &str) {
     let end = text
         .find(|c: char| !(c.is_alphanumeric() || c == '_'))
@@ -183,7 +212,9 @@ fn identifier(text: &str) -> (&str, &str) {
 /// Reads a field path such as `.A.B` from the start of `text`. Returns its names and the remaining
 /// text.
 fn field_path(text: &str) -> (Vec<String>, &str) {
-    let (mut names, mut rest) = (Vec::new(), text);
+    let mut names = Vec::new();
+    let mut rest = text;
+
     while let Some(tail) = rest.strip_prefix('.') {
         let (name, tail) = identifier(tail);
         if name.is_empty() {
@@ -192,37 +223,46 @@ fn field_path(text: &str) -> (Vec<String>, &str) {
         names.push(name.to_owned());
         rest = tail;
     }
+
     (names, rest)
 }
 
 /// Reads a double-quoted string with Go's escape sequences.
 fn quoted_string(input: &str) -> Result<(Token, &str), SyntaxError> {
-    let mut out = String::new();
+    let mut text = String::new();
     let mut chars = input.char_indices().skip(1);
+
     while let Some((offset, c)) = chars.next() {
         match c {
-            '"' => return Ok((Token::Literal(Value::String(out)), &input[offset + 1..])),
+            '"' => return Ok((Token::Literal(Value::String(text)), &input[offset + 1..])),
             '\\' => match chars.next().map(|(_, c)| c) {
-                Some('n') => out.push('\n'),
-                Some('t') => out.push('\t'),
-                Some('r') => out.push('\r'),
-                Some(c @ ('"' | '\\')) => out.push(c),
+                Some('n') => text.push('\n'),
+                Some('t') => text.push('\t'),
+                Some('r') => text.push('\r'),
+                Some(c @ ('"' | '\\')) => text.push(c),
                 Some(c) => return Err(SyntaxError::UnknownEscape(c)),
                 None => break,
             },
-            c => out.push(c),
+            c => text.push(c),
         }
     }
+
     Err(SyntaxError::UnterminatedString(excerpt(input)))
 }
 
+/// Reads a decimal number, whose first character may be a sign.
 fn number(input: &str) -> Result<(Token, &str), SyntaxError> {
     let end = input[1..]
         .find(|c: char| !(c.is_ascii_digit() || c == '.'))
         .map_or(input.len(), |end| end + 1);
     let (digits, tail) = input.split_at(end);
-    let integer = digits.parse::<i64>().ok().map(Number::from);
-    let number = integer.or_else(|| digits.parse::<f64>().ok().and_then(Number::from_f64));
-    let number = number.ok_or_else(|| SyntaxError::InvalidNumber(digits.to_owned()))?;
-    Ok((Token::Literal(Value::Number(number)), tail))
+
+    let number = match digits.parse::<i64>() {
+        Ok(integer) => Some(Number::from(integer)),
+        Err(_) => digits.parse().ok().and_then(Number::from_f64),
+    };
+    match number {
+        Some(number) => Ok((Token::Literal(Value::Number(number)), tail)),
+        None => Err(SyntaxError::InvalidNumber(digits.to_owned())),
+    }
 }
