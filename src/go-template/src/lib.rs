@@ -32,46 +32,60 @@ pub struct Template {
     max_steps: usize,
 }
 
+/// A node of the syntax tree.
 #[derive(Debug, Clone, PartialEq)]
 enum Node {
+    /// Literal text.
     Text(String),
+    /// `{{PIPELINE}}`
     Print(Pipeline),
-    Declare {
-        name: String,
-        value: Pipeline,
-    },
-    Assign {
-        name: String,
-        value: Pipeline,
-    },
+    /// `{{$name := PIPELINE}}`
+    Declare { name: String, value: Pipeline },
+    /// `{{$name = PIPELINE}}`
+    Assign { name: String, value: Pipeline },
+    /// `{{if ...}}`, followed by one more arm for each `{{else if ...}}`.
     If {
-        arms: Vec<(Pipeline, Vec<Node>)>,
+        arms: Vec<IfArm>,
         otherwise: Vec<Node>,
     },
-    With {
-        subject: Pipeline,
-        body: Vec<Node>,
-        otherwise: Vec<Node>,
-    },
+    /// `{{with PIPELINE}}`
+    With(Block),
+    /// `{{range $key, $value := PIPELINE}}`, where the variables are optional.
     Range {
         key: Option<String>,
         value: Option<String>,
-        subject: Pipeline,
-        body: Vec<Node>,
-        otherwise: Vec<Node>,
+        block: Block,
     },
+}
+
+#[derive(Debug, Clone, PartialEq)]
+struct IfArm {
+    condition: Pipeline,
+    body: Vec<Node>,
+}
+
+/// The parts that `with` and `range` have in common.
+#[derive(Debug, Clone, PartialEq)]
+struct Block {
+    subject: Pipeline,
+    /// Within these nodes, `.` is the subject or one of its items.
+    body: Vec<Node>,
+    /// The nodes after `{{else}}`, for a subject that is empty.
+    otherwise: Vec<Node>,
 }
 
 /// A pipeline. The result of each call becomes the last argument of the next call.
 #[derive(Debug, Clone, PartialEq)]
 struct Pipeline(Vec<Call>);
 
+/// One stage of a pipeline: a function with its arguments, or a single value.
 #[derive(Debug, Clone, PartialEq)]
 struct Call {
     head: Term,
     args: Vec<Term>,
 }
 
+/// An operand of a call.
 #[derive(Debug, Clone, PartialEq)]
 enum Term {
     /// A field path such as `.A.B`. The path of a lone `.` is empty.
@@ -109,113 +123,129 @@ impl Template {
 
     /// Renders a table header by replacing each printed field with `title(name)`.
     pub fn render_header(&self, title: impl Fn(&str) -> String) -> String {
-        let render_node = |node: &Node| match node {
-            Node::Text(text) => text.clone(),
-            Node::Print(pipeline) => pipeline.first_field().map(&title).unwrap_or_default(),
-            _ => String::new(),
-        };
-        self.body.iter().map(render_node).collect()
+        let mut header = String::new();
+
+        for node in &self.body {
+            match node {
+                Node::Text(text) => header.push_str(text),
+                Node::Print(pipeline) => {
+                    if let Some(name) = pipeline.first_field() {
+                        header.push_str(&title(name));
+                    }
+                }
+                _ => {}
+            }
+        }
+
+        header
     }
 
     /// Renders the template. Fails on a type error, an undefined variable or an exceeded limit.
     pub fn render(&self, data: &RenderContext<'_>) -> Result<String, RenderError> {
-        render::render(self, data, render::Branches::Taken).0
+        render::render(self, data, render::Branches::Taken).output
     }
 
     /// Evaluates every branch with sample data, regardless of the conditions. An error means that
     /// some real data with the same types would also fail.
     pub fn check_all_branches(&self, data: &RenderContext<'_>) -> Result<(), RenderError> {
-        render::render(self, data, render::Branches::All)
-            .0
-            .map(|_| ())
+        render::render(self, data, render::Branches::All).output?;
+        Ok(())
     }
 
     /// Returns the number of steps that [`Self::check_all_branches`] takes until it ends or fails.
     /// It exceeds the template's limit if the evaluation stopped there.
     pub fn count_steps(&self, data: &RenderContext<'_>) -> usize {
-        render::render(self, data, render::Branches::All).1
+        render::render(self, data, render::Branches::All).steps
     }
 
     /// Returns the first field path on the root value for which `is_known` returns false.
     pub fn unknown_field(&self, is_known: &dyn Fn(&[String]) -> bool) -> Option<String> {
-        find_unknown_field_in(&self.body, true, is_known)
+        let search = UnknownFieldSearch {
+            is_known,
+            dot_is_root: true,
+        };
+        search.in_nodes(&self.body)
+    }
+}
+
+impl Call {
+    /// Iterates over the head and the arguments.
+    fn terms(&self) -> impl Iterator<Item = &Term> {
+        std::iter::once(&self.head).chain(&self.args)
     }
 }
 
 impl Pipeline {
+    /// Returns the last name of the first field path in the first call.
     fn first_field(&self) -> Option<&str> {
-        let call = self.0.first()?;
-        let terms = std::iter::once(&call.head).chain(&call.args);
-        terms.into_iter().find_map(|term| match term {
+        self.0.first()?.terms().find_map(|term| match term {
             Term::Field(names) | Term::Variable(_, names) => names.last().map(String::as_str),
             Term::Parenthesized(pipeline, _) => pipeline.first_field(),
             Term::Literal(_) | Term::Function(_) => None,
         })
     }
-
-    /// Returns the first unknown field path in the pipeline. `dot_is_root` is true if `.` refers to
-    /// the root value.
-    fn find_unknown_field(
-        &self,
-        dot_is_root: bool,
-        is_known: &dyn Fn(&[String]) -> bool,
-    ) -> Option<String> {
-        let terms = self
-            .0
-            .iter()
-            .flat_map(|call| std::iter::once(&call.head).chain(&call.args));
-        terms.into_iter().find_map(|term| match term {
-            Term::Field(names) if dot_is_root && !names.is_empty() && !is_known(names) => {
-                Some(format!(".{}", names.join(".")))
-            }
-            Term::Variable(name, names)
-                if name.is_empty() && !names.is_empty() && !is_known(names) =>
-            {
-                Some(format!("$.{}", names.join(".")))
-            }
-            Term::Parenthesized(pipeline, _) => pipeline.find_unknown_field(dot_is_root, is_known),
-            _ => None,
-        })
-    }
 }
 
-fn find_unknown_field_in(
-    nodes: &[Node],
+/// Searches a syntax tree for the first field path on the root value that is not known.
+#[derive(Clone, Copy)]
+struct UnknownFieldSearch<'a> {
+    is_known: &'a dyn Fn(&[String]) -> bool,
+    /// True if `.` refers to the root value. Otherwise only paths that start with `$` are checked.
     dot_is_root: bool,
-    is_known: &dyn Fn(&[String]) -> bool,
-) -> Option<String> {
-    nodes.iter().find_map(|node| match node {
-        Node::Text(_) => None,
-        Node::Print(pipeline)
-        | Node::Declare {
-            value: pipeline, ..
+}
+
+impl UnknownFieldSearch<'_> {
+    fn in_nodes(self, nodes: &[Node]) -> Option<String> {
+        nodes.iter().find_map(|node| self.in_node(node))
+    }
+
+    fn in_node(self, node: &Node) -> Option<String> {
+        match node {
+            Node::Text(_) => None,
+            Node::Print(pipeline) => self.in_pipeline(pipeline),
+            Node::Declare { value, .. } | Node::Assign { value, .. } => self.in_pipeline(value),
+            Node::If { arms, otherwise } => {
+                let in_arms = arms.iter().find_map(|arm| self.in_arm(arm));
+                in_arms.or_else(|| self.in_nodes(otherwise))
+            }
+            Node::With(block) | Node::Range { block, .. } => self.in_block(block),
         }
-        | Node::Assign {
-            value: pipeline, ..
-        } => pipeline.find_unknown_field(dot_is_root, is_known),
-        Node::If { arms, otherwise } => arms
-            .iter()
-            .find_map(|(pipeline, body)| {
-                pipeline
-                    .find_unknown_field(dot_is_root, is_known)
-                    .or_else(|| find_unknown_field_in(body, dot_is_root, is_known))
-            })
-            .or_else(|| find_unknown_field_in(otherwise, dot_is_root, is_known)),
-        Node::With {
-            subject,
-            body,
-            otherwise,
+    }
+
+    fn in_arm(self, arm: &IfArm) -> Option<String> {
+        self.in_pipeline(&arm.condition)
+            .or_else(|| self.in_nodes(&arm.body))
+    }
+
+    fn in_block(self, block: &Block) -> Option<String> {
+        let body_search = Self {
+            dot_is_root: false,
+            ..self
+        };
+
+        self.in_pipeline(&block.subject)
+            .or_else(|| body_search.in_nodes(&block.body))
+            .or_else(|| self.in_nodes(&block.otherwise))
+    }
+
+    fn in_pipeline(self, pipeline: &Pipeline) -> Option<String> {
+        let mut terms = pipeline.0.iter().flat_map(Call::terms);
+        terms.find_map(|term| self.in_term(term))
+    }
+
+    fn in_term(self, term: &Term) -> Option<String> {
+        let (prefix, names) = match term {
+            Term::Field(names) if self.dot_is_root => (".", names),
+            Term::Variable(name, names) if name.is_empty() => ("$.", names),
+            Term::Parenthesized(pipeline, _) => return self.in_pipeline(pipeline),
+            _ => return None,
+        };
+
+        if names.is_empty() || (self.is_known)(names) {
+            return None;
         }
-        | Node::Range {
-            subject,
-            body,
-            otherwise,
-            ..
-        } => subject
-            .find_unknown_field(dot_is_root, is_known)
-            .or_else(|| find_unknown_field_in(body, false, is_known))
-            .or_else(|| find_unknown_field_in(otherwise, dot_is_root, is_known)),
-    })
+        Some(format!("{prefix}{}", names.join(".")))
+    }
 }
 
 #[cfg(test)]

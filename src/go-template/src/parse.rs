@@ -1,7 +1,13 @@
 //! Template parser. It builds the syntax tree from the lexer's segments and tokens.
 
 use super::lexer::{self, Segment, Token};
-use super::{Call, MAX_DEPTH, Node, ParseError, Pipeline, SyntaxError, Template, Term, functions};
+use super::{
+    Block, Call, IfArm, MAX_DEPTH, Node, ParseError, Pipeline, SyntaxError, Template, Term,
+    functions,
+};
+
+/// The keywords of Go's templates that this crate does not implement.
+const UNSUPPORTED_KEYWORDS: [&str; 5] = ["define", "template", "block", "break", "continue"];
 
 /// Parses `text`. `extra_functions` lists the allowed functions in addition to the built-in ones.
 pub fn parse_template(text: &str, extra_functions: &[&str]) -> Result<Template, ParseError> {
@@ -11,7 +17,8 @@ pub fn parse_template(text: &str, extra_functions: &[&str]) -> Result<Template, 
         extra_functions,
         depth: 0,
     };
-    let (body, end) = parser.block()?;
+
+    let (body, end) = parser.body()?;
     match end {
         BlockEnd::EndOfInput => Ok(Template {
             body,
@@ -25,6 +32,7 @@ pub fn parse_template(text: &str, extra_functions: &[&str]) -> Result<Template, 
 struct Parser<'t, I> {
     segments: I,
     extra_functions: &'t [&'t str],
+    /// The number of bodies that are being parsed, including that of the whole template.
     depth: usize,
 }
 
@@ -39,11 +47,14 @@ enum BlockEnd {
 }
 
 impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
-    fn block(&mut self) -> Result<(Vec<Node>, BlockEnd), ParseError> {
+    /// Parses nodes up to the next `{{end}}` or `{{else}}` of this level, or to the end of the
+    /// text.
+    fn body(&mut self) -> Result<(Vec<Node>, BlockEnd), ParseError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err(ParseError::TooDeep);
         }
+
         let mut body = Vec::new();
         let end = loop {
             let action = match self.segments.next() {
@@ -54,6 +65,7 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
                 }
                 Some(Segment::Action(action)) => action,
             };
+
             let tokens =
                 lexer::tokenize(action).map_err(|reason| invalid_action_error(action, reason))?;
             match tokens.split_first() {
@@ -64,127 +76,126 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
                 _ => body.push(self.node(action, &tokens)?),
             }
         };
+
         self.depth -= 1;
         Ok((body, end))
     }
 
+    /// Parses the `tokens` of `action`. If it opens a block, this also parses the whole block.
     fn node(&mut self, action: &str, tokens: &[Token]) -> Result<Node, ParseError> {
-        let invalid = |reason| invalid_action_error(action, reason);
-        match tokens {
-            [Token::Name(name), rest @ ..] if name == "if" => self.if_chain(action, rest),
-            [Token::Name(name), rest @ ..] if name == "with" => {
-                let subject = self.pipeline(rest).map_err(invalid)?;
-                let (body, otherwise) = self.body_and_else(action)?;
-                Ok(Node::With {
-                    subject,
-                    body,
-                    otherwise,
-                })
+        if let [Token::Name(name), rest @ ..] = tokens {
+            match name.as_str() {
+                "if" => return self.if_chain(action, rest),
+                "with" => return self.block(action, rest).map(Node::With),
+                "range" => return self.range(action, rest),
+                keyword if UNSUPPORTED_KEYWORDS.contains(&keyword) => {
+                    let reason = SyntaxError::UnsupportedKeyword(name.clone());
+                    return Err(invalid_action_error(action, reason));
+                }
+                _ => {}
             }
-            [Token::Name(name), rest @ ..] if name == "range" => {
-                let (key, value, rest) = match rest {
-                    [
-                        Token::Variable(key, a),
-                        Token::Comma,
-                        Token::Variable(value, b),
-                        Token::Declare,
-                        rest @ ..,
-                    ] if a.is_empty() && b.is_empty() => {
-                        (Some(key.clone()), Some(value.clone()), rest)
-                    }
-                    [Token::Variable(value, a), Token::Declare, rest @ ..] if a.is_empty() => {
-                        (None, Some(value.clone()), rest)
-                    }
-                    rest => (None, None, rest),
-                };
-                let subject = self.pipeline(rest).map_err(invalid)?;
-                let (body, otherwise) = self.body_and_else(action)?;
-                Ok(Node::Range {
-                    key,
-                    value,
-                    subject,
-                    body,
-                    otherwise,
-                })
-            }
-            [
-                Token::Variable(name, fields),
-                sign @ (Token::Declare | Token::Assign),
-                rest @ ..,
-            ] if fields.is_empty() && !name.is_empty() => {
-                let (name, value) = (name.clone(), self.pipeline(rest).map_err(invalid)?);
-                let is_new = *sign == Token::Declare;
-                Ok(if is_new {
-                    Node::Declare { name, value }
-                } else {
-                    Node::Assign { name, value }
-                })
-            }
-            [Token::Name(name), ..]
-                if ["define", "template", "block", "break", "continue"]
-                    .contains(&name.as_str()) =>
-            {
-                Err(invalid(SyntaxError::UnsupportedKeyword(name.clone())))
-            }
-            tokens => self.pipeline(tokens).map(Node::Print).map_err(invalid),
         }
+
+        if let [variable, sign @ (Token::Declare | Token::Assign), rest @ ..] = tokens
+            && let Some(name) = plain_variable(variable)
+            && !name.is_empty()
+        {
+            let value = self.pipeline(action, rest)?;
+            return Ok(match sign {
+                Token::Declare => Node::Declare { name, value },
+                _ => Node::Assign { name, value },
+            });
+        }
+
+        self.pipeline(action, tokens).map(Node::Print)
     }
 
+    /// Parses an `if` with its `else if` and `else` branches, up to its `{{end}}`.
     fn if_chain(&mut self, action: &str, condition: &[Token]) -> Result<Node, ParseError> {
         let mut arms = Vec::new();
-        let mut condition = self
-            .pipeline(condition)
-            .map_err(|reason| invalid_action_error(action, reason))?;
-        loop {
-            let (body, end) = self.block()?;
-            arms.push((condition, body));
-            match end {
+        let mut condition = self.pipeline(action, condition)?;
+
+        let otherwise = loop {
+            let (body, end) = self.body()?;
+            arms.push(IfArm { condition, body });
+
+            let after_else = match end {
                 BlockEnd::EndOfInput => return Err(missing_end_error(action)),
-                BlockEnd::End => {
-                    return Ok(Node::If {
-                        arms,
-                        otherwise: Vec::new(),
-                    });
+                BlockEnd::End => break Vec::new(),
+                BlockEnd::Else(tokens) => tokens,
+            };
+            match after_else.as_slice() {
+                [] => break self.else_body(action)?,
+                [Token::Name(name), rest @ ..] if name == "if" => {
+                    condition = self.pipeline(action, rest)?;
                 }
-                BlockEnd::Else(tokens) => match tokens.as_slice() {
-                    [] => break,
-                    [Token::Name(name), rest @ ..] if name == "if" => {
-                        condition = self
-                            .pipeline(rest)
-                            .map_err(|reason| invalid_action_error(action, reason))?;
-                    }
-                    _ => return Err(invalid_action_error(action, SyntaxError::InvalidElse)),
-                },
+                _ => return Err(invalid_action_error(action, SyntaxError::InvalidElse)),
             }
-        }
-        let (otherwise, end) = self.block()?;
-        match end {
-            BlockEnd::End => Ok(Node::If { arms, otherwise }),
-            _ => Err(missing_end_error(action)),
-        }
+        };
+
+        Ok(Node::If { arms, otherwise })
     }
 
-    fn body_and_else(&mut self, action: &str) -> Result<(Vec<Node>, Vec<Node>), ParseError> {
-        let (body, end) = self.block()?;
-        match end {
-            BlockEnd::End => return Ok((body, Vec::new())),
-            BlockEnd::Else(tokens) if tokens.is_empty() => {}
+    /// Parses a `range` up to its `{{end}}`. `tokens` follow the keyword.
+    fn range(&mut self, action: &str, tokens: &[Token]) -> Result<Node, ParseError> {
+        let mut key = None;
+        let mut value = None;
+        let mut subject = tokens;
+
+        if let [first, Token::Comma, second, Token::Declare, rest @ ..] = tokens
+            && let Some(first) = plain_variable(first)
+            && let Some(second) = plain_variable(second)
+        {
+            key = Some(first);
+            value = Some(second);
+            subject = rest;
+        } else if let [only, Token::Declare, rest @ ..] = tokens
+            && let Some(only) = plain_variable(only)
+        {
+            value = Some(only);
+            subject = rest;
+        }
+
+        let block = self.block(action, subject)?;
+        Ok(Node::Range { key, value, block })
+    }
+
+    /// Parses the subject and the branches of a `with` or a `range`, up to its `{{end}}`.
+    fn block(&mut self, action: &str, subject: &[Token]) -> Result<Block, ParseError> {
+        let subject = self.pipeline(action, subject)?;
+
+        let (body, end) = self.body()?;
+        let otherwise = match end {
+            BlockEnd::End => Vec::new(),
+            BlockEnd::Else(tokens) if tokens.is_empty() => self.else_body(action)?,
             _ => return Err(missing_end_error(action)),
-        }
-        match self.block()? {
-            (otherwise, BlockEnd::End) => Ok((body, otherwise)),
+        };
+
+        Ok(Block {
+            subject,
+            body,
+            otherwise,
+        })
+    }
+
+    /// Parses the nodes between a plain `{{else}}` and its `{{end}}`.
+    fn else_body(&mut self, action: &str) -> Result<Vec<Node>, ParseError> {
+        match self.body()? {
+            (body, BlockEnd::End) => Ok(body),
             _ => Err(missing_end_error(action)),
         }
     }
 
-    fn pipeline(&self, tokens: &[Token]) -> Result<Pipeline, SyntaxError> {
-        let mut tokens = tokens.iter();
-        let pipeline = self.pipeline_until_close(&mut tokens, 0)?.0;
-        Ok(pipeline)
+    /// Parses all of `tokens` as a pipeline. An error quotes `action`.
+    fn pipeline(&self, action: &str, tokens: &[Token]) -> Result<Pipeline, ParseError> {
+        match self.pipeline_until_close(&mut tokens.iter(), 0) {
+            Ok((pipeline, _)) => Ok(pipeline),
+            Err(reason) => Err(invalid_action_error(action, reason)),
+        }
     }
 
     /// Parses a pipeline up to the end of the tokens or its closing parenthesis. Also returns the
-    /// field path that follows the parenthesis.
+    /// field path that follows the parenthesis. `depth` is the number of open parentheses.
     fn pipeline_until_close(
         &self,
         tokens: &mut std::slice::Iter<'_, Token>,
@@ -193,9 +204,17 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
         if depth > MAX_DEPTH {
             return Err(SyntaxError::TooDeep);
         }
-        let (mut calls, mut terms, mut trailing_fields) = (Vec::new(), Vec::new(), Vec::new());
-        let mut closed = depth == 0;
-        for_each_token(tokens, |tokens, token| {
+
+        let mut calls = Vec::new();
+        let mut terms = Vec::new();
+        let trailing_fields = loop {
+            let Some(token) = tokens.next() else {
+                if depth > 0 {
+                    return Err(SyntaxError::UnmatchedOpenParen);
+                }
+                break Vec::new();
+            };
+
             match token {
                 Token::Pipe => calls.push(self.call(std::mem::take(&mut terms))?),
                 Token::OpenParen => {
@@ -203,32 +222,20 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
                     terms.push(Term::Parenthesized(inner, names));
                 }
                 Token::CloseParen(_) if depth == 0 => return Err(SyntaxError::UnmatchedCloseParen),
-                Token::CloseParen(names) => {
-                    (closed, trailing_fields) = (true, names.clone());
-                    return Ok(false);
-                }
+                Token::CloseParen(names) => break names.clone(),
                 Token::Field(names) => terms.push(Term::Field(names.clone())),
                 Token::Variable(name, names) => {
                     terms.push(Term::Variable(name.clone(), names.clone()))
                 }
                 Token::Literal(value) => terms.push(Term::Literal(value.clone())),
-                Token::Name(name)
-                    if functions::is_builtin(name)
-                        || self.extra_functions.contains(&name.as_str()) =>
-                {
-                    terms.push(Term::Function(name.clone()));
-                }
-                Token::Name(name) => return Err(SyntaxError::UnknownFunction(name.clone())),
+                Token::Name(name) => terms.push(self.function(name)?),
                 Token::Declare | Token::Assign | Token::Comma => {
                     return Err(SyntaxError::MisplacedAssignment);
                 }
             }
-            Ok(true)
-        })?;
-        if !closed {
-            return Err(SyntaxError::UnmatchedOpenParen);
-        }
+        };
         calls.push(self.call(terms)?);
+
         let pipes_into_non_function = calls
             .iter()
             .skip(1)
@@ -236,13 +243,24 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
         if pipes_into_non_function {
             return Err(SyntaxError::PipeIntoValue);
         }
+
         Ok((Pipeline(calls), trailing_fields))
     }
 
+    fn function(&self, name: &str) -> Result<Term, SyntaxError> {
+        if functions::is_builtin(name) || self.extra_functions.contains(&name) {
+            Ok(Term::Function(name.to_owned()))
+        } else {
+            Err(SyntaxError::UnknownFunction(name.to_owned()))
+        }
+    }
+
+    /// Builds a call from the terms of one stage of a pipeline.
     fn call(&self, mut terms: Vec<Term>) -> Result<Call, SyntaxError> {
         if terms.is_empty() {
             return Err(SyntaxError::Empty);
         }
+
         let head = terms.remove(0);
         let takes_args = match &head {
             Term::Function(_) => true,
@@ -255,21 +273,17 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
         if !terms.is_empty() && !takes_args {
             return Err(SyntaxError::ArgumentsAfterValue);
         }
+
         Ok(Call { head, args: terms })
     }
 }
 
-/// Calls `visit` for each token until it returns false. `visit` may consume more tokens itself.
-fn for_each_token<'t>(
-    tokens: &mut std::slice::Iter<'t, Token>,
-    mut visit: impl FnMut(&mut std::slice::Iter<'t, Token>, &Token) -> Result<bool, SyntaxError>,
-) -> Result<(), SyntaxError> {
-    while let Some(token) = tokens.next() {
-        if !visit(tokens, token)? {
-            break;
-        }
+/// Returns the name of a variable that has no field path.
+fn plain_variable(token: &Token) -> Option<String> {
+    match token {
+        Token::Variable(name, fields) if fields.is_empty() => Some(name.clone()),
+        _ => None,
     }
-    Ok(())
 }
 
 fn invalid_action_error(action: &str, reason: SyntaxError) -> ParseError {

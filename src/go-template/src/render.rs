@@ -1,7 +1,7 @@
 //! Template evaluator. It renders a syntax tree with the given data.
 
 use super::functions::{self, format_go_value, is_true};
-use super::{Call, Node, Pipeline, RenderError, Template, Term};
+use super::{Block, Call, IfArm, Node, Pipeline, RenderError, Template, Term};
 use serde_json::Value;
 
 /// Default limit on evaluation steps, which stops deeply nested loops over long lists. Reading or
@@ -38,24 +38,30 @@ pub enum Branches {
     All,
 }
 
-/// Renders `template` with `data`. Also returns the number of steps.
-pub fn render(
-    template: &Template,
-    data: &RenderContext<'_>,
-    branches: Branches,
-) -> (Result<String, RenderError>, usize) {
-    let (max_steps, variables, out) = (template.max_steps, Vec::new(), String::new());
+/// The result of evaluating a template.
+pub struct Evaluation {
+    pub output: Result<String, RenderError>,
+    /// The number of steps until the evaluation ended or failed.
+    pub steps: usize,
+}
+
+/// Renders `template` with `data`.
+pub fn render(template: &Template, data: &RenderContext<'_>, branches: Branches) -> Evaluation {
     let mut renderer = Renderer {
         data,
         branches,
         steps: 0,
-        max_steps,
+        max_steps: template.max_steps,
         condition_depth: 0,
-        variables,
-        out,
+        variables: Vec::new(),
+        output: String::new(),
     };
+
     let result = renderer.nodes(&template.body, data.root);
-    (result.map(|()| renderer.out), renderer.steps)
+    Evaluation {
+        output: result.map(|()| renderer.output),
+        steps: renderer.steps,
+    }
 }
 
 /// Reading this many bytes of a string costs one step.
@@ -74,6 +80,7 @@ fn copy_cost(value: &Value) -> usize {
     }
 }
 
+/// The state of one evaluation. In its methods, `dot` is the value that `.` refers to.
 struct Renderer<'d> {
     data: &'d RenderContext<'d>,
     branches: Branches,
@@ -81,8 +88,9 @@ struct Renderer<'d> {
     max_steps: usize,
     /// Number of conditions that are currently being evaluated.
     condition_depth: usize,
+    /// The variables in scope, innermost last.
     variables: Vec<(String, Value)>,
-    out: String,
+    output: String,
 }
 
 impl Renderer<'_> {
@@ -90,7 +98,7 @@ impl Renderer<'_> {
         for node in nodes {
             self.charge_steps(1)?;
             self.node(node, dot)?;
-            if self.out.len() > MAX_BYTES {
+            if self.output.len() > MAX_BYTES {
                 return Err(RenderError::OutputTooLarge);
             }
         }
@@ -107,85 +115,101 @@ impl Renderer<'_> {
     }
 
     fn node(&mut self, node: &Node, dot: &Value) -> Result<(), RenderError> {
-        let all = self.branches == Branches::All;
         match node {
             Node::Text(text) => {
                 self.charge_steps(text.len() / STRING_BYTES_PER_STEP)?;
-                self.out.push_str(text);
+                self.output.push_str(text);
             }
-            Node::Print(pipeline) => {
-                let value = self.pipeline(pipeline, dot)?;
-                let text = if value.is_null() {
-                    self.data.missing_text.to_owned()
-                } else {
-                    format_go_value(&value)
-                };
-                self.out.push_str(&text);
-            }
+            Node::Print(pipeline) => match self.pipeline(pipeline, dot)? {
+                Value::Null => self.output.push_str(self.data.missing_text),
+                value => self.output.push_str(&format_go_value(&value)),
+            },
             Node::Declare { name, value } => {
                 let value = self.pipeline(value, dot)?;
                 self.variables.push((name.clone(), value));
             }
             Node::Assign { name, value } => {
                 let value = self.pipeline(value, dot)?;
-                let found = self
-                    .variables
-                    .iter_mut()
-                    .rev()
-                    .find(|(known, _)| known == name);
-                let (_, old) = found.ok_or_else(|| RenderError::UndefinedVariable(name.clone()))?;
-                *old = value;
+                *self.variable(name)? = value;
             }
-            Node::If { arms, otherwise } => {
-                for (condition, body) in arms {
-                    let is_met = is_true(&self.eval_condition(condition, dot)?);
-                    if is_met || all {
-                        self.scope(body, dot)?;
-                    }
-                    if is_met && !all {
-                        return Ok(());
-                    }
-                }
-                self.scope(otherwise, dot)?;
-            }
-            Node::With {
-                subject,
-                body,
-                otherwise,
-            } => {
-                let value = self.eval_condition(subject, dot)?;
-                if is_true(&value) || all {
-                    self.scope(body, &value)?;
-                }
-                if !is_true(&value) || all {
-                    self.scope(otherwise, dot)?;
-                }
-            }
-            Node::Range {
-                key,
-                value,
-                subject,
-                body,
-                otherwise,
-            } => {
-                let list = entries(self.eval_condition(subject, dot)?)?;
-                if list.is_empty() || all {
-                    self.scope(otherwise, dot)?;
-                }
-                for (index, item) in list {
-                    let outer_len = self.variables.len();
-                    for (name, bound) in [(key, &index), (value, &item)] {
-                        self.variables
-                            .extend(name.iter().map(|name| (name.clone(), bound.clone())));
-                    }
-                    self.nodes(body, &item)?;
-                    self.variables.truncate(outer_len);
-                }
+            Node::If { arms, otherwise } => self.if_chain(arms, otherwise, dot)?,
+            Node::With(block) => self.with(block, dot)?,
+            Node::Range { key, value, block } => {
+                self.range(key.as_deref(), value.as_deref(), block, dot)?
             }
         }
         Ok(())
     }
 
+    fn if_chain(
+        &mut self,
+        arms: &[IfArm],
+        otherwise: &[Node],
+        dot: &Value,
+    ) -> Result<(), RenderError> {
+        for arm in arms {
+            let condition = self.eval_condition(&arm.condition, dot)?;
+
+            if self.branches == Branches::All {
+                self.scope(&arm.body, dot)?;
+            } else if is_true(&condition) {
+                return self.scope(&arm.body, dot);
+            }
+        }
+
+        self.scope(otherwise, dot)
+    }
+
+    fn with(&mut self, block: &Block, dot: &Value) -> Result<(), RenderError> {
+        let subject = self.eval_condition(&block.subject, dot)?;
+
+        if self.branches == Branches::All {
+            self.scope(&block.body, &subject)?;
+            self.scope(&block.otherwise, dot)
+        } else if is_true(&subject) {
+            self.scope(&block.body, &subject)
+        } else {
+            self.scope(&block.otherwise, dot)
+        }
+    }
+
+    fn range(
+        &mut self,
+        key_variable: Option<&str>,
+        value_variable: Option<&str>,
+        block: &Block,
+        dot: &Value,
+    ) -> Result<(), RenderError> {
+        let entries = entries(self.eval_condition(&block.subject, dot)?)?;
+        if entries.is_empty() || self.branches == Branches::All {
+            self.scope(&block.otherwise, dot)?;
+        }
+
+        for (key, item) in entries {
+            let outer_len = self.variables.len();
+            if let Some(name) = key_variable {
+                self.variables.push((name.to_owned(), key));
+            }
+            if let Some(name) = value_variable {
+                self.variables.push((name.to_owned(), item.clone()));
+            }
+
+            self.nodes(&block.body, &item)?;
+            self.variables.truncate(outer_len);
+        }
+
+        Ok(())
+    }
+
+    /// Returns the innermost variable with this name.
+    fn variable(&mut self, name: &str) -> Result<&mut Value, RenderError> {
+        match self.variables.iter_mut().rfind(|(known, _)| known == name) {
+            Some((_, value)) => Ok(value),
+            None => Err(RenderError::UndefinedVariable(name.to_owned())),
+        }
+    }
+
+    /// Evaluates `body`, and then drops the variables that it has declared.
     fn scope(&mut self, body: &[Node], dot: &Value) -> Result<(), RenderError> {
         let outer_len = self.variables.len();
         self.nodes(body, dot)?;
@@ -209,6 +233,7 @@ impl Renderer<'_> {
         Ok(last.unwrap_or_default())
     }
 
+    /// Evaluates one stage of a pipeline. `piped` is the result of the previous stage.
     fn call(
         &mut self,
         call: &Call,
@@ -216,11 +241,15 @@ impl Renderer<'_> {
         dot: &Value,
     ) -> Result<Value, RenderError> {
         self.charge_steps(1)?;
+
         let mut args = Vec::new();
         for arg in &call.args {
             args.push(self.term(arg, dot)?);
         }
-        args.extend(piped);
+        if let Some(piped) = piped {
+            args.push(piped);
+        }
+
         match &call.head {
             Term::Function(name) => {
                 // A pipeline of functions that each double their input would exhaust memory.
@@ -247,6 +276,7 @@ impl Renderer<'_> {
         }
     }
 
+    /// Returns a copy of the term's value, and charges the steps for that copy.
     fn term(&mut self, term: &Term, dot: &Value) -> Result<Value, RenderError> {
         let value = self.value_of(term, dot)?;
         self.charge_steps(copy_cost(&value))?;
@@ -264,12 +294,7 @@ impl Renderer<'_> {
                 self.reject_missing_field(names, self.data.root)?;
                 follow_path(self.data.root, names)
             }
-            Term::Variable(name, names) => {
-                let found = self.variables.iter().rev().find(|(known, _)| known == name);
-                let (_, value) =
-                    found.ok_or_else(|| RenderError::UndefinedVariable(name.clone()))?;
-                follow_path(value, names)
-            }
+            Term::Variable(name, names) => follow_path(self.variable(name)?, names),
             Term::Function(name) => self.function(name, &[]),
             Term::Parenthesized(pipeline, names) => {
                 follow_path(&self.pipeline(pipeline, dot)?, names)
@@ -277,12 +302,18 @@ impl Renderer<'_> {
         }
     }
 
+    /// Implements [`RenderContext::strict`] for the field path `names` on `dot`.
     fn reject_missing_field(&self, names: &[String], dot: &Value) -> Result<(), RenderError> {
-        let ([name], Value::Object(map)) = (names, dot) else {
-            return Ok(());
-        };
+        let is_in_condition = self.condition_depth > 0;
         let is_root = std::ptr::eq(dot, self.data.root);
-        if self.data.strict && self.condition_depth == 0 && is_root && !map.contains_key(name) {
+        if !self.data.strict || is_in_condition || !is_root {
+            return Ok(());
+        }
+
+        if let [name] = names
+            && let Value::Object(map) = dot
+            && !map.contains_key(name)
+        {
             return Err(RenderError::UnknownField {
                 name: name.clone(),
                 known: map.keys().cloned().collect(),
@@ -292,6 +323,7 @@ impl Renderer<'_> {
     }
 }
 
+/// Returns the value at a field path, or null if a field is missing.
 fn follow_path(from: &Value, names: &[String]) -> Result<Value, RenderError> {
     let mut found = from;
     for name in names {
@@ -312,31 +344,32 @@ fn follow_path(from: &Value, names: &[String]) -> Result<Value, RenderError> {
 /// Implements `.Label "key"` for Docker's list commands, where the labels can be one string such as
 /// `a=b,c=d`.
 fn label(names: &[String], args: &[Value], dot: &Value) -> Result<Value, RenderError> {
-    let (parent_path, [Value::String(key)]) = (&names[..names.len().saturating_sub(1)], args)
-    else {
+    let [Value::String(key)] = args else {
         return Err(RenderError::InvalidLabelCall);
     };
-    let mut path = parent_path.to_vec();
+
+    // The labels are in the field `Labels`, beside the method.
+    let mut path = names.to_vec();
+    path.pop();
     path.push("Labels".to_owned());
-    Ok(match follow_path(dot, &path)? {
-        Value::Object(map) => map
-            .get(key)
-            .cloned()
-            .unwrap_or_else(|| Value::String(String::new())),
-        Value::String(text) => {
-            let pairs = text
-                .split(',')
-                .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-            let found = pairs
-                .into_iter()
-                .find(|(name, _)| name == key)
-                .map(|(_, value)| value.to_owned());
-            Value::String(found.unwrap_or_default())
-        }
-        _ => Value::String(String::new()),
+
+    let value = match follow_path(dot, &path)? {
+        Value::Object(map) => map.get(key).cloned(),
+        Value::String(text) => find_label(&text, key).map(Value::from),
+        _ => None,
+    };
+    Ok(value.unwrap_or_else(|| Value::from("")))
+}
+
+/// Returns the value of `key` in a text such as `a=b,c=d`.
+fn find_label<'t>(labels: &'t str, key: &str) -> Option<&'t str> {
+    labels.split(',').find_map(|pair| {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        (name == key).then_some(value)
     })
 }
 
+/// Returns the keys and items over which `range` iterates. The keys of a list are its indexes.
 fn entries(value: Value) -> Result<Vec<(Value, Value)>, RenderError> {
     match value {
         Value::Null => Ok(Vec::new()),
