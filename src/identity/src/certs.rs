@@ -71,13 +71,13 @@ impl ClientIdentity {
     /// name. Does not verify the signature.
     pub fn from_cert(der: &[u8]) -> Option<Self> {
         let (_, cert) = X509Certificate::from_der(der).ok()?;
-        let name = cert
-            .subject()
-            .iter_common_name()
-            .next()?
-            .as_str()
-            .ok()
-            .filter(|name| is_valid_client_name(name))?;
+
+        let common_name = cert.subject().iter_common_name().next()?;
+        let name = common_name.as_str().ok()?;
+        if !is_valid_client_name(name) {
+            return None;
+        }
+
         Some(Self {
             name: name.to_owned(),
             fingerprint: fingerprint(cert.public_key().raw),
@@ -95,27 +95,24 @@ fn fingerprint(public_key: &[u8]) -> KeyFingerprint {
 /// `previous` accept the new CA's certificates.
 pub fn new_ca(previous: Option<&UnsealedApiCa>, now: WallTime) -> Result<UnsealedApiCa, CertError> {
     let key = new_key()?;
+
     // Clients find an issuer by its name, so each CA needs its own.
-    let mut params = base_params(
-        &format!("peer CA {:016x}", random::number()?),
-        CA_LIFETIME,
-        now,
-    )?;
+    let name = format!("peer CA {:016x}", random::number()?);
+    let mut params = base_params(&name, CA_LIFETIME, now)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let cert_pem = params.self_signed(&key)?.pem();
+
     let mut cross_signed_pem = Vec::new();
     if let Some(previous) = previous {
         params.use_authority_key_identifier_extension = true;
-        cross_signed_pem.push(params.signed_by(&key, &issuer(previous)?)?.pem());
-        cross_signed_pem.extend(
-            previous
-                .cross_signed_pem
-                .iter()
-                .take(MAX_CROSS_SIGNED - 1)
-                .cloned(),
-        );
+        let cross_signed = params.signed_by(&key, &issuer(previous)?)?;
+        cross_signed_pem.push(cross_signed.pem());
+
+        let earlier = previous.cross_signed_pem.iter().take(MAX_CROSS_SIGNED - 1);
+        cross_signed_pem.extend(earlier.cloned());
     }
+
     Ok(UnsealedApiCa {
         cert_pem,
         cross_signed_pem,
@@ -130,8 +127,9 @@ pub fn issue_client(
     now: WallTime,
 ) -> Result<IssuedClient, CertError> {
     let key = new_key()?;
-    let cert = leaf_params(name, ExtendedKeyUsagePurpose::ClientAuth, now)?
-        .signed_by(&key, &issuer(ca)?)?;
+    let params = leaf_params(name, ExtendedKeyUsagePurpose::ClientAuth, now)?;
+    let cert = params.signed_by(&key, &issuer(ca)?)?;
+
     Ok(IssuedClient {
         certified: CertifiedKey {
             chain_pem: cert.pem(),
@@ -150,12 +148,18 @@ pub fn issue_server(
     now: WallTime,
 ) -> Result<CertifiedKey, CertError> {
     let key = new_key()?;
+
     let mut params = leaf_params("peer agent", ExtendedKeyUsagePurpose::ServerAuth, now)?;
     params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
+
     let chain_pem = match ca {
-        Some(ca) => params.signed_by(&key, &issuer(ca)?)?.pem() + &ca.cross_signed_pem.concat(),
+        Some(ca) => {
+            let cert = params.signed_by(&key, &issuer(ca)?)?;
+            cert.pem() + &ca.cross_signed_pem.concat()
+        }
         None => params.self_signed(&key)?.pem(),
     };
+
     Ok(CertifiedKey {
         chain_pem,
         key_pem: key.serialize_pem(),
@@ -167,10 +171,8 @@ fn new_key() -> Result<KeyPair, CertError> {
 }
 
 fn issuer(ca: &UnsealedApiCa) -> Result<Issuer<'static, KeyPair>, CertError> {
-    Ok(Issuer::from_ca_cert_pem(
-        &ca.cert_pem,
-        KeyPair::from_pem(&ca.key_pem)?,
-    )?)
+    let key = KeyPair::from_pem(&ca.key_pem)?;
+    Ok(Issuer::from_ca_cert_pem(&ca.cert_pem, key)?)
 }
 
 fn leaf_params(
@@ -195,15 +197,18 @@ fn base_params(
     params
         .distinguished_name
         .push(DnType::CommonName, common_name);
+
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     // Certificate dates have a resolution of one second and end with the year 9999.
     let now = Duration::from_secs((now.0 / 1_000).min(MAX_UNIX_SECS));
     params.not_before = epoch + now.saturating_sub(BACKDATE);
     params.not_after = epoch + (now + lifetime);
+
+    // Serial numbers must be positive, so clear the sign bit and make the first byte non-zero.
     let mut serial = random::bytes::<16>()?;
-    // Serial numbers must be positive.
-    serial[0] = serial[0] & 0x7f | 0x01;
+    serial[0] = (serial[0] & 0x7f) | 0x01;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
+
     Ok(params)
 }
 
@@ -211,10 +216,10 @@ fn base_params(
 pub fn subject_and_public_key(pem: &str) -> Option<(Vec<u8>, Vec<u8>)> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
     let cert = pem.parse_x509().ok()?;
-    Some((
-        cert.subject().as_raw().to_vec(),
-        cert.public_key().raw.to_vec(),
-    ))
+
+    let subject = cert.subject().as_raw().to_vec();
+    let public_key = cert.public_key().raw.to_vec();
+    Some((subject, public_key))
 }
 
 #[cfg(test)]

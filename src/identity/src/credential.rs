@@ -1,9 +1,9 @@
 //! The credential that a node presents in the TLS handshake.
 //!
-//! A credential is a chain of *endorsements*, newest first. Each one names a node, a key and a role,
-//! and is signed with the key of the next one. That key belongs either to the same node, which has
-//! rotated its key, or to the leader that admitted the node. A credential grants nothing by itself:
-//! see [`crate::Roster`].
+//! A credential is a chain of *endorsements*, newest first. Each one names a node, a key and a
+//! role, and is signed with the key of the next one. That key belongs either to the same node,
+//! which has rotated its key, or to the leader that admitted the node. A credential grants nothing
+//! by itself: see [`crate::Roster`].
 //!
 //! TLS carries the credential in a self-signed certificate, as libp2p does. The certificate's dates
 //! and signature are not used, so a wrong clock cannot exclude a node.
@@ -48,15 +48,13 @@ impl Endorsement {
             .is_valid(signer, PURPOSE, &self.statement(cluster))
     }
 
+    /// Returns the bytes that the signature covers.
     fn statement(&self, cluster: ClusterId) -> Vec<u8> {
+        let cluster = cluster.as_u128().to_be_bytes();
+        let node = self.node.as_u128().to_be_bytes();
         let role = self.role.as_str().as_bytes();
-        [
-            cluster.as_u128().to_be_bytes().as_slice(),
-            &self.node.as_u128().to_be_bytes(),
-            &self.key.0,
-            role,
-        ]
-        .concat()
+
+        [cluster.as_slice(), &node, &self.key.0, role].concat()
     }
 }
 
@@ -64,7 +62,9 @@ impl Endorsement {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
     cluster: ClusterId,
+    /// The newest endorsement, which names this node and its key.
     first: Endorsement,
+    /// The rest of the chain, newest first.
     earlier: Vec<Endorsement>,
 }
 
@@ -93,6 +93,7 @@ impl Credential {
             signature: Signature::default(),
         };
         first.signature = signer.sign(PURPOSE, &first.statement(self.cluster));
+
         Self {
             cluster: self.cluster,
             first,
@@ -133,15 +134,14 @@ impl Credential {
         &self,
         key: &SigningKey,
     ) -> Result<CertificateDer<'static>, rcgen::Error> {
-        let uri = format!(
-            "{URI_PREFIX}{}",
-            BASE64_URL_SAFE_NO_PAD.encode(codec::encode(self))
-        );
+        let encoded = BASE64_URL_SAFE_NO_PAD.encode(codec::encode(self));
+        let uri = format!("{URI_PREFIX}{encoded}");
+
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![SanType::URI(uri.try_into()?)];
-        Ok(params
-            .self_signed(&KeyPair::try_from(key.to_pkcs8())?)?
-            .into())
+
+        let key_pair = KeyPair::try_from(key.to_pkcs8())?;
+        Ok(params.self_signed(&key_pair)?.into())
     }
 
     /// Reads the credential in a certificate. Returns `None` if there is none, or if it names
@@ -152,15 +152,22 @@ impl Credential {
         let [GeneralName::URI(uri)] = names.value.general_names.as_slice() else {
             return None;
         };
+
         let bytes = BASE64_URL_SAFE_NO_PAD
             .decode(uri.strip_prefix(URI_PREFIX)?)
             .ok()?;
         let credential: Self = codec::decode(&bytes, MAX_CREDENTIAL_BYTES).ok()?;
+
         // Use the parser that rustls verifies the handshake with, so that both see the same key.
-        let key = ParsedCertificate::try_from(cert)
+        let key_info = ParsedCertificate::try_from(cert)
             .ok()?
             .subject_public_key_info();
-        (key.strip_prefix(&SPKI_PREFIX)? == credential.key().0).then_some(credential)
+        let tls_key = key_info.strip_prefix(&SPKI_PREFIX)?;
+        if tls_key != credential.key().0 {
+            return None;
+        }
+
+        Some(credential)
     }
 }
 

@@ -6,8 +6,9 @@
 //! Keys never appear in `Debug` output or errors.
 //!
 //! [`credential`] defines what a node presents, and [`roster`] decides whether to accept it.
-//! [`token`] defines the join token. [`data_dir`] stores the identity on disk. [`certs`] creates the
-//! certificates of the API, and [`random`] reads the operating system's random number generator.
+//! [`token`] defines the join token. [`data_dir`] stores the identity on disk. [`certs`] creates
+//! the certificates of the API, and [`random`] reads the operating system's random number
+//! generator.
 
 #![allow(
     clippy::disallowed_methods,
@@ -65,17 +66,12 @@ impl PrivateKeys {
 
 /// Returns the id of the node that joins with this signing key: 128 bits of its SHA-256 digest.
 pub fn node_id_from_key(key: &PublicKey) -> NodeId {
-    let digest = ring::digest::digest(
-        &ring::digest::SHA256,
-        &[b"peer node\n".as_slice(), &key.0].concat(),
-    );
-    NodeId::from_u128(
-        digest
-            .as_ref()
-            .iter()
-            .take(16)
-            .fold(0, |id, byte| id << 8 | u128::from(*byte)),
-    )
+    let message = [b"peer node\n".as_slice(), &key.0].concat();
+    let digest = ring::digest::digest(&ring::digest::SHA256, &message);
+
+    let mut prefix = [0; 16];
+    prefix.copy_from_slice(&digest.as_ref()[..16]);
+    NodeId::from_u128(u128::from_be_bytes(prefix))
 }
 
 /// What the leader gives to a node that it has admitted.
@@ -103,6 +99,7 @@ impl Identity {
         let keys = PrivateKeys::generate()?;
         let key = keys.signing.public_key();
         let credential = Credential::of_founder(cluster, node_id_from_key(&key), key);
+
         let enrollment = Enrollment {
             credential,
             full_nodes: BTreeMap::new(),
@@ -115,16 +112,19 @@ impl Identity {
         })
     }
 
-    /// Builds the identity of an admitted node. Returns `None` if the enrollment is for another key.
+    /// Builds the identity of an admitted node. Returns `None` if the enrollment is for another
+    /// key.
     pub fn new(keys: PrivateKeys, enrollment: Enrollment, now: WallTime) -> Option<Self> {
-        Some(Self {
+        let identity = Self {
             keys,
             enrollment,
             created: now,
-        })
-        .filter(Self::is_consistent)
+        };
+
+        identity.is_consistent().then_some(identity)
     }
 
+    /// Returns true if the credential names the signing key.
     fn is_consistent(&self) -> bool {
         self.credential().key() == self.keys.signing.public_key()
     }
@@ -139,8 +139,10 @@ impl Identity {
     pub fn rotated(&self, key_generation: u64) -> Result<Self, RandomError> {
         let signing = SigningKey::from_seed(random::seed()?);
         let credential = self.endorse(self.node(), signing.public_key(), self.initial_role());
+
         let mut next = self.clone();
-        (next.keys.signing, next.enrollment.credential) = (signing, credential);
+        next.keys.signing = signing;
+        next.enrollment.credential = credential;
         next.enrollment.key_generation = key_generation;
         Ok(next)
     }
@@ -199,6 +201,7 @@ impl Identity {
     /// Derives a secret for `purpose`. It is the same for the node's whole life.
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
         let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &self.keys.encryption);
+
         let mut secret = [0; 32];
         secret.copy_from_slice(ring::hmac::sign(&key, purpose.as_bytes()).as_ref());
         secret

@@ -6,8 +6,8 @@
 //! 1. The node is listed with this key.
 //! 2. The node is listed with an earlier key, which has endorsed this one.
 //! 3. The node is not listed, and a listed full node has endorsed it as a full node. A leader signs
-//!    only after the commit, so this proves that the local list is behind. Without this rule, a node
-//!    that was down while its peers were replaced could never catch up.
+//!    only after the commit, so this proves that the local list is behind. Without this rule, a
+//!    node that was down while its peers were replaced could never catch up.
 //!
 //! Invariant: a key that is known to be removed or replaced supports no credential.
 
@@ -50,29 +50,34 @@ impl Roster {
     /// Creates the list with which the node joined.
     pub fn new(identity: &Identity) -> Self {
         let full_nodes = &identity.enrollment.full_nodes;
-        let entries = full_nodes.iter().map(|(node, key)| {
-            (
-                *node,
+
+        let mut members = BTreeMap::new();
+        for (&node, &key) in full_nodes {
+            members.insert(
+                node,
                 RosterEntry {
-                    key: *key,
+                    key,
                     role: Role::Full,
                 },
-            )
-        });
+            );
+        }
+        members.insert(identity.node(), identity.roster_entry());
+
         Self {
             cluster: identity.cluster(),
             local_id: identity.node(),
-            members: entries
-                .chain([(identity.node(), identity.roster_entry())])
-                .collect(),
+            members,
             removed: BTreeMap::new(),
+            // Only the founder has no other full nodes, and it has no records to wait for.
             has_records: full_nodes.is_empty(),
         }
     }
 
     /// Adds or replaces entries from the replicated records.
     pub fn update(&mut self, entries: BTreeMap<NodeId, RosterEntry>) {
-        self.has_records |= entries.contains_key(&self.local_id);
+        if entries.contains_key(&self.local_id) {
+            self.has_records = true;
+        }
         self.members.extend(entries);
     }
 
@@ -103,47 +108,65 @@ impl Roster {
         if self.removed.contains_key(&node) {
             return Err(Untrusted::Removed);
         }
+
         let refusal = if self.members.contains_key(&node) {
             Untrusted::ReplacedKey
         } else {
             Untrusted::Unlisted
         };
-        let length = self.distance_to_listed_key(credential).ok_or(refusal)?;
-        let mut pairs = credential
-            .chain()
-            .zip(credential.chain().skip(1))
-            .take(length);
-        if pairs.all(|(signed, signer)| signed.is_signed_by(&signer.key, self.cluster)) {
-            Ok(())
-        } else {
-            Err(refusal)
+        let Some(distance) = self.distance_to_listed_key(credential) else {
+            return Err(refusal);
+        };
+
+        // Each endorsement before the listed key must be signed with the key of the next one.
+        let signers = credential.chain().skip(1);
+        for (endorsement, signer) in credential.chain().zip(signers).take(distance) {
+            if !endorsement.is_signed_by(&signer.key, self.cluster) {
+                return Err(refusal);
+            }
         }
+
+        Ok(())
     }
 
     /// Returns how many endorsements precede the first listed key, if they are all permitted. It
     /// does not check their signatures.
     fn distance_to_listed_key(&self, credential: &Credential) -> Option<usize> {
-        // Once the chain has reached a listed node, only that node's earlier keys may follow.
+        // The listed node that the chain has reached with a key other than its listed one.
         let mut listed_node = None;
+        // True while the chain consists only of keys of the credential's own node.
+        let mut is_own_key = true;
+
         for (index, endorsement) in credential.chain().enumerate() {
-            if self.removed.contains_key(&endorsement.node)
-                || listed_node.is_some_and(|node| node != endorsement.node)
-            {
+            // A key of a removed node supports no credential.
+            if self.removed.contains_key(&endorsement.node) {
                 return None;
             }
+
+            // Once the chain has reached a listed node, only that node's earlier keys may follow.
+            if listed_node.is_some_and(|node| node != endorsement.node) {
+                return None;
+            }
+
+            if endorsement.node != credential.node() {
+                is_own_key = false;
+            }
+
             match self.members.get(&endorsement.node) {
+                // Any node may endorse its own next key. Only a full node may endorse other nodes.
                 Some(entry) if entry.key == endorsement.key => {
-                    let is_own_key = credential
-                        .chain()
-                        .take(index + 1)
-                        .all(|e| e.node == credential.node());
-                    return (is_own_key || entry.role == Role::Full).then_some(index);
+                    let may_endorse = is_own_key || entry.role == Role::Full;
+                    return may_endorse.then_some(index);
                 }
+                // The node may have rotated its key. Its listed key must then follow in the chain.
                 Some(_) => listed_node = Some(endorsement.node),
+                // The local list may lack a new full node. This needs the records, which contain
+                // the removed nodes.
                 None if self.has_records && endorsement.role == Role::Full => {}
                 None => return None,
             }
         }
+
         None
     }
 }

@@ -1,8 +1,7 @@
 //! The text form of a join token: `PEERTKN-2-<cluster id>-<server digest>-<secret>`.
 //!
 //! The digest authenticates the cluster, and the secret authenticates the joining node: see
-//! [`peer_crypto::TokenSecret`]. Errors and
-//! `Debug` output never contain the secret.
+//! [`peer_crypto::TokenSecret`]. Errors and `Debug` output never contain the secret.
 
 use super::random::{self, RandomError};
 use peer_crypto::{ClientKey, ServerDigest, TokenSecret};
@@ -35,12 +34,14 @@ pub enum TokenError {
     Prefix,
     /// The token has this version, which is newer than this build or not a number.
     #[error(
-        "the token has version {0:?}, but this build reads only version {VERSION}: upgrade peer on this node"
+        "the token has version {0:?}, but this build reads only version {VERSION}: \
+         upgrade peer on this node"
     )]
     Version(String),
     /// The token has this version, which is older than this build reads.
     #[error(
-        "the token has version {0}, which is older than this build reads ({VERSION}): upgrade peer on the node that printed it"
+        "the token has version {0}, which is older than this build reads ({VERSION}): \
+         upgrade peer on the node that printed it"
     )]
     OlderVersion(u32),
     /// A part of the token is too short.
@@ -85,36 +86,27 @@ impl Token {
         if text.is_empty() {
             return Err(TokenError::Empty);
         }
+
         let mut parts = text.split('-');
         match parts.next() {
             Some(PREFIX) => {}
             Some("SWMTKN") => return Err(TokenError::Swarm),
             _ => return Err(TokenError::Prefix),
         }
-        match parts.next() {
-            Some(version) if version == VERSION.to_string() => {}
-            Some("") | None => return Err(TokenError::Prefix),
-            Some(other) => {
-                return Err(match other.parse() {
-                    Ok(older @ ..VERSION) => TokenError::OlderVersion(older),
-                    _ => TokenError::Version(other.chars().take(8).collect()),
-                });
-            }
+        check_version(parts.next().unwrap_or_default())?;
+
+        let cluster = parse_part("cluster id", parts.next().unwrap_or_default())?;
+        let digest = parse_part("digest", parts.next().unwrap_or_default())?;
+        let secret = parse_part("secret", parts.next().unwrap_or_default())?;
+        if parts.next().is_some() {
+            return Err(TokenError::Malformed("end"));
         }
-        let cluster =
-            ClusterId::from_u128(parse_part("cluster id", parts.next().unwrap_or_default())?);
-        let server =
-            ServerDigest(parse_part("digest", parts.next().unwrap_or_default())?.to_be_bytes());
-        let key = ClientKey(parse_part("secret", parts.next().unwrap_or_default())?.to_be_bytes());
-        let token = Self {
-            cluster,
-            server,
-            key,
-        };
-        match parts.next() {
-            None => Ok(token),
-            Some(_) => Err(TokenError::Malformed("end")),
-        }
+
+        Ok(Self {
+            cluster: ClusterId::from_u128(cluster),
+            server: ServerDigest(digest.to_be_bytes()),
+            key: ClientKey(secret.to_be_bytes()),
+        })
     }
 
     /// Returns the cluster that the token belongs to.
@@ -138,6 +130,20 @@ impl Token {
     }
 }
 
+fn check_version(text: &str) -> Result<(), TokenError> {
+    if text == VERSION.to_string() {
+        return Ok(());
+    }
+    if text.is_empty() {
+        return Err(TokenError::Prefix);
+    }
+
+    match text.parse() {
+        Ok(older @ ..VERSION) => Err(TokenError::OlderVersion(older)),
+        _ => Err(TokenError::Version(text.chars().take(8).collect())),
+    }
+}
+
 /// Parses 128 bits in the text format of ids.
 fn parse_part(part: &'static str, text: &str) -> Result<u128, TokenError> {
     if text.len() < ID_TEXT_LEN {
@@ -147,6 +153,7 @@ fn parse_part(part: &'static str, text: &str) -> Result<u128, TokenError> {
             expected: ID_TEXT_LEN,
         });
     }
+
     text.parse()
         .map(TokenId::as_u128)
         .map_err(|_| TokenError::Malformed(part))
@@ -154,8 +161,10 @@ fn parse_part(part: &'static str, text: &str) -> Result<u128, TokenError> {
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [server, key] =
-            [self.server.0, self.key.0].map(|bytes| TokenId::from_u128(u128::from_be_bytes(bytes)));
+        // These are not ids, but they use the same text format.
+        let server = TokenId::from_u128(u128::from_be_bytes(self.server.0));
+        let key = TokenId::from_u128(u128::from_be_bytes(self.key.0));
+
         write!(f, "{PREFIX}-{VERSION}-{}-{server}-{key}", self.cluster)
     }
 }
@@ -168,6 +177,7 @@ impl fmt::Debug for Token {
 
 impl FromStr for Token {
     type Err = TokenError;
+
     fn from_str(text: &str) -> Result<Self, TokenError> {
         Self::parse(text)
     }
