@@ -60,7 +60,11 @@ pub enum DataDirError {
         error: io::Error,
     },
     /// Another agent holds the lock.
-    #[error("{} is in use by another agent{}", dir.display(), pid.map(|p| format!(" (pid {p})")).unwrap_or_default())]
+    #[error(
+        "{} is in use by another agent{}",
+        dir.display(),
+        pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
+    )]
     InUse {
         /// The data directory.
         dir: PathBuf,
@@ -76,7 +80,11 @@ pub enum DataDirError {
         reason: String,
     },
     /// The identity file was written by a newer build.
-    #[error("{} has version {found}, but this build reads only version {VERSION}: upgrade peer on this node", path.display())]
+    #[error(
+        "{} has version {found}, but this build reads only version {VERSION}: \
+         upgrade peer on this node",
+        path.display()
+    )]
     NewerVersion {
         /// The identity file.
         path: PathBuf,
@@ -84,7 +92,11 @@ pub enum DataDirError {
         found: u64,
     },
     /// The identity file has an old format that this build no longer reads.
-    #[error("{} has version {found}, which is older than this build reads ({VERSION}): use the peer version that wrote it, or start with an empty directory", path.display())]
+    #[error(
+        "{} has version {found}, which is older than this build reads ({VERSION}): \
+         use the peer version that wrote it, or start with an empty directory",
+        path.display()
+    )]
     OlderVersion {
         /// The identity file.
         path: PathBuf,
@@ -92,7 +104,10 @@ pub enum DataDirError {
         found: u64,
     },
     /// The identity file exists, but the keys are missing.
-    #[error("{} is missing, but {IDENTITY} exists: restore it, or start with an empty directory", path.display())]
+    #[error(
+        "{} is missing, but {IDENTITY} exists: restore it, or start with an empty directory",
+        path.display()
+    )]
     Missing {
         /// The missing file.
         path: PathBuf,
@@ -107,13 +122,21 @@ pub enum DataDirError {
     #[error(transparent)]
     Unlock(#[from] UnlockError),
     /// The node has left its cluster, and the operator has not allowed a new membership.
-    #[error("this node has left its cluster or was removed, and its keys and state were erased: to create or join a cluster, delete {} and start the agent again", marker.display())]
+    #[error(
+        "this node has left its cluster or was removed, and its keys and state were erased: \
+         to create or join a cluster, delete {} and start the agent again",
+        marker.display()
+    )]
     Left {
         /// The file that records this.
         marker: PathBuf,
     },
     /// The state file exists, but the identity file is missing.
-    #[error("{} holds a node's state, but {IDENTITY} is missing: restore it, or start with an empty directory", dir.display())]
+    #[error(
+        "{} holds a node's state, but {IDENTITY} is missing: restore it, \
+         or start with an empty directory",
+        dir.display()
+    )]
     LostIdentity {
         /// The data directory.
         dir: PathBuf,
@@ -133,6 +156,7 @@ pub struct DataDir {
     _lock: Lock,
 }
 
+/// The content of [`IDENTITY`].
 #[derive(Serialize, Deserialize)]
 struct IdentityFile {
     version: u64,
@@ -149,6 +173,7 @@ impl DataDir {
     pub fn open(path: impl AsRef<Path>) -> Result<Self, DataDirError> {
         let path = path.as_ref().to_owned();
         check_version(&path)?;
+
         create_private_dir(&path)?;
         let lock = take_lock(&path)?;
         let dir = Self {
@@ -156,12 +181,14 @@ impl DataDir {
             keys: Mutex::default(),
             _lock: lock,
         };
+
         if dir.read_private(REMOVAL_MARKER)?.is_some() {
             dir.remove_identity()?;
         }
         if dir.has_left() {
             dir.remove_member_files()?;
         }
+
         Ok(dir)
     }
 
@@ -178,8 +205,8 @@ impl DataDir {
         }
     }
 
-    /// Checks that the identity in `path`, if there is one, can be loaded. It neither creates, locks
-    /// nor changes the directory.
+    /// Checks that the identity in `path`, if there is one, can be loaded. It neither creates,
+    /// locks nor changes the directory.
     pub fn verify(path: &Path) -> Result<(), DataDirError> {
         let unlocked = match File::open(path) {
             Ok(file) => Lock(file),
@@ -191,13 +218,14 @@ impl DataDir {
                 });
             }
         };
-        Self {
+
+        let dir = Self {
             path: path.to_owned(),
             keys: Mutex::default(),
             _lock: unlocked,
-        }
-        .load()
-        .map(drop)
+        };
+        dir.load()?;
+        Ok(())
     }
 
     /// Returns whether the directory holds a node identity.
@@ -213,35 +241,32 @@ impl DataDir {
                 marker: self.path.join(LEFT),
             });
         }
+
         let Some(text) = self.read_if_exists(IDENTITY)? else {
-            let has_state = self.state_path().exists();
-            return if has_state {
-                Err(DataDirError::LostIdentity {
+            if self.state_path().exists() {
+                return Err(DataDirError::LostIdentity {
                     dir: self.path.clone(),
-                })
-            } else {
-                Ok(None)
-            };
+                });
+            }
+            return Ok(None);
         };
         let file = self.parse_identity(&text)?;
+
         let mut keys = self.keys();
-        let locked = || DataDirError::Locked {
-            path: self.path.join(NODE_KEYS),
+        let Some(bytes) = self.read_key_file()?.open(keys.unlock_key.as_ref())? else {
+            return Err(DataDirError::Locked {
+                path: self.path.join(NODE_KEYS),
+            });
         };
-        let bytes = self
-            .read_key_file()?
-            .open(keys.unlock_key.as_ref())?
-            .ok_or_else(locked)?;
         let identity: Identity = codec::decode(&bytes, MAX_FILE_BYTES as usize)
             .map_err(|error| self.corrupt(NODE_KEYS, error.to_string()))?;
-        if !identity.is_consistent()
-            || (identity.node(), identity.cluster()) != (file.node_id, file.cluster_id)
-        {
-            return Err(self.corrupt(
-                NODE_KEYS,
-                format!("the keys do not match the node in {IDENTITY}"),
-            ));
+
+        let is_same_node = identity.node() == file.node_id && identity.cluster() == file.cluster_id;
+        if !identity.is_consistent() || !is_same_node {
+            let reason = format!("the keys do not match the node in {IDENTITY}");
+            return Err(self.corrupt(NODE_KEYS, reason));
         }
+
         keys.identity = Some(identity.clone());
         Ok(Some(identity))
     }
@@ -251,6 +276,7 @@ impl DataDir {
         let mut keys = self.keys();
         self.write_key_file(identity, keys.unlock_key.as_ref())?;
         keys.identity = Some(identity.clone());
+
         let file = IdentityFile {
             version: VERSION,
             cluster_id: identity.cluster(),
@@ -284,9 +310,11 @@ impl DataDir {
     pub fn set_unlock_key(&self, key: Option<UnlockKey>) -> Result<(), DataDirError> {
         let mut keys = self.keys();
         keys.unlock_key = key;
-        keys.identity.as_ref().map_or(Ok(()), |identity| {
-            self.write_key_file(identity, keys.unlock_key.as_ref())
-        })
+
+        match &keys.identity {
+            Some(identity) => self.write_key_file(identity, keys.unlock_key.as_ref()),
+            None => Ok(()),
+        }
     }
 
     fn keys(&self) -> MutexGuard<'_, Keys> {
@@ -294,10 +322,12 @@ impl DataDir {
     }
 
     fn read_key_file(&self) -> Result<KeyFile, DataDirError> {
-        let missing = || DataDirError::Missing {
-            path: self.path.join(NODE_KEYS),
+        let Some(bytes) = self.read_private(NODE_KEYS)? else {
+            return Err(DataDirError::Missing {
+                path: self.path.join(NODE_KEYS),
+            });
         };
-        let bytes = self.read_private(NODE_KEYS)?.ok_or_else(missing)?;
+
         codec::decode(&bytes, MAX_FILE_BYTES as usize)
             .map_err(|error| self.corrupt(NODE_KEYS, error.to_string()))
     }
@@ -308,22 +338,28 @@ impl DataDir {
         key: Option<&UnlockKey>,
     ) -> Result<(), DataDirError> {
         let plaintext = codec::encode(identity);
+
         // Skip an unchanged file, so that an agent can restart on a full disk.
-        if self
-            .read_key_file()
-            .is_ok_and(|file| file.holds(&plaintext, key))
+        if let Ok(existing) = self.read_key_file()
+            && existing.holds(&plaintext, key)
         {
             return Ok(());
         }
+
         let file = KeyFile::new(plaintext, key)
             .map_err(|error| self.io(NODE_KEYS, io::Error::other(error)))?;
+
+        // Open the previous file while it still has a name, to erase its keys after the rename.
         let replaced = OpenOptions::new()
             .write(true)
             .open(self.path.join(NODE_KEYS));
         self.write_private(NODE_KEYS, &codec::encode(&file))?;
-        if let Ok(Err(error)) = replaced.map(overwrite_unlinked) {
+        if let Ok(replaced) = replaced
+            && let Err(error) = overwrite_unlinked(replaced)
+        {
             tracing::warn!(%error, "cannot overwrite the previous content of {NODE_KEYS}");
         }
+
         Ok(())
     }
 
@@ -341,10 +377,10 @@ impl DataDir {
     /// One rename ends the membership, so this is atomic and needs no free disk space. If the rest
     /// is interrupted, the next [`Self::open`] completes it.
     pub fn leave_cluster(&self) -> Result<(), DataDirError> {
-        let renamed = fs::rename(self.path.join(IDENTITY), self.path.join(LEFT));
-        renamed
-            .and_then(|()| sync_dir(&self.path))
-            .map_err(|e| self.io(IDENTITY, e))?;
+        fs::rename(self.path.join(IDENTITY), self.path.join(LEFT))
+            .map_err(|error| self.io(IDENTITY, error))?;
+        sync_dir(&self.path).map_err(|error| self.io(IDENTITY, error))?;
+
         self.remove_member_files()
     }
 
@@ -380,30 +416,35 @@ impl DataDir {
     /// Replaces a file atomically and durably. Only the current user can read it.
     pub fn write_private(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         // Skip unchanged files, so that an agent can restart on a full disk.
-        if self
-            .read_private(name)
-            .is_ok_and(|existing| existing.as_deref() == Some(bytes))
+        if let Ok(Some(existing)) = self.read_private(name)
+            && existing == bytes
         {
             return Ok(());
         }
-        let temporary = format!("{name}.new");
-        let write = || -> io::Result<()> {
-            let mut file = create_private_file(&self.path.join(&temporary))?;
-            file.write_all(bytes)?;
-            file.sync_all()?;
-            fs::rename(self.path.join(&temporary), self.path.join(name))?;
-            sync_dir(&self.path)
-        };
-        write().map_err(|e| self.io(name, e))
+
+        self.replace_file(name, bytes)
+            .map_err(|error| self.io(name, error))
+    }
+
+    /// Writes a temporary file and renames it, so that a crash leaves the old or the new content.
+    fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let temporary = self.path.join(format!("{name}.new"));
+        let mut file = create_private_file(&temporary)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+
+        fs::rename(&temporary, self.path.join(name))?;
+        sync_dir(&self.path)
     }
 
     /// Reads a file written by [`Self::write_private`]. Returns `None` if it does not exist.
     pub fn read_private(&self, name: &str) -> Result<Option<Vec<u8>>, DataDirError> {
         let file = match File::open(self.path.join(name)) {
             Ok(file) => file,
-            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(self.io(name, e)),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(self.io(name, error)),
         };
+
         let mut bytes = Vec::new();
         file.take(MAX_FILE_BYTES + 1)
             .read_to_end(&mut bytes)
@@ -414,15 +455,14 @@ impl DataDir {
                 format!("longer than the {MAX_FILE_BYTES} bytes allowed"),
             ));
         }
+
         Ok(Some(bytes))
     }
 
     /// Removes a file durably. A missing file is not an error.
     pub fn remove_private(&self, name: &str) -> Result<(), DataDirError> {
-        match fs::remove_file(self.path.join(name)) {
-            Err(e) if e.kind() != ErrorKind::NotFound => Err(self.io(name, e)),
-            _ => sync_dir(&self.path).map_err(|e| self.io(name, e)),
-        }
+        remove_if_exists(&self.path.join(name)).map_err(|error| self.io(name, error))?;
+        sync_dir(&self.path).map_err(|error| self.io(name, error))
     }
 
     /// Deletes the lock file and closes the directory. The next [`Self::open`] creates a new lock
@@ -434,6 +474,7 @@ impl DataDir {
     fn parse_identity(&self, text: &str) -> Result<IdentityFile, DataDirError> {
         // Check the version first, because a newer file may have a different structure.
         check_version(&self.path)?;
+
         let value: serde_json::Value =
             serde_json::from_str(text).map_err(|e| self.corrupt(IDENTITY, e.to_string()))?;
         if !value.get("version").is_some_and(serde_json::Value::is_u64) {
@@ -442,6 +483,7 @@ impl DataDir {
                 "not a peer identity file: it has no version".to_owned(),
             ));
         }
+
         serde_json::from_value(value).map_err(|e| self.corrupt(IDENTITY, e.to_string()))
     }
 
@@ -473,16 +515,21 @@ impl DataDir {
 /// the identity is loaded.
 fn check_version(dir: &Path) -> Result<(), DataDirError> {
     let path = dir.join(IDENTITY);
-    let reader = File::open(&path)
-        .ok()
-        .map(|file| io::BufReader::new(file.take(MAX_FILE_BYTES)));
-    let value =
-        reader.and_then(|reader| serde_json::from_reader::<_, serde_json::Value>(reader).ok());
-    match value.and_then(|value| value.get("version")?.as_u64()) {
+
+    match stated_version(&path) {
         Some(VERSION) | None => Ok(()),
         Some(found @ ..VERSION) => Err(DataDirError::OlderVersion { path, found }),
         Some(found) => Err(DataDirError::NewerVersion { path, found }),
     }
+}
+
+/// Returns the field `version` of a JSON file, or `None` if it cannot be read.
+fn stated_version(path: &Path) -> Option<u64> {
+    let file = File::open(path).ok()?;
+    let reader = io::BufReader::new(file.take(MAX_FILE_BYTES));
+    let value: serde_json::Value = serde_json::from_reader(reader).ok()?;
+
+    value.get("version")?.as_u64()
 }
 
 /// Fills a file that has no name anymore with zeros, so that its freed blocks do not keep keys. A
@@ -492,6 +539,7 @@ fn overwrite_unlinked(mut file: File) -> io::Result<()> {
     if metadata.nlink() > 0 {
         return Ok(());
     }
+
     io::copy(&mut io::repeat(0).take(metadata.len()), &mut file)?;
     file.sync_data()
 }
@@ -499,10 +547,8 @@ fn overwrite_unlinked(mut file: File) -> io::Result<()> {
 /// Creates an empty file with mode 0600. Replaces any existing file, such as the remains of an
 /// interrupted write.
 pub fn create_private_file(path: &Path) -> io::Result<File> {
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    remove_if_exists(path)?;
+
     OpenOptions::new()
         .read(true)
         .write(true)
@@ -511,40 +557,54 @@ pub fn create_private_file(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
+fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
 /// Makes renames and creations in this directory durable.
 pub fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Creates the directory with mode 0700, or restricts the mode of an existing one.
 fn create_private_dir(path: &Path) -> Result<(), DataDirError> {
-    let io_error = |error| DataDirError::Io {
+    let result = match fs::metadata(path) {
+        Ok(metadata) if metadata.is_dir() => restrict_mode(path, metadata.permissions()),
+        Ok(_) => Err(ErrorKind::NotADirectory.into()),
+        Err(error) if error.kind() == ErrorKind::NotFound => create_dir_durably(path),
+        Err(error) => Err(error),
+    };
+
+    result.map_err(|error| DataDirError::Io {
         path: path.to_owned(),
         error,
-    };
-    match fs::metadata(path) {
-        Ok(meta) if !meta.is_dir() => Err(io_error(ErrorKind::NotADirectory.into())),
-        Ok(meta) => {
-            // Restrict the mode only if the directory is empty or was used by an agent. The files
-            // are private in any case.
-            let is_dedicated = path.join(LOCK).exists() || is_empty(path).map_err(io_error)?;
-            if meta.permissions().mode() & 0o077 != 0 && is_dedicated {
-                fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(io_error)?;
-            }
-            Ok(())
-        }
-        Err(e) if e.kind() == ErrorKind::NotFound => {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(path)
-                .map_err(io_error)?;
-            path.parent()
-                .filter(|p| !p.as_os_str().is_empty())
-                .map_or(Ok(()), sync_dir)
-                .map_err(io_error)
-        }
-        Err(e) => Err(io_error(e)),
+    })
+}
+
+/// Sets the mode 0700, but only if the directory is empty or was used by an agent. The files are
+/// private in any case.
+fn restrict_mode(dir: &Path, current: Permissions) -> io::Result<()> {
+    let is_dedicated = dir.join(LOCK).exists() || is_empty(dir)?;
+    let is_open_to_others = current.mode() & 0o077 != 0;
+
+    if is_dedicated && is_open_to_others {
+        fs::set_permissions(dir, Permissions::from_mode(0o700))?;
     }
+    Ok(())
+}
+
+fn create_dir_durably(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+
+    if let Some(parent) = path.parent()
+        && !parent.as_os_str().is_empty()
+    {
+        sync_dir(parent)?;
+    }
+    Ok(())
 }
 
 fn is_empty(dir: &Path) -> io::Result<bool> {
@@ -563,12 +623,14 @@ impl Drop for Lock {
     }
 }
 
+/// Locks the directory without waiting, and records this process's id in the lock file.
 fn take_lock(dir: &Path) -> Result<Lock, DataDirError> {
     let path = dir.join(LOCK);
     let io_error = |error| DataDirError::Io {
         path: path.clone(),
         error,
     };
+
     let mut file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -577,27 +639,35 @@ fn take_lock(dir: &Path) -> Result<Lock, DataDirError> {
         .mode(0o600)
         .open(&path)
         .map_err(io_error)?;
+
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(Errno::WOULDBLOCK) => {
-            let mut pid_text = String::new();
-            let read = (&file).take(32).read_to_string(&mut pid_text);
-            let pid = read.ok().and_then(|_| pid_text.trim().parse().ok());
             return Err(DataDirError::InUse {
                 dir: dir.to_owned(),
-                pid,
+                pid: read_pid(&file),
             });
         }
-        Err(e) => return Err(io_error(e.into())),
+        Err(error) => return Err(io_error(error.into())),
     }
+
     // The pid is used only in error messages. The lock itself is the `flock`.
-    if let Err(error) = file
-        .set_len(0)
-        .and_then(|()| writeln!(file, "{}", std::process::id()))
-    {
+    if let Err(error) = write_pid(&mut file) {
         tracing::warn!(%error, "cannot write the pid to {}", path.display());
     }
+
     Ok(Lock(file))
+}
+
+fn read_pid(lock_file: &File) -> Option<u32> {
+    let mut text = String::new();
+    lock_file.take(32).read_to_string(&mut text).ok()?;
+    text.trim().parse().ok()
+}
+
+fn write_pid(lock_file: &mut File) -> io::Result<()> {
+    lock_file.set_len(0)?;
+    writeln!(lock_file, "{}", std::process::id())
 }
 
 #[cfg(test)]

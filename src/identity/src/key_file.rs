@@ -47,10 +47,11 @@ impl KeyFile {
 
     /// Returns true if the file holds `plaintext`, protected by exactly `key`.
     pub fn holds(&self, plaintext: &[u8], key: Option<&UnlockKey>) -> bool {
-        self.is_locked() == key.is_some()
-            && self
-                .open(key)
-                .is_ok_and(|opened| opened.as_deref() == Some(plaintext))
+        if self.is_locked() != key.is_some() {
+            return false;
+        }
+
+        matches!(self.open(key), Ok(Some(opened)) if opened == plaintext)
     }
 }
 
