@@ -79,11 +79,15 @@ impl Canary {
     /// Returns the percentage of the traffic for the additional slots, or `None` if there are none.
     /// An abort takes effect at once, even without a leader.
     pub fn traffic_share(&self, command: Option<&CanaryCommand>) -> Option<u8> {
-        (!self.slots.is_empty()).then_some(if self.is_aborted_by(command) {
-            0
+        if self.slots.is_empty() {
+            return None;
+        }
+
+        if self.is_aborted_by(command) {
+            Some(0)
         } else {
-            self.percent
-        })
+            Some(self.percent)
+        }
     }
 
     /// Returns true if `command` requests the rollback of this release.
@@ -97,6 +101,7 @@ impl Canary {
         if !self.phase.is_active() {
             return self;
         }
+
         Self {
             phase: CanaryPhase::Aborted,
             percent: 0,

@@ -20,8 +20,18 @@ pub fn status_moves_forward(old: &TaskStatus, new: &TaskStatus) -> bool {
 /// This prevents two leaders from acting at the same time under two consecutive voter sets.
 pub fn majorities_intersect(a: &BTreeSet<NodeId>, b: &BTreeSet<NodeId>) -> bool {
     let shared = a.intersection(b).count();
-    let shared_needed = |x: &BTreeSet<NodeId>| (x.len() / 2 + 1).saturating_sub(x.len() - shared);
-    shared_needed(a) + shared_needed(b) > shared
+
+    // Two majorities can be disjoint only if there are enough shared nodes to supply both.
+    shared_voters_needed(a.len(), shared) + shared_voters_needed(b.len(), shared) > shared
+}
+
+/// Returns how many of its `shared` nodes a set of `voters` nodes needs for a majority, if that
+/// majority includes all of its other nodes.
+fn shared_voters_needed(voters: usize, shared: usize) -> usize {
+    let majority = voters / 2 + 1;
+    let unshared = voters - shared;
+
+    majority.saturating_sub(unshared)
 }
 
 /// Returns true if `phase` ends an attempt.
@@ -32,11 +42,13 @@ pub fn is_terminal(phase: TaskPhase) -> bool {
 /// Checks P2 and P3 for a leader's update of a task. The id, service, slot and revision do not
 /// change. An assigned node does not change. The desired state never moves backward.
 pub fn task_moves_forward(old: &Task, new: &Task) -> bool {
-    let same = old.id == new.id
+    let is_same_task = old.id == new.id
         && old.service == new.service
         && old.slot == new.slot
         && old.revision == new.revision;
-    same && (old.node.is_none() || old.node == new.node) && old.desired <= new.desired
+    let keeps_node = old.node.is_none() || old.node == new.node;
+
+    is_same_task && keeps_node && old.desired <= new.desired
 }
 
 /// Checks U3 for a leader's update of a rollout.
@@ -48,36 +60,46 @@ pub fn task_moves_forward(old: &Task, new: &Task) -> bool {
 /// - A canary release never returns to an earlier step, and never changes its outcome. That also
 ///   holds when scaling carries it into another rollout.
 pub fn rollout_moves_forward(old: &Rollout, new: &Rollout) -> bool {
+    let is_same_rollout = old.to == new.to && old.started == new.started;
+
+    let is_canary_valid = match (&old.canary, &new.canary) {
+        (Some(before), Some(after)) if before.id == after.id => canary_moves_forward(before, after),
+        (None, None) => true,
+        // Only a new rollout may add, remove or replace the release.
+        _ => !is_same_rollout,
+    };
+    if !is_canary_valid {
+        return false;
+    }
+
+    // The other rules apply only within one rollout.
+    if !is_same_rollout {
+        return true;
+    }
+
+    let rollback_began = old.state == RolloutState::Updating && new.state.is_rollback();
+    let keeps_failures = rollback_began || new.failed.is_superset(&old.failed);
+
+    is_transition_allowed(old.state, new.state) && keeps_failures && old.from == new.from
+}
+
+fn is_transition_allowed(old: RolloutState, new: RolloutState) -> bool {
     use RolloutState::{
         Completed, Paused, RollbackCompleted, RollbackPaused, RollbackStarted, Updating,
     };
-    let same_release = old
-        .canary
-        .as_ref()
-        .zip(new.canary.as_ref())
-        .filter(|(old, new)| old.id == new.id);
-    if (old.to, old.started) != (new.to, new.started) {
-        return same_release.is_none_or(|(old, new)| canary_moves_forward(old, new));
-    }
-    let rollback_began = old.state == Updating && new.state.is_rollback();
-    let transition_allowed = match old.state {
+
+    match old {
         // Any state may follow: a rollback that has nothing to replace completes immediately.
         Updating => true,
-        RollbackStarted => matches!(
-            new.state,
-            RollbackStarted | RollbackPaused | RollbackCompleted
-        ),
-        Paused | Completed | RollbackPaused | RollbackCompleted => new.state == old.state,
-    };
-    let canary_advances = same_release.map_or(old.canary == new.canary, |(old, new)| {
-        canary_moves_forward(old, new)
-    });
-    let keeps_failures = rollback_began || new.failed.is_superset(&old.failed);
-    transition_allowed && canary_advances && keeps_failures && old.from == new.from
+        RollbackStarted => new.is_rollback(),
+        Paused | Completed | RollbackPaused | RollbackCompleted => new == old,
+    }
 }
 
 fn canary_moves_forward(old: &Canary, new: &Canary) -> bool {
-    old.step <= new.step && (old.outcome.is_none() || old.outcome == new.outcome)
+    let keeps_outcome = old.outcome.is_none() || old.outcome == new.outcome;
+
+    old.step <= new.step && keeps_outcome
 }
 
 #[cfg(test)]

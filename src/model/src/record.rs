@@ -38,10 +38,12 @@ impl Hlc {
     pub fn new(wall: WallTime, counter: u16) -> Self {
         Self(wall.0 << 16 | u64::from(counter))
     }
+
     /// Returns the wall-clock part.
     pub fn wall(self) -> WallTime {
         WallTime(self.0 >> 16)
     }
+
     /// Returns the counter part.
     pub fn counter(self) -> u16 {
         self.0 as u16
@@ -316,13 +318,13 @@ pub struct LogId {
 impl LogId {
     /// Splits a record's author and `seq` into the log and the record's number in that log.
     pub fn from_seq(author: NodeId, seq: u64) -> (Self, u32) {
-        (
-            Self {
-                author,
-                generation: (seq >> 32) as u32,
-            },
-            seq as u32,
-        )
+        let log = Self {
+            author,
+            generation: (seq >> 32) as u32,
+        };
+        let number = seq as u32;
+
+        (log, number)
     }
 
     /// Returns the `seq` of the record with this number in the log.
@@ -347,8 +349,10 @@ impl Record {
 
     /// Returns the encoded size of the value, including the fields that this build cannot read.
     pub fn value_len(&self) -> usize {
-        self.value.as_ref().map_or(0, Value::encoded_len)
-            + self.extension.as_ref().map_or(0, |raw| raw.bytes.len())
+        let known = self.value.as_ref().map_or(0, Value::encoded_len);
+        let unknown = self.extension.as_ref().map_or(0, |raw| raw.bytes.len());
+
+        known + unknown
     }
 
     /// Returns the latest time in the record.
@@ -359,14 +363,14 @@ impl Record {
     /// Returns true if this is an operator's write that a leader has confirmed. The leader stamps
     /// it with its term and with a timestamp whose counter is zero.
     pub fn is_confirmed(&self) -> bool {
-        !self.lineage.is_empty()
-            && self.stamp.term != Term::ZERO
-            && self.stamp.hlc.counter() == 0
-            && !self.is_release()
+        let is_operator_write = !self.lineage.is_empty();
+        let has_leader_stamp = self.stamp.term != Term::ZERO && self.stamp.hlc.counter() == 0;
+
+        is_operator_write && has_leader_stamp && !self.is_release()
     }
 
-    /// Returns true if this record replaces a confirmed tombstone that every member has. It has that
-    /// tombstone's term and timestamp, and ends the history of the key.
+    /// Returns true if this record replaces a confirmed tombstone that every member has. It has
+    /// that tombstone's term and timestamp, and ends the history of the key.
     pub fn is_release(&self) -> bool {
         self.lineage.head().is_some_and(WriteId::is_release)
     }
@@ -382,7 +386,8 @@ impl Record {
     }
 
     /// Returns true if this is an operator's write that no leader has confirmed. Its stamp has the
-    /// term and the timestamp of the version that it is based on, with the counter increased by one.
+    /// term and the timestamp of the version that it is based on, with the counter increased by
+    /// one.
     pub fn is_proposal(&self) -> bool {
         !self.lineage.is_empty() && !self.is_confirmed() && !self.is_release()
     }
@@ -390,12 +395,16 @@ impl Record {
     /// Returns true if this is a provisional task as its own node wrote it. Such a record has no
     /// term, so every write of a leader replaces it.
     pub fn is_provisional_task(&self) -> bool {
-        let is_own = |task: &Task| task.is_provisional && task.node == Some(self.stamp.author);
-        self.stamp.term == Term::ZERO
-            && matches!(&self.value, Some(Value::Task(task)) if is_own(task))
+        let Some(Value::Task(task)) = &self.value else {
+            return false;
+        };
+
+        let is_from_own_node = task.node == Some(self.stamp.author);
+        task.is_provisional && is_from_own_node && self.stamp.term == Term::ZERO
     }
 
-    /// Returns true if the leader made this version of an ordered key without an operator's request.
+    /// Returns true if the leader made this version of an ordered key without an operator's
+    /// request.
     pub fn is_automatic(&self) -> bool {
         match &self.value {
             Some(Value::Volume(binding)) => binding.is_automatic,
@@ -411,56 +420,61 @@ impl Key {
     /// from the disk or the network must check this.
     pub fn matches_value(&self, value: &Value) -> bool {
         match (self, value) {
-            (Key::Cluster, Value::Cluster(_)) | (Key::VoterSet, Value::VoterSet(_)) => true,
+            // These values repeat the fields of their key.
             (Key::Admission(id), Value::Admission(admission)) => admission.node == *id,
             (Key::JoinToken(id), Value::JoinToken(token)) => token.id() == *id,
-            (Key::TaskHistoryLimit, Value::TaskHistoryLimit(_)) => true,
-            (Key::MetricsToken, Value::MetricsToken(_)) => true,
-            (Key::KeyRotation, Value::KeyRotation(_)) | (Key::CurrentKey, Value::CurrentKey(_)) => {
-                true
-            }
             (Key::ClusterKey(id), Value::ClusterKey(key)) => key.id == *id,
-            (Key::KeyGrant(..), Value::KeyGrant(_)) => true,
-            (Key::NodeDescription(id), Value::NodeDescription(description)) => {
-                description.id == *id
-            }
+            (Key::NodeDescription(id), Value::NodeDescription(node)) => node.id == *id,
             (Key::NodeSpec(id), Value::NodeSpec(spec)) => spec.id == *id,
             (Key::Service(id), Value::Service(service)) => service.id == *id,
-            (Key::Revision(service, id), Value::Revision(r)) => {
-                r.service == *service && r.id == *id
+            (Key::Revision(service, id), Value::Revision(revision)) => {
+                revision.service == *service && revision.id == *id
             }
             (Key::Rollout(id), Value::Rollout(rollout)) => rollout.service == *id,
             (Key::Task(id), Value::Task(task)) => task.id == *id,
             (Key::TaskStatus(id), Value::TaskStatus(status)) => status.task == *id,
             (Key::Audit(id), Value::Audit(entry)) => entry.id == *id,
-            (Key::FormerNode(_), Value::FormerNode(_)) => true,
             (Key::Object(kind, id), Value::Object(object)) => {
                 object.kind == *kind && object.id == *id
             }
-            (Key::NetworkSettings, Value::NetworkSettings(settings)) => settings.validate().is_ok(),
-            (Key::Subnet(id), Value::Subnet(subnet)) => subnet.network == *id && subnet.is_valid(),
             (Key::VirtualIps(id), Value::VirtualIps(virtual_ips)) => virtual_ips.service == *id,
             (Key::NodeBlocks(id), Value::NodeBlocks(blocks)) => blocks.node == *id,
-            (Key::Attachments(_), Value::Attachments(_))
-            | (Key::DiskPressure(_), Value::DiskPressure(_)) => true,
+            (Key::Rebalance(id), Value::Rebalance(rebalance)) => rebalance.service == *id,
+            (Key::ApiClient(name), Value::ApiClient(client)) => client.name == *name,
+            (Key::PushedImage(name), Value::PushedImage(image)) => image.name == *name,
+            (Key::CanaryCommand(id), Value::CanaryCommand(command)) => command.service == *id,
+            (Key::CanaryReport(service, id), Value::CanaryReport(report)) => {
+                report.service == *service && report.canary == *id
+            }
+
+            // These values must also have valid contents.
+            (Key::NetworkSettings, Value::NetworkSettings(settings)) => settings.validate().is_ok(),
+            (Key::Subnet(id), Value::Subnet(subnet)) => subnet.network == *id && subnet.is_valid(),
             (Key::Volume(name), Value::Volume(binding)) => {
                 binding.name == *name && is_valid_volume_name(name)
             }
-            (Key::Rebalance(id), Value::Rebalance(rebalance)) => rebalance.service == *id,
-            (Key::RebalancePolicy, Value::RebalancePolicy(_)) => true,
-            (Key::ApiClient(name), Value::ApiClient(client)) => client.name == *name,
-            (Key::ApiCa, Value::ApiCa(_)) => true,
-            (Key::SwarmSettings, Value::SwarmSettings(_))
-            | (Key::NodeName(_), Value::NodeName(_)) => true,
-            (Key::IngressNetwork, Value::IngressNetwork(_))
-            | (Key::RemovedNodes(_), Value::RemovedNodes(_)) => true,
-            (Key::UnlockKey, Value::UnlockKey(_))
+
+            // These values only need the right type.
+            (Key::Cluster, Value::Cluster(_))
+            | (Key::VoterSet, Value::VoterSet(_))
+            | (Key::TaskHistoryLimit, Value::TaskHistoryLimit(_))
+            | (Key::MetricsToken, Value::MetricsToken(_))
+            | (Key::KeyRotation, Value::KeyRotation(_))
+            | (Key::CurrentKey, Value::CurrentKey(_))
+            | (Key::KeyGrant(..), Value::KeyGrant(_))
+            | (Key::FormerNode(_), Value::FormerNode(_))
+            | (Key::Attachments(_), Value::Attachments(_))
+            | (Key::DiskPressure(_), Value::DiskPressure(_))
+            | (Key::RebalancePolicy, Value::RebalancePolicy(_))
+            | (Key::ApiCa, Value::ApiCa(_))
+            | (Key::SwarmSettings, Value::SwarmSettings(_))
+            | (Key::NodeName(_), Value::NodeName(_))
+            | (Key::IngressNetwork, Value::IngressNetwork(_))
+            | (Key::RemovedNodes(_), Value::RemovedNodes(_))
+            | (Key::UnlockKey, Value::UnlockKey(_))
             | (Key::MinProtocol(_), Value::MinProtocol(())) => true,
-            (Key::PushedImage(name), Value::PushedImage(image)) => image.name == *name,
-            (Key::CanaryCommand(id), Value::CanaryCommand(command)) => command.service == *id,
-            (Key::CanaryReport(service, id), Value::CanaryReport(r)) => {
-                r.service == *service && r.canary == *id
-            }
+
+            // This build cannot check a value that it cannot read.
             (_, Value::Unknown(_)) => true,
             _ => false,
         }
@@ -472,8 +486,8 @@ impl Key {
         self.writer() == Writer::Operator
     }
 
-    /// Returns true if `value` removes a node, or deletes an ordered record of a removed node. Such a
-    /// write needs no order, because it wins over every other version.
+    /// Returns true if `value` removes a node, or deletes an ordered record of a removed node. Such
+    /// a write needs no order, because it wins over every other version.
     pub fn is_final(&self, value: Option<&Value>) -> bool {
         match value {
             Some(value) => matches!(value, Value::NodeSpec(spec) if spec.removed),

@@ -100,13 +100,20 @@ impl RolloutState {
 impl Rollout {
     /// Returns the canary release if the share of its current step applies, but did not in `old`.
     pub fn newly_running_step(&self, old: Option<&Rollout>) -> Option<&Canary> {
-        let running = |canary: &Canary| {
-            (canary.phase == CanaryPhase::Running).then_some((canary.id, canary.step))
-        };
-        let before = old.and_then(|old| running(old.canary.as_ref()?));
+        let canary = self.running_canary()?;
+
+        let before = old.and_then(Rollout::running_canary);
+        let was_running =
+            before.is_some_and(|before| before.id == canary.id && before.step == canary.step);
+
+        if was_running { None } else { Some(canary) }
+    }
+
+    /// Returns the canary release if the share of its current step applies.
+    fn running_canary(&self) -> Option<&Canary> {
         self.canary
             .as_ref()
-            .filter(|canary| running(canary).is_some_and(|step| Some(step) != before))
+            .filter(|canary| canary.phase == CanaryPhase::Running)
     }
 
     /// Returns the canary release while it is in its steps.
@@ -118,10 +125,12 @@ impl Rollout {
 
     /// Starts the automatic rollback of the canary release.
     pub fn reject(&mut self, reason: &str) {
-        (self.state, self.message) = (RolloutState::RollbackStarted, format!("{REJECTED}{reason}"));
+        self.state = RolloutState::RollbackStarted;
+        self.message = format!("{REJECTED}{reason}");
     }
 
-    /// Returns the reason that was passed to [`Rollout::reject`], if this rollout is such a rollback.
+    /// Returns the reason that was passed to [`Rollout::reject`], if this rollout is such a
+    /// rollback.
     pub fn rejection_reason(&self) -> Option<&str> {
         self.message.strip_prefix(REJECTED)
     }
@@ -141,12 +150,10 @@ impl Rollout {
     /// service's `current` revision, so its target is `to`. It never overrides the rejection of a
     /// canary release.
     pub fn target(&self, manual: bool) -> RevisionId {
+        let is_automatic = !manual || self.rejection_reason().is_some();
+
         match self.from {
-            Some(from)
-                if self.state.is_rollback() && (!manual || self.rejection_reason().is_some()) =>
-            {
-                from
-            }
+            Some(from) if self.state.is_rollback() && is_automatic => from,
             _ => self.to,
         }
     }

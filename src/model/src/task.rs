@@ -82,7 +82,12 @@ impl Task {
     /// Returns true if the task has ended and will not run again, given its latest status. Until
     /// then it keeps its reservations and addresses.
     pub fn is_finished(&self, status: Option<&TaskStatus>) -> bool {
-        status.is_some_and(|s| s.has_ended() && (!self.desired.is_live() || s.will_not_restart))
+        let Some(status) = status else {
+            return false;
+        };
+
+        let may_restart = self.desired.is_live() && !status.will_not_restart;
+        status.has_ended() && !may_restart
     }
 }
 
@@ -191,8 +196,8 @@ pub struct TaskStatus {
     pub retry_at: Option<WallTime>,
     /// True if the task has ended and the restart policy allows no further attempt.
     pub will_not_restart: bool,
-    /// The TCP ports on which the current attempt has accepted a connection. `None` if its ports are
-    /// not probed, because it has a health check or is not running yet.
+    /// The TCP ports on which the current attempt has accepted a connection. `None` if its ports
+    /// are not probed, because it has a health check or is not running yet.
     pub open_ports: Option<BTreeSet<u16>>,
     /// The published TCP ports that were probed and have accepted no connection so far.
     pub closed_ports: BTreeSet<u16>,
@@ -208,6 +213,11 @@ pub const ERROR_STOPPED_WHILE_OFFLINE: &str =
 /// Error prefix for an at-most-once task that stopped itself because it lost contact with the
 /// leader.
 pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the leader";
+
+/// Returns true unless `error` shows that an attempt ended for a reason outside its container.
+fn is_crash(error: &str) -> bool {
+    !error.starts_with(ERROR_STOPPED_WHILE_OFFLINE) && !error.starts_with(ERROR_LOST_LEADER_CONTACT)
+}
 
 /// Summary of a finished attempt of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -253,16 +263,14 @@ impl TaskStatus {
     /// image or the node. Attempts that ended because the engine or agent was down, or because
     /// contact with the leader was lost, do not count.
     pub fn crash_count(&self) -> usize {
-        let is_crash = |error: &str| {
-            ![ERROR_STOPPED_WHILE_OFFLINE, ERROR_LOST_LEADER_CONTACT]
-                .iter()
-                .any(|prefix| error.starts_with(prefix))
-        };
-        let past = self
+        let past_crashes = self
             .past_attempts
             .iter()
-            .filter(|past| past.phase >= TaskPhase::Complete && is_crash(&past.error));
-        past.count() + usize::from(self.phase >= TaskPhase::Failed && is_crash(&self.error))
+            .filter(|past| past.phase >= TaskPhase::Complete && is_crash(&past.error))
+            .count();
+        let has_crashed = self.phase >= TaskPhase::Failed && is_crash(&self.error);
+
+        past_crashes + usize::from(has_crashed)
     }
 
     /// Returns true if any attempt has failed, even if a later attempt is running.

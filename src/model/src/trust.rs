@@ -46,7 +46,10 @@ pub struct PublicKey(pub [u8; 32]);
 
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        for byte in self.0 {
+            write!(f, "{byte:02x}")?;
+        }
+        Ok(())
     }
 }
 
@@ -127,22 +130,22 @@ impl JoinToken {
 
     /// Returns whether the token can admit another node.
     pub fn state(&self, generations: TokenGenerations, now: WallTime) -> TokenState {
-        let uses = self
-            .used_by
-            .len()
-            .saturating_sub(usize::from(is_injected(Bug::TokenLimitOffByOne)));
+        let is_rotated = self.generation != generations.of(self.role)
+            && !is_injected(Bug::RotationKeepsIssuedTokens);
+
+        let mut uses = self.used_by.len();
+        if is_injected(Bug::TokenLimitOffByOne) {
+            uses = uses.saturating_sub(1);
+        }
+        let is_used_up = self.max_uses.is_some_and(|limit| uses >= limit as usize);
+
         if self.is_revoked {
             TokenState::Revoked
-        } else if self.generation != generations.of(self.role)
-            && !is_injected(Bug::RotationKeepsIssuedTokens)
-        {
+        } else if is_rotated {
             TokenState::Rotated
         } else if now >= self.expires {
             TokenState::Expired
-        } else if self
-            .max_uses
-            .is_some_and(|max_uses| uses >= max_uses as usize)
-        {
+        } else if is_used_up {
             TokenState::UsedUp
         } else {
             TokenState::Valid
@@ -153,12 +156,10 @@ impl JoinToken {
 impl TokenId {
     /// Returns the id of the token with this public key: the key's first 128 bits.
     pub fn from_key(key: &PublicKey) -> Self {
-        Self::from_u128(
-            key.0
-                .iter()
-                .take(16)
-                .fold(0, |id, byte| id << 8 | u128::from(*byte)),
-        )
+        let mut prefix = [0; 16];
+        prefix.copy_from_slice(&key.0[..16]);
+
+        Self::from_u128(u128::from_be_bytes(prefix))
     }
 }
 
@@ -209,11 +210,13 @@ impl TokenGenerations {
     }
 
     /// Returns the generations after a rotation of the tokens of `roles`.
-    pub fn rotated(self, roles: &BTreeSet<Role>) -> Self {
-        let next = |role: Role| self.of(role).wrapping_add(u64::from(roles.contains(&role)));
-        Self {
-            full: next(Role::Full),
-            worker: next(Role::Worker),
+    pub fn rotated(mut self, roles: &BTreeSet<Role>) -> Self {
+        for role in roles {
+            match role {
+                Role::Full => self.full = self.full.wrapping_add(1),
+                Role::Worker => self.worker = self.worker.wrapping_add(1),
+            }
         }
+        self
     }
 }

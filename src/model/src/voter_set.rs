@@ -46,10 +46,8 @@ impl VoterSet {
     /// Returns true if `nodes` includes a majority of the voters. `nodes` must not contain
     /// duplicates.
     pub fn is_majority<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
-        nodes
-            .into_iter()
-            .filter(|n| self.voters.contains(n))
-            .count()
-            >= self.majority()
+        let votes = nodes.into_iter().filter(|node| self.voters.contains(node));
+
+        votes.count() >= self.majority()
     }
 }
