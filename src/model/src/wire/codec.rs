@@ -27,7 +27,8 @@ pub enum CodecError {
     Format(u8),
     /// The version byte has this unsupported value.
     #[error(
-        "version {0}, but this build reads only version {VERSION}: the data is from an incompatible build of peer"
+        "version {0}, but this build reads only version {VERSION}: \
+         the data is from an incompatible build of peer"
     )]
     Version(u8),
     /// bincode could not decode the body.
@@ -54,6 +55,7 @@ pub fn encode_with_prefix<T: Serialize>(prefix: u8, value: &T) -> Vec<u8> {
 fn encode_with_header<const N: usize, T: Serialize>(header: [u8; N], value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     bytes.extend(header);
+
     // This cannot fail: writing to a Vec always succeeds, and our types use nothing that bincode
     // rejects (maps of unknown length, `flatten`).
     bincode::serde::encode_into_std_write(value, &mut bytes, CONFIG)
@@ -67,6 +69,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], max: usize) -> Result<T, CodecE
     if bytes.len() > max {
         return Err(CodecError::TooLarge(bytes.len(), max));
     }
+
     let [format, version, body @ ..] = bytes else {
         return Err(CodecError::TooShort(bytes.len()));
     };
@@ -76,6 +79,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], max: usize) -> Result<T, CodecE
     if *version != VERSION {
         return Err(CodecError::Version(*version));
     }
+
     decode_nested(body)
 }
 
@@ -88,6 +92,7 @@ pub fn encode_nested<T: Serialize>(value: &T) -> Vec<u8> {
 pub fn nested_len<T: Serialize>(value: &T) -> usize {
     let mut writer = bincode::enc::write::SizeWriter::default();
     bincode::serde::encode_into_writer(value, &mut writer, CONFIG)
+        // The fallback exceeds every limit, and a sum of a few such lengths does not overflow.
         .map_or(usize::MAX / 4, |()| writer.bytes_written)
 }
 
@@ -112,6 +117,7 @@ pub fn decode_headerless<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8])
     let config = CONFIG.with_limit::<{ 2 * crate::limits::MAX_MESSAGE_BYTES }>();
     let (value, used) = bincode::serde::decode_from_slice(bytes, config)
         .map_err(|e| CodecError::Malformed(e.to_string()))?;
+
     Ok((value, bytes.get(used..).unwrap_or_default()))
 }
 

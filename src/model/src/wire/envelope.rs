@@ -79,7 +79,11 @@ impl<T, F: Fn(&T) -> Feature> FeatureRule<T> for F {
 /// Defines the conversions of keys and values. Each row has the kind, the variant with the key's
 /// fields, the version of the value, and the [`FeatureRule`] of an operator's write.
 macro_rules! record_kinds {
-    ($($kind:literal => $name:ident $(($($field:ident),+))?, version $version:literal, $feature:expr;)+) => {
+    ($(
+        $kind:literal => $name:ident $(($($field:ident),+))?,
+        version $version:literal,
+        $feature:expr;
+    )+) => {
         /// The number and the name of every kind that this build can read.
         pub const KINDS: &[(u8, &str)] = &[$(($kind, stringify!($name))),+];
 
@@ -109,20 +113,28 @@ macro_rules! record_kinds {
                 }
             }
 
+            /// Decodes a key. A key that this build cannot reproduce becomes [`Key::Unknown`].
             fn from_raw(raw: RawKey) -> Self {
-                let key = match raw.kind {
+                let decoded = match raw.kind {
                     $($kind => {
-                        codec::decode_nested(&raw.bytes).ok().map(|($($($field,)+)?)| Key::$name $(($($field),+))?)
+                        let fields = codec::decode_nested(&raw.bytes).ok();
+                        fields.map(|($($($field,)+)?)| Key::$name $(($($field),+))?)
                     })+
                     _ => None,
                 };
-                // bincode also reads padded numbers. Such a key has its own entry on the disk.
-                key.filter(|key| key.encoded_len() == raw.bytes.len()).unwrap_or_else(|| Key::Unknown(Box::new(raw)))
+
+                // bincode also reads padded numbers, but would encode them without the padding.
+                // Such a key has its own entry on the disk, so it must keep its bytes.
+                match decoded {
+                    Some(key) if key.encoded_len() == raw.bytes.len() => key,
+                    _ => Key::Unknown(Box::new(raw)),
+                }
             }
         }
 
         impl Value {
-            /// Returns the feature that all members must support before an operator writes this value.
+            /// Returns the feature that all members must support before an operator writes this
+            /// value.
             pub fn feature(&self) -> Feature {
                 match self {
                     $(Value::$name(value) => FeatureRule::feature_of(&$feature, value),)+
@@ -133,7 +145,10 @@ macro_rules! record_kinds {
             /// Encodes the value with all the fields that this build knows.
             fn to_latest_version(&self) -> RawValue {
                 match self {
-                    $(Value::$name(value) => RawValue { version: $version, bytes: codec::encode_nested(value) },)+
+                    $(Value::$name(value) => RawValue {
+                        version: $version,
+                        bytes: codec::encode_nested(value),
+                    },)+
                     Value::Unknown(raw) => raw.as_ref().clone(),
                 }
             }
@@ -152,6 +167,7 @@ macro_rules! record_kinds {
                 if is_injected(Bug::TruncatesUnknownRecord) && matches!(key, Key::Unknown(_)) {
                     raw.bytes.pop();
                 }
+
                 let decoded = match key {
                     Key::Rollout(_) => read_rollout(&raw),
                     $(Key::$name { .. } => read_known_fields(&raw, $version, Value::$name),)+
@@ -226,7 +242,8 @@ impl Key {
                 Some(*node)
             }
             Key::Unknown(raw) if self.writer() == Writer::Node => {
-                Some(codec::decode_headerless(&raw.bytes).ok()?.0)
+                let (node, _other_fields) = codec::decode_headerless(&raw.bytes).ok()?;
+                Some(node)
             }
             _ => None,
         }
@@ -237,37 +254,47 @@ impl Value {
     /// Encodes the value in the earliest version that can represent it.
     pub fn to_raw(&self) -> RawValue {
         let mut raw = self.to_latest_version();
+
+        // Version 1 of a rollout lacks the last field, whose `None` is encoded as one byte.
         if matches!(self, Value::Rollout(rollout) if rollout.canary.is_none()) {
             raw.version = 1;
             raw.bytes.pop();
         }
+
         raw
     }
 }
 
-/// Reads any version of a rollout. Version 2 appends `canary`, and `None` is encoded as a zero byte.
+/// Reads any version of a rollout. Version 2 appends `canary`, and `None` is encoded as a zero
+/// byte.
 fn read_rollout(raw: &RawValue) -> Option<(Value, Option<Box<RawValue>>)> {
     if raw.version == 1 {
-        let rollout: Rollout = codec::decode_nested(&[&raw.bytes[..], &[0]].concat()).ok()?;
-        return rollout
-            .canary
-            .is_none()
-            .then_some((Value::Rollout(rollout), None));
+        let mut as_version_2 = raw.bytes.clone();
+        as_version_2.push(0);
+
+        let rollout: Rollout = codec::decode_nested(&as_version_2).ok()?;
+        if rollout.canary.is_some() {
+            return None;
+        }
+        return Some((Value::Rollout(rollout), None));
     }
-    let (value, extension) = read_known_fields(raw, 2, Value::Rollout)?;
+
+    let (value, mut extension) = read_known_fields(raw, 2, Value::Rollout)?;
+
     // An empty extension keeps the author's version, which `Value::to_raw` would not choose.
     let fits_version_1 = matches!(&value, Value::Rollout(rollout) if rollout.canary.is_none());
-    let empty = || {
-        fits_version_1.then(|| {
-            Box::new(RawValue {
-                version: raw.version,
-                bytes: Vec::new(),
-            })
-        })
-    };
-    Some((value, extension.or_else(empty)))
+    if fits_version_1 && extension.is_none() {
+        extension = Some(Box::new(RawValue {
+            version: raw.version,
+            bytes: Vec::new(),
+        }));
+    }
+
+    Some((value, extension))
 }
 
+/// Decodes the fields of `known_version`, and returns them with the bytes that a later version has
+/// appended. Returns `None` if the value is malformed or has an earlier version.
 fn read_known_fields<T: de::DeserializeOwned>(
     raw: &RawValue,
     known_version: u16,
@@ -276,20 +303,22 @@ fn read_known_fields<T: de::DeserializeOwned>(
     if raw.version < known_version {
         return None;
     }
+
     if raw.version == known_version {
-        return Some((variant(codec::decode_nested(&raw.bytes).ok()?), None));
+        let fields = codec::decode_nested(&raw.bytes).ok()?;
+        return Some((variant(fields), None));
     }
-    let (value, rest) = codec::decode_headerless(&raw.bytes).ok()?;
-    Some((
-        variant(value),
-        Some(Box::new(RawValue {
-            version: raw.version,
-            bytes: rest.to_vec(),
-        })),
-    ))
+
+    let (fields, appended) = codec::decode_headerless(&raw.bytes).ok()?;
+    let extension = RawValue {
+        version: raw.version,
+        bytes: appended.to_vec(),
+    };
+    Some((variant(fields), Some(Box::new(extension))))
 }
 
-// Traces are JSON, and use the derived form, which names the variants.
+// Traces are JSON, and use the derived form, which names the variants. `Key::serialize` and
+// `Key::deserialize` below are that form: `#[serde(remote = "Self")]` derives inherent functions.
 impl Serialize for Key {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
@@ -309,7 +338,7 @@ impl<'de> Deserialize<'de> for Key {
     }
 }
 
-/// An encoded record.
+/// An encoded record. `L` is a [`Lineage`], or a reference to one while encoding.
 #[derive(Serialize, Deserialize)]
 struct Envelope<L> {
     key: RawKey,
@@ -319,53 +348,55 @@ struct Envelope<L> {
     lineage: L,
 }
 
+impl Record {
+    /// Returns the value as its author encoded it, or `None` for a tombstone.
+    fn raw_value(&self) -> Option<RawValue> {
+        let value = self.value.as_ref()?;
+        let Some(extension) = &self.extension else {
+            return Some(value.to_raw());
+        };
+
+        // The extension follows all the fields that this build can read.
+        let mut raw = value.to_latest_version();
+        raw.version = extension.version;
+        raw.bytes.extend(&extension.bytes);
+        Some(raw)
+    }
+}
+
 impl Serialize for Record {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let to_raw = if self.extension.is_some() {
-            Value::to_latest_version
-        } else {
-            Value::to_raw
-        };
-        let mut value = self.value.as_ref().map(to_raw);
-        if let Some((value, extension)) = value.as_mut().zip(self.extension.as_ref()) {
-            value.version = extension.version;
-            value.bytes.extend(&extension.bytes);
-        }
-        let Self {
-            stamp,
-            seq,
-            lineage,
-            ..
-        } = self;
-        Envelope {
+        let envelope = Envelope {
             key: self.key.to_raw(),
-            value,
-            stamp: *stamp,
-            seq: *seq,
-            lineage,
-        }
-        .serialize(serializer)
+            value: self.raw_value(),
+            stamp: self.stamp,
+            seq: self.seq,
+            lineage: &self.lineage,
+        };
+        envelope.serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Record {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let Envelope {
-            key,
-            value,
-            stamp,
-            seq,
-            lineage,
-        } = Envelope::<Lineage>::deserialize(deserializer)?;
-        let key = Key::from_raw(key);
-        let (value, extension) = value.map(|raw| Value::from_raw(&key, raw)).unzip();
+        let envelope = Envelope::<Lineage>::deserialize(deserializer)?;
+
+        let key = Key::from_raw(envelope.key);
+        let (value, extension) = match envelope.value {
+            Some(raw) => {
+                let (value, extension) = Value::from_raw(&key, raw);
+                (Some(value), extension)
+            }
+            None => (None, None),
+        };
+
         Ok(Self {
             key,
             value,
-            extension: extension.flatten(),
-            stamp,
-            seq,
-            lineage,
+            extension,
+            stamp: envelope.stamp,
+            seq: envelope.seq,
+            lineage: envelope.lineage,
         })
     }
 }

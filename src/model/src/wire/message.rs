@@ -52,7 +52,8 @@ pub enum Message {
         /// True if the receiver should respond.
         reply_requested: bool,
     },
-    /// The sender is shutting down gracefully, and expects to return within the restart grace period.
+    /// The sender is shutting down gracefully, and expects to return within the restart grace
+    /// period.
     Leaving,
 
     /// New records, sent as soon as they are written.
@@ -269,6 +270,7 @@ pub struct PermitRequest {
 
 /// Returns the traffic category of an encoded message, for metrics. It reads only the variant tag.
 pub fn traffic_category(bytes: &[u8]) -> &'static str {
+    // The tag follows the codec's two header bytes. It is the variant's position in `Message`.
     match bytes.get(2) {
         Some(0..=2 | 13 | 14) => "membership",
         Some(3 | 7..=12 | 15 | 16 | 19 | 20 | 23..=25) => "records",

@@ -34,6 +34,7 @@ impl VersionRange {
     /// Returns the highest version that this node and `remote` both support.
     pub fn negotiate(self, remote: Self) -> Result<u16, IncompatibleVersions> {
         let version = self.max.min(remote.max);
+
         if version >= self.min.max(remote.min) {
             Ok(version)
         } else {
@@ -57,7 +58,8 @@ impl fmt::Display for VersionRange {
 /// The error for two nodes that have no protocol version in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this node supports protocol {local}, but the other node supports {remote}: upgrade peer on {} node",
+    "this node supports protocol {local}, but the other node supports {remote}: \
+     upgrade peer on {} node",
     if local.max < remote.max { "this" } else { "the other" }
 )]
 pub struct IncompatibleVersions {
@@ -87,7 +89,8 @@ impl Feature {
 /// The error for an agent that is older than a feature which its cluster uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster uses features of protocol version {required}, but this node supports only {supported}: upgrade peer on this node"
+    "the cluster uses features of protocol version {required}, \
+     but this node supports only {supported}: upgrade peer on this node"
 )]
 pub struct OutdatedAgent {
     /// The cluster's minimum protocol version.
