@@ -47,7 +47,8 @@ pub enum GenericResourceError {
     },
     /// This kind is empty, too long or contains an invalid character.
     #[error(
-        "{0:?} is not a valid resource kind: expected 1 to {MAX_KIND_CHARS} letters, digits, - _ or ."
+        "{0:?} is not a valid resource kind: expected 1 to {MAX_KIND_CHARS} letters, digits, \
+         - _ or ."
     )]
     InvalidKind(String),
     /// This kind appears twice.
@@ -60,18 +61,20 @@ pub enum GenericResourceError {
 
 /// Parses `gpu=UUID1,gpu=UUID2`. Skips duplicate names and invalid entries.
 pub fn parse_names(text: &str) -> ResourceNames {
-    let mut out = ResourceNames::new();
-    for (kind, name) in text
-        .split(',')
-        .take(MAX_NAMES)
-        .filter_map(|entry| entry.split_once('='))
-    {
-        let names: &mut Vec<String> = out.entry(kind.to_owned()).or_default();
+    let mut names_by_kind = ResourceNames::new();
+
+    for entry in text.split(',').take(MAX_NAMES) {
+        let Some((kind, name)) = entry.split_once('=') else {
+            continue;
+        };
+
+        let names = names_by_kind.entry(kind.to_owned()).or_default();
         if !name.is_empty() && !names.iter().any(|known| known == name) {
             names.push(name.to_owned());
         }
     }
-    out
+
+    names_by_kind
 }
 
 /// Formats unit names in the form that [`parse_names`] reads.
@@ -84,27 +87,33 @@ pub fn format_names(names: &ResourceNames) -> String {
 
 /// Parses `gpu=2,ssd=3`. Fails if an entry is invalid or a kind appears twice.
 pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
-    let mut out = GenericResources::new();
-    for entry in text
+    let mut resources = GenericResources::new();
+
+    let entries = text
         .split(',')
         .map(str::trim)
-        .filter(|entry| !entry.is_empty())
-    {
-        let (kind, count) = entry
-            .split_once('=')
-            .ok_or_else(|| GenericResourceError::MissingCount(entry.to_owned()))?;
-        let count = count
-            .trim()
-            .parse::<u64>()
-            .ok()
-            .filter(|count| i64::try_from(*count).is_ok());
-        let count = count.ok_or_else(|| GenericResourceError::InvalidCount {
-            entry: entry.to_owned(),
-            kind: kind.trim().to_owned(),
-        })?;
-        add(&mut out, kind.trim(), count)?;
+        .filter(|entry| !entry.is_empty());
+    for entry in entries {
+        let Some((kind, count)) = entry.split_once('=') else {
+            return Err(GenericResourceError::MissingCount(entry.to_owned()));
+        };
+        let kind = kind.trim();
+
+        // Docker's API represents a count as a signed 64-bit integer.
+        let count = match count.trim().parse::<u64>() {
+            Ok(count) if i64::try_from(count).is_ok() => count,
+            _ => {
+                return Err(GenericResourceError::InvalidCount {
+                    entry: entry.to_owned(),
+                    kind: kind.to_owned(),
+                });
+            }
+        };
+
+        add(&mut resources, kind, count)?;
     }
-    Ok(out)
+
+    Ok(resources)
 }
 
 /// Adds `count` units of `kind`. A count of 0 adds nothing. Fails if the kind is invalid or already
@@ -114,18 +123,27 @@ pub fn add(
     kind: &str,
     count: u64,
 ) -> Result<(), GenericResourceError> {
-    let is_valid_char = |c: char| c.is_alphanumeric() || "-_.".contains(c);
-    if kind.is_empty() || kind.chars().count() > MAX_KIND_CHARS || !kind.chars().all(is_valid_char)
-    {
+    if !is_valid_kind(kind) {
         return Err(GenericResourceError::InvalidKind(kind.to_owned()));
     }
-    if count > 0 && resources.insert(kind.to_owned(), count).is_some() {
-        return Err(GenericResourceError::DuplicateKind(kind.to_owned()));
+
+    if count > 0 {
+        let previous = resources.insert(kind.to_owned(), count);
+        if previous.is_some() {
+            return Err(GenericResourceError::DuplicateKind(kind.to_owned()));
+        }
     }
+
     if resources.len() > MAX_KINDS {
         return Err(GenericResourceError::TooManyKinds);
     }
     Ok(())
+}
+
+fn is_valid_kind(kind: &str) -> bool {
+    let is_valid_char = |c: char| c.is_alphanumeric() || "-_.".contains(c);
+
+    (1..=MAX_KIND_CHARS).contains(&kind.chars().count()) && kind.chars().all(is_valid_char)
 }
 
 /// Formats resource counts in the form that [`parse`] reads.

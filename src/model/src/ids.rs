@@ -4,8 +4,8 @@
 //! fixed width, so sorting by text and sorting by value give the same order.
 //!
 //! Services and objects have two ids. Records use an id that is derived from the name, which makes
-//! names unique without coordination. Clients see a [`PublicId`], which also depends on the creation
-//! time.
+//! names unique without coordination. Clients see a [`PublicId`], which also depends on the
+//! creation time.
 
 use crate::time::WallTime;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -27,6 +27,7 @@ pub struct InvalidId(String);
 fn write_base36(mut value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     // Convert 12 digits at a time. They fit in 64 bits, and 64-bit division is much faster.
     const CHUNK_BASE: u128 = 36u128.pow(12);
+
     let mut text = [b'0'; ID_TEXT_LEN];
     for chunk in text.rchunks_mut(12) {
         let mut low = (value % CHUNK_BASE) as u64;
@@ -36,6 +37,7 @@ fn write_base36(mut value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             low /= 36;
         }
     }
+
     // Only ASCII was written above.
     f.pad(std::str::from_utf8(&text).unwrap_or_default())
 }
@@ -45,16 +47,20 @@ fn read_base36(text: &str) -> Result<u128, InvalidId> {
     if text.len() != ID_TEXT_LEN {
         return Err(invalid());
     }
-    text.chars().try_fold(0u128, |value, c| {
-        let digit = c
-            .to_digit(36)
-            .filter(|_| !c.is_ascii_uppercase())
-            .ok_or_else(invalid)?;
-        value
-            .checked_mul(36)
-            .and_then(|v| v.checked_add(u128::from(digit)))
-            .ok_or_else(invalid)
-    })
+
+    let mut value = 0u128;
+    for character in text.chars() {
+        // `to_digit` accepts both cases, but an id has only one spelling.
+        if character.is_ascii_uppercase() {
+            return Err(invalid());
+        }
+
+        let digit = character.to_digit(36).ok_or_else(invalid)?;
+        value = value.checked_mul(36).ok_or_else(invalid)?;
+        value = value.checked_add(u128::from(digit)).ok_or_else(invalid)?;
+    }
+
+    Ok(value)
 }
 
 /// Reinterprets an id as two `f64` values for fast binary encoding.
@@ -73,6 +79,7 @@ fn from_f64_pair((high, low): (f64, f64)) -> u128 {
     half(high) << 64 | half(low)
 }
 
+/// Defines an id type. Parsing keeps only the bits in `parsed_bits`, which by default are all bits.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
         id!($(#[$doc])* $name, parsed_bits = u128::MAX);
@@ -90,6 +97,7 @@ macro_rules! id {
             pub const fn from_u128(value: u128) -> Self {
                 Self(value)
             }
+
             /// Returns the id's numeric value.
             pub const fn as_u128(self) -> u128 {
                 self.0
@@ -111,6 +119,7 @@ macro_rules! id {
 
         impl FromStr for $name {
             type Err = InvalidId;
+
             fn from_str(text: &str) -> Result<Self, InvalidId> {
                 read_base36(text).map(|value| Self(value & $mask))
             }
@@ -118,17 +127,23 @@ macro_rules! id {
 
         // Human-readable formats such as JSON use the text form. Binary formats use 16 bytes.
         impl Serialize for $name {
-            fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-                if s.is_human_readable() { s.collect_str(self) } else { to_f64_pair(self.0).serialize(s) }
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                if serializer.is_human_readable() {
+                    serializer.collect_str(self)
+                } else {
+                    to_f64_pair(self.0).serialize(serializer)
+                }
             }
         }
 
         impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-                if d.is_human_readable() {
-                    String::deserialize(d)?.parse().map_err(serde::de::Error::custom)
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                if deserializer.is_human_readable() {
+                    let text = String::deserialize(deserializer)?;
+                    text.parse().map_err(serde::de::Error::custom)
                 } else {
-                    <(f64, f64)>::deserialize(d).map(|pair| Self(from_f64_pair(pair)))
+                    let pair = <(f64, f64)>::deserialize(deserializer)?;
+                    Ok(Self(from_f64_pair(pair)))
                 }
             }
         }
@@ -178,15 +193,18 @@ id!(
 
 impl PublicId {
     fn new(id: u128, created: WallTime) -> Self {
-        // Multiplying by an odd number is a bijection, so two creation times give the same bits only
-        // if they are a multiple of 2^32 ms apart.
+        // Multiplying by an odd number is a bijection, so two creation times give the same bits
+        // only if they are a multiple of 2^32 ms apart.
         const GOLDEN_RATIO: u32 = 0x9e37_79b9;
-        let hash = (created.0 as u32 ^ (id >> 64) as u32 ^ (id >> 32) as u32 ^ id as u32)
-            .wrapping_mul(GOLDEN_RATIO);
-        Self(u128::from(hash) << NAME_BITS | id & NAME_MASK)
+
+        let folded_id = (id >> 64) as u32 ^ (id >> 32) as u32 ^ id as u32;
+        let hash = (created.0 as u32 ^ folded_id).wrapping_mul(GOLDEN_RATIO);
+
+        Self((u128::from(hash) << NAME_BITS) | (id & NAME_MASK))
     }
 
-    /// Returns the id of the object's record. The caller must know that this id belongs to an object.
+    /// Returns the id of the object's record. The caller must know that this id belongs to an
+    /// object.
     pub fn object(self) -> ObjectId {
         ObjectId(self.0 & NAME_MASK)
     }
@@ -223,12 +241,13 @@ impl ObjectId {
 fn hash_name(cluster: ClusterId, text: &str) -> u128 {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
-    let bytes = cluster.0.to_be_bytes();
-    let hash = bytes
-        .iter()
-        .chain(text.as_bytes())
-        .fold(OFFSET, |h, b| (h ^ u128::from(*b)).wrapping_mul(PRIME));
-    (hash ^ hash >> NAME_BITS) & NAME_MASK
+
+    let mut hash = OFFSET;
+    for byte in cluster.0.to_be_bytes().iter().chain(text.as_bytes()) {
+        hash = (hash ^ u128::from(*byte)).wrapping_mul(PRIME);
+    }
+
+    (hash ^ (hash >> NAME_BITS)) & NAME_MASK
 }
 
 #[cfg(test)]

@@ -47,30 +47,34 @@ pub fn earlier_deadline(first: Option<MonoTime>, second: Option<MonoTime>) -> Op
 
 impl Add<Duration> for MonoTime {
     type Output = MonoTime;
+
     fn add(self, duration: Duration) -> MonoTime {
-        MonoTime(
-            self.0
-                .saturating_add(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)),
-        )
+        MonoTime(self.0.saturating_add(saturating_micros(duration)))
     }
 }
 
 impl Sub<Duration> for MonoTime {
     type Output = MonoTime;
+
     fn sub(self, duration: Duration) -> MonoTime {
-        MonoTime(
-            self.0
-                .saturating_sub(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)),
-        )
+        MonoTime(self.0.saturating_sub(saturating_micros(duration)))
     }
+}
+
+fn saturating_micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 impl WallTime {
     /// Formats the time as RFC 3339 with nanoseconds, as Docker does.
     pub fn rfc3339(self) -> String {
         let ms = i64::try_from(self.0).unwrap_or(i64::MAX);
-        jiff::Timestamp::from_millisecond(ms)
-            .map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |t| format!("{t:.9}"))
+
+        match jiff::Timestamp::from_millisecond(ms) {
+            Ok(timestamp) => format!("{timestamp:.9}"),
+            // The time is out of range. This is Go's zero time.
+            Err(_) => "0001-01-01T00:00:00Z".to_owned(),
+        }
     }
 
     /// Returns the time elapsed since `earlier`, or zero if the clock went backward.
@@ -83,8 +87,10 @@ impl Now {
     /// Converts the monotonic time `at` to wall time, using the current offset between the two
     /// clocks.
     pub fn wall_at(&self, at: MonoTime) -> WallTime {
+        // At most one of these is not zero.
         let ago = self.mono.since(at).as_millis();
         let ahead = at.since(self.mono).as_millis();
+
         let ms = u128::from(self.wall.0)
             .saturating_sub(ago)
             .saturating_add(ahead);

@@ -8,7 +8,8 @@ use std::str::FromStr;
 pub enum UnitError {
     /// The duration is malformed.
     #[error(
-        "{0:?} is not a duration: expected a number and a unit (ns, us, ms, s, m, h), for example 500ms or 1m30s"
+        "{0:?} is not a duration: expected a number and a unit (ns, us, ms, s, m, h), \
+         for example 500ms or 1m30s"
     )]
     InvalidDuration(String),
     /// The duration starts with a minus sign.
@@ -19,7 +20,8 @@ pub enum UnitError {
     DurationTooLong(String),
     /// The size is malformed.
     #[error(
-        "{0:?} is not a size: expected a number with an optional suffix b, k, m, g or t, for example 64m"
+        "{0:?} is not a size: expected a number with an optional suffix b, k, m, g or t, \
+         for example 64m"
     )]
     InvalidSize(String),
     /// The size exceeds `i64::MAX` bytes.
@@ -49,6 +51,7 @@ impl FromStr for Nanos {
         if text.starts_with('-') {
             return Err(UnitError::NegativeDuration);
         }
+
         let mut rest = text.strip_prefix('+').unwrap_or(text);
         if rest == "0" {
             return Ok(Self(0));
@@ -56,25 +59,34 @@ impl FromStr for Nanos {
         if rest.is_empty() {
             return Err(invalid());
         }
+
         let mut total: u128 = 0;
         while !rest.is_empty() {
-            let end = rest
-                .find(|c: char| !c.is_ascii_digit() && c != '.')
-                .unwrap_or(rest.len());
-            let (number, tail) = rest.split_at_checked(end).ok_or_else(invalid)?;
-            let unit_end = tail
-                .find(|c: char| c.is_ascii_digit() || c == '.')
-                .unwrap_or(tail.len());
-            let (unit, tail) = tail.split_at_checked(unit_end).ok_or_else(invalid)?;
+            let (number, tail) = split_number(rest);
+            let unit_end = tail.find(is_number_char).unwrap_or(tail.len());
+            let (unit, tail) = tail.split_at(unit_end);
+
             let scale = unit_nanos(unit).ok_or_else(invalid)?;
-            total = total.saturating_add(parse_scaled(number, scale).ok_or_else(invalid)?);
+            let nanos = parse_scaled(number, scale).ok_or_else(invalid)?;
+            total = total.saturating_add(nanos);
             rest = tail;
         }
+
         // Docker stores durations as signed 64-bit integers.
         i64::try_from(total)
             .map(|nanos| Self(nanos.unsigned_abs()))
             .map_err(|_| UnitError::DurationTooLong(text.to_owned()))
     }
+}
+
+fn is_number_char(c: char) -> bool {
+    c.is_ascii_digit() || c == '.'
+}
+
+/// Splits `text` after its leading digits and dots.
+fn split_number(text: &str) -> (&str, &str) {
+    let end = text.find(|c| !is_number_char(c)).unwrap_or(text.len());
+    text.split_at(end)
 }
 
 fn unit_nanos(unit: &str) -> Option<u64> {
@@ -92,20 +104,30 @@ fn unit_nanos(unit: &str) -> Option<u64> {
 /// Parses a decimal number and multiplies it by `scale` in integer arithmetic, rounding down.
 /// Returns `None` if the number is malformed or too long.
 fn parse_scaled(number: &str, scale: u64) -> Option<u128> {
+    // With this many digits, the products below fit in 128 bits.
+    const MAX_DIGITS: usize = 18;
+
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.is_empty() && fraction.is_empty() || fraction.contains('.') || whole.len() > 18 {
+    if whole.is_empty() && fraction.is_empty() {
         return None;
     }
-    let digits = |text: &str| {
-        if text.is_empty() {
-            Some(0)
-        } else {
-            text.parse::<u128>().ok()
-        }
-    };
-    let fraction = fraction.get(..fraction.len().min(18))?;
-    let power = 10u128.pow(u32::try_from(fraction.len()).ok()?);
-    Some(digits(whole)? * u128::from(scale) + digits(fraction)? * u128::from(scale) / power)
+    if fraction.contains('.') || whole.len() > MAX_DIGITS {
+        return None;
+    }
+
+    let fraction = fraction.get(..fraction.len().min(MAX_DIGITS))?;
+    let denominator = 10u128.pow(u32::try_from(fraction.len()).ok()?);
+    let scale = u128::from(scale);
+
+    Some(parse_digits(whole)? * scale + parse_digits(fraction)? * scale / denominator)
+}
+
+/// Parses one side of a decimal point. An empty side, as in `.5` or `5.`, is zero.
+fn parse_digits(text: &str) -> Option<u128> {
+    if text.is_empty() {
+        return Some(0);
+    }
+    text.parse().ok()
 }
 
 /// A size in bytes. Suffixes are powers of 1024: "64m", "1.5g", "512KiB", "1024".
@@ -117,10 +139,8 @@ impl FromStr for Bytes {
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let invalid = || UnitError::InvalidSize(text.to_owned());
-        let end = text
-            .find(|c: char| !c.is_ascii_digit() && c != '.')
-            .unwrap_or(text.len());
-        let (number, unit) = text.split_at_checked(end).ok_or_else(invalid)?;
+
+        let (number, unit) = split_number(text);
         let power = match unit.trim_start().to_ascii_lowercase().as_str() {
             "" | "b" => 0,
             "k" | "kb" | "ki" | "kib" => 1,
@@ -130,6 +150,7 @@ impl FromStr for Bytes {
             "p" | "pb" | "pi" | "pib" => 5,
             _ => return Err(invalid()),
         };
+
         let bytes = parse_scaled(number, 1 << (10 * power)).ok_or_else(invalid)?;
         i64::try_from(bytes)
             .map(|bytes| Self(bytes.unsigned_abs()))
@@ -146,12 +167,13 @@ impl FromStr for NanoCpus {
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let invalid = || UnitError::InvalidCpus(text.to_owned());
-        if text
-            .split_once('.')
-            .is_some_and(|(_, fraction)| fraction.trim_end_matches('0').len() > 9)
+
+        if let Some((_, fraction)) = text.split_once('.')
+            && fraction.trim_end_matches('0').len() > 9
         {
             return Err(UnitError::CpusTooPrecise(text.to_owned()));
         }
+
         let cpus = parse_scaled(text, 1_000_000_000).ok_or_else(invalid)?;
         i64::try_from(cpus)
             .map(|cpus| Self(cpus.unsigned_abs()))
@@ -171,14 +193,16 @@ pub fn parse_bool(text: &str) -> Result<bool, UnitError> {
 /// Formats a duration like Go: "1m30s", "500ms", "0s".
 pub fn format_duration(nanos: u64) -> String {
     const SECOND: u64 = 1_000_000_000;
+    const MINUTE: u64 = 60 * SECOND;
+
     match nanos {
         0 => "0s".to_owned(),
         1..1_000 => format!("{nanos}ns"),
         1_000..1_000_000 => format!("{}µs", format_decimal(nanos, 1_000)),
         1_000_000..SECOND => format!("{}ms", format_decimal(nanos, 1_000_000)),
         _ => {
-            let (minutes, rest) = (nanos / (60 * SECOND), nanos % (60 * SECOND));
-            let seconds = format!("{}s", format_decimal(rest, SECOND));
+            let minutes = nanos / MINUTE;
+            let seconds = format!("{}s", format_decimal(nanos % MINUTE, SECOND));
             match (minutes / 60, minutes % 60) {
                 (0, 0) => seconds,
                 (0, minutes) => format!("{minutes}m{seconds}"),
@@ -188,6 +212,7 @@ pub fn format_duration(nanos: u64) -> String {
     }
 }
 
+/// Formats `value / unit` without trailing zeros. `unit` must be a power of ten.
 fn format_decimal(value: u64, unit: u64) -> String {
     let width = unit.ilog10() as usize;
     let text = format!("{}.{:0width$}", value / unit, value % unit);
@@ -197,25 +222,30 @@ fn format_decimal(value: u64, unit: u64) -> String {
 /// Formats a size with four significant digits and a binary unit: "23.54GiB".
 pub fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+
     #[allow(clippy::cast_precision_loss)]
     let mut value = bytes as f64;
+
     let mut unit = 0;
     while value >= 1024.0 && unit + 1 < UNITS.len() {
         value /= 1024.0;
         unit += 1;
     }
+
     let decimals = match value {
-        v if v >= 1000.0 => 0,
-        v if v >= 100.0 => 1,
-        v if v >= 10.0 => 2,
+        1000.0.. => 0,
+        100.0.. => 1,
+        10.0.. => 2,
         _ => 3,
     };
+
     let text = format!("{value:.decimals$}");
     let text = if text.contains('.') {
         text.trim_end_matches('0').trim_end_matches('.')
     } else {
         &text
     };
+
     format!("{text}{}", UNITS.get(unit).unwrap_or(&"B"))
 }
 
