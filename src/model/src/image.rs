@@ -49,26 +49,27 @@ pub enum ImageRefError {
 impl<'a> ImageRef<'a> {
     /// Splits a reference into its parts without validating them.
     pub fn parse(text: &'a str) -> Self {
-        let (rest, digest) = text
-            .split_once('@')
-            .map_or((text, None), |(rest, digest)| (rest, Some(digest)));
+        let (rest, digest) = match text.split_once('@') {
+            Some((rest, digest)) => (rest, Some(digest)),
+            None => (text, None),
+        };
+
         // A colon after the last slash starts the tag. A colon before it starts the registry's
         // port.
         let last_component = rest.rfind('/').map_or(0, |slash| slash + 1);
-        match rest[last_component..]
-            .find(':')
-            .map(|colon| last_component + colon)
-        {
-            Some(colon) => Self {
-                name: &rest[..colon],
-                tag: Some(&rest[colon + 1..]),
-                digest,
-            },
-            None => Self {
+        let Some(offset) = rest[last_component..].find(':') else {
+            return Self {
                 name: rest,
                 tag: None,
                 digest,
-            },
+            };
+        };
+
+        let colon = last_component + offset;
+        Self {
+            name: &rest[..colon],
+            tag: Some(&rest[colon + 1..]),
+            digest,
         }
     }
 
@@ -113,12 +114,11 @@ impl<'a> ImageRef<'a> {
     /// Returns the short form that tables show. It omits Docker Hub's prefix, and the digest if
     /// there is a tag.
     pub fn familiar(self) -> Self {
-        let on_hub = self
-            .split_registry()
-            .filter(|(registry, _)| *registry == DOCKER_HUB);
-        let name = on_hub.map_or(self.name, |(_, path)| {
-            path.strip_prefix("library/").unwrap_or(path)
-        });
+        let name = match self.split_registry() {
+            Some((DOCKER_HUB, path)) => path.strip_prefix("library/").unwrap_or(path),
+            _ => self.name,
+        };
+
         Self {
             name,
             tag: self.tag,
@@ -127,41 +127,52 @@ impl<'a> ImageRef<'a> {
     }
 
     /// Returns the tag under which an engine stores this image if it did not come from a registry.
-    /// Such an image cannot be looked up by digest. Returns `None` unless there is a SHA-256 digest.
+    /// Such an image cannot be looked up by digest. Returns `None` unless there is a SHA-256
+    /// digest.
     pub fn local_tag(self) -> Option<String> {
         let hex = self.digest?.strip_prefix("sha256:")?;
-        Some(format!(
-            "{LOCAL_REGISTRY}/{}:{hex}",
-            self.familiar().repository()
-        ))
+        let repository = self.familiar().repository();
+
+        Some(format!("{LOCAL_REGISTRY}/{repository}:{hex}"))
     }
 
     /// Checks the syntax of every part.
     pub fn validate(self) -> Result<(), ImageRefError> {
-        let require = |is_valid: bool, error| if is_valid { Ok(()) } else { Err(error) };
-        require(self.digest.is_none_or(is_digest), ImageRefError::Digest)?;
-        require(self.tag.is_none_or(is_tag), ImageRefError::Tag)?;
-        require(
-            self.name.len() <= MAX_NAME_CHARS,
-            ImageRefError::NameTooLong,
-        )?;
-        // The grammar also allows a host such as `HOST`, which cannot be part of a repository.
-        let cannot_be_path = |(first, _): &(&str, &str)| {
-            first.contains(|c: char| c == '[' || c.is_ascii_uppercase())
+        if !self.digest.is_none_or(is_digest) {
+            return Err(ImageRefError::Digest);
+        }
+        if !self.tag.is_none_or(is_tag) {
+            return Err(ImageRefError::Tag);
+        }
+        if self.name.len() > MAX_NAME_CHARS {
+            return Err(ImageRefError::NameTooLong);
+        }
+
+        let path = match self.split_host() {
+            Some((host, path)) if is_host(host) => path,
+            Some(_) => return Err(ImageRefError::Registry),
+            None => self.name,
         };
-        let split = self
-            .split_registry()
-            .or_else(|| self.name.split_once('/').filter(cannot_be_path));
-        require(
-            split.is_none_or(|(host, _)| is_host(host)),
-            ImageRefError::Registry,
-        )?;
-        let path = split.map_or(self.name, |(_, path)| path);
-        require(
-            !path.contains(|c: char| c.is_ascii_uppercase()),
-            ImageRefError::Uppercase,
-        )?;
-        require(path.split('/').all(is_component), ImageRefError::Repository)
+
+        if path.contains(|c: char| c.is_ascii_uppercase()) {
+            return Err(ImageRefError::Uppercase);
+        }
+        if !path.split('/').all(is_component) {
+            return Err(ImageRefError::Repository);
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::split_registry`], but also splits off a host such as `HOST`. The grammar allows
+    /// it, because it cannot be part of a repository.
+    fn split_host(self) -> Option<(&'a str, &'a str)> {
+        if let Some(parts) = self.split_registry() {
+            return Some(parts);
+        }
+
+        let (first, path) = self.name.split_once('/')?;
+        let cannot_be_path = first.contains(|c: char| c == '[' || c.is_ascii_uppercase());
+        cannot_be_path.then_some((first, path))
     }
 }
 
@@ -171,33 +182,43 @@ impl std::fmt::Display for ImageRef<'_> {
         if let Some(tag) = self.tag {
             write!(f, ":{tag}")?;
         }
-        self.digest.map_or(Ok(()), |digest| write!(f, "@{digest}"))
+        if let Some(digest) = self.digest {
+            write!(f, "@{digest}")?;
+        }
+        Ok(())
     }
 }
 
+/// Returns true if `text` is a DNS name or an IPv6 address in brackets, with an optional port.
 fn is_host(text: &str) -> bool {
-    let (host, port) = match text.strip_prefix('[') {
-        Some(inner) => match inner.split_once(']') {
-            Some((v6, rest)) if v6.parse::<std::net::Ipv6Addr>().is_ok() => (
-                None,
-                rest.strip_prefix(':')
-                    .or(if rest.is_empty() { None } else { Some("") }),
-            ),
-            _ => return false,
-        },
-        None => match text.split_once(':') {
-            Some((host, port)) => (Some(host), Some(port)),
-            None => (Some(text), None),
-        },
-    };
-    let is_dns_label = |l: &str| {
-        !l.is_empty()
-            && l.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
-            && !l.starts_with('-')
-            && !l.ends_with('-')
-    };
-    host.is_none_or(|h| h.split('.').all(is_dns_label))
-        && port.is_none_or(|p| p.parse::<u16>().is_ok())
+    if let Some(bracketed) = text.strip_prefix('[') {
+        let Some((address, rest)) = bracketed.split_once(']') else {
+            return false;
+        };
+
+        let is_valid_suffix = rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port);
+        return address.parse::<std::net::Ipv6Addr>().is_ok() && is_valid_suffix;
+    }
+
+    match text.split_once(':') {
+        Some((name, port)) => is_dns_name(name) && is_port(port),
+        None => is_dns_name(text),
+    }
+}
+
+fn is_port(text: &str) -> bool {
+    text.parse::<u16>().is_ok()
+}
+
+fn is_dns_name(text: &str) -> bool {
+    text.split('.').all(is_dns_label)
+}
+
+fn is_dns_label(label: &str) -> bool {
+    !label.is_empty()
+        && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+        && !label.starts_with('-')
+        && !label.ends_with('-')
 }
 
 /// Returns true if `text` consists of lowercase letters and digits, separated by `.`, `_`, `__` or
@@ -207,6 +228,7 @@ fn is_component(text: &str) -> bool {
     let is_separator = |run: &str| {
         run.is_empty() || matches!(run, "." | "_" | "__") || run.chars().all(|c| c == '-')
     };
+
     text.starts_with(is_alphanumeric)
         && text.ends_with(is_alphanumeric)
         && text.split(is_alphanumeric).all(is_separator)
@@ -214,6 +236,7 @@ fn is_component(text: &str) -> bool {
 
 fn is_tag(text: &str) -> bool {
     let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+
     text.len() <= MAX_TAG_CHARS
         && text.starts_with(is_word_char)
         && text
@@ -221,17 +244,19 @@ fn is_tag(text: &str) -> bool {
             .all(|c| is_word_char(c) || c == '.' || c == '-')
 }
 
+/// Returns true if `text` has the form `algorithm:hex`.
 fn is_digest(text: &str) -> bool {
     let Some((algorithm, hex)) = text.split_once(':') else {
         return false;
     };
-    algorithm.starts_with(|c: char| c.is_ascii_alphabetic())
-        && algorithm
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "+._-".contains(c))
-        && hex.len() >= 32
-        && hex.len() <= 256
-        && hex.chars().all(|c| c.is_ascii_hexdigit())
+
+    let is_algorithm_char = |c: char| c.is_ascii_alphanumeric() || "+._-".contains(c);
+    let is_valid_algorithm = algorithm.starts_with(|c: char| c.is_ascii_alphabetic())
+        && algorithm.chars().all(is_algorithm_char);
+    let is_valid_hex =
+        (32..=256).contains(&hex.len()) && hex.chars().all(|c| c.is_ascii_hexdigit());
+
+    is_valid_algorithm && is_valid_hex
 }
 
 #[cfg(test)]

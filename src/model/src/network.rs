@@ -70,10 +70,13 @@ pub fn is_node_local(spec_json: &str) -> bool {
     struct SpecFields {
         driver: Option<String>,
     }
-    let driver = serde_json::from_str(spec_json)
-        .ok()
-        .and_then(|fields: SpecFields| fields.driver);
-    driver.is_some_and(|driver| !["", OVERLAY].contains(&driver.as_str()))
+
+    let Ok(fields) = serde_json::from_str::<SpecFields>(spec_json) else {
+        return false;
+    };
+    fields
+        .driver
+        .is_some_and(|driver| !driver.is_empty() && driver != OVERLAY)
 }
 
 /// Returns true if the two prefixes have an address in common.
@@ -114,13 +117,10 @@ impl Default for NetworkSettings {
 impl NetworkSettings {
     /// Returns the ranges in which the allocator searches for a free subnet, in order.
     pub fn search_ranges(&self) -> impl Iterator<Item = Ipv4Net> {
-        let ranges = |pool: &Ipv4Net| {
-            (*pool == SWARM_POOL)
-                .then_some(PREFERRED_POOL)
-                .into_iter()
-                .chain([*pool])
-        };
-        self.address_pools.iter().flat_map(ranges)
+        self.address_pools.iter().flat_map(|&pool| {
+            let preferred = (pool == SWARM_POOL).then_some(PREFERRED_POOL);
+            preferred.into_iter().chain([pool])
+        })
     }
 
     /// Checks that each pool is a usable prefix with room for a subnet, and that an encrypted
@@ -139,26 +139,27 @@ impl NetworkSettings {
                 reason,
             });
         }
+
         check_subnet_size(self.subnet_prefix_len.into())?;
-        let invalid = |reason| NetworkSpecError {
-            field: "DefaultAddrPool",
-            reason,
-        };
+
         if !(1..=MAX_ADDRESS_POOLS).contains(&self.address_pools.len()) {
-            return Err(invalid(format!(
+            return Err(invalid_pool(format!(
                 "expected 1 to {MAX_ADDRESS_POOLS} pools, found {}",
                 self.address_pools.len()
             )));
         }
+
         for pool in &self.address_pools {
-            check_prefix(*pool).map_err(invalid)?;
+            check_prefix(*pool).map_err(invalid_pool)?;
             if pool.prefix_len() >= self.subnet_prefix_len {
-                return Err(invalid(format!(
-                    "pool {pool} is too small for the ingress network and a /{} subnet: use a larger pool or a longer mask",
+                return Err(invalid_pool(format!(
+                    "pool {pool} is too small for the ingress network and a /{} subnet: \
+                     use a larger pool or a longer mask",
                     self.subnet_prefix_len
                 )));
             }
         }
+
         Ok(())
     }
 }
@@ -183,20 +184,14 @@ impl NetworkSettingsChange {
     ///
     /// Fails if a pool is not an IPv4 prefix, or if the mask length is out of range.
     pub fn parse(settings: &ClusterNetworkSettings) -> Result<Self, NetworkSpecError> {
-        let pool = |text: &String| {
-            let reason =
-                format!("invalid pool {text}: expected an IPv4 prefix, such as 10.20.0.0/16");
-            text.parse().map_err(|_| NetworkSpecError {
-                field: "DefaultAddrPool",
-                reason,
-            })
-        };
+        let address_pools = settings
+            .default_addr_pool
+            .as_deref()
+            .map(parse_pools)
+            .transpose()?;
+
         Ok(Self {
-            address_pools: settings
-                .default_addr_pool
-                .as_ref()
-                .map(|list| list.iter().map(pool).collect())
-                .transpose()?,
+            address_pools,
             subnet_prefix_len: settings.subnet_size.map(check_subnet_size).transpose()?,
             encrypted: settings.encrypted,
             direct_ports: settings.direct_ports,
@@ -220,19 +215,39 @@ impl NetworkSettingsChange {
     }
 }
 
+fn parse_pools(texts: &[String]) -> Result<Vec<Ipv4Net>, NetworkSpecError> {
+    let mut pools = Vec::new();
+    for text in texts {
+        let Ok(pool) = text.parse() else {
+            return Err(invalid_pool(format!(
+                "invalid pool {text}: expected an IPv4 prefix, such as 10.20.0.0/16"
+            )));
+        };
+        pools.push(pool);
+    }
+    Ok(pools)
+}
+
+fn invalid_pool(reason: String) -> NetworkSpecError {
+    NetworkSpecError {
+        field: "DefaultAddrPool",
+        reason,
+    }
+}
+
+/// Returns `size` if it is one of the [`SUBNET_PREFIX_LENGTHS`].
 fn check_subnet_size(size: u32) -> Result<u8, NetworkSpecError> {
-    u8::try_from(size)
-        .ok()
-        .filter(|size| SUBNET_PREFIX_LENGTHS.contains(size))
-        .ok_or_else(|| {
-            let (shortest, longest) = SUBNET_PREFIX_LENGTHS.into_inner();
-            let reason =
-                format!("expected a mask length from {shortest} to {longest}, found {size}");
-            NetworkSpecError {
-                field: "SubnetSize",
-                reason,
-            }
-        })
+    if let Ok(prefix_len) = u8::try_from(size)
+        && SUBNET_PREFIX_LENGTHS.contains(&prefix_len)
+    {
+        return Ok(prefix_len);
+    }
+
+    let (shortest, longest) = SUBNET_PREFIX_LENGTHS.into_inner();
+    Err(NetworkSpecError {
+        field: "SubnetSize",
+        reason: format!("expected a mask length from {shortest} to {longest}, found {size}"),
+    })
 }
 
 /// An invalid field in a network's spec or in the [`NetworkSettings`].
@@ -253,18 +268,22 @@ fn check_prefix(prefix: Ipv4Net) -> Result<(), String> {
             "{prefix} is not supported: expected a mask length from {shortest} to {longest}"
         ));
     }
+
     if prefix != prefix.trunc() {
         return Err(format!(
             "invalid subnet {prefix}: it should be {}",
             prefix.trunc()
         ));
     }
+
+    // The first octet selects "this network" (0), loopback (127), or multicast and above.
     let link_local = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16);
     if matches!(prefix.addr().octets()[0], 0 | 127 | 224..) || overlaps(prefix, link_local) {
         return Err(format!(
             "{prefix} contains reserved addresses: use a private range such as 10.9.0.0/24"
         ));
     }
+
     Ok(())
 }
 
@@ -302,33 +321,35 @@ impl NetworkSpec {
         };
         let request: NetworkCreateRequest =
             serde_json::from_str(spec_json).map_err(|e| invalid(e.to_string()))?;
-        let (internal, attachable) = (
-            request.internal == Some(true),
-            request.attachable == Some(true),
-        );
+
         let mut spec = Self {
-            internal,
-            attachable,
+            internal: request.internal == Some(true),
+            attachable: request.attachable == Some(true),
             ..Self::default()
         };
-        for config in request
+
+        let configs = request
             .ipam
-            .iter()
-            .flat_map(|ipam| ipam.config.iter().flatten())
-        {
+            .and_then(|ipam| ipam.config)
+            .unwrap_or_default();
+        for config in &configs {
             spec.add_subnet(config).map_err(invalid)?;
         }
+
         Ok(spec)
     }
 
+    /// Applies one entry of `IPAM.Config`, unless it is for IPv6 or a subnet is already set.
     fn add_subnet(&mut self, config: &peer_api_types::IpamConfig) -> Result<(), String> {
-        let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-        let (range, gateway) = (given(&config.ip_range), given(&config.gateway));
-        let Some(text) = given(&config.subnet) else {
-            return range.or(gateway).map_or(Ok(()), |text| {
-                Err(format!("{text} needs a subnet: set --subnet too"))
-            });
+        let range = non_empty(&config.ip_range);
+        let gateway = non_empty(&config.gateway);
+        let Some(text) = non_empty(&config.subnet) else {
+            return match range.or(gateway) {
+                Some(setting) => Err(format!("{setting} needs a subnet: set --subnet too")),
+                None => Ok(()),
+            };
         };
+
         let subnet = match text.parse() {
             Ok(IpNet::V4(subnet)) if self.subnet.is_none() => subnet,
             Ok(_) => return Ok(()),
@@ -340,35 +361,19 @@ impl NetworkSpec {
         };
         check_prefix(subnet)?;
         self.subnet = Some(subnet);
-        let host = |role: &str, text: &str| {
-            let address = text
-                .parse()
-                .ok()
-                .filter(|address| is_host_address(subnet, *address));
-            address.ok_or_else(|| {
-                format!("invalid {role} {text}: expected a host address in {subnet}")
-            })
-        };
-        self.gateway = gateway.map(|text| host("gateway", &text)).transpose()?;
+
+        if let Some(text) = gateway {
+            self.gateway = Some(parse_host_address("gateway", text, subnet)?);
+        }
         if let Some(text) = range {
-            let range = text
-                .parse::<Ipv4Net>()
-                .ok()
-                .map(|range| range.trunc())
-                .filter(|range| subnet.contains(range));
-            self.range =
-                Some(range.ok_or_else(|| {
-                    format!("invalid IP range {text}: expected a part of {subnet}")
-                })?);
+            self.range = Some(parse_range(text, subnet)?);
         }
-        for address in config
-            .auxiliary_addresses
-            .iter()
-            .flat_map(|by_name| by_name.values())
-        {
-            self.reserved.insert(host("auxiliary address", address)?);
+        for text in config.auxiliary_addresses.iter().flat_map(BTreeMap::values) {
+            let address = parse_host_address("auxiliary address", text, subnet)?;
+            self.reserved.insert(address);
         }
-        // The gateway and the router need an address each.
+
+        // The gateway and the router need an address each, and one must remain for allocation.
         let room = subnet
             .hosts()
             .count()
@@ -379,7 +384,33 @@ impl NetworkSpec {
                 "{subnet} allows at most {room} auxiliary addresses"
             ));
         }
+
         Ok(())
+    }
+}
+
+/// Treats an empty string as absent.
+fn non_empty(text: &Option<String>) -> Option<&str> {
+    text.as_deref().filter(|text| !text.is_empty())
+}
+
+/// Parses a host address in `subnet`. `role` is the name of the address in the error.
+fn parse_host_address(role: &str, text: &str, subnet: Ipv4Net) -> Result<Ipv4Addr, String> {
+    match text.parse() {
+        Ok(address) if is_host_address(subnet, address) => Ok(address),
+        _ => Err(format!(
+            "invalid {role} {text}: expected a host address in {subnet}"
+        )),
+    }
+}
+
+/// Parses a prefix within `subnet`, and clears its host bits.
+fn parse_range(text: &str, subnet: Ipv4Net) -> Result<Ipv4Net, String> {
+    match text.parse::<Ipv4Net>().map(|range| range.trunc()) {
+        Ok(range) if subnet.contains(&range) => Ok(range),
+        _ => Err(format!(
+            "invalid IP range {text}: expected a part of {subnet}"
+        )),
     }
 }
 
@@ -418,9 +449,8 @@ impl Subnet {
     pub fn is_valid(&self) -> bool {
         check_prefix(self.prefix).is_ok()
             && self.prefix.contains(&self.range)
-            && [self.gateway, self.router]
-                .iter()
-                .all(|address| is_host_address(self.prefix, *address))
+            && is_host_address(self.prefix, self.gateway)
+            && is_host_address(self.prefix, self.router)
     }
 }
 
@@ -472,8 +502,8 @@ pub struct NodeNetwork {
     /// True if the node's kernel forwards traffic from the ingress network to its replicas.
     /// Otherwise other nodes reach its published ports through its agent.
     pub accepts_ingress: bool,
-    /// The destinations of the node's own routes, except the default route and the routes of cluster
-    /// networks. There are at most [`crate::limits::MAX_NODE_ROUTES`].
+    /// The destinations of the node's own routes, except the default route and the routes of
+    /// cluster networks. There are at most [`crate::limits::MAX_NODE_ROUTES`].
     pub routes: Vec<Ipv4Net>,
 }
 

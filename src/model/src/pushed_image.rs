@@ -55,6 +55,7 @@ impl PushedImage {
         if own.name != image.familiar().name {
             return None;
         }
+
         match image.digest {
             Some(digest) => std::iter::once(&self.current)
                 .chain(&self.previous)
@@ -67,13 +68,12 @@ impl PushedImage {
 /// Returns the one spelling of an image's name and tag: with a tag, and without a digest or Docker
 /// Hub's prefix.
 pub fn normalize_name(image: &str) -> String {
-    ImageRef {
+    let without_digest = ImageRef {
         digest: None,
         ..ImageRef::parse(image)
-    }
-    .familiar()
-    .with_default_tag()
-    .to_string()
+    };
+
+    without_digest.familiar().with_default_tag().to_string()
 }
 
 #[cfg(test)]
