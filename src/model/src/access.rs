@@ -66,11 +66,12 @@ pub struct ApiClient {
     pub updated: WallTime,
 }
 
-/// Returns whether `name` has 1 to 40 lowercase letters, digits or hyphens, with no hyphen at either
-/// end.
+/// Returns whether `name` has 1 to 40 lowercase letters, digits or hyphens, with no hyphen at
+/// either end.
 pub fn is_valid_client_name(name: &str) -> bool {
-    name.chars()
-        .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+
+    name.chars().all(is_allowed)
         && (1..=MAX_CLIENT_NAME_LEN).contains(&name.len())
         && !name.starts_with('-')
         && !name.ends_with('-')
@@ -81,8 +82,8 @@ pub fn is_valid_client_name(name: &str) -> bool {
 pub struct ApiCa {
     /// The self-signed certificate, as PEM.
     pub cert_pem: String,
-    /// The certificates of this CA and of its predecessors, each signed by the CA before it, as PEM.
-    /// The newest is first. They let a client that trusts an earlier CA verify the server.
+    /// The certificates of this CA and of its predecessors, each signed by the CA before it, as
+    /// PEM. The newest is first. They let a client that trusts an earlier CA verify the server.
     pub cross_signed_pem: Vec<String>,
     /// The private key as PEM, sealed with [`Self::SEAL_CONTEXT`].
     pub key: Sealed,

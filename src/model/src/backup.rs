@@ -1,7 +1,7 @@
 //! The contents of a backup: everything that operators have defined, in plaintext.
 //!
-//! `peer-backup` encodes a [`Backup`] as JSON and encrypts it. The names of the fields are therefore
-//! part of the file format. `Debug` output contains no specs and no contents.
+//! `peer-backup` encodes a [`Backup`] as JSON and encrypts it. The names of the fields are
+//! therefore part of the file format. `Debug` output contains no specs and no contents.
 
 use crate::audit::Actor;
 use crate::ids::{ClusterId, NodeId};
@@ -46,26 +46,28 @@ pub struct Backup {
 impl Backup {
     /// Returns the number of objects of each type, such as "2 services, 1 secret".
     pub fn summary(&self) -> String {
-        let of_kind = |kind: ObjectKind| {
-            (
-                self.objects.iter().filter(|o| o.kind == kind).count(),
-                kind.as_str(),
-            )
-        };
+        let nodes = self.nodes.values().filter(|node| !node.is_settled).count();
         let counts = [
             (self.services.len(), "service"),
-            of_kind(ObjectKind::Secret),
-            of_kind(ObjectKind::Config),
-            of_kind(ObjectKind::Network),
-            (
-                self.nodes.values().filter(|node| !node.is_settled).count(),
-                "node",
-            ),
+            (self.count_objects(ObjectKind::Secret), "secret"),
+            (self.count_objects(ObjectKind::Config), "config"),
+            (self.count_objects(ObjectKind::Network), "network"),
+            (nodes, "node"),
             (self.volumes.len(), "volume binding"),
         ];
-        counts
-            .map(|(count, noun)| format!("{count} {noun}{}", if count == 1 { "" } else { "s" }))
-            .join(", ")
+
+        let phrases = counts.map(|(count, noun)| match count {
+            1 => format!("1 {noun}"),
+            _ => format!("{count} {noun}s"),
+        });
+        phrases.join(", ")
+    }
+
+    fn count_objects(&self, kind: ObjectKind) -> usize {
+        self.objects
+            .iter()
+            .filter(|object| object.kind == kind)
+            .count()
     }
 }
 
@@ -144,6 +146,7 @@ pub struct FormerNode {
     pub is_settled: bool,
 }
 
+/// Serializes bytes as a base64 string.
 mod base64_text {
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 const GIB: u64 = 1 << 30;
 
-/// The record with which a node reports disk pressure. No operator writes it, so it never raises the
-/// cluster's minimum protocol version.
+/// The record with which a node reports disk pressure. No operator writes it, so it never raises
+/// the cluster's minimum protocol version.
 pub const DISK_PRESSURE: Feature = Feature {
     name: "disk pressure",
     since: 2,
@@ -26,7 +26,8 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Returns whether unused images should be removed: less than 20% and less than 10 GiB are free.
+    /// Returns whether unused images should be removed: less than 20% and less than 10 GiB are
+    /// free.
     pub fn needs_cleanup(self) -> bool {
         self.available_bytes < (self.total_bytes / 5).min(10 * GIB)
     }
@@ -34,12 +35,13 @@ impl DiskSpace {
     /// Returns whether the node is under disk pressure. Pressure starts when less than 10% and less
     /// than 1 GiB are free. It ends at [`Self::required_bytes`], so that it does not flap.
     pub fn is_under_pressure(self, was_under_pressure: bool) -> bool {
-        self.available_bytes
-            < if was_under_pressure {
-                self.required_bytes()
-            } else {
-                self.pressure_threshold()
-            }
+        let threshold = if was_under_pressure {
+            self.required_bytes()
+        } else {
+            self.pressure_threshold()
+        };
+
+        self.available_bytes < threshold
     }
 
     /// Returns the free space at which disk pressure ends.
@@ -51,10 +53,12 @@ impl DiskSpace {
     pub fn describe_pressure(self) -> String {
         let required = format_size(self.required_bytes());
         format!(
-            "short of disk space: it gets no new tasks until its engine's file system has {required} free"
+            "short of disk space: it gets no new tasks until its engine's file system has \
+             {required} free"
         )
     }
 
+    /// Returns the free space below which disk pressure starts.
     fn pressure_threshold(self) -> u64 {
         (self.total_bytes / 10).min(GIB)
     }

@@ -196,22 +196,28 @@ impl LastListing {
         &mut self,
         containers: impl IntoIterator<Item = ObservedContainer>,
     ) -> ContainersByTask {
-        let mut old = std::mem::replace(&mut self.0, group_by_task(containers))
-            .into_iter()
-            .peekable();
+        let previous = std::mem::replace(&mut self.0, group_by_task(containers));
+        let mut previous = previous.into_iter().peekable();
         let mut changes = ContainersByTask::new();
-        for (task, new) in &self.0 {
-            while let Some((gone, _)) = old.next_if(|(other, _)| other < task) {
+
+        // Both lists are sorted by task, so one pass over each finds all differences.
+        for (task, current) in &self.0 {
+            while let Some((gone, _)) = previous.next_if(|(other, _)| other < task) {
                 changes.insert(gone, Vec::new());
             }
-            if old
-                .next_if(|(other, _)| other == task)
-                .is_none_or(|(_, old)| old != *new)
-            {
-                changes.insert(*task, new.clone());
+
+            let before = previous.next_if(|(other, _)| other == task);
+            let is_unchanged = before.is_some_and(|(_, containers)| containers == *current);
+            if !is_unchanged {
+                changes.insert(*task, current.clone());
             }
         }
-        changes.extend(old.map(|(gone, _)| (gone, Vec::new())));
+
+        // The remaining tasks sort after the last current one, so they are gone too.
+        for (gone, _) in previous {
+            changes.insert(gone, Vec::new());
+        }
+
         changes
     }
 }

@@ -153,6 +153,7 @@ mod switch {
     use std::cell::Cell;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    /// The discriminant of the bug that is enabled for the whole process, or `usize::MAX` for none.
     static IN_PROCESS: AtomicUsize = AtomicUsize::new(usize::MAX);
     thread_local!(static IN_THREAD: Cell<Option<Bug>> = const { Cell::new(None) });
 

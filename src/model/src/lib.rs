@@ -5,9 +5,10 @@
 //!
 //! - What an operator declares: [`spec`], [`service`], [`object`], [`image`],
 //!   [`pushed_image`] and [`generic_resources`].
-//! - What the cluster decides and observes: [`task`], [`rollout`], [`node`], [`network`],
-//!   [`volume`], [`disk`], [`rebalance`] and [`voter_set`].
+//! - What the cluster decides and observes: [`task`], [`rollout`], [`canary`], [`traffic`],
+//!   [`node`], [`network`], [`volume`], [`disk`], [`rebalance`] and [`voter_set`].
 //! - Which nodes are members, and with which rights: [`trust`].
+//! - Which clients may use the TCP API: [`access`].
 //! - Encrypted values and the cluster key: [`sealed`].
 //! - How it is stored and sent: [`record`] and [`wire`].
 //! - Records of the past: [`audit`] and [`backup`].

@@ -3,8 +3,8 @@
 //! All kinds share one record type. It holds a name that is unique within the kind, the Docker spec
 //! as JSON, and the content.
 //!
-//! The content of a secret or config is sealed before it is stored in a record. `Debug` output never
-//! includes content.
+//! The content of a secret or config is sealed before it is stored in a record. `Debug` output
+//! never includes content.
 
 use crate::ids::{ClusterId, ObjectId, PublicId};
 use crate::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
@@ -122,26 +122,35 @@ pub fn parse_object_meta(spec_json: &str) -> Result<ObjectMeta, ObjectMetaError>
         #[serde(default)]
         labels: Option<BTreeMap<String, String>>,
     }
+
     let fields: SpecFields =
         serde_json::from_str(spec_json).map_err(|error| ObjectMetaError::Json {
             reason: error.to_string(),
         })?;
+
     let name = fields.name.unwrap_or_default();
-    let is_edge_char = |c: char| c.is_ascii_alphanumeric();
-    let is_inner_char = |c: char| is_edge_char(c) || "-_.".contains(c);
     if name.is_empty() || name.len() > MAX_NAME_CHARS {
         return Err(ObjectMetaError::NameLength { length: name.len() });
     }
-    if !name.starts_with(is_edge_char)
-        || !name.ends_with(is_edge_char)
-        || !name.chars().all(is_inner_char)
-    {
+    if !has_name_syntax(&name) {
         return Err(ObjectMetaError::NameSyntax { name });
     }
+
     Ok(ObjectMeta {
         name,
         labels: fields.labels.unwrap_or_default(),
     })
+}
+
+/// Returns true if `name` consists of letters, digits, `-`, `_` and `.`, with a letter or digit at
+/// both ends. The names of services have the same syntax.
+pub(crate) fn has_name_syntax(name: &str) -> bool {
+    let is_edge_char = |c: char| c.is_ascii_alphanumeric();
+    let is_inner_char = |c: char| is_edge_char(c) || "-_.".contains(c);
+
+    name.starts_with(is_edge_char)
+        && name.ends_with(is_edge_char)
+        && name.chars().all(is_inner_char)
 }
 
 /// The reason why [`parse_object_meta`] failed.
@@ -161,7 +170,8 @@ pub enum ObjectMetaError {
     },
     /// The name contains a character that is not allowed at its position.
     #[error(
-        "Name: {name:?} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends"
+        "Name: {name:?} is not a valid name: expected letters, digits, \
+         - _ . with a letter or digit at both ends"
     )]
     NameSyntax {
         /// The rejected name.
@@ -204,16 +214,19 @@ pub fn template_driver(spec_json: &str) -> Option<String> {
         #[serde(default)]
         templating: Option<Driver>,
     }
+
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Driver {
         #[serde(default)]
         name: String,
     }
+
     // Fast path: this runs for every object of every task, and few objects are templates.
     if !spec_json.contains("Templating") {
         return None;
     }
+
     let fields: SpecFields = serde_json::from_str(spec_json).ok()?;
     fields
         .templating
@@ -227,6 +240,7 @@ pub fn secret_driver(spec_json: &str) -> Option<String> {
     if !spec_json.contains("Driver") {
         return None;
     }
+
     serde_json::from_str::<ObjectSpec>(spec_json)
         .ok()?
         .driver?
@@ -298,7 +312,8 @@ pub enum FileContentError {
     },
     /// A plugin would have to provide the content.
     #[error(
-        "secret {name} needs the driver {driver}, but peer runs no secret drivers: create the secret with its content"
+        "secret {name} needs the driver {driver}, but peer runs no secret drivers: \
+         create the secret with its content"
     )]
     Driver {
         /// The name of the secret.
@@ -319,7 +334,9 @@ pub enum FileContentError {
 impl ResolvedFile {
     /// Returns the file's plaintext, or an error that explains why it is unavailable.
     pub fn bytes(&self) -> Result<&[u8], FileContentError> {
-        let (kind, name) = (self.file.kind, self.file.name.clone());
+        let kind = self.file.kind;
+        let name = self.file.name.clone();
+
         match &self.content {
             FileContent::Plain(bytes) => Ok(bytes),
             FileContent::Removed => Err(FileContentError::Removed { kind, name }),
@@ -379,7 +396,8 @@ pub struct ResolvedNetwork {
     pub aliases: Vec<String>,
     /// See [`NetworkRef::driver_options`].
     pub driver_options: BTreeMap<String, String>,
-    /// The container's place in the cluster network. With `None`, the network is local to this node.
+    /// The container's place in the cluster network. With `None`, the network is local to this
+    /// node.
     pub overlay: Option<OverlayAttachment>,
 }
 

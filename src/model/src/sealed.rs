@@ -43,7 +43,8 @@ pub struct DataKeyId {
     pub salt: [u8; 16],
 }
 
-/// The key of exactly one sealed value. A full node sends it to a worker whose task needs the value.
+/// The key of exactly one sealed value. A full node sends it to a worker whose task needs the
+/// value.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataKey {
     /// The value that this key opens.

@@ -58,7 +58,8 @@ pub struct Revision {
     pub service_public_id: PublicId,
     /// The revision's id.
     pub id: RevisionId,
-    /// Docker's `ServiceSpec` as JSON. If `env` is set, the environment is replaced by a placeholder.
+    /// Docker's `ServiceSpec` as JSON. If `env` is set, the environment is replaced by a
+    /// placeholder.
     pub spec_json: String,
     /// The container's environment as a JSON array, or `None` if it is empty.
     pub env: Option<Sealed>,

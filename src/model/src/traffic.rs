@@ -46,11 +46,13 @@ impl TrafficCounts {
         self.errors.saturating_add(self.failed_connections)
     }
 
+    /// Replaces each count with the result of `operation` on it and the same count of `other`.
     fn combine(&mut self, other: &Self, operation: fn(u64, u64) -> u64) {
         self.requests = operation(self.requests, other.requests);
         self.errors = operation(self.errors, other.errors);
         self.connections = operation(self.connections, other.connections);
         self.failed_connections = operation(self.failed_connections, other.failed_connections);
+
         for (count, other) in self.latency.0.iter_mut().zip(other.latency.0) {
             *count = operation(*count, other);
         }
@@ -92,6 +94,7 @@ impl LatencyHistogram {
     pub fn bucket(latency: Duration) -> usize {
         // Squaring turns the factor √2 into 2, which integer arithmetic computes exactly.
         let squared = latency.as_micros().min(u128::from(u32::MAX)).pow(2) / (500 * 500);
+
         squared
             .checked_ilog2()
             .map_or(0, |log| log as usize + 1)
@@ -121,12 +124,14 @@ impl LatencyHistogram {
             .fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// Estimates a quantile from 0 to 1, in milliseconds, by linear interpolation within its bucket.
-    /// Returns `None` if the histogram is empty.
+    /// Estimates a quantile from 0 to 1, in milliseconds, by linear interpolation within its
+    /// bucket. Returns `None` if the histogram is empty.
     pub fn quantile_ms(&self, quantile: f64) -> Option<f64> {
         let mut rank = quantile * self.count() as f64;
-        let (mut lower, mut upper) = (0.0, FIRST_BOUND_MS);
+        let mut lower = 0.0;
+        let mut upper = FIRST_BOUND_MS;
         let mut highest = None;
+
         for count in self.0.map(|count| count as f64) {
             if count > 0.0 {
                 if rank <= count {
@@ -134,9 +139,13 @@ impl LatencyHistogram {
                 }
                 highest = Some(upper);
             }
+
             rank -= count;
-            (lower, upper) = (upper, upper * std::f64::consts::SQRT_2);
+            lower = upper;
+            upper *= std::f64::consts::SQRT_2;
         }
+
+        // The rank is beyond all counts, so the estimate is the end of the last bucket in use.
         highest
     }
 }

@@ -80,7 +80,9 @@ pub fn waiting_reason(volume: &str, hostname: &str, problem: &str, can_move: boo
     } else {
         "wait for the node".to_owned()
     };
+
     format!(
-        "volume {volume} is on {hostname} ({problem}): {advice}, or run `peer volume release {volume}` to start with an empty volume"
+        "volume {volume} is on {hostname} ({problem}): {advice}, \
+         or run `peer volume release {volume}` to start with an empty volume"
     )
 }
