@@ -58,18 +58,18 @@ impl CanonicalSpec {
         } else {
             "/TaskTemplate/Networks"
         };
-        let targets = items_mut(&mut self.0, pointer).filter_map(|network| {
-            match network.get_mut("Target")? {
-                Value::String(target) => Some(target),
-                _ => None,
+
+        let mut targets = Vec::new();
+        for network in items_mut(&mut self.0, pointer) {
+            if let Some(Value::String(target)) = network.get_mut("Target") {
+                targets.push(target);
             }
-        });
-        targets.collect()
+        }
+        targets
     }
 
     /// Adds the values that Swarm reports for `insertDefaults=true`.
     pub fn insert_defaults(&mut self) {
-        let (update, restart) = (default_update_config(), default_restart_policy());
         let task = &mut self.0["TaskTemplate"];
         set_default(
             &mut task["ContainerSpec"],
@@ -79,8 +79,12 @@ impl CanonicalSpec {
         set_default(&mut task["ContainerSpec"], "DNSConfig", json!({}));
         set_default(task, "Resources", json!({}));
         set_default(task, "Placement", json!({}));
+
+        let restart = default_restart_policy();
         set_default(task, "RestartPolicy", json!(restart));
         set_default(&mut task["RestartPolicy"], "Delay", json!(restart.delay));
+
+        let update = default_update_config();
         for config in ["UpdateConfig", "RollbackConfig"] {
             set_default(&mut self.0, config, json!(update));
             set_default(&mut self.0[config], "Monitor", json!(update.monitor));
@@ -105,11 +109,15 @@ struct InSchemaOrder<'v>(&'v Value, Kind);
 
 impl Serialize for InSchemaOrder<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match (self.0, self.1) {
+        let Self(value, kind) = *self;
+
+        match (value, kind) {
             (Value::Object(map), Kind::Struct(fields)) => {
-                serializer.collect_map(fields.iter().filter_map(|field| {
-                    Some((field.key, InSchemaOrder(map.get(field.key)?, field.kind)))
-                }))
+                let entries = fields.iter().filter_map(|field| {
+                    let member = map.get(field.key)?;
+                    Some((field.key, InSchemaOrder(member, field.kind)))
+                });
+                serializer.collect_map(entries)
             }
             (Value::Array(items), Kind::List(kind)) => {
                 serializer.collect_seq(items.iter().map(|item| InSchemaOrder(item, *kind)))
@@ -119,6 +127,7 @@ impl Serialize for InSchemaOrder<'_> {
     }
 }
 
+/// Sets the member `key` of `object` if it is absent or null.
 fn set_default(object: &mut Value, key: &str, value: Value) {
     if object[key].is_null() {
         object[key] = value;
@@ -138,34 +147,48 @@ pub(super) fn items_mut<'v>(
 
 /// Applies the rules of Swarm's conversion that involve more than one field.
 fn apply_related_defaults(spec: &mut Value) {
-    let mode = &mut spec["Mode"];
-    if is_empty(mode) {
-        mode["Replicated"] = json!({});
-    }
-    if let Some(replicated) = mode.get_mut("Replicated") {
-        set_default(replicated, "Replicas", DEFAULT_REPLICAS.into());
-    }
-    if let Some(job) = mode.get_mut("ReplicatedJob") {
-        set_default(job, "MaxConcurrent", DEFAULT_REPLICAS.into());
-        let concurrent = job["MaxConcurrent"].clone();
-        set_default(job, "TotalCompletions", concurrent);
-    }
-    for mount in
-        items_mut(spec, "/TaskTemplate/ContainerSpec/Mounts").filter_map(Value::as_object_mut)
-    {
-        if let Some(mut options) = mount
-            .remove("BindOptions")
-            .filter(|options| !is_empty(options))
-        {
-            set_default(&mut options, "Propagation", DEFAULT_PROPAGATION.into());
-            mount.insert("BindOptions".to_owned(), options);
+    apply_mode_defaults(&mut spec["Mode"]);
+
+    for mount in items_mut(spec, "/TaskTemplate/ContainerSpec/Mounts") {
+        if let Value::Object(mount) = mount {
+            normalize_bind_options(mount);
         }
     }
+
     if let Some(Value::Object(placement)) = spec.pointer_mut("/TaskTemplate/Placement") {
         if let Some(Value::Array(preferences)) = placement.get_mut("Preferences") {
             preferences.retain(|preference| !is_empty(preference));
         }
         placement.retain(|_, value| !is_empty(value));
+    }
+}
+
+/// Makes a service without a mode replicated, and fills in the numbers of tasks.
+fn apply_mode_defaults(mode: &mut Value) {
+    if is_empty(mode) {
+        mode["Replicated"] = json!({});
+    }
+
+    if let Some(replicated) = mode.get_mut("Replicated") {
+        set_default(replicated, "Replicas", DEFAULT_REPLICAS.into());
+    }
+
+    if let Some(job) = mode.get_mut("ReplicatedJob") {
+        set_default(job, "MaxConcurrent", DEFAULT_REPLICAS.into());
+        let concurrent = job["MaxConcurrent"].clone();
+        set_default(job, "TotalCompletions", concurrent);
+    }
+}
+
+/// Removes a mount's `BindOptions` if they are empty, and otherwise fills in their propagation.
+fn normalize_bind_options(mount: &mut Map<String, Value>) {
+    let Some(mut options) = mount.remove("BindOptions") else {
+        return;
+    };
+
+    if !is_empty(&options) {
+        set_default(&mut options, "Propagation", DEFAULT_PROPAGATION.into());
+        mount.insert("BindOptions".to_owned(), options);
     }
 }
 
@@ -197,15 +220,19 @@ impl Converter {
                 json.len()
             )));
         }
+
         // serde_json's message ends with the line and column.
         let input: Input =
             serde_json::from_str(json).map_err(|error| self.error(format!("not JSON: {error}")))?;
         if !matches!(input, Input::Object(_)) {
             return Err(self.error("expected an object"));
         }
+
         let mut spec = self.convert(&[&input], SERVICE_SPEC)?;
         apply_related_defaults(&mut spec);
-        let (outer, inner) = (&spec["Networks"], &spec["TaskTemplate"]["Networks"]);
+
+        let outer = &spec["Networks"];
+        let inner = &spec["TaskTemplate"]["Networks"];
         if !outer.is_null() && !inner.is_null() && outer != inner {
             let reason = "has no effect, because TaskTemplate.Networks is set";
             self.warnings.push(Warning::for_field(
@@ -214,20 +241,22 @@ impl Converter {
                 reason,
             ));
         }
+
         Ok((CanonicalSpec(spec), self.warnings))
     }
 
+    /// Returns an error about the current value.
     fn error(&self, reason: impl ToString) -> SpecError {
-        SpecError::new(
-            if self.path.is_empty() {
-                "ServiceSpec"
-            } else {
-                &self.path
-            },
-            reason,
-        )
+        let field = if self.path.is_empty() {
+            "ServiceSpec"
+        } else {
+            &self.path
+        };
+
+        SpecError::new(field, reason)
     }
 
+    /// Adds a warning about the current value.
     fn warn(&mut self, reason: &str) {
         if self.warnings.len() < MAX_WARNINGS {
             self.warnings.push(Warning::for_field(
@@ -243,6 +272,7 @@ impl Converter {
         let length = self.path.len();
         // Writing to a string cannot fail.
         let _ = self.path.write_fmt(step);
+
         let result = action(self);
         self.path.truncate(length);
         result
@@ -252,46 +282,21 @@ impl Converter {
     /// otherwise the last value wins. Returns the zero value if there are none.
     fn convert(&mut self, inputs: &[&Input], kind: Kind) -> Result<Value, SpecError> {
         let input = inputs.last().copied().filter(|input| !input.is_null());
-        let members = inputs.iter().flat_map(|input| match input {
-            Input::Object(members) => members.as_slice(),
-            _ => &[],
-        });
+
         match (kind, input) {
             (Kind::Struct(fields), None | Some(Input::Object(_))) => {
-                self.convert_struct(members, fields)
+                self.convert_struct(inputs, fields)
             }
-            (Kind::TextMap, None | Some(Input::Object(_))) => {
-                let entry = |(key, value): &(String, Input)| {
-                    Ok((
-                        key.clone(),
-                        self.at(format_args!("[{key:?}]"), |this| {
-                            this.convert(&[value], Kind::Text)
-                        })?,
-                    ))
-                };
-                members
-                    .map(entry)
-                    .collect::<Result<_, _>>()
-                    .map(Value::Object)
-            }
+            (Kind::TextMap, None | Some(Input::Object(_))) => self.convert_text_map(inputs),
+            (Kind::List(kind), Some(Input::List(items))) => self.convert_list(items, *kind),
+
+            // An absent value has the zero value of its type.
             (Kind::List(_), None) => Ok(json!([])),
-            (Kind::List(_), Some(Input::List(items))) if items.len() > MAX_ITEMS => Err(self
-                .error(format!(
-                    "{} entries, more than the {MAX_ITEMS} allowed",
-                    items.len()
-                ))),
-            (Kind::List(kind), Some(Input::List(items))) => {
-                let item = |(index, item)| {
-                    self.at(format_args!("[{index}]"), |this| {
-                        this.convert(&[item], *kind)
-                    })
-                };
-                items.iter().enumerate().map(item).collect()
-            }
             (Kind::Text, None) => Ok("".into()),
             (Kind::Flag, None) => Ok(false.into()),
             (Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Float, None) => Ok(0.into()),
             (Kind::Keyword(choices, _), None) => Ok(choices[0].into()),
+
             (Kind::Text, Some(Input::Scalar(value @ Value::String(_))))
             | (Kind::Flag, Some(Input::Scalar(value @ Value::Bool(_)))) => Ok(value.clone()),
             (
@@ -301,6 +306,7 @@ impl Converter {
             (Kind::Keyword(choices, matching), Some(Input::Scalar(Value::String(text)))) => self
                 .convert_keyword(text, choices, matching)
                 .map(Value::from),
+
             (Kind::Discarded, _) => {
                 if input.is_some_and(|input| !input.is_default()) {
                     self.warn("ignored: it has no effect on a service");
@@ -315,60 +321,112 @@ impl Converter {
         }
     }
 
-    fn convert_struct<'i>(
-        &mut self,
-        members: impl Iterator<Item = &'i (String, Input)>,
-        fields: &[Field],
-    ) -> Result<Value, SpecError> {
-        let dot = if self.path.is_empty() { "" } else { "." };
-        let mut inputs: Vec<Vec<&Input>> = vec![Vec::new(); fields.len()];
-        for (key, input) in members {
-            match fields
-                .iter()
-                .position(|field| field.key.eq_ignore_ascii_case(key))
-            {
-                // In Go, null resets a pointer, a list or a map, and leaves any other value unchanged.
-                Some(index) if input.is_null() && fields[index].is_nullable() => {
-                    inputs[index].clear()
-                }
-                Some(_) if input.is_null() => {}
-                Some(index) => inputs[index].push(input),
-                None if input.is_null() => {}
-                None => self.at(format_args!("{dot}{key:.80}"), |this| {
-                    this.warn("ignored: unknown field")
-                }),
-            }
+    /// Merges objects whose values are strings.
+    fn convert_text_map(&mut self, objects: &[&Input]) -> Result<Value, SpecError> {
+        let mut map = Map::new();
+        for (key, input) in objects.iter().flat_map(|object| object.members()) {
+            let text = self.at(format_args!("[{key:?}]"), |this| {
+                this.convert(&[input], Kind::Text)
+            })?;
+            map.insert(key.clone(), text);
         }
-        let mut out = Map::new();
-        for (
-            Field {
+        Ok(Value::Object(map))
+    }
+
+    fn convert_list(&mut self, items: &[Input], kind: Kind) -> Result<Value, SpecError> {
+        if items.len() > MAX_ITEMS {
+            return Err(self.error(format!(
+                "{} entries, more than the {MAX_ITEMS} allowed",
+                items.len()
+            )));
+        }
+
+        let mut list = Vec::new();
+        for (index, item) in items.iter().enumerate() {
+            let value = self.at(format_args!("[{index}]"), |this| {
+                this.convert(&[item], kind)
+            })?;
+            list.push(value);
+        }
+        Ok(Value::Array(list))
+    }
+
+    /// Merges objects into one that has only `fields`, each according to its [`Presence`].
+    fn convert_struct(&mut self, objects: &[&Input], fields: &[Field]) -> Result<Value, SpecError> {
+        let inputs_by_field = self.group_by_field(objects, fields);
+        let dot = self.separator();
+
+        let mut map = Map::new();
+        for (field, inputs) in fields.iter().zip(inputs_by_field) {
+            let Field {
                 key,
                 kind,
                 presence,
-            },
-            inputs,
-        ) in fields.iter().zip(inputs)
-        {
+            } = *field;
+
+            // Converting an absent or empty keyword would give its default, which is not empty.
+            let is_unset = inputs.last().is_none_or(|input| input.is_empty_text(kind));
             let value = match presence {
-                Presence::UnlessEmpty
-                    if inputs.last().is_none_or(|input| input.is_empty_text(*kind)) =>
-                {
-                    continue;
-                }
+                Presence::UnlessEmpty if is_unset => continue,
                 Presence::IfGiven | Presence::OrNull if inputs.is_empty() => Value::Null,
                 _ => self.at(format_args!("{dot}{key}"), |this| {
-                    this.convert(&inputs, *kind)
+                    this.convert(&inputs, kind)
                 })?,
             };
-            match presence {
-                Presence::UnlessEmpty if is_empty(&value) => {}
-                Presence::IfGiven if value.is_null() => {}
-                _ => drop(out.insert((*key).to_owned(), value)),
+
+            let is_omitted = match presence {
+                Presence::UnlessEmpty => is_empty(&value),
+                Presence::IfGiven => value.is_null(),
+                Presence::Always | Presence::OrNull => false,
+            };
+            if !is_omitted {
+                map.insert(key.to_owned(), value);
             }
         }
-        Ok(Value::Object(out))
+
+        Ok(Value::Object(map))
     }
 
+    /// Returns the values that `objects` have for each of `fields`. Warns about all other keys.
+    fn group_by_field<'i>(
+        &mut self,
+        objects: &[&'i Input],
+        fields: &[Field],
+    ) -> Vec<Vec<&'i Input>> {
+        let dot = self.separator();
+        let mut inputs_by_field = vec![Vec::new(); fields.len()];
+
+        for (key, input) in objects.iter().flat_map(|&object| object.members()) {
+            let position = fields
+                .iter()
+                .position(|field| field.key.eq_ignore_ascii_case(key));
+            let Some(index) = position else {
+                if !input.is_null() {
+                    self.at(format_args!("{dot}{key:.80}"), |this| {
+                        this.warn("ignored: unknown field")
+                    });
+                }
+                continue;
+            };
+
+            // In Go, null resets a pointer, a list or a map, and leaves any other value unchanged.
+            if !input.is_null() {
+                inputs_by_field[index].push(input);
+            } else if fields[index].is_nullable() {
+                inputs_by_field[index].clear();
+            }
+        }
+
+        inputs_by_field
+    }
+
+    /// Returns the text between the current path and the key of a member.
+    fn separator(&self) -> &'static str {
+        if self.path.is_empty() { "" } else { "." }
+    }
+
+    /// Returns the choice that `text` selects. An empty text selects the first, which is the
+    /// default.
     fn convert_keyword(
         &mut self,
         text: &str,
@@ -379,22 +437,25 @@ impl Converter {
             Matching::Exact(_) => text.to_owned(),
             _ => text.to_ascii_lowercase().replace('_', "-"),
         };
-        if let Some(choice) = choices
+        let choice = choices
             .iter()
-            .find(|choice| text.is_empty() || **choice == normalized)
-        {
+            .find(|choice| text.is_empty() || **choice == normalized);
+        if let Some(choice) = choice {
             return Ok(choice);
         }
+
         let reason = format!(
             "unknown value {}: expected {}",
             quoted(text),
             choices.join(" or ")
         );
         match matching {
-            Matching::Exact(swarm) | Matching::AnyCase(swarm) => Err(self.error(reason).in_swarm(
-                SwarmError::Conversion,
-                swarm.replace("{}", &format!("{text:.80}")),
-            )),
+            Matching::Exact(pattern) | Matching::AnyCase(pattern) => {
+                let swarm_text = pattern.replace("{}", &format!("{text:.80}"));
+                Err(self
+                    .error(reason)
+                    .in_swarm(SwarmError::Conversion, swarm_text))
+            }
             Matching::OrDefault => {
                 self.warn(&format!("{reason}; {} is used instead", choices[0]));
                 Ok(choices[0])
@@ -418,6 +479,7 @@ fn convert_number(number: &serde_json::Number, kind: Kind) -> Result<Value, Numb
     let max = match kind {
         Kind::Float => {
             // Go prints the shortest text for the 32-bit value, and no fraction for a whole number.
+            // Adding zero turns -0 into 0.
             let rounded = number.as_f64().unwrap_or_default() as f32 + 0.0;
             return rounded
                 .to_string()
@@ -428,14 +490,19 @@ fn convert_number(number: &serde_json::Number, kind: Kind) -> Result<Value, Numb
         Kind::Uint32 => u32::MAX.into(),
         _ => u64::MAX,
     };
+
+    if number.is_f64() {
+        return Err(NumberError::Fraction(number.clone()));
+    }
+
     match number.as_u64() {
-        _ if number.is_f64() => Err(NumberError::Fraction(number.clone())),
         None if !matches!(kind, Kind::Int) => Err(NumberError::Negative(number.clone())),
         Some(value) if value > max => Err(NumberError::TooLarge(number.clone())),
         _ => Ok(Value::Number(number.clone())),
     }
 }
 
+/// Describes the values of `kind` for an error message.
 fn expected(kind: Kind) -> &'static str {
     match kind {
         Kind::Text | Kind::Keyword(..) => "a string",
@@ -457,6 +524,14 @@ enum Input {
 impl Input {
     fn is_null(&self) -> bool {
         matches!(self, Self::Scalar(Value::Null))
+    }
+
+    /// Returns the members of an object. Any other value has none.
+    fn members(&self) -> &[(String, Input)] {
+        match self {
+            Self::Object(members) => members,
+            _ => &[],
+        }
     }
 
     /// Returns true if this is an empty string in place of a keyword.
@@ -524,15 +599,19 @@ impl<'de> Visitor<'de> for InputVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Input, A::Error> {
-        std::iter::from_fn(|| seq.next_element().transpose())
-            .collect::<Result<_, _>>()
-            .map(Input::List)
+        let mut items = Vec::new();
+        while let Some(item) = seq.next_element()? {
+            items.push(item);
+        }
+        Ok(Input::List(items))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Input, A::Error> {
-        std::iter::from_fn(|| map.next_entry().transpose())
-            .collect::<Result<_, _>>()
-            .map(Input::Object)
+        let mut members = Vec::new();
+        while let Some(member) = map.next_entry()? {
+            members.push(member);
+        }
+        Ok(Input::Object(members))
     }
 }
 

@@ -44,15 +44,14 @@ pub fn with_replaced_file_refs(
             "SecretName",
         ),
     };
+    let (new_id, new_name) = new;
+
     edit(spec_json, |spec| {
         for entry in items_mut(spec, list) {
-            if entry[id_key]
-                .as_str()
-                .and_then(|id| id.parse().ok())
-                .is_some_and(|id: ObjectId| old.contains(&id))
-            {
-                entry[id_key] = json!(new.0.to_string());
-                entry[name_key] = json!(new.1);
+            let id: Option<ObjectId> = entry[id_key].as_str().and_then(|id| id.parse().ok());
+            if id.is_some_and(|id| old.contains(&id)) {
+                entry[id_key] = json!(new_id.to_string());
+                entry[name_key] = json!(new_name);
             }
         }
     })
@@ -63,6 +62,7 @@ pub(super) fn edit(spec_json: &str, change: impl FnOnce(&mut Value)) -> String {
     let Ok(mut spec) = CanonicalSpec::parse(spec_json) else {
         return spec_json.to_owned();
     };
+
     change(&mut spec.0);
     spec.to_string()
 }

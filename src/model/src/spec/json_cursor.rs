@@ -18,6 +18,7 @@ pub(super) struct JsonCursor<'j> {
 /// Quotes user input for an error message and truncates it to 80 characters.
 pub(super) fn quoted(text: &str) -> String {
     const MAX_CHARS: usize = 80;
+
     match text.char_indices().nth(MAX_CHARS) {
         Some((cut, _)) => format!("{:?}...", &text[..cut]),
         None => format!("{text:?}"),
@@ -50,6 +51,7 @@ impl<'j> JsonCursor<'j> {
         } else {
             [self.path.as_str(), ".", key].concat()
         };
+
         JsonCursor {
             path,
             value: &self.value[key],
@@ -123,10 +125,12 @@ impl<'j> JsonCursor<'j> {
 
     /// Returns a duration given in nanoseconds, or `None` if it is absent. Fails if it is negative.
     pub fn duration(&self) -> Result<Option<Duration>, SpecError> {
-        match self.integer() {
-            ns @ ..0 => Err(self.error(format!("{ns} ns is negative: expected 0 or more"))),
-            _ => Ok(self.value.as_u64().map(Duration::from_nanos)),
+        let nanos = self.integer();
+        if nanos < 0 {
+            return Err(self.error(format!("{nanos} ns is negative: expected 0 or more")));
         }
+
+        Ok(self.value.as_u64().map(Duration::from_nanos))
     }
 
     /// Returns the unparsed value.

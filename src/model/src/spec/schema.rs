@@ -1,4 +1,5 @@
-//! The fields of Docker's `ServiceSpec`: their spelling, order and types, and when Docker omits them.
+//! The fields of Docker's `ServiceSpec`: their spelling, order and types, and when Docker omits
+//! them.
 //!
 //! The source is moby's `api/types/swarm` for API 1.50, and `daemon/cluster/convert` for the values
 //! that Swarm fills in or discards.

@@ -25,6 +25,7 @@ pub fn with_env_placeholder(spec_json: &str, env: &[String], id: DataKeyId) -> S
         ""
     };
     let placeholder = format!("{PREFIX}{:032x}{template}", u128::from_be_bytes(id.salt));
+
     edit(spec_json, |spec| {
         spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([placeholder])
     })
@@ -38,6 +39,7 @@ pub fn with_env_placeholder(spec_json: &str, env: &[String], id: DataKeyId) -> S
 pub fn with_restored_env(spec_json: &str, env_json: &str) -> Option<String> {
     let (before, rest) = spec_json.split_once(&format!(r#""Env":["{PREFIX}"#))?;
     let (_, after) = rest.split_once(r#""]"#)?;
+
     Some(format!(r#"{before}"Env":{env_json}{after}"#))
 }
 
