@@ -28,18 +28,13 @@ pub(super) fn parse_container(
             isolation.error(format!("{} is available only on Windows", isolation.text())),
         );
     }
+
     let hostname = field.field("Hostname");
     check_template(&hostname, hostname.text(), "hostname")?;
-    let stop_grace = field
-        .field("StopGracePeriod")
-        .duration()
-        .unwrap_or_else(|fault| {
-            findings.warn(SpecError::new(
-                fault.field,
-                format!("{}; the default is used instead", fault.reason),
-            ));
-            None
-        });
+
+    let stop_grace = stop_grace(&field.field("StopGracePeriod"), findings);
+
+    // The fields are evaluated in this order, which decides the first error and rejection.
     Ok(ContainerSpec {
         files: parse_file_refs(field, findings)?,
         env: env(&field.field("Env"), findings)?,
@@ -59,8 +54,7 @@ pub(super) fn parse_container(
         stop_signal: findings
             .or_reject_tasks(stop_signal(&field.field("StopSignal")))
             .flatten(),
-        // Clients post the default back after they have read it. That must replace no task.
-        stop_grace: stop_grace.filter(|grace| *grace != DEFAULT_STOP_GRACE),
+        stop_grace,
         healthcheck: healthcheck(&field.field("Healthcheck"), findings)?,
         hosts: hosts(&field.field("Hosts"), findings),
         dns: dns(&field.field("DNSConfig"), findings),
@@ -68,17 +62,24 @@ pub(super) fn parse_container(
         cap_add: names(&field.field("CapabilityAdd"), findings),
         cap_drop: names(&field.field("CapabilityDrop"), findings),
         security: parse_privileges(field, findings)?,
-        ulimits: field
-            .field("Ulimits")
-            .items()
-            .iter()
-            .filter_map(|item| findings.or_reject_tasks(ulimit(item)))
-            .collect(),
+        ulimits: ulimits(&field.field("Ulimits"), findings),
         oom_score_adj: findings
             .or_reject_tasks(oom_score_adj(&field.field("OomScoreAdj")))
             .unwrap_or_default(),
         ..ContainerSpec::default()
     })
+}
+
+/// Returns the stop grace period, or `None` if the default applies.
+fn stop_grace(field: &JsonCursor<'_>, findings: &mut Findings) -> Option<Duration> {
+    match field.duration() {
+        // Clients post the default back after they have read it. That must replace no task.
+        Ok(grace) => grace.filter(|grace| *grace != DEFAULT_STOP_GRACE),
+        Err(fault) => {
+            findings.warn_default_used(fault);
+            None
+        }
+    }
 }
 
 fn parse_image(field: &JsonCursor<'_>) -> Result<String, SpecError> {
@@ -87,18 +88,16 @@ fn parse_image(field: &JsonCursor<'_>) -> Result<String, SpecError> {
         let error = field.error("missing: expected an image, for example nginx:1.27");
         return Err(error.invalid_in_swarm("ContainerSpec: image reference must be provided"));
     }
-    match ImageRef::parse(text).validate() {
-        Err(reason) => Err(field
-            .error(format!(
-                "{} is not an image reference: {reason}",
-                quoted(text)
-            ))
-            .invalid_in_swarm(format!(
-                "ContainerSpec: {} is not a valid repository/tag",
-                quoted(text)
-            ))),
-        Ok(()) => Ok(text.to_owned()),
+
+    if let Err(reason) = ImageRef::parse(text).validate() {
+        let image = quoted(text);
+        let error = field.error(format!("{image} is not an image reference: {reason}"));
+        return Err(error.invalid_in_swarm(format!(
+            "ContainerSpec: {image} is not a valid repository/tag"
+        )));
     }
+
+    Ok(text.to_owned())
 }
 
 /// Validates the templates in `text`. `subject` is Swarm's name for the field.
@@ -122,13 +121,16 @@ fn env(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Vec<String>, S
     for item in field.items() {
         let text = item.text();
         check_template(&item, text, "env")?;
+
         if text.is_empty() || text.starts_with('=') {
-            // The reason becomes part of a task's status, which is not sealed, so it omits the value.
+            // The reason becomes part of a task's status, which is not sealed, so it omits the
+            // value.
             findings.reject_tasks(item.error("the variable has no name: expected KEY=VALUE"));
         } else if text.contains('\0') {
             findings.reject_tasks(item.error("must not contain a NUL character"));
         }
     }
+
     Ok(field.texts())
 }
 
@@ -151,78 +153,47 @@ const SIGNALS: [&str; 35] = [
 
 fn stop_signal(field: &JsonCursor<'_>) -> Result<Option<String>, SpecError> {
     let text = field.text();
-    let upper = text.to_ascii_uppercase();
-    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    let real_time = name
-        .strip_prefix("RTMIN+")
-        .or(name.strip_prefix("RTMAX-"))
-        .and_then(|n| n.parse::<u8>().ok());
-    let number = text.parse::<u8>().ok();
-    let known = text.is_empty()
-        || number.is_some_and(|n| (1..=64).contains(&n))
-        || real_time.is_some_and(|n| n <= 30)
-        || name == "RTMAX"
-        || SIGNALS.contains(&name);
-    if known {
-        Ok(field.optional_text())
-    } else {
-        Err(field.error(format!(
+    if !text.is_empty() && !is_signal(text) {
+        return Err(field.error(format!(
             "{} is not a signal: expected a name or number, for example SIGTERM or 15",
             quoted(text)
-        )))
+        )));
     }
+    Ok(field.optional_text())
+}
+
+/// Returns true if `text` is the number of a signal, or its name in any case, with or without
+/// `SIG`.
+fn is_signal(text: &str) -> bool {
+    if let Ok(number) = text.parse::<u8>() {
+        return (1..=64).contains(&number);
+    }
+
+    let upper = text.to_ascii_uppercase();
+    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+
+    // A real-time signal is named by its distance from one end of their range.
+    if let Some(offset) = name.strip_prefix("RTMIN+").or(name.strip_prefix("RTMAX-")) {
+        return offset.parse::<u8>().is_ok_and(|offset| offset <= 30);
+    }
+
+    name == "RTMAX" || SIGNALS.contains(&name)
 }
 
 fn healthcheck(
     field: &JsonCursor<'_>,
     findings: &mut Findings,
 ) -> Result<Option<Healthcheck>, SpecError> {
-    let test = field.field("Test");
-    let words = test.texts();
-    match words
-        .iter()
-        .map(String::as_str)
-        .collect::<Vec<_>>()
-        .as_slice()
-    {
-        [] | ["NONE", ..] | ["CMD" | "CMD-SHELL", _, ..] => {}
-        // This must not reach the engine: `["CMD"]` crashes Docker 20.10.
-        ["CMD" | "CMD-SHELL"] => {
-            findings.reject_tasks(test.error("expected a command after the first word"))
-        }
-        [other, ..] => {
-            findings.reject_tasks(test.error(format!(
-                "begins with {}: expected NONE, CMD or CMD-SHELL",
-                quoted(other)
-            )));
-        }
-    }
-    let duration = |key: &str| {
-        let field = field.field(key);
-        let in_swarm = |error: SpecError| {
-            error.invalid_in_swarm(format!(
-                "ContainerSpec: {key} in HealthConfig cannot be less than 1ms"
-            ))
-        };
-        let duration = field.duration().map_err(in_swarm)?.unwrap_or_default();
-        if !duration.is_zero() && duration < MIN_HEALTH_DURATION {
-            let reason = format!(
-                "{} ns is too short: expected 0 or at least 1 ms",
-                duration.as_nanos()
-            );
-            return Err(in_swarm(field.error(reason)));
-        }
-        Ok(duration)
-    };
     let retries = field.field("Retries");
-    let out = Healthcheck {
-        test: words,
-        interval: duration("Interval")?,
-        timeout: duration("Timeout")?,
-        start_period: duration("StartPeriod")?,
-        start_interval: duration("StartInterval")?,
+    let check = Healthcheck {
+        test: health_test(&field.field("Test"), findings),
+        interval: health_duration(field, "Interval")?,
+        timeout: health_duration(field, "Timeout")?,
+        start_period: health_duration(field, "StartPeriod")?,
+        start_interval: health_duration(field, "StartInterval")?,
         retries: retries.count_u32(),
     };
+
     if retries.integer() < 0 {
         let error = retries.error(format!(
             "{} is negative: expected 0 or more",
@@ -232,30 +203,80 @@ fn healthcheck(
             error.invalid_in_swarm("ContainerSpec: Retries in HealthConfig cannot be negative")
         );
     }
+
     // Treat an empty health check as absent, so that adding or removing it replaces no task.
-    Ok(Some(out).filter(|h| *h != Healthcheck::default()))
+    if check == Healthcheck::default() {
+        return Ok(None);
+    }
+    Ok(Some(check))
+}
+
+/// Returns the words of a health check's `Test`. Rejects the tasks if the engine cannot run it.
+fn health_test(field: &JsonCursor<'_>, findings: &mut Findings) -> Vec<String> {
+    let test = field.texts();
+
+    let words: Vec<&str> = test.iter().map(String::as_str).collect();
+    match words.as_slice() {
+        [] | ["NONE", ..] | ["CMD" | "CMD-SHELL", _, ..] => {}
+        // This must not reach the engine: `["CMD"]` crashes Docker 20.10.
+        ["CMD" | "CMD-SHELL"] => {
+            findings.reject_tasks(field.error("expected a command after the first word"));
+        }
+        [other, ..] => {
+            let reason = format!(
+                "begins with {}: expected NONE, CMD or CMD-SHELL",
+                quoted(other)
+            );
+            findings.reject_tasks(field.error(reason));
+        }
+    }
+
+    test
+}
+
+/// Returns the duration `key` of a health check, or zero if it is absent.
+fn health_duration(healthcheck: &JsonCursor<'_>, key: &str) -> Result<Duration, SpecError> {
+    let field = healthcheck.field(key);
+
+    let error = match field.duration().map(Option::unwrap_or_default) {
+        Ok(duration) if duration.is_zero() || duration >= MIN_HEALTH_DURATION => {
+            return Ok(duration);
+        }
+        Ok(duration) => field.error(format!(
+            "{} ns is too short: expected 0 or at least 1 ms",
+            duration.as_nanos()
+        )),
+        Err(negative) => negative,
+    };
+
+    Err(error.invalid_in_swarm(format!(
+        "ContainerSpec: {key} in HealthConfig cannot be less than 1ms"
+    )))
 }
 
 /// Parses entries of the form "IP host [alias...]". The address may also be Docker's
 /// `host-gateway`.
 fn hosts(field: &JsonCursor<'_>, findings: &mut Findings) -> Vec<String> {
     for item in field.items() {
-        let fault = |prefix| {
-            item.error(format!(
-                "{prefix}{}: expected IP_ADDRESS HOSTNAME [ALIAS...]",
-                quoted(item.text())
-            ))
-        };
         let mut words = item.text().split_whitespace();
-        let is_valid_address = words
-            .next()
-            .is_some_and(|ip| ip == "host-gateway" || ip.parse::<IpAddr>().is_ok());
-        if words.next().is_none() {
-            findings.warn(fault("ignored: "));
-        } else if !is_valid_address {
-            findings.reject_tasks(fault(""));
+        let address = words.next().unwrap_or_default();
+        let has_hostname = words.next().is_some();
+        let is_valid_address = address == "host-gateway" || address.parse::<IpAddr>().is_ok();
+        if has_hostname && is_valid_address {
+            continue;
+        }
+
+        let reason = format!(
+            "{}: expected IP_ADDRESS HOSTNAME [ALIAS...]",
+            quoted(item.text())
+        );
+        if has_hostname {
+            findings.reject_tasks(item.error(reason));
+        } else {
+            findings.warn(item.error(format!("ignored: {reason}")));
         }
     }
+
     field.texts()
 }
 
@@ -270,6 +291,7 @@ fn dns(field: &JsonCursor<'_>, findings: &mut Findings) -> DnsConfig {
             ))),
         }
     }
+
     DnsConfig {
         servers,
         search: field.field("Search").non_empty_texts(),
@@ -277,18 +299,33 @@ fn dns(field: &JsonCursor<'_>, findings: &mut Findings) -> DnsConfig {
     }
 }
 
+fn ulimits(field: &JsonCursor<'_>, findings: &mut Findings) -> Vec<Ulimit> {
+    let mut limits = Vec::new();
+    for item in field.items() {
+        match ulimit(&item) {
+            Ok(limit) => limits.push(limit),
+            Err(fault) => findings.reject_tasks(fault),
+        }
+    }
+    limits
+}
+
 fn ulimit(field: &JsonCursor<'_>) -> Result<Ulimit, SpecError> {
     let name = field.field("Name");
     if name.text().is_empty() {
         return Err(name.error("missing: expected the name of a limit, for example nofile"));
     }
-    let (soft, hard) = (field.field("Soft").integer(), field.field("Hard").integer());
+
+    let soft = field.field("Soft").integer();
+    let hard = field.field("Hard").integer();
+
     // The engine converts the limits to unsigned numbers, so -1 is the highest.
     if soft.cast_unsigned() > hard.cast_unsigned() {
         return Err(field
             .field("Soft")
             .error(format!("{soft} is more than the hard limit {hard}")));
     }
+
     Ok(Ulimit {
         name: name.text().to_owned(),
         soft,
@@ -304,10 +341,15 @@ fn oom_score_adj(field: &JsonCursor<'_>) -> Result<i64, SpecError> {
 }
 
 fn mounts(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Vec<Mount>, SpecError> {
-    let (mut targets, mut paths) = (BTreeSet::new(), BTreeSet::new());
-    let mut out = Vec::new();
+    let mut targets = BTreeSet::new();
+    let mut normalized_targets = BTreeSet::new();
+    let mut mounts = Vec::new();
+
     for item in field.items() {
         check_mount_templates(&item)?;
+
+        // Swarm refuses a repeated target only if its spelling is the same. Another spelling of
+        // the same path is stored, but its tasks cannot run.
         let target = item.field("Target");
         let duplicate = || target.error(format!("{} is mounted twice", quoted(target.text())));
         if !targets.insert(target.text()) {
@@ -317,13 +359,17 @@ fn mounts(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Vec<Mount>,
             );
             return Err(duplicate().invalid_in_swarm(text));
         }
-        if !paths.insert(path_components(target.text())) {
+        if !normalized_targets.insert(path_components(target.text())) {
             findings.reject_tasks(duplicate());
         }
-        let mount = mount(&item, findings);
-        out.extend(findings.or_reject_tasks(mount));
+
+        match mount(&item, findings) {
+            Ok(mount) => mounts.push(mount),
+            Err(fault) => findings.reject_tasks(fault),
+        }
     }
-    Ok(out)
+
+    Ok(mounts)
 }
 
 /// Splits a path into components, dropping empty ones and `.`, so that equivalent paths compare
@@ -347,6 +393,7 @@ fn mount(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Mount, SpecE
             return Err(field.field("Type").error(reason));
         }
     };
+
     let target = field.field("Target");
     let path = target.text();
     if !path.contains("{{") && !path.starts_with('/') {
@@ -358,6 +405,7 @@ fn mount(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Mount, SpecE
     if path_components(path).is_empty() {
         return Err(target.error("must not be the root directory"));
     }
+
     Ok(Mount {
         kind,
         source: mount_source(&field.field("Source"), kind)?,
@@ -372,16 +420,17 @@ fn check_mount_templates(mount: &JsonCursor<'_>) -> Result<(), SpecError> {
     for path in [mount.field("Source"), mount.field("Target")] {
         check_template(&path, path.text(), "mounts")?;
     }
+
     let options = mount.field("VolumeOptions");
     for texts in [
         options.field("Labels"),
         options.field("DriverConfig").field("Options"),
     ] {
-        texts
-            .text_map()
-            .values()
-            .try_for_each(|text| check_template(&texts, text, "mounts"))?;
+        for text in texts.text_map().values() {
+            check_template(&texts, text, "mounts")?;
+        }
     }
+
     Ok(())
 }
 
@@ -390,21 +439,24 @@ fn mount_source(field: &JsonCursor<'_>, kind: MountKind) -> Result<Option<String
     if text.contains("{{") && kind != MountKind::Tmpfs {
         return Ok(field.optional_text());
     }
-    let first_ok = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-    let name_ok = first_ok
-        && text
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
+
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    let is_volume_name =
+        text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(is_name_char);
+
     match kind {
-        MountKind::Bind if !text.starts_with('/') => {
-            Err(field
-                .error(format!("{} is not absolute: a bind mount needs an absolute path on the node", quoted(text))))
-        }
-        MountKind::Volume if !text.is_empty() && !name_ok => Err(field.error(format!(
-            "{} is not a valid volume name: expected letters, digits, _ . -, or a mount of type bind for a path",
+        MountKind::Bind if !text.starts_with('/') => Err(field.error(format!(
+            "{} is not absolute: a bind mount needs an absolute path on the node",
             quoted(text)
         ))),
-        MountKind::Tmpfs if !text.is_empty() => Err(field.error("a tmpfs mount must not have a source")),
+        MountKind::Volume if !text.is_empty() && !is_volume_name => Err(field.error(format!(
+            "{} is not a valid volume name: expected letters, digits, _ . -, \
+             or a mount of type bind for a path",
+            quoted(text)
+        ))),
+        MountKind::Tmpfs if !text.is_empty() => {
+            Err(field.error("a tmpfs mount must not have a source"))
+        }
         _ => Ok(field.optional_text()),
     }
 }
@@ -421,16 +473,20 @@ fn mount_options(
         MountKind::Volume => "VolumeOptions",
         MountKind::Tmpfs => "TmpfsOptions",
     };
-    let mut out = BTreeMap::new();
+
+    let mut own_options = BTreeMap::new();
     for key in ["BindOptions", "VolumeOptions", "TmpfsOptions"] {
         let options = field.field(key);
-        match options.raw().as_object() {
-            Some(_) if key == own_key => drop(out.insert(key.to_owned(), options.raw().clone())),
-            Some(set) if !set.is_empty() => {
-                findings.warn(options.error("ignored: the mount has a different type"))
-            }
-            _ => {}
+        let Some(members) = options.raw().as_object() else {
+            continue;
+        };
+
+        if key == own_key {
+            own_options.insert(key.to_owned(), options.raw().clone());
+        } else if !members.is_empty() {
+            findings.warn(options.error("ignored: the mount has a different type"));
         }
     }
-    out
+
+    own_options
 }

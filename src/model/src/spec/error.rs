@@ -1,8 +1,8 @@
 //! The errors and warnings of the spec parser.
 //!
-//! The parser refuses a spec only if Swarm does, or if it exceeds a limit or has an invalid `peer.*`
-//! label. Swarm stores many specs whose tasks cannot run. The parser accepts those with a warning,
-//! and the worker rejects their tasks.
+//! The parser refuses a spec only if Swarm does, or if it exceeds a limit or has an invalid
+//! `peer.*` label. Swarm stores many specs whose tasks cannot run. The parser accepts those with a
+//! warning, and the worker rejects their tasks.
 
 use peer_api_types::{Warning, WarningCode};
 
@@ -78,6 +78,12 @@ impl Findings {
         self.push(WarningCode::NoEffect, &fault.field, &fault.reason);
     }
 
+    /// Records that an invalid value is replaced by its default.
+    pub fn warn_default_used(&mut self, fault: SpecError) {
+        let reason = format!("{}; the default is used instead", fault.reason);
+        self.push(WarningCode::NoEffect, &fault.field, &reason);
+    }
+
     fn push(&mut self, code: WarningCode, field: &str, reason: &str) {
         if self.warnings.len() < MAX_WARNINGS {
             self.warnings.push(Warning::for_field(code, field, reason));
@@ -97,11 +103,20 @@ impl Findings {
     pub fn reject_tasks(&mut self, fault: SpecError) {
         let reason = format!("{}; the tasks will be rejected", fault.reason);
         self.push(WarningCode::General, &fault.field, &reason);
-        self.rejection.get_or_insert_with(|| fault.to_string());
+
+        if self.rejection.is_none() {
+            self.rejection = Some(fault.to_string());
+        }
     }
 
     /// Returns the value. For an error, records that every task is rejected.
     pub fn or_reject_tasks<T>(&mut self, result: Result<T, SpecError>) -> Option<T> {
-        result.map_err(|fault| self.reject_tasks(fault)).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(fault) => {
+                self.reject_tasks(fault);
+                None
+            }
+        }
     }
 }

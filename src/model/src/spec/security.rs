@@ -52,11 +52,13 @@ pub(super) fn parse_privileges(
     findings: &mut Findings,
 ) -> Result<SecurityOptions, SpecError> {
     let field = container.field("Privileges");
+
     let credentials = field.field("CredentialSpec");
     if credentials.is_present() {
         check_credential_spec(&credentials, &container.field("Configs"))?;
         findings.reject_tasks(credentials.error("credential specs are available only on Windows"));
     }
+
     let selinux = field.field("SELinuxContext");
     Ok(SecurityOptions {
         no_new_privileges: field.field("NoNewPrivileges").flag(),
@@ -72,6 +74,7 @@ pub(super) fn parse_privileges(
     })
 }
 
+/// Checks that a credential spec has one source. If that is a config, `configs` must list it.
 fn check_credential_spec(
     field: &JsonCursor<'_>,
     configs: &JsonCursor<'_>,
@@ -83,6 +86,7 @@ fn check_credential_spec(
         let error = field.error("expected exactly one of Config, File and Registry");
         return Err(error.in_swarm(SwarmError::Conversion, "invalid CredentialSpec"));
     }
+
     let config = field.field("Config");
     let is_source = |item: &JsonCursor<'_>| {
         item.field("Runtime").is_present() && item.field("ConfigID").text() == config.text()
@@ -90,17 +94,22 @@ fn check_credential_spec(
     if config.text().is_empty() || configs.items().iter().any(is_source) {
         return Ok(());
     }
-    Err(config.error("expected the id of an entry of Configs that has Runtime").invalid_in_swarm(format!(
-        "CredentialSpec references config '{:.80}', but that config isn't in config references with RuntimeTarget",
+
+    let error = config.error("expected the id of an entry of Configs that has Runtime");
+    Err(error.invalid_in_swarm(format!(
+        "CredentialSpec references config '{:.80}', \
+         but that config isn't in config references with RuntimeTarget",
         config.text()
     )))
 }
 
 fn seccomp(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Seccomp, SpecError> {
-    let (mode, profile) = (field.field("Mode").text(), field.field("Profile"));
+    let mode = field.field("Mode").text();
+    let profile = field.field("Profile");
     let bytes = STANDARD
         .decode(profile.text())
         .map_err(|error| profile.error(format!("not base64: {error}")))?;
+
     if mode != "custom" {
         if profile.is_present() {
             findings.warn(profile.error("ignored: a profile requires the mode \"custom\""));
@@ -111,12 +120,15 @@ fn seccomp(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Seccomp, S
             Seccomp::Default
         });
     }
-    let custom = serde_json::from_slice(&bytes)
-        .map(|object| Seccomp::Custom(serde_json::Value::Object(object).to_string()))
-        .map_err(|error| {
-            profile.error(format!(
-                "expected a seccomp profile, which is a JSON object: {error}"
-            ))
-        });
-    Ok(findings.or_reject_tasks(custom).unwrap_or_default())
+
+    match serde_json::from_slice(&bytes) {
+        Ok(object) => Ok(Seccomp::Custom(
+            serde_json::Value::Object(object).to_string(),
+        )),
+        Err(error) => {
+            let reason = format!("expected a seccomp profile, which is a JSON object: {error}");
+            findings.reject_tasks(profile.error(reason));
+            Ok(Seccomp::Default)
+        }
+    }
 }
