@@ -1,9 +1,8 @@
 //! Validated types for a service spec.
 //!
-//! The API stores and returns a spec as a [`CanonicalSpec`]. [`parse()`] converts that JSON to these
-//! types. A value of these
-//! types is always valid and within its limits. Swarm's defaults (moby/swarmkit,
-//! `api/defaults/service.go`) are already applied.
+//! The API stores and returns a spec as a [`CanonicalSpec`]. [`parse()`] converts that JSON to
+//! these types. A value of these types is always valid and within its limits. Swarm's defaults
+//! (moby/swarmkit, `api/defaults/service.go`) are already applied.
 
 mod at_most_once;
 mod canary;
@@ -26,6 +25,7 @@ mod security;
 mod size;
 mod storage;
 pub mod template;
+
 pub use at_most_once::{
     STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect,
 };
@@ -504,6 +504,7 @@ impl PublishMode {
     }
 }
 
+/// Returns true if `text` appears to contain a template whose value differs between tasks.
 fn has_task_template(text: &str) -> bool {
     text.contains("{{") && text.contains(".Task")
 }
@@ -513,18 +514,27 @@ impl ServiceSpec {
     /// declare the container unhealthy, plus one more check.
     pub fn health_timeout(&self) -> Duration {
         let check = self.task.container.healthcheck.clone().unwrap_or_default();
-        let or_default =
-            |set: Duration, default: Duration| if set.is_zero() { default } else { set };
+
+        let interval = if check.interval.is_zero() {
+            DEFAULT_HEALTH_INTERVAL
+        } else {
+            check.interval
+        };
+        let timeout = if check.timeout.is_zero() {
+            DEFAULT_HEALTH_TIMEOUT
+        } else {
+            check.timeout
+        };
         let retries = if check.retries == 0 {
             DEFAULT_HEALTH_RETRIES
         } else {
             check.retries
         };
-        let per_check = or_default(check.interval, DEFAULT_HEALTH_INTERVAL)
-            .saturating_add(or_default(check.timeout, DEFAULT_HEALTH_TIMEOUT));
-        let wait = check
-            .start_period
-            .saturating_add(per_check.saturating_mul(retries.saturating_add(1)));
+
+        let per_check = interval.saturating_add(timeout);
+        let all_checks = per_check.saturating_mul(retries.saturating_add(1));
+        let wait = check.start_period.saturating_add(all_checks);
+
         if check.test.is_empty() {
             wait.max(IMAGE_HEALTHCHECK_TIMEOUT)
         } else {
@@ -559,15 +569,24 @@ impl ServiceSpec {
     /// The caller must check separately for templates in the service's secrets and configs.
     pub fn tolerates_extra_replica(&self) -> bool {
         let container = &self.task.container;
+        let restart = &self.task.restart;
+
+        let has_several_replicas = matches!(self.mode, Mode::Replicated(2..));
+        let always_restarts =
+            restart.condition == RestartCondition::Any && restart.max_attempts == 0;
+        let is_at_most_once = container.stop_after_disconnect.is_some();
+        if !has_several_replicas || !always_restarts || is_at_most_once {
+            return false;
+        }
+
+        let has_chosen_order = self.update.order.is_some() || self.rollback.order.is_some();
+        if has_chosen_order {
+            return false;
+        }
+
         let is_writable_storage =
             |mount: &Mount| mount.kind != MountKind::Tmpfs && !mount.read_only;
-        matches!(self.mode, Mode::Replicated(2..))
-            && self.update.order.or(self.rollback.order).is_none()
-            && container.stop_after_disconnect.is_none()
-            && self.task.restart.condition == RestartCondition::Any
-            && self.task.restart.max_attempts == 0
-            && !container.mounts.iter().any(is_writable_storage)
-            && !self.has_task_identity()
+        !container.mounts.iter().any(is_writable_storage) && !self.has_task_identity()
     }
 
     /// Returns true if the environment or the hostname has a `.Task` template.

@@ -20,6 +20,7 @@ use super::{
 };
 use crate::generic_resources::{self, GenericResources};
 use crate::limits::{MAX_JOB_COMPLETIONS, MAX_REPLICAS};
+use crate::object::has_name_syntax;
 use peer_api_types::Warning;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,31 +49,36 @@ pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<Warning>), Sp
 
 fn parse_without_canary(json: &str) -> Result<(ServiceSpec, Vec<Warning>), SpecError> {
     let canonical = CanonicalSpec::parse(json)?;
-    let (root, mut findings) = (JsonCursor::root(&canonical.0), Findings::default());
+    let root = JsonCursor::root(&canonical.0);
+
     size::check_lists(&root)?;
     let template_steps = size::check_templates(&root)?;
+
+    let mut findings = Findings::default();
     let mut spec = parse_service(&root, &mut findings)?;
     size::check_totals(&spec, json.len(), template_steps)?;
+
     spec.task.container.rejection = findings.rejection;
     Ok((spec, findings.warnings))
 }
 
 fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<ServiceSpec, SpecError> {
-    let (name, mode) = (
-        parse_name(&root.field("Name"))?,
-        parse_mode(&root.field("Mode"))?,
-    );
+    let name = parse_name(&root.field("Name"))?;
+    let mode = parse_mode(&root.field("Mode"))?;
     let task = parse_task(root, findings)?;
+
     let endpoint = root.field("EndpointSpec");
     let endpoint_mode = if endpoint.field("Mode").text() == "dnsrr" {
         EndpointMode::DnsRr
     } else {
         EndpointMode::Vip
     };
+
     let mut spec = ServiceSpec {
         name,
         labels: root.field("Labels").text_map(),
         mode,
+        // An invalid value is an error here, but only a warning in the rollback config.
         update: parse_update_config(&root.field("UpdateConfig"), Err)?,
         rollback: parse_rollback_config(&root.field("RollbackConfig"), findings)?,
         ports: parse_ports(
@@ -85,27 +91,38 @@ fn parse_service(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<Servi
         endpoint_mode,
         canary: None,
     };
+
+    // Docker's spec has no fields for these settings, so they come from labels.
     spec.task.container.hardware = HardwareAccess::from_labels(&spec.labels)?;
     spec.task.container.docker_socket = docker_socket(&spec)?;
     spec.task.container.stop_after_disconnect = stop_after_disconnect(root, &spec)?;
     check_storage(&spec, &mut findings.warnings)?;
-    for (key, value) in &spec.labels {
-        if let Some(reason) = PortOptions::check_label(key, value, &spec.ports)
-            .map_err(|error| SpecError::in_label(key, error))?
-        {
-            findings.warn(SpecError::in_label(key, reason));
-        }
-    }
+    check_port_labels(&spec, findings)?;
+
     if matches!(spec.mode, Mode::Global | Mode::GlobalJob) && spec.task.placement.max_replicas > 0 {
         findings.warn(SpecError::new(
             "TaskTemplate.Placement.MaxReplicas",
             "has no effect on a global service",
         ));
     }
+
     if spec.mode.is_job() {
         apply_job_rules(root, &mut spec, findings);
     }
+
     Ok(spec)
+}
+
+/// Refuses an invalid `peer.port.*` label, and warns about one that has no effect.
+fn check_port_labels(spec: &ServiceSpec, findings: &mut Findings) -> Result<(), SpecError> {
+    for (key, value) in &spec.labels {
+        match PortOptions::check_label(key, value, &spec.ports) {
+            Ok(None) => {}
+            Ok(Some(warning)) => findings.warn(SpecError::in_label(key, warning)),
+            Err(error) => return Err(SpecError::in_label(key, error)),
+        }
+    }
+    Ok(())
 }
 
 /// Parses a service name, which must match `[a-zA-Z0-9]+([a-zA-Z0-9-_.]*[a-zA-Z0-9])?`.
@@ -114,18 +131,16 @@ fn parse_name(field: &JsonCursor<'_>) -> Result<String, SpecError> {
     if text.is_empty() {
         return Err(field.error("missing: expected a name for the service"));
     }
-    let is_edge_char = |c: char| c.is_ascii_alphanumeric();
-    let is_inner_char = |c: char| is_edge_char(c) || "-_.".contains(c);
-    if !text.starts_with(is_edge_char)
-        || !text.ends_with(is_edge_char)
-        || !text.chars().all(is_inner_char)
-    {
+
+    if !has_name_syntax(text) {
         let error = field.error(format!(
-            "{} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends",
+            "{} is not a valid name: expected letters, digits, \
+             - _ . with a letter or digit at both ends",
             quoted(text)
         ));
         return Err(error.invalid_in_swarm("name must be valid as a DNS name component"));
     }
+
     if text.len() > MAX_NAME_CHARS {
         let error = field.error(format!(
             "{} is longer than {MAX_NAME_CHARS} characters",
@@ -133,6 +148,7 @@ fn parse_name(field: &JsonCursor<'_>) -> Result<String, SpecError> {
         ));
         return Err(error.invalid_in_swarm("name must be 63 characters or fewer"));
     }
+
     Ok(text.to_owned())
 }
 
@@ -142,6 +158,7 @@ fn apply_job_rules(root: &JsonCursor<'_>, spec: &mut ServiceSpec, findings: &mut
     if spec.task.restart.condition == RestartCondition::Any {
         spec.task.restart.condition = RestartCondition::OnFailure;
     }
+
     for config in [root.field("UpdateConfig"), root.field("RollbackConfig")] {
         if config.is_present() {
             findings.warn(config.error("has no effect on a job: an update runs it again"));
@@ -155,16 +172,8 @@ fn parse_mode(field: &JsonCursor<'_>) -> Result<Mode, SpecError> {
         .into_iter()
         .filter(|name| field.field(name).is_present())
         .collect();
-    let count = |mode: &str, key: &str, max: u64| {
-        let field = field.field(mode).field(key);
-        match field.count() {
-            count if count > max => {
-                Err(field.error(format!("{count} is too large: expected at most {max}")))
-            }
-            _ => Ok(field.count_u32()),
-        }
-    };
-    Ok(match given[..] {
+
+    let mode = match given[..] {
         [first, second, ..] => {
             let error = field.error(format!(
                 "both {first} and {second} are set: expected only one"
@@ -175,12 +184,29 @@ fn parse_mode(field: &JsonCursor<'_>) -> Result<Mode, SpecError> {
         }
         ["Global"] => Mode::Global,
         ["GlobalJob"] => Mode::GlobalJob,
-        [job @ "ReplicatedJob"] => Mode::ReplicatedJob {
-            concurrent: count(job, "MaxConcurrent", MAX_REPLICAS)?,
-            total: count(job, "TotalCompletions", MAX_JOB_COMPLETIONS)?,
-        },
-        _ => Mode::Replicated(count("Replicated", "Replicas", MAX_REPLICAS)?),
-    })
+        ["ReplicatedJob"] => {
+            let job = field.field("ReplicatedJob");
+            Mode::ReplicatedJob {
+                concurrent: count_up_to(&job.field("MaxConcurrent"), MAX_REPLICAS)?,
+                total: count_up_to(&job.field("TotalCompletions"), MAX_JOB_COMPLETIONS)?,
+            }
+        }
+        _ => {
+            let replicas = field.field("Replicated").field("Replicas");
+            Mode::Replicated(count_up_to(&replicas, MAX_REPLICAS)?)
+        }
+    };
+
+    Ok(mode)
+}
+
+/// Returns the number in `field`. Fails if it is above `max`.
+fn count_up_to(field: &JsonCursor<'_>, max: u64) -> Result<u32, SpecError> {
+    let count = field.count();
+    if count > max {
+        return Err(field.error(format!("{count} is too large: expected at most {max}")));
+    }
+    Ok(field.count_u32())
 }
 
 fn parse_task(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<TaskSpec, SpecError> {
@@ -195,6 +221,7 @@ fn parse_task(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<TaskSpec
             "mismatched Runtime and *Spec fields",
         ));
     }
+
     let mut task = TaskSpec {
         resources: parse_resources(&field.field("Resources"), findings)?,
         restart: parse_restart_policy(&field.field("RestartPolicy"))?,
@@ -203,11 +230,14 @@ fn parse_task(root: &JsonCursor<'_>, findings: &mut Findings) -> Result<TaskSpec
         log_driver: log_driver(&field.field("LogDriver")),
         force_update: field.field("ForceUpdate").count(),
     };
+
     // The list at the top level is deprecated. As in Swarm, it applies if the task has none.
-    let networks = Some(field.field("Networks"))
-        .filter(JsonCursor::is_present)
-        .unwrap_or(root.field("Networks"));
+    let mut networks = field.field("Networks");
+    if !networks.is_present() {
+        networks = root.field("Networks");
+    }
     parse_network_refs(&networks, &mut task.container, findings)?;
+
     Ok(task)
 }
 
@@ -215,7 +245,9 @@ fn parse_resources(
     field: &JsonCursor<'_>,
     findings: &mut Findings,
 ) -> Result<Resources, SpecError> {
-    let (limits, reservations) = (field.field("Limits"), field.field("Reservations"));
+    let limits = field.field("Limits");
+    let reservations = field.field("Reservations");
+
     Ok(Resources {
         limit_nano_cpus: nano_cpus(&limits.field("NanoCPUs"))?,
         limit_memory: memory(&limits.field("MemoryBytes"))?,
@@ -231,98 +263,119 @@ fn parse_resources(
 /// a task that requests a unit by name stays pending.
 fn parse_generic_resources(field: &JsonCursor<'_>, findings: &mut Findings) -> GenericResources {
     let mut resources = GenericResources::new();
+
     for item in field.items() {
-        let (discrete, named) = (
-            item.field("DiscreteResourceSpec"),
-            item.field("NamedResourceSpec"),
-        );
-        let (kind, value) = (discrete.field("Kind").text(), discrete.field("Value"));
-        if named.is_present() && !discrete.is_present() {
+        let discrete = item.field("DiscreteResourceSpec");
+        let named = item.field("NamedResourceSpec");
+
+        if discrete.is_present() {
+            reserve_units(&discrete, &mut resources, findings);
+        } else if named.is_present() {
             findings.warn_unschedulable(
                 named.error("a service reserves a number of units, not a named unit"),
             );
+
             // No node advertises a kind that contains `=`.
-            resources.insert(
-                format!(
-                    "{:.80}={:.80}",
-                    named.field("Kind").text(),
-                    named.field("Value").text()
-                ),
-                1,
-            );
-        } else if value.integer() < 0 {
-            findings.warn(value.error(format!("ignored: {} is negative", value.integer())));
-        } else if value.count() > 0 {
-            if let Err(reason) =
-                generic_resources::add(&mut GenericResources::new(), kind, value.count())
-            {
-                findings.warn_unschedulable(discrete.error(reason));
-            }
-            let total = resources.entry(format!("{kind:.80}")).or_default();
-            *total = total.saturating_add(value.count());
+            let kind = named.field("Kind").text();
+            let name = named.field("Value").text();
+            resources.insert(format!("{kind:.80}={name:.80}"), 1);
         }
     }
+
     resources
 }
 
-fn nano_cpus(field: &JsonCursor<'_>) -> Result<u64, SpecError> {
-    match field.integer() {
-        0 | MIN_NANO_CPUS.. => Ok(field.count()),
-        n => Err(field
-            .error(format!(
-                "{n} is too small: expected 0 or at least {MIN_NANO_CPUS} (0.001 CPUs)"
-            ))
-            .invalid_in_swarm(format!(
-                "invalid cpu value {}: Must be at least 0.001",
-                n as f64 / 1e9
-            ))),
+/// Adds the units of one `DiscreteResourceSpec` to `resources`.
+fn reserve_units(
+    field: &JsonCursor<'_>,
+    resources: &mut GenericResources,
+    findings: &mut Findings,
+) {
+    let kind = field.field("Kind").text();
+    let value = field.field("Value");
+    if value.integer() < 0 {
+        findings.warn(value.error(format!("ignored: {} is negative", value.integer())));
+        return;
     }
+
+    let count = value.count();
+    if count == 0 {
+        return;
+    }
+
+    // Adding to an empty map only validates the kind. An invalid kind is reserved too, so that the
+    // tasks stay pending.
+    if let Err(reason) = generic_resources::add(&mut GenericResources::new(), kind, count) {
+        findings.warn_unschedulable(field.error(reason));
+    }
+
+    let total = resources.entry(format!("{kind:.80}")).or_default();
+    *total = total.saturating_add(count);
+}
+
+fn nano_cpus(field: &JsonCursor<'_>) -> Result<u64, SpecError> {
+    let nano_cpus = field.integer();
+    if nano_cpus == 0 || nano_cpus >= MIN_NANO_CPUS {
+        return Ok(field.count());
+    }
+
+    let error = field.error(format!(
+        "{nano_cpus} is too small: expected 0 or at least {MIN_NANO_CPUS} (0.001 CPUs)"
+    ));
+    let cpus = nano_cpus as f64 / 1e9;
+    Err(error.invalid_in_swarm(format!("invalid cpu value {cpus}: Must be at least 0.001")))
 }
 
 fn memory(field: &JsonCursor<'_>) -> Result<u64, SpecError> {
-    match field.integer() {
-        0 | MIN_MEMORY_BYTES.. => Ok(field.count()),
-        n => Err(field
-            .error(format!(
-                "{n} is too small: expected 0 or at least {MIN_MEMORY_BYTES} (4 MiB)"
-            ))
-            .invalid_in_swarm(format!("invalid memory value {n}: Must be at least 4MiB"))),
+    let bytes = field.integer();
+    if bytes == 0 || bytes >= MIN_MEMORY_BYTES {
+        return Ok(field.count());
     }
+
+    let error = field.error(format!(
+        "{bytes} is too small: expected 0 or at least {MIN_MEMORY_BYTES} (4 MiB)"
+    ));
+    Err(error.invalid_in_swarm(format!(
+        "invalid memory value {bytes}: Must be at least 4MiB"
+    )))
 }
 
 fn parse_restart_policy(field: &JsonCursor<'_>) -> Result<RestartPolicy, SpecError> {
     let default = RestartPolicy::default();
-    let duration = |key: &str| {
-        let in_swarm = || {
-            format!(
-                "TaskSpec: restart-{} cannot be negative",
-                key.to_lowercase()
-            )
-        };
-        field
-            .field(key)
-            .duration()
-            .map_err(|error| error.invalid_in_swarm(in_swarm()))
-    };
+
     Ok(RestartPolicy {
         condition: match field.field("Condition").text() {
             "none" => RestartCondition::None,
             "on-failure" => RestartCondition::OnFailure,
             _ => RestartCondition::Any,
         },
-        delay: duration("Delay")?.unwrap_or(default.delay),
+        delay: policy_duration(field, "restart", "Delay")?.unwrap_or(default.delay),
         max_attempts: field.field("MaxAttempts").count(),
-        window: duration("Window")?.unwrap_or(default.window),
+        window: policy_duration(field, "restart", "Window")?.unwrap_or(default.window),
+    })
+}
+
+/// Returns the duration `key` of a policy. `name` is the policy's name in Swarm's error.
+fn policy_duration(
+    policy: &JsonCursor<'_>,
+    name: &str,
+    key: &str,
+) -> Result<Option<Duration>, SpecError> {
+    policy.field(key).duration().map_err(|error| {
+        let key = key.to_lowercase();
+        error.invalid_in_swarm(format!("TaskSpec: {name}-{key} cannot be negative"))
     })
 }
 
 fn log_driver(field: &JsonCursor<'_>) -> Option<LogDriver> {
+    let name = field.field("Name").text().to_owned();
+    let options = field.field("Options").text_map();
+
     // Options without a driver name apply to the engine's default driver.
-    let (name, options) = (
-        field.field("Name").text().to_owned(),
-        field.field("Options").text_map(),
-    );
-    (!name.is_empty() || !options.is_empty()).then_some(LogDriver { name, options })
+    if name.is_empty() && options.is_empty() {
+        return None;
+    }
+    Some(LogDriver { name, options })
 }
 
 /// Parses an update or rollback config. As in Docker, `Parallelism` is 1 if the whole config is
@@ -336,31 +389,32 @@ fn parse_update_config(
     if !field.is_present() {
         return Ok(config);
     }
+
     for (key, duration) in [
         ("Delay", &mut config.delay),
         ("Monitor", &mut config.monitor),
     ] {
-        match field.field(key).duration() {
-            Ok(value) => *duration = value.unwrap_or(*duration),
-            Err(error) => on_invalid(error.invalid_in_swarm(format!(
-                "TaskSpec: update-{} cannot be negative",
-                key.to_lowercase()
-            )))?,
+        match policy_duration(field, "update", key) {
+            Ok(Some(value)) => *duration = value,
+            Ok(None) => {}
+            Err(error) => on_invalid(error)?,
         }
     }
+
     // The clock counts microseconds. Clients send 1 ns for no monitoring, because 0 is the default.
     config.monitor -= Duration::from_nanos((config.monitor.subsec_nanos() % 1_000).into());
+
     let ratio = field.field("MaxFailureRatio");
     match ratio.raw().as_f64().unwrap_or_default() {
         value @ 0.0..=1.0 => config.max_failure_ratio = value,
-        value => on_invalid(
-            ratio
-                .error(format!("{value} is out of range: expected 0 to 1"))
-                .invalid_in_swarm(
-                    "TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1",
-                ),
-        )?,
+        value => {
+            let error = ratio.error(format!("{value} is out of range: expected 0 to 1"));
+            on_invalid(error.invalid_in_swarm(
+                "TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1",
+            ))?;
+        }
     }
+
     Ok(UpdateConfig {
         parallelism: field.field("Parallelism").count_u32(),
         failure_action: match field.field("FailureAction").text() {
@@ -385,12 +439,10 @@ fn parse_rollback_config(
     findings: &mut Findings,
 ) -> Result<UpdateConfig, SpecError> {
     let mut config = parse_update_config(field, |fault| {
-        findings.warn(SpecError::new(
-            fault.field,
-            format!("{}; the default is used instead", fault.reason),
-        ));
+        findings.warn_default_used(fault);
         Ok(())
     })?;
+
     if config.failure_action == FailureAction::Rollback {
         config.failure_action = FailureAction::Pause;
         findings.warn(
@@ -399,6 +451,7 @@ fn parse_rollback_config(
                 .error("has no effect: a rollback that fails is always paused"),
         );
     }
+
     Ok(config)
 }
 
@@ -410,61 +463,79 @@ fn parse_ports(
     findings: &mut Findings,
 ) -> Result<Vec<PublishedPort>, SpecError> {
     let mut taken = BTreeSet::new();
-    let mut out = Vec::new();
+    let mut ports = Vec::new();
+
     for item in field.items() {
-        let (target, published) = (item.field("TargetPort"), item.field("PublishedPort"));
-        let mode = if item.field("PublishMode").text() == "host" {
-            PublishMode::Host
-        } else {
-            PublishMode::Ingress
-        };
-        let protocol = match item.field("Protocol").text() {
-            "udp" => Protocol::Udp,
-            "sctp" => Protocol::Sctp,
-            _ => Protocol::Tcp,
-        };
-        if endpoint_mode == EndpointMode::DnsRr && mode == PublishMode::Ingress {
-            let error = item
-                .field("PublishMode")
-                .error("a port in ingress mode cannot be used with endpoint mode dnsrr");
-            return Err(error.invalid_in_swarm(
-                "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
-            ));
-        }
-        if published.count() != 0 && !taken.insert((protocol, published.count())) {
-            let error = published.error(format!(
-                "{}/{} is published twice",
-                published.count(),
-                protocol.as_str()
-            ));
-            return Err(error.invalid_in_swarm("EndpointSpec: duplicate published ports provided"));
-        }
-        let out_of_range = |number: u64| format!("{number} is out of range: expected 1 to 65535");
-        match (
-            u16::try_from(target.count()),
-            u16::try_from(published.count()),
-        ) {
-            (_, Err(_)) => findings.reject_tasks(published.error(out_of_range(published.count()))),
-            (Ok(0) | Err(_), _) => {
-                findings.warn(target.error(format!(
-                    "the port is not published: {}",
-                    out_of_range(target.count())
-                )));
-            }
-            (Ok(target), Ok(published)) => {
-                let port = PublishedPort {
-                    name: item.field("Name").text().to_owned(),
-                    protocol,
-                    target,
-                    published,
-                    mode,
-                };
-                check_reachable(&item, &port, on_host_network, findings);
-                out.push(port);
+        let (protocol, mode) = parse_protocol_and_mode(&item, endpoint_mode)?;
+
+        let published = item.field("PublishedPort");
+        let number = published.count();
+        if number != 0 {
+            let is_new = taken.insert((protocol, number));
+            if !is_new {
+                let error =
+                    published.error(format!("{number}/{} is published twice", protocol.as_str()));
+                return Err(
+                    error.invalid_in_swarm("EndpointSpec: duplicate published ports provided")
+                );
             }
         }
+
+        let Ok(published) = u16::try_from(number) else {
+            findings.reject_tasks(published.error(port_out_of_range(number)));
+            continue;
+        };
+
+        let target = item.field("TargetPort");
+        let Ok(target @ 1..) = u16::try_from(target.count()) else {
+            let reason = port_out_of_range(target.count());
+            findings.warn(target.error(format!("the port is not published: {reason}")));
+            continue;
+        };
+
+        let port = PublishedPort {
+            name: item.field("Name").text().to_owned(),
+            protocol,
+            target,
+            published,
+            mode,
+        };
+        check_reachable(&item, &port, on_host_network, findings);
+        ports.push(port);
     }
-    Ok(out)
+
+    Ok(ports)
+}
+
+/// Parses how one port is published. Fails if `endpoint_mode` does not allow that.
+fn parse_protocol_and_mode(
+    port: &JsonCursor<'_>,
+    endpoint_mode: EndpointMode,
+) -> Result<(Protocol, PublishMode), SpecError> {
+    let protocol = match port.field("Protocol").text() {
+        "udp" => Protocol::Udp,
+        "sctp" => Protocol::Sctp,
+        _ => Protocol::Tcp,
+    };
+    let mode = match port.field("PublishMode").text() {
+        "host" => PublishMode::Host,
+        _ => PublishMode::Ingress,
+    };
+
+    if endpoint_mode == EndpointMode::DnsRr && mode == PublishMode::Ingress {
+        let error = port
+            .field("PublishMode")
+            .error("a port in ingress mode cannot be used with endpoint mode dnsrr");
+        return Err(error.invalid_in_swarm(
+            "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
+        ));
+    }
+
+    Ok((protocol, mode))
+}
+
+fn port_out_of_range(number: u64) -> String {
+    format!("{number} is out of range: expected 1 to 65535")
 }
 
 /// Reports a port that does not reach the container.
@@ -479,14 +550,21 @@ fn check_reachable(
     findings: &mut Findings,
 ) {
     match port.mode {
-        PublishMode::Ingress if on_host_network => findings.reject_tasks(field.field("PublishMode").error(
-            "a container on the host network cannot be reached through the mesh: publish the port with mode=host, or use another network",
-        )),
-        PublishMode::Ingress if port.protocol == Protocol::Sctp => findings.warn(
-            field.field("Protocol").error("has no effect: the routing mesh does not forward sctp; publish the port with mode=host"),
-        ),
+        PublishMode::Ingress if on_host_network => {
+            let reason = "a container on the host network cannot be reached through the mesh: \
+                          publish the port with mode=host, or use another network";
+            findings.reject_tasks(field.field("PublishMode").error(reason));
+        }
+        PublishMode::Ingress if port.protocol == Protocol::Sctp => {
+            let reason = "has no effect: the routing mesh does not forward sctp; \
+                          publish the port with mode=host";
+            findings.warn(field.field("Protocol").error(reason));
+        }
         PublishMode::Host if on_host_network && port.published != port.target => {
-            let reason = format!("has no effect: a container on the host network listens on its target port {}", port.target);
+            let reason = format!(
+                "has no effect: a container on the host network listens on its target port {}",
+                port.target
+            );
             findings.warn(field.field("PublishedPort").error(reason));
         }
         _ => {}
