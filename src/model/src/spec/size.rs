@@ -63,15 +63,16 @@ const BYTES_PER_TEMPLATE_STEP: usize = 64;
 
 /// Returns the fields at `path`.
 fn select<'j>(root: &JsonCursor<'j>, path: &str) -> Vec<JsonCursor<'j>> {
-    let step = |field: &JsonCursor<'j>, key: &str| match key {
-        "*" => field.items(),
-        key => vec![field.field(key)],
-    };
-    let mut keys = path.split('.');
-    let first = keys.next().map(|key| step(root, key)).unwrap_or_default();
-    keys.fold(first, |fields, key| {
-        fields.iter().flat_map(|field| step(field, key)).collect()
-    })
+    let mut fields = vec![JsonCursor::root(root.raw())];
+
+    for key in path.split('.') {
+        fields = match key {
+            "*" => fields.iter().flat_map(JsonCursor::items).collect(),
+            _ => fields.iter().map(|field| field.field(key)).collect(),
+        };
+    }
+
+    fields
 }
 
 /// Checks the number of entries in each list and map.
@@ -94,21 +95,25 @@ pub(super) fn check_lists(root: &JsonCursor<'_>) -> Result<(), SpecError> {
 /// Checks and returns the number of steps that the templates of one task take.
 pub(super) fn check_templates(root: &JsonCursor<'_>) -> Result<usize, SpecError> {
     let mut counter = template::StepCounter::new(&root.field("Labels").text_map());
+
     for field in TEMPLATE_PATHS.iter().flat_map(|path| select(root, path)) {
         let values: Vec<&Value> = match field.raw() {
             Value::Array(list) => list.iter().collect(),
             Value::Object(map) => map.values().collect(),
             other => vec![other],
         };
+
         for text in values.into_iter().filter_map(Value::as_str) {
             counter.add(text);
             if counter.steps() > MAX_TEMPLATE_STEPS {
                 return Err(field.error(format!(
-                    "the service's templates take more than the {MAX_TEMPLATE_STEPS} steps allowed: use fewer templates or loops"
+                    "the service's templates take more than the {MAX_TEMPLATE_STEPS} steps \
+                     allowed: use fewer templates or loops"
                 )));
             }
         }
     }
+
     Ok(counter.steps())
 }
 
@@ -118,16 +123,16 @@ pub(super) fn check_totals(
     json_bytes: usize,
     template_steps: usize,
 ) -> Result<(), SpecError> {
-    let error = |field: &str, reason: String| Err(SpecError::new(field, reason));
     let ports = spec.port_groups(&spec.ports).len();
     if ports > MAX_SERVICE_PORTS {
-        return error(
-            "EndpointSpec.Ports",
-            format!(
-                "{ports} separate ports, more than the {MAX_SERVICE_PORTS} allowed: a range of more than {MAX_PROXIED_RANGE} ingress ports counts as one if its published and target ports are equal, as in 10000-20000:10000-20000"
-            ),
+        let reason = format!(
+            "{ports} separate ports, more than the {MAX_SERVICE_PORTS} allowed: \
+             a range of more than {MAX_PROXIED_RANGE} ingress ports counts as one \
+             if its published and target ports are equal, as in 10000-20000:10000-20000"
         );
+        return Err(SpecError::new("EndpointSpec.Ports", reason));
     }
+
     let (field, replicas) = match spec.mode {
         Mode::Replicated(replicas) => ("Mode.Replicated.Replicas", replicas as usize),
         Mode::ReplicatedJob { concurrent, .. } => {
@@ -135,28 +140,23 @@ pub(super) fn check_totals(
         }
         Mode::Global | Mode::GlobalJob => return Ok(()),
     };
+
+    // Both the routes and the size of the spec limit the replicas. The lower limit applies.
     let bytes = json_bytes + template_steps * BYTES_PER_TEMPLATE_STEP;
-    let limits = [
-        (
-            MAX_SERVICE_ROUTES / ports.max(1),
-            format!("a service with {ports} ports"),
-        ),
-        (
-            MAX_SERVICE_BYTES / bytes.max(1),
-            format!("a spec of {bytes} bytes"),
-        ),
-    ];
-    match limits
-        .into_iter()
-        .min()
-        .filter(|(limit, _)| replicas > *limit)
-    {
-        Some((limit, subject)) => error(
-            field,
-            format!("{replicas} is too large for {subject}: expected at most {limit}"),
-        ),
-        None => Ok(()),
+    let limit_by_routes = MAX_SERVICE_ROUTES / ports.max(1);
+    let limit_by_bytes = MAX_SERVICE_BYTES / bytes.max(1);
+    let limit = limit_by_routes.min(limit_by_bytes);
+    if replicas <= limit {
+        return Ok(());
     }
+
+    let subject = if limit == limit_by_routes {
+        format!("a service with {ports} ports")
+    } else {
+        format!("a spec of {bytes} bytes")
+    };
+    let reason = format!("{replicas} is too large for {subject}: expected at most {limit}");
+    Err(SpecError::new(field, reason))
 }
 
 #[cfg(test)]

@@ -44,11 +44,14 @@ enum Storage {
     Disposable,
     /// An anonymous volume, which is deleted with its container.
     Anonymous,
+    /// A named volume or a bind mount, whose data is only on one node.
     Local,
+    /// A volume whose data every node can reach.
     Shared,
 }
 
 impl Mount {
+    /// Returns the string at a JSON pointer within `VolumeOptions`.
     fn volume_option(&self, pointer: &str) -> Option<&str> {
         self.options
             .get("VolumeOptions")?
@@ -56,39 +59,70 @@ impl Mount {
             .and_then(Value::as_str)
     }
 
+    /// Returns the value of the volume's own [`DISPOSABLE_LABEL`].
+    fn disposable_label(&self) -> Option<&str> {
+        self.volume_option(&format!("/Labels/{DISPOSABLE_LABEL}"))
+    }
+
+    /// Returns the file system type in the options of the volume's driver, or an empty string.
+    fn file_system(&self) -> &str {
+        self.volume_option("/DriverConfig/Options/type")
+            .unwrap_or_default()
+    }
+
     fn storage(&self, service: &ServiceSpec) -> Storage {
-        if self.kind == MountKind::Bind {
-            let is_socket = self
-                .source
-                .as_ref()
-                .is_none_or(|source| source.ends_with(".sock"));
-            return if is_socket {
-                Storage::Disposable
-            } else {
-                Storage::Local
-            };
+        match self.kind {
+            MountKind::Tmpfs => Storage::Disposable,
+            MountKind::Bind => match &self.source {
+                Some(path) if !path.ends_with(".sock") => Storage::Local,
+                // A socket holds no data.
+                _ => Storage::Disposable,
+            },
+            MountKind::Volume if self.is_disposable_volume(service) => Storage::Disposable,
+            MountKind::Volume if self.source.is_none() => Storage::Anonymous,
+            MountKind::Volume if self.is_shared_volume() => Storage::Shared,
+            MountKind::Volume => Storage::Local,
         }
-        let file_system = self
-            .volume_option("/DriverConfig/Options/type")
-            .unwrap_or_default();
-        let is_disposable = self.volume_option(&format!("/Labels/{DISPOSABLE_LABEL}"))
-            == Some("true")
+    }
+
+    fn is_disposable_volume(&self, service: &ServiceSpec) -> bool {
+        self.disposable_label() == Some("true")
             || service.flag_label(DISPOSABLE_LABEL) == Some(true)
-            || file_system == "tmpfs"
-            || self.kind == MountKind::Tmpfs;
-        let is_shared = self
-            .volume_option("/DriverConfig/Name")
-            .is_some_and(|name| !["", "local"].contains(&name))
-            || SHARED_FILE_SYSTEMS.contains(&file_system)
-            || self
-                .volume_option("/DriverConfig/Options/o")
-                .is_some_and(|options| options.contains("addr="));
-        match (is_disposable, is_shared) {
-            (true, _) => Storage::Disposable,
-            _ if self.source.is_none() => Storage::Anonymous,
-            (false, true) => Storage::Shared,
-            (false, false) => Storage::Local,
+            || self.file_system() == "tmpfs"
+    }
+
+    /// Returns true if the volume uses a plugin or a network file system.
+    fn is_shared_volume(&self) -> bool {
+        let driver = self.volume_option("/DriverConfig/Name");
+        let uses_plugin = driver.is_some_and(|name| !["", "local"].contains(&name));
+
+        let mount_options = self.volume_option("/DriverConfig/Options/o");
+        let names_server = mount_options.is_some_and(|options| options.contains("addr="));
+
+        uses_plugin || names_server || SHARED_FILE_SYSTEMS.contains(&self.file_system())
+    }
+
+    /// Returns the name of a node-local volume before template expansion, if the volume belongs to
+    /// one slot alone. `has_one_slot` is true if the service has no other slot.
+    fn claimed_source(&self, service: &ServiceSpec, has_one_slot: bool) -> Option<&str> {
+        if self.kind != MountKind::Volume {
+            return None;
         }
+
+        let source = self.source.as_deref()?;
+        let uses = |field: &str| source.contains("{{") && source.contains(field);
+
+        // Such a name differs for every task or node, so it identifies no lasting data.
+        if [".Node", ".Task.ID", ".Task.Name"].into_iter().any(uses) {
+            return None;
+        }
+
+        // All slots use the same name, so the volume belongs to none of them.
+        if !has_one_slot && !uses(".Task.Slot") {
+            return None;
+        }
+
+        (self.storage(service) == Storage::Local).then_some(source)
     }
 }
 
@@ -108,44 +142,42 @@ impl ServiceSpec {
         service: PublicId,
         slot: Slot,
     ) -> Vec<VolumeClaim> {
-        let is_single = match current.mode {
+        let has_one_slot = match current.mode {
             Mode::Replicated(tasks) | Mode::ReplicatedJob { total: tasks, .. } => tasks <= 1,
             Mode::Global | Mode::GlobalJob => return Vec::new(),
         };
-        let claim = |mount: &Mount| {
-            let source = mount
-                .source
-                .as_ref()
-                .filter(|_| mount.kind == MountKind::Volume)?;
-            let uses = |field: &str| source.contains("{{") && source.contains(field);
-            // Such a name differs for every task or node, so it identifies no lasting data.
-            let is_transient = [".Node", ".Task.ID", ".Task.Name"].into_iter().any(uses);
-            if is_transient
-                || !(is_single || uses(".Task.Slot"))
-                || mount.storage(current) != Storage::Local
+
+        let mut claims = Vec::new();
+        for mount in &self.task.container.mounts {
+            let Some(source) = mount.claimed_source(current, has_one_slot) else {
+                continue;
+            };
+
+            if let Some(name) = self.expand_for_slot(source, service, slot)
+                && is_valid_volume_name(&name)
             {
-                return None;
+                claims.push(VolumeClaim {
+                    name,
+                    is_writable: !mount.read_only,
+                });
             }
-            let name = self
-                .expand_for_slot(source, service, slot)
-                .filter(|name| is_valid_volume_name(name))?;
-            Some(VolumeClaim {
-                name,
-                is_writable: !mount.read_only,
-            })
-        };
-        self.task
-            .container
-            .mounts
-            .iter()
-            .filter_map(claim)
-            .collect()
+        }
+
+        claims
     }
 
+    /// Returns the claims of slot 1 under a placeholder for the service's id. They show whether the
+    /// spec claims volumes, but not necessarily their real names.
+    pub(super) fn sample_volume_claims(&self) -> Vec<VolumeClaim> {
+        self.volume_claims(self, PublicId::from_u128(0), Slot::Replica(1))
+    }
+
+    /// Expands templates that use only the service and the slot.
     fn expand_for_slot(&self, text: &str, service_id: PublicId, slot: Slot) -> Option<String> {
         if !text.contains("{{") {
             return Some(text.to_owned());
         }
+
         let context = TemplateContext {
             service_id,
             service_name: self.name.clone(),
@@ -163,7 +195,7 @@ impl ServiceSpec {
 
     /// Returns true if the tasks write to a volume that is bound to their node.
     pub fn binds_volumes(&self) -> bool {
-        self.volume_claims(self, PublicId::from_u128(0), Slot::Replica(1))
+        self.sample_volume_claims()
             .iter()
             .any(|claim| claim.is_writable)
     }
@@ -187,22 +219,27 @@ impl ServiceSpec {
 
     /// Returns true if the cluster may start an extra replica, or move one, without being asked.
     ///
-    /// By default, this requires at least two replicas, no writable mount with data, and no per-task
-    /// identity. [`STATELESS_LABEL`] overrides these conditions. It does not apply to a service that is
-    /// at-most-once or has bound volumes.
+    /// By default, this requires at least two replicas, no writable mount with data, and no
+    /// per-task identity. [`STATELESS_LABEL`] overrides these conditions. It does not apply to a
+    /// service that is at-most-once or has bound volumes.
     pub fn is_stateless(&self) -> bool {
         let Mode::Replicated(replicas @ 1..) = self.mode else {
             return false;
         };
+
+        if self.task.container.stop_after_disconnect.is_some() {
+            return false;
+        }
+
         let has_data = [Storage::Anonymous, Storage::Local, Storage::Shared]
             .into_iter()
-            .any(|s| self.writes_to(s));
-        let by_default = || replicas >= 2 && !has_data && !self.has_task_identity();
-        self.flag_label(STATELESS_LABEL).unwrap_or_else(by_default)
-            && self.task.container.stop_after_disconnect.is_none()
-            && self
-                .volume_claims(self, PublicId::from_u128(0), Slot::Replica(1))
-                .is_empty()
+            .any(|storage| self.writes_to(storage));
+        let is_stateless = match self.flag_label(STATELESS_LABEL) {
+            Some(label) => label,
+            None => replicas >= 2 && !has_data && !self.has_task_identity(),
+        };
+
+        is_stateless && self.sample_volume_claims().is_empty()
     }
 }
 
@@ -211,13 +248,6 @@ pub(super) fn check_storage(
     spec: &ServiceSpec,
     warnings: &mut Vec<Warning>,
 ) -> Result<(), SpecError> {
-    let check_flag = |field: String, value: Option<&str>| match value {
-        None | Some("true" | "false") => Ok(()),
-        Some(other) => Err(SpecError::new(
-            field,
-            format!("{}: expected true or false", quoted(other)),
-        )),
-    };
     for key in [DISPOSABLE_LABEL, STATELESS_LABEL] {
         check_flag(
             format!("Labels.{key}"),
@@ -228,35 +258,44 @@ pub(super) fn check_storage(
         let field = format!(
             "TaskTemplate.ContainerSpec.Mounts[{index}].VolumeOptions.Labels.{DISPOSABLE_LABEL}"
         );
-        check_flag(
-            field,
-            mount.volume_option(&format!("/Labels/{DISPOSABLE_LABEL}")),
-        )?;
+        check_flag(field, mount.disposable_label())?;
     }
-    let mut warn = |field: &str, reason: &str| {
-        warnings.push(Warning::for_field(WarningCode::NoEffect, field, reason))
-    };
-    if spec.flag_label(STATELESS_LABEL) == Some(true)
-        && !spec.is_stateless()
-        && spec.mode != Mode::Replicated(0)
-    {
-        warn(
+
+    // A service without replicas is never stateless, but the label applies when it is scaled up.
+    let is_labelled_stateless = spec.flag_label(STATELESS_LABEL) == Some(true);
+    if is_labelled_stateless && !spec.is_stateless() && spec.mode != Mode::Replicated(0) {
+        warnings.push(Warning::for_field(
+            WarningCode::NoEffect,
             &format!("Labels.{STATELESS_LABEL}"),
             "applies only to a replicated service that is not at-most-once and has no bound volume",
-        );
+        ));
     }
+
     for (field, config) in [
         ("UpdateConfig.Order", &spec.update),
         ("RollbackConfig.Order", &spec.rollback),
     ] {
         if config.order == Some(Order::StartFirst) && spec.binds_volumes() && !spec.mode.is_job() {
             let reason = format!(
-                "stop-first is used instead, because two tasks would write to the same volume: set the label {DISPOSABLE_LABEL}=true if the data may be lost"
+                "stop-first is used instead, because two tasks would write to the same volume: \
+                 set the label {DISPOSABLE_LABEL}=true if the data may be lost"
             );
-            warn(field, &reason);
+            warnings.push(Warning::for_field(WarningCode::NoEffect, field, &reason));
         }
     }
+
     Ok(())
+}
+
+/// Checks that the label at the JSON path `field` is absent, `true` or `false`.
+fn check_flag(field: String, value: Option<&str>) -> Result<(), SpecError> {
+    match value {
+        None | Some("true" | "false") => Ok(()),
+        Some(other) => Err(SpecError::new(
+            field,
+            format!("{}: expected true or false", quoted(other)),
+        )),
+    }
 }
 
 #[cfg(test)]
