@@ -52,7 +52,11 @@ pub enum PlacementError {
         value: String,
     },
     /// The value for `node.role` is invalid.
-    #[error("constraint {}: unknown role {}: expected manager or worker", quoted(.constraint), quoted(.value))]
+    #[error(
+        "constraint {}: unknown role {}: expected manager or worker",
+        quoted(.constraint),
+        quoted(.value)
+    )]
     UnknownRole {
         /// The whole constraint.
         constraint: String,
@@ -61,7 +65,8 @@ pub enum PlacementError {
     },
     /// This attribute does not exist.
     #[error(
-        "unknown node attribute {}: expected {}, {NODE_LABEL_PREFIX}KEY or {ENGINE_LABEL_PREFIX}KEY",
+        "unknown node attribute {}: expected {}, {NODE_LABEL_PREFIX}KEY or \
+         {ENGINE_LABEL_PREFIX}KEY",
         quoted(.0),
         ATTRIBUTES.map(|(name, _)| name).join(", ")
     )]
@@ -85,36 +90,51 @@ pub(super) fn parse_placement(
     field: &JsonCursor<'_>,
     findings: &mut Findings,
 ) -> Result<Placement, SpecError> {
-    let mut out = Placement {
+    let mut placement = Placement {
         max_replicas: field.field("MaxReplicas").count(),
         ..Placement::default()
     };
+
     for item in field.field("Constraints").items() {
-        let refuse = |reason: PlacementError| {
-            item.error(&reason)
-                .in_swarm(SwarmError::Unknown, reason.swarm_text())
-        };
-        let mut constraint: Constraint = item.text().parse().map_err(refuse)?;
-        if let Err(reason) = check_satisfiable(item.text(), &constraint) {
-            findings.warn_unschedulable(item.error(reason));
-            constraint.attribute = NodeAttribute::Unknown(constraint.attribute.to_string());
-        }
-        out.constraints.push(constraint);
+        let constraint = parse_constraint(&item, findings)?;
+        placement.constraints.push(constraint);
     }
+
     for item in field.field("Preferences").items() {
         let descriptor = item.field("Spread").field("SpreadDescriptor");
         match descriptor.text().parse::<NodeAttribute>() {
-            Ok(attribute) => out.spread.push(attribute),
+            Ok(attribute) => placement.spread.push(attribute),
             Err(reason) => findings.warn(descriptor.error(format!("ignored: {reason}"))),
         }
     }
+
     for item in field.field("Platforms").items() {
-        out.platforms.push((
-            item.field("OS").text().to_owned(),
-            item.field("Architecture").text().to_owned(),
-        ));
+        let os = item.field("OS").text().to_owned();
+        let arch = item.field("Architecture").text().to_owned();
+        placement.platforms.push((os, arch));
     }
-    Ok(out)
+
+    Ok(placement)
+}
+
+/// Parses one constraint. Only a syntax error fails. A constraint that can never match gets an
+/// unknown attribute, which no node satisfies.
+fn parse_constraint(
+    field: &JsonCursor<'_>,
+    findings: &mut Findings,
+) -> Result<Constraint, SpecError> {
+    let text = field.text();
+    let mut constraint = text.parse::<Constraint>().map_err(|reason| {
+        let error = field.error(&reason);
+        error.in_swarm(SwarmError::Unknown, reason.swarm_text())
+    })?;
+
+    if let Err(reason) = check_satisfiable(text, &constraint) {
+        findings.warn_unschedulable(field.error(reason));
+        constraint.attribute = NodeAttribute::Unknown(constraint.attribute.to_string());
+    }
+
+    Ok(constraint)
 }
 
 impl FromStr for Constraint {
@@ -122,27 +142,33 @@ impl FromStr for Constraint {
 
     /// Parses a constraint. Only its syntax is checked.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let operator = [("==", true), ("!=", false)]
+        let constraint = text.to_owned();
+
+        let first_operator = [("==", true), ("!=", false)]
             .into_iter()
             .filter_map(|(sign, equal)| Some((text.find(sign)?, equal)))
             .min_by_key(|(offset, _)| *offset);
-        let constraint = text.to_owned();
-        let Some((offset, equal)) = operator else {
+        let Some((offset, equal)) = first_operator else {
             return Err(PlacementError::MissingOperator(constraint));
         };
-        let (key, value) = (text[..offset].trim(), text[offset + 2..].trim().to_owned());
+
+        let key = text[..offset].trim();
         if !is_valid_key(key) {
             return Err(PlacementError::InvalidKey {
                 constraint,
                 key: key.to_owned(),
             });
         }
+
+        let is_forbidden = |c: char| c == '=' || (c.is_control() && !c.is_ascii_whitespace());
+        let value = text[offset + 2..].trim().to_owned();
         if value.is_empty() {
             return Err(PlacementError::MissingValue(constraint));
         }
-        if value.contains(|c: char| c == '=' || c.is_control() && !c.is_ascii_whitespace()) {
+        if value.contains(is_forbidden) {
             return Err(PlacementError::InvalidValue { constraint, value });
         }
+
         let attribute = key
             .parse()
             .unwrap_or_else(|_| NodeAttribute::Unknown(key.to_owned()));
@@ -156,10 +182,12 @@ impl FromStr for Constraint {
 
 /// Fails if no node can ever satisfy the constraint, which was parsed from `text`.
 fn check_satisfiable(text: &str, parsed: &Constraint) -> Result<(), PlacementError> {
-    let (constraint, value) = (text.to_owned(), parsed.value.clone());
+    let constraint = text.to_owned();
+    let value = parsed.value.clone();
     let is_role = ["manager", "worker"]
         .iter()
         .any(|role| value.eq_ignore_ascii_case(role));
+
     match &parsed.attribute {
         NodeAttribute::Unknown(name) => Err(PlacementError::UnknownAttribute(name.clone())),
         NodeAttribute::Ip if parse_network(&value).is_none() => {
@@ -179,8 +207,13 @@ fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
         None => (text, None),
     };
     let address: IpAddr = address.parse().ok()?;
+
     let width = if address.is_ipv4() { 32 } else { 128 };
-    let bits = bits.map_or(Some(width), |b| b.parse().ok())?;
+    let bits = match bits {
+        Some(bits) => bits.parse().ok()?,
+        None => width,
+    };
+
     (bits <= width).then_some((address, bits))
 }
 
@@ -190,14 +223,15 @@ pub fn is_in_network(address: IpAddr, network: &str) -> bool {
     let Some((base, bits)) = parse_network(network) else {
         return false;
     };
+
     match (address.to_canonical(), base) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => {
+        (IpAddr::V4(address), IpAddr::V4(base)) => {
             let mask = u32::MAX.checked_shl(32 - u32::from(bits)).unwrap_or(0);
-            a.to_bits() & mask == b.to_bits() & mask
+            (address.to_bits() & mask) == (base.to_bits() & mask)
         }
-        (IpAddr::V6(a), IpAddr::V6(b)) => {
+        (IpAddr::V6(address), IpAddr::V6(base)) => {
             let mask = u128::MAX.checked_shl(128 - u32::from(bits)).unwrap_or(0);
-            a.to_bits() & mask == b.to_bits() & mask
+            (address.to_bits() & mask) == (base.to_bits() & mask)
         }
         _ => false,
     }
@@ -219,24 +253,30 @@ impl FromStr for NodeAttribute {
 
     /// Parses an attribute. Attribute names ignore case. Label keys are case-sensitive.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if let Some((_, attribute)) = ATTRIBUTES
-            .iter()
-            .find(|(name, _)| text.eq_ignore_ascii_case(name))
-        {
-            return Ok(attribute.clone());
+        for (name, attribute) in ATTRIBUTES {
+            if text.eq_ignore_ascii_case(name) {
+                return Ok(attribute);
+            }
         }
-        let key_after = |prefix: &str| {
-            let (head, key) = text.split_at_checked(prefix.len())?;
-            (head.eq_ignore_ascii_case(prefix) && !key.is_empty()).then(|| key.to_owned())
-        };
-        if let Some(key) = key_after(NODE_LABEL_PREFIX) {
+
+        if let Some(key) = label_key(text, NODE_LABEL_PREFIX) {
             return Ok(NodeAttribute::Label(key));
         }
-        if let Some(key) = key_after(ENGINE_LABEL_PREFIX) {
+        if let Some(key) = label_key(text, ENGINE_LABEL_PREFIX) {
             return Ok(NodeAttribute::EngineLabel(key));
         }
+
         Err(PlacementError::UnknownAttribute(text.to_owned()))
     }
+}
+
+/// Returns the non-empty text after `prefix`, which matches in any case.
+fn label_key(text: &str, prefix: &str) -> Option<String> {
+    let (head, key) = text.split_at_checked(prefix.len())?;
+    if !head.eq_ignore_ascii_case(prefix) || key.is_empty() {
+        return None;
+    }
+    Some(key.to_owned())
 }
 
 fn is_valid_key(key: &str) -> bool {
@@ -265,13 +305,8 @@ impl fmt::Display for NodeAttribute {
 
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}{}{}",
-            self.attribute,
-            if self.equal { "==" } else { "!=" },
-            self.value
-        )
+        let operator = if self.equal { "==" } else { "!=" };
+        write!(f, "{}{operator}{}", self.attribute, self.value)
     }
 }
 
