@@ -6,9 +6,9 @@
 //! therefore still parses, and has no policy. Only a new spec is refused.
 
 use super::json_cursor::quoted;
-use super::{EndpointMode, Mode, Protocol, PublishMode, PublishedPort, ServiceSpec, SpecError};
-use crate::ids::PublicId;
-use crate::task::Slot;
+use super::{
+    EndpointMode, Mode, PortOptions, Protocol, PublishMode, PublishedPort, ServiceSpec, SpecError,
+};
 use crate::units::{Nanos, format_duration};
 use peer_api_types::{Warning, WarningCode};
 use std::collections::BTreeMap;
@@ -70,10 +70,18 @@ impl Default for Thresholds {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CanaryStepsError {
     /// This step does not start with a whole number from 0 to 100.
-    #[error("{} is not a step: expected PERCENT, PERCENT:DURATION or PERCENT:manual with a percentage from 0 to 100, such as 10,50:5m", quoted(.0))]
+    #[error(
+        "{} is not a step: expected PERCENT, PERCENT:DURATION or PERCENT:manual with a percentage \
+         from 0 to 100, such as 10,50:5m",
+        quoted(.0)
+    )]
     InvalidPercent(String),
     /// This duration is malformed or out of range.
-    #[error("{} is not the length of a step: expected manual, or a duration from 1s to 168h such as 30s or 5m", quoted(.0))]
+    #[error(
+        "{} is not the length of a step: expected manual, \
+         or a duration from 1s to 168h such as 30s or 5m",
+        quoted(.0)
+    )]
     InvalidDuration(String),
     /// A step does not have a higher percentage than the step before it.
     #[error(
@@ -93,11 +101,12 @@ pub enum CanaryStepsError {
 /// Parses comma-separated steps, each of the form `PERCENT[:DURATION|:manual]`.
 pub fn parse_canary_steps(text: &str) -> Result<Vec<CanaryStep>, CanaryStepsError> {
     let mut steps: Vec<CanaryStep> = Vec::new();
+
     for item in text.split(',') {
         let step = parse_step(item.trim())?;
-        if let Some(previous) = steps
-            .last()
-            .filter(|previous| previous.percent >= step.percent)
+
+        if let Some(previous) = steps.last()
+            && previous.percent >= step.percent
         {
             return Err(CanaryStepsError::NotIncreasing {
                 previous: previous.percent,
@@ -107,116 +116,144 @@ pub fn parse_canary_steps(text: &str) -> Result<Vec<CanaryStep>, CanaryStepsErro
         if steps.len() == MAX_STEPS {
             return Err(CanaryStepsError::TooManySteps);
         }
+
         steps.push(step);
     }
+
     Ok(steps)
 }
 
 fn parse_step(text: &str) -> Result<CanaryStep, CanaryStepsError> {
-    let (percent, length) = text
-        .split_once(':')
-        .map_or((text, None), |(percent, length)| (percent, Some(length)));
-    let percent = percent
-        .strip_suffix('%')
-        .unwrap_or(percent)
-        .parse()
-        .ok()
-        .filter(|percent| *percent <= 100);
-    let percent = percent.ok_or_else(|| CanaryStepsError::InvalidPercent(text.to_owned()))?;
+    let (percent, length) = match text.split_once(':') {
+        Some((percent, length)) => (percent, Some(length)),
+        None => (text, None),
+    };
+
+    let digits = percent.strip_suffix('%').unwrap_or(percent);
+    let Ok(percent @ 0..=100) = digits.parse::<u8>() else {
+        return Err(CanaryStepsError::InvalidPercent(text.to_owned()));
+    };
+
     let duration = match length {
         None => Some(DEFAULT_STEP_DURATION),
         Some("manual") => None,
-        Some(length) => {
-            let duration = length
-                .parse()
-                .ok()
-                .map(|Nanos(nanos)| Duration::from_millis(nanos / 1_000_000));
-            let duration = duration
-                .filter(|duration| (MIN_STEP_DURATION..=MAX_STEP_DURATION).contains(duration));
-            Some(duration.ok_or_else(|| CanaryStepsError::InvalidDuration(length.to_owned()))?)
-        }
+        Some(length) => Some(parse_step_duration(length)?),
     };
+
     Ok(CanaryStep { percent, duration })
+}
+
+/// Parses the length of a timed step, rounded down to whole milliseconds.
+fn parse_step_duration(text: &str) -> Result<Duration, CanaryStepsError> {
+    let invalid = || CanaryStepsError::InvalidDuration(text.to_owned());
+
+    let Nanos(nanos) = text.parse().map_err(|_| invalid())?;
+    let duration = Duration::from_millis(nanos / 1_000_000);
+    if !(MIN_STEP_DURATION..=MAX_STEP_DURATION).contains(&duration) {
+        return Err(invalid());
+    }
+
+    Ok(duration)
 }
 
 /// Formats the step in the form that [`parse_canary_steps`] reads.
 impl fmt::Display for CanaryStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nanos = self
-            .duration
-            .map(|duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
-        write!(
-            f,
-            "{}:{}",
-            self.percent,
-            nanos.map_or_else(|| "manual".to_owned(), format_duration)
-        )
+        let Some(duration) = self.duration else {
+            return write!(f, "{}:manual", self.percent);
+        };
+
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        write!(f, "{}:{}", self.percent, format_duration(nanos))
     }
 }
 
-/// Iterates over the labels that start with `peer.canary.`, as their key, setting and value.
-fn settings(labels: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &str, &str)> {
-    labels.iter().filter_map(|(key, value)| {
-        Some((
-            key.as_str(),
-            key.strip_prefix(CANARY_LABEL)?.strip_prefix('.')?,
-            value.as_str(),
-        ))
-    })
+/// The values of the labels that start with `peer.canary.`.
+struct CanarySettings {
+    is_analyzed: bool,
+    thresholds: Thresholds,
+    min_requests: u64,
+}
+
+impl CanarySettings {
+    /// Parses a service's labels. A setting without a label has its default.
+    fn from_labels(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
+        let mut settings = Self {
+            is_analyzed: true,
+            thresholds: Thresholds::default(),
+            min_requests: 0,
+        };
+
+        for (key, value) in labels {
+            let name = key
+                .strip_prefix(CANARY_LABEL)
+                .and_then(|rest| rest.strip_prefix('.'));
+            if let Some(name) = name {
+                settings.set(key, name, value)?;
+            }
+        }
+
+        Ok(settings)
+    }
+
+    /// Applies the label `key`, whose last part is `name`.
+    fn set(&mut self, key: &str, name: &str, value: &str) -> Result<(), SpecError> {
+        let invalid = |expected: &str| {
+            SpecError::in_label(key, format!("{}: expected {expected}", quoted(value)))
+        };
+
+        match name {
+            "analysis" => match value {
+                "on" => self.is_analyzed = true,
+                "off" => self.is_analyzed = false,
+                _ => return Err(invalid("on or off")),
+            },
+            "max-error-increase" => match value.strip_suffix('%').map(str::parse::<f64>) {
+                Some(Ok(percent @ 0.0..=100.0)) => {
+                    self.thresholds.max_error_increase = percent / 100.0
+                }
+                _ => return Err(invalid("a percentage from 0% to 100%, such as 0.5%")),
+            },
+            "max-latency-ratio" => match value.parse::<f64>() {
+                Ok(ratio) if ratio > 1.0 && ratio <= MAX_LATENCY_RATIO => {
+                    self.thresholds.max_latency_ratio = ratio
+                }
+                _ => return Err(invalid("a number above 1 and at most 1000, such as 1.5")),
+            },
+            "min-requests" => match value.parse() {
+                Ok(count) => self.min_requests = count,
+                Err(_) => return Err(invalid("a whole number, such as 200")),
+            },
+            _ => {
+                let known = "analysis, max-error-increase, max-latency-ratio or min-requests";
+                let reason = format!(
+                    "unknown label {}: the settings of a canary are {known}",
+                    quoted(key)
+                );
+                return Err(SpecError::in_label(key, reason));
+            }
+        }
+
+        Ok(())
+    }
 }
 
 impl CanaryPolicy {
-    /// Parses a service's labels. Returns `None` without [`CANARY_LABEL`], or if its value is `off`.
-    /// Fails for an invalid or unknown `peer.canary` label.
+    /// Parses a service's labels. Returns `None` without [`CANARY_LABEL`], or if its value is
+    /// `off`. Fails for an invalid or unknown `peer.canary` label.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Option<Self>, SpecError> {
-        let (mut thresholds, mut is_analyzed, mut min_requests) = (Thresholds::default(), true, 0);
-        for (key, setting, value) in settings(labels) {
-            let invalid = |expected: &str| {
-                SpecError::in_label(key, format!("{}: expected {expected}", quoted(value)))
-            };
-            let number = |text: &str| text.parse::<f64>().ok();
-            match setting {
-                "analysis" if matches!(value, "on" | "off") => is_analyzed = value == "on",
-                "analysis" => return Err(invalid("on or off")),
-                "max-error-increase" => {
-                    let percent = value
-                        .strip_suffix('%')
-                        .and_then(number)
-                        .filter(|n| (0.0..=100.0).contains(n));
-                    let percent = percent
-                        .ok_or_else(|| invalid("a percentage from 0% to 100%, such as 0.5%"))?;
-                    thresholds.max_error_increase = percent / 100.0;
-                }
-                "max-latency-ratio" => {
-                    let ratio =
-                        number(value).filter(|ratio| *ratio > 1.0 && *ratio <= MAX_LATENCY_RATIO);
-                    thresholds.max_latency_ratio = ratio
-                        .ok_or_else(|| invalid("a number above 1 and at most 1000, such as 1.5"))?;
-                }
-                "min-requests" => {
-                    min_requests = value
-                        .parse()
-                        .map_err(|_| invalid("a whole number, such as 200"))?
-                }
-                _ => {
-                    let known = "analysis, max-error-increase, max-latency-ratio or min-requests";
-                    let reason = format!(
-                        "unknown label {}: the settings of a canary are {known}",
-                        quoted(key)
-                    );
-                    return Err(SpecError::in_label(key, reason));
-                }
-            }
-        }
+        let settings = CanarySettings::from_labels(labels)?;
+
         let Some(text) = labels.get(CANARY_LABEL).filter(|text| *text != "off") else {
             return Ok(None);
         };
         let steps =
             parse_canary_steps(text).map_err(|error| SpecError::in_label(CANARY_LABEL, error))?;
+
         Ok(Some(Self {
             steps,
-            analysis: is_analyzed.then_some(thresholds),
-            min_requests,
+            analysis: settings.is_analyzed.then_some(settings.thresholds),
+            min_requests: settings.min_requests,
         }))
     }
 }
@@ -225,35 +262,39 @@ impl ServiceSpec {
     /// Returns why the tasks of this spec cannot run beside those of another revision and share the
     /// traffic with them, or `None` if they can.
     pub fn canary_obstacle(&self) -> Option<&'static str> {
-        Some(match self.mode {
-            Mode::Global => "is global, so it has no additional slots",
-            Mode::ReplicatedJob { .. } | Mode::GlobalJob => "is a job",
-            _ if self.task.container.stop_after_disconnect.is_some() => {
-                "runs at most once (peer.stop-after-disconnect)"
+        let replicas = match self.mode {
+            Mode::Replicated(replicas) => replicas,
+            Mode::Global => return Some("is global, so it has no additional slots"),
+            Mode::ReplicatedJob { .. } | Mode::GlobalJob => return Some("is a job"),
+        };
+
+        if self.task.container.stop_after_disconnect.is_some() {
+            return Some("runs at most once (peer.stop-after-disconnect)");
+        }
+
+        // Scaling to zero makes every named volume count as bound, but runs no task.
+        if replicas > 0 {
+            if self.binds_volumes() {
+                return Some("writes to a volume that is bound to one task");
             }
-            // Scaling to zero makes every named volume count as bound, but runs no task.
-            Mode::Replicated(1..) if self.binds_volumes() => {
-                "writes to a volume that is bound to one task"
-            }
+
             // A node starts no second user of such a volume, even if both only read it.
-            Mode::Replicated(1..)
-                if !self
-                    .volume_claims(self, PublicId::from_u128(0), Slot::Replica(1))
-                    .is_empty() =>
-            {
-                "reads a volume that belongs to one task"
+            if !self.sample_volume_claims().is_empty() {
+                return Some("reads a volume that belongs to one task");
             }
-            _ if self.host_ports().next().is_some() => {
-                "publishes a port with mode=host, whose traffic cannot be split"
-            }
-            _ if self.task.container.host_network => {
-                "uses the host network, whose traffic cannot be split"
-            }
-            _ if self.endpoint_mode == EndpointMode::DnsRr => {
-                "has the endpoint mode dnsrr, whose traffic cannot be split"
-            }
-            Mode::Replicated(_) => return None,
-        })
+        }
+
+        if self.host_ports().next().is_some() {
+            return Some("publishes a port with mode=host, whose traffic cannot be split");
+        }
+        if self.task.container.host_network {
+            return Some("uses the host network, whose traffic cannot be split");
+        }
+        if self.endpoint_mode == EndpointMode::DnsRr {
+            return Some("has the endpoint mode dnsrr, whose traffic cannot be split");
+        }
+
+        None
     }
 
     /// Returns true if the spec needs [`crate::canary::FEATURE`].
@@ -261,6 +302,7 @@ impl ServiceSpec {
         let is_preview = |(key, value): (&String, &String)| {
             key.starts_with(super::port_options::LABEL_PREFIX) && value.contains("preview")
         };
+
         self.canary.is_some() || self.labels.iter().any(is_preview)
     }
 }
@@ -274,36 +316,58 @@ pub(super) fn parse_policy(
     let Some(policy) = CanaryPolicy::from_labels(&spec.labels)? else {
         return Ok(None);
     };
+
     if let Some(obstacle) = spec.canary_obstacle() {
         let reason = format!(
-            "a canary release runs two revisions side by side, but this service {obstacle}: change that, or remove the label to use rolling updates"
+            "a canary release runs two revisions side by side, but this service {obstacle}: \
+             change that, or remove the label to use rolling updates"
         );
         return Err(SpecError::in_label(CANARY_LABEL, reason));
     }
-    let is_analyzed_http = |port: &PublishedPort| {
-        let options = spec.port_options(port);
-        port.mode == PublishMode::Ingress && options.is_http() && !options.preview
-    };
+
     let gets_traffic = policy.steps.iter().any(|step| step.percent > 0);
-    if policy.analysis.is_some() && gets_traffic && !spec.ports.iter().any(is_analyzed_http) {
-        let port = spec
-            .ports
-            .iter()
-            .find(|port| port.protocol == Protocol::Tcp && !spec.port_options(port).preview);
-        let advice = port.map_or("publish a port with protocol=http".to_owned(), |port| {
-            let name = if port.published == 0 { format!("target.{}", port.target) } else { port.published.to_string() };
-            format!("add protocol=http to a published port, for example with the label peer.port.{name}=protocol=http")
-        });
-        let reason = format!(
-            "the service has no HTTP port, so errors and latency are not analyzed: {advice}, or set peer.canary.analysis=off"
-        );
-        warnings.push(Warning::for_field(
-            WarningCode::General,
-            &format!("Labels.{CANARY_LABEL}"),
-            &reason,
-        ));
+    let has_http_port = spec
+        .ports
+        .iter()
+        .any(|port| is_analyzed_http_port(spec, port));
+    if policy.analysis.is_some() && gets_traffic && !has_http_port {
+        warnings.push(missing_http_port_warning(spec));
     }
+
     Ok(Some(policy))
+}
+
+/// Returns true if the analysis measures the errors and the latency of the requests on `port`.
+fn is_analyzed_http_port(spec: &ServiceSpec, port: &PublishedPort) -> bool {
+    let options = spec.port_options(port);
+
+    port.mode == PublishMode::Ingress && options.is_http() && !options.preview
+}
+
+/// Returns the warning for a policy whose analysis has no HTTP port. It suggests a port to change.
+fn missing_http_port_warning(spec: &ServiceSpec) -> Warning {
+    let candidate = spec
+        .ports
+        .iter()
+        .find(|port| port.protocol == Protocol::Tcp && !spec.port_options(port).preview);
+    let advice = match candidate {
+        Some(port) => format!(
+            "add protocol=http to a published port, for example with the label \
+             {}=protocol=http",
+            PortOptions::label_key(port.published, port.target)
+        ),
+        None => "publish a port with protocol=http".to_owned(),
+    };
+
+    let reason = format!(
+        "the service has no HTTP port, so errors and latency are not analyzed: {advice}, \
+         or set peer.canary.analysis=off"
+    );
+    Warning::for_field(
+        WarningCode::General,
+        &format!("Labels.{CANARY_LABEL}"),
+        &reason,
+    )
 }
 
 #[cfg(test)]

@@ -29,22 +29,27 @@ pub fn group_ports(
     };
     let mut candidates: Vec<&PublishedPort> = ports.iter().filter(can_join_range).collect();
     candidates.sort_by_key(|port| (port.protocol, port.published));
+
     let ranges: Vec<PortGroup<'_>> = candidates
-        .chunk_by(|a, b| {
-            a.protocol == b.protocol && a.published.checked_add(1) == Some(b.published)
-        })
+        .chunk_by(|port, next| are_consecutive(port, next))
         .filter(|run| run.len() > MAX_PROXIED_RANGE)
         .map(|run| PortGroup {
             first: run[0],
             last: run.last().map(|port| port.published),
         })
         .collect();
+
     let is_single = |port: &&PublishedPort| !ranges.iter().any(|range| range.contains(port));
     let singles = ports
         .iter()
         .filter(is_single)
         .map(|first| PortGroup { first, last: None });
     singles.chain(ranges.iter().copied()).collect()
+}
+
+/// Returns true if `next` has the same protocol as `port`, and the following number.
+fn are_consecutive(port: &PublishedPort, next: &PublishedPort) -> bool {
+    port.protocol == next.protocol && port.published.checked_add(1) == Some(next.published)
 }
 
 /// Returns the target ports that a task without a health check must open before they are routed.
@@ -59,8 +64,9 @@ pub fn probed_ports(ports: &[PublishedPort]) -> BTreeSet<u16> {
         .collect();
     targets.sort_unstable();
     targets.dedup();
+
     let short_runs = targets
-        .chunk_by(|a, b| b - a == 1)
+        .chunk_by(|port, next| next - port == 1)
         .filter(|run| run.len() <= MAX_PROBED_RUN);
     short_runs
         .flatten()

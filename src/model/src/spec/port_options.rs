@@ -7,7 +7,7 @@
 //! whose number the cluster assigns. If both labels exist, only the label for the published port is
 //! used.
 
-use super::{PublishMode, PublishedPort};
+use super::{Protocol, PublishMode, PublishedPort};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Bound;
@@ -85,12 +85,14 @@ pub enum PortOptionsError {
     },
     /// The PROXY protocol is combined with HTTP balancing.
     #[error(
-        "proxy-protocol cannot be used with an HTTP port, because clients share its connections to replicas: use the X-Forwarded-For header instead"
+        "proxy-protocol cannot be used with an HTTP port, \
+         because clients share its connections to replicas: use the X-Forwarded-For header instead"
     )]
     ProxyProtocolWithHttp,
     /// The label's key does not end with a port number.
     #[error(
-        "expected {LABEL_PREFIX}80 for the published port 80, or {LABEL_PREFIX}{TARGET_PREFIX}80 for ports with that target"
+        "expected {LABEL_PREFIX}80 for the published port 80, \
+         or {LABEL_PREFIX}{TARGET_PREFIX}80 for ports with that target"
     )]
     InvalidLabelKey,
     /// An option that requires TCP is set on another kind of port.
@@ -104,53 +106,71 @@ impl PortOptions {
         if text.len() > MAX_TEXT_BYTES {
             return Err(PortOptionsError::TooLong(text.len()));
         }
+
         let mut options = Self::default();
-        let mut seen = Vec::new();
-        for pair in text
+        let mut seen_keys = Vec::new();
+
+        let pairs = text
             .split(',')
             .map(str::trim)
-            .filter(|pair| !pair.is_empty())
-        {
-            let (key, value) = pair
-                .split_once('=')
-                .ok_or_else(|| PortOptionsError::MissingValue(pair.to_owned()))?;
-            let (key, value) = (key.trim(), value.trim());
-            if seen.contains(&key) {
+            .filter(|pair| !pair.is_empty());
+        for pair in pairs {
+            let Some((key, value)) = pair.split_once('=') else {
+                return Err(PortOptionsError::MissingValue(pair.to_owned()));
+            };
+
+            let key = key.trim();
+            if seen_keys.contains(&key) {
                 return Err(PortOptionsError::DuplicateOption(key.to_owned()));
             }
-            seen.push(key);
-            let invalid = |expected| {
-                Err(PortOptionsError::InvalidValue {
-                    key: key.to_owned(),
-                    value: value.to_owned(),
-                    expected,
-                })
-            };
-            match (key, value) {
-                ("protocol", "tcp") => options.protocol = AppProtocol::Tcp,
-                ("protocol", "http") => options.protocol = AppProtocol::Http,
-                ("protocol", "h2c") => options.protocol = AppProtocol::H2c,
-                ("protocol", _) => return invalid("tcp, http or h2c"),
-                ("sticky", "source") => options.sticky_source = true,
-                ("sticky", "none") => options.sticky_source = false,
-                ("sticky", _) => return invalid("source or none"),
-                ("prefer", "local") => options.prefer_local = true,
-                ("prefer", "none") => options.prefer_local = false,
-                ("prefer", _) => return invalid("local or none"),
-                ("proxy-protocol", "v1") => options.proxy_protocol = Some(ProxyProtocol::V1),
-                ("proxy-protocol", "v2") => options.proxy_protocol = Some(ProxyProtocol::V2),
-                ("proxy-protocol", "none") => options.proxy_protocol = None,
-                ("proxy-protocol", _) => return invalid("v1, v2 or none"),
-                ("preview", "true") => options.preview = true,
-                ("preview", "false") => options.preview = false,
-                ("preview", _) => return invalid("true or false"),
-                _ => return Err(PortOptionsError::UnknownOption(key.to_owned())),
-            }
+            seen_keys.push(key);
+
+            options.set(key, value.trim())?;
         }
+
         if options.is_http() && options.proxy_protocol.is_some() {
             return Err(PortOptionsError::ProxyProtocolWithHttp);
         }
         Ok(options)
+    }
+
+    /// Applies one option.
+    fn set(&mut self, key: &str, value: &str) -> Result<(), PortOptionsError> {
+        let invalid = |expected| {
+            Err(PortOptionsError::InvalidValue {
+                key: key.to_owned(),
+                value: value.to_owned(),
+                expected,
+            })
+        };
+
+        match (key, value) {
+            ("protocol", "tcp") => self.protocol = AppProtocol::Tcp,
+            ("protocol", "http") => self.protocol = AppProtocol::Http,
+            ("protocol", "h2c") => self.protocol = AppProtocol::H2c,
+            ("protocol", _) => return invalid("tcp, http or h2c"),
+
+            ("sticky", "source") => self.sticky_source = true,
+            ("sticky", "none") => self.sticky_source = false,
+            ("sticky", _) => return invalid("source or none"),
+
+            ("prefer", "local") => self.prefer_local = true,
+            ("prefer", "none") => self.prefer_local = false,
+            ("prefer", _) => return invalid("local or none"),
+
+            ("proxy-protocol", "v1") => self.proxy_protocol = Some(ProxyProtocol::V1),
+            ("proxy-protocol", "v2") => self.proxy_protocol = Some(ProxyProtocol::V2),
+            ("proxy-protocol", "none") => self.proxy_protocol = None,
+            ("proxy-protocol", _) => return invalid("v1, v2 or none"),
+
+            ("preview", "true") => self.preview = true,
+            ("preview", "false") => self.preview = false,
+            ("preview", _) => return invalid("true or false"),
+
+            _ => return Err(PortOptionsError::UnknownOption(key.to_owned())),
+        }
+
+        Ok(())
     }
 
     /// Returns true if the mesh balances individual HTTP requests.
@@ -170,14 +190,15 @@ impl PortOptions {
     /// Returns the options of `port` from a service's labels. An invalid label gives the defaults,
     /// but the spec parser rejects such labels.
     pub fn from_labels(labels: &BTreeMap<String, String>, port: &PublishedPort) -> Self {
-        let mut candidates =
-            labels.range::<str, _>((Bound::Included(LABEL_PREFIX), Bound::Unbounded));
-        if !candidates
-            .next()
-            .is_some_and(|(label, _)| label.starts_with(LABEL_PREFIX))
-        {
+        // Fast path: without any port label, there is no need to format the two keys.
+        let first_candidate = labels
+            .range::<str, _>((Bound::Included(LABEL_PREFIX), Bound::Unbounded))
+            .next();
+        let has_port_labels = first_candidate.is_some_and(|(key, _)| key.starts_with(LABEL_PREFIX));
+        if !has_port_labels {
             return Self::default();
         }
+
         let by_number = labels.get(&Self::label_key(port.published, port.target));
         let label = by_number.or_else(|| labels.get(&Self::label_key(0, port.target)));
         label
@@ -195,40 +216,58 @@ impl PortOptions {
         let Some(name) = key.strip_prefix(LABEL_PREFIX) else {
             return Ok(None);
         };
-        let (number, by_target) = match name.strip_prefix(TARGET_PREFIX) {
-            Some(number) => (number, true),
-            None => (name, false),
-        };
-        // Require the canonical spelling of the number, so that two labels cannot name the same
-        // port.
-        let number = number
-            .parse::<u16>()
-            .ok()
-            .filter(|n| *n > 0 && n.to_string() == number)
-            .ok_or(PortOptionsError::InvalidLabelKey)?;
+        let selector = PortSelector::parse(name)?;
         let options = Self::parse(value)?;
-        let matches_label = |p: &&PublishedPort| {
-            if by_target {
-                p.target == number
-            } else {
-                p.published == number
-            }
-        };
+
         let routed: Vec<&PublishedPort> = ports
             .iter()
-            .filter(matches_label)
-            .filter(|p| p.mode == PublishMode::Ingress)
+            .filter(|port| selector.matches(port) && port.mode == PublishMode::Ingress)
             .collect();
         if routed.is_empty() {
             return Ok(Some(
                 "has no effect: no such port is published in ingress mode",
             ));
         }
+
         let needs_tcp = options.is_http() || options.proxy_protocol.is_some();
-        if needs_tcp && routed.iter().all(|p| p.protocol != super::Protocol::Tcp) {
+        let has_tcp = routed.iter().any(|port| port.protocol == Protocol::Tcp);
+        if needs_tcp && !has_tcp {
             return Err(PortOptionsError::RequiresTcp);
         }
+
         Ok(None)
+    }
+}
+
+/// The ports that a label applies to.
+#[derive(Clone, Copy)]
+enum PortSelector {
+    Published(u16),
+    Target(u16),
+}
+
+impl PortSelector {
+    /// Parses the part of a label's key after [`LABEL_PREFIX`].
+    fn parse(name: &str) -> Result<Self, PortOptionsError> {
+        match name.strip_prefix(TARGET_PREFIX) {
+            Some(number) => parse_port_number(number).map(Self::Target),
+            None => parse_port_number(name).map(Self::Published),
+        }
+    }
+
+    fn matches(self, port: &PublishedPort) -> bool {
+        match self {
+            Self::Published(number) => port.published == number,
+            Self::Target(number) => port.target == number,
+        }
+    }
+}
+
+/// Accepts only the canonical spelling of a number, so that two labels cannot name the same port.
+fn parse_port_number(text: &str) -> Result<u16, PortOptionsError> {
+    match text.parse::<u16>() {
+        Ok(number) if number > 0 && number.to_string() == text => Ok(number),
+        _ => Err(PortOptionsError::InvalidLabelKey),
     }
 }
 
@@ -247,6 +286,7 @@ impl fmt::Display for PortOptions {
         let sticky = self.sticky_source.then_some("sticky=source");
         let prefer = self.prefer_local.then_some("prefer=local");
         let preview = self.preview.then_some("preview=true");
+
         let pairs: Vec<&str> = [protocol, sticky, prefer, proxy, preview]
             .into_iter()
             .flatten()
