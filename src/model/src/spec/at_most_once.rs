@@ -37,10 +37,12 @@ pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, StopAfterDisc
     let Nanos(nanos) = text
         .parse()
         .map_err(|_| StopAfterDisconnectError::Malformed(text.to_owned()))?;
+
     let timeout = Duration::from_secs(Duration::from_nanos(nanos).as_secs());
     if !(MIN_STOP_AFTER_DISCONNECT..=MAX_STOP_AFTER_DISCONNECT).contains(&timeout) {
         return Err(StopAfterDisconnectError::OutOfRange(text.to_owned()));
     }
+
     Ok(timeout)
 }
 
@@ -53,19 +55,23 @@ pub(super) fn stop_after_disconnect(
     let Some(text) = spec.labels.get(STOP_AFTER_DISCONNECT_LABEL) else {
         return Ok(None);
     };
+
     let invalid = |error| SpecError::in_label(STOP_AFTER_DISCONNECT_LABEL, error);
     let timeout = parse_stop_after_disconnect(text).map_err(invalid)?;
+
     for (name, config) in [
         ("UpdateConfig", &spec.update),
         ("RollbackConfig", &spec.rollback),
     ] {
         if config.order == Some(Order::StartFirst) {
             let reason = format!(
-                "a service with {STOP_AFTER_DISCONNECT_LABEL} runs at most once: expected stop-first"
+                "a service with {STOP_AFTER_DISCONNECT_LABEL} runs at most once: \
+                 expected stop-first"
             );
             return Err(root.field(name).field("Order").error(reason));
         }
     }
+
     Ok(Some(timeout))
 }
 

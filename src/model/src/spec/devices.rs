@@ -71,12 +71,16 @@ pub enum HardwareError {
     DuplicateTarget(String),
     /// This device mapping has too many parts.
     #[error(
-        "device {}: expected HOST[:CONTAINER[:PERMISSIONS]], for example /dev/ttyUSB0:/dev/modem:rw",
+        "device {}: expected HOST[:CONTAINER[:PERMISSIONS]], \
+         for example /dev/ttyUSB0:/dev/modem:rw",
         quoted(.0)
     )]
     DeviceSyntax(String),
     /// This device mapping has invalid permissions.
-    #[error("device {}: the permissions must be a combination of r, w and m, for example rw", quoted(.0))]
+    #[error(
+        "device {}: the permissions must be a combination of r, w and m, for example rw",
+        quoted(.0)
+    )]
     DevicePermissions(String),
     /// This device mapping has an invalid path.
     #[error("device {}: expected absolute paths, for example /dev/ttyUSB0:/dev/modem", quoted(.0))]
@@ -89,7 +93,8 @@ pub enum HardwareError {
     Boolean(String),
     /// This text is not a size.
     #[error(
-        "{} is not a size: expected a number with an optional suffix b, k, m or g, for example 256m",
+        "{} is not a size: expected a number with an optional suffix b, k, m or g, \
+         for example 256m",
         quoted(.0)
     )]
     Size(String),
@@ -98,85 +103,102 @@ pub enum HardwareError {
 impl HardwareAccess {
     /// Parses the settings from a service's labels.
     pub(super) fn from_labels(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
-        fn parse_label<T: std::str::FromStr<Err = HardwareError>>(
-            labels: &BTreeMap<String, String>,
-            key: &str,
-        ) -> Result<Option<T>, SpecError> {
-            let invalid = |error| SpecError::in_label(key, error);
-            labels
-                .get(key)
-                .map(|text| text.parse::<T>())
-                .transpose()
-                .map_err(invalid)
-        }
+        let devices = parse_label(labels, DEVICES_LABEL, parse_devices)?;
+        let privileged = parse_label(labels, PRIVILEGED_LABEL, parse_flag)?;
+        let shm_bytes = parse_label(labels, SHM_SIZE_LABEL, parse_size)?;
+        let gpus = parse_label(labels, GPUS_LABEL, str::parse)?;
+
         Ok(Self {
-            devices: parse_label::<DeviceList>(labels, DEVICES_LABEL)?
-                .unwrap_or_default()
-                .0,
-            privileged: parse_label::<BoolLabel>(labels, PRIVILEGED_LABEL)?
-                .is_some_and(|flag| flag.0),
-            shm_bytes: parse_label::<ByteSize>(labels, SHM_SIZE_LABEL)?
-                .map(|size| size.0)
-                .filter(|bytes| *bytes > 0),
-            gpus: parse_label(labels, GPUS_LABEL)?,
+            devices: devices.unwrap_or_default(),
+            privileged: privileged.unwrap_or(false),
+            shm_bytes: shm_bytes.filter(|bytes| *bytes > 0),
+            gpus,
         })
     }
 }
 
-#[derive(Default)]
-struct DeviceList(Vec<Device>);
+/// Parses the value of the label `key`. Returns `None` if the label is not set.
+fn parse_label<T>(
+    labels: &BTreeMap<String, String>,
+    key: &str,
+    parse: fn(&str) -> Result<T, HardwareError>,
+) -> Result<Option<T>, SpecError> {
+    let Some(text) = labels.get(key) else {
+        return Ok(None);
+    };
 
-impl std::str::FromStr for DeviceList {
-    type Err = HardwareError;
+    let value = parse(text).map_err(|error| SpecError::in_label(key, error))?;
+    Ok(Some(value))
+}
 
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let entries = text
-            .split(',')
-            .map(str::trim)
-            .filter(|entry| !entry.is_empty());
-        let devices = entries
-            .map(str::parse)
-            .collect::<Result<Vec<Device>, _>>()?;
-        if devices.len() > MAX_DEVICES {
-            return Err(HardwareError::TooManyDevices(devices.len()));
-        }
-        for (n, device) in devices.iter().enumerate() {
-            if devices
-                .iter()
-                .take(n)
-                .any(|other| other.container == device.container)
-            {
-                return Err(HardwareError::DuplicateTarget(device.container.clone()));
-            }
-        }
-        Ok(Self(devices))
+/// Parses comma-separated device mappings, which must have different paths in the container.
+fn parse_devices(text: &str) -> Result<Vec<Device>, HardwareError> {
+    let entries = text
+        .split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty());
+    let devices = entries
+        .map(str::parse)
+        .collect::<Result<Vec<Device>, _>>()?;
+    if devices.len() > MAX_DEVICES {
+        return Err(HardwareError::TooManyDevices(devices.len()));
     }
+
+    for (index, device) in devices.iter().enumerate() {
+        let earlier = &devices[..index];
+        if earlier
+            .iter()
+            .any(|other| other.container == device.container)
+        {
+            return Err(HardwareError::DuplicateTarget(device.container.clone()));
+        }
+    }
+
+    Ok(devices)
+}
+
+fn parse_flag(text: &str) -> Result<bool, HardwareError> {
+    match text {
+        "true" => Ok(true),
+        "false" => Ok(false),
+        _ => Err(HardwareError::Boolean(text.to_owned())),
+    }
+}
+
+fn parse_size(text: &str) -> Result<u64, HardwareError> {
+    match text.parse() {
+        Ok(Bytes(bytes)) => Ok(bytes),
+        Err(_) => Err(HardwareError::Size(text.to_owned())),
+    }
+}
+
+/// Returns true if `text` has at least one of the letters `r`, `w` and `m`, each at most once, and
+/// nothing else.
+fn is_permissions(text: &str) -> bool {
+    let distinct_letters = "rwm".chars().filter(|&c| text.contains(c)).count();
+
+    distinct_letters > 0 && distinct_letters == text.len()
 }
 
 impl std::str::FromStr for Device {
     type Err = HardwareError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let is_mode = |mode: &str| {
-            (1..=3).contains(&mode.len())
-                && mode.chars().all(|c| "rwm".contains(c))
-                && mode
-                    .chars()
-                    .enumerate()
-                    .all(|(n, c)| !mode.chars().take(n).any(|before| before == c))
-        };
         let parts: Vec<&str> = text.split(':').collect();
         let (host, container, permissions) = match parts.as_slice() {
             [host] => (*host, *host, "rwm"),
-            [host, mode] if is_mode(mode) => (*host, *host, *mode),
+            [host, mode] if is_permissions(mode) => (*host, *host, *mode),
             [host, container] => (*host, *container, "rwm"),
-            [host, container, mode] if is_mode(mode) => (*host, *container, *mode),
+            [host, container, mode] if is_permissions(mode) => (*host, *container, *mode),
             [_, _, _] => return Err(HardwareError::DevicePermissions(text.to_owned())),
             _ => return Err(HardwareError::DeviceSyntax(text.to_owned())),
         };
+
+        // A comma would split the mapping in two when it is stored in the label.
         if !host.starts_with('/') || !container.starts_with('/') || text.contains(',') {
             return Err(HardwareError::DevicePath(text.to_owned()));
         }
+
         Ok(Self {
             host: host.to_owned(),
             container: container.to_owned(),
@@ -205,50 +227,23 @@ impl std::str::FromStr for Gpus {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let invalid = || HardwareError::Gpus(text.to_owned());
+
         if text == "all" {
             return Ok(Self::All);
         }
+
         if let Some(ids) = text.strip_prefix("device=") {
             let ids: Vec<String> = ids.split(',').map(|id| id.trim().to_owned()).collect();
-            let is_valid = ids.len() <= MAX_DEVICES && ids.iter().all(|id| !id.is_empty());
-            return if is_valid {
-                Ok(Self::Named(ids))
-            } else {
-                Err(invalid())
-            };
+            if ids.len() > MAX_DEVICES || ids.iter().any(String::is_empty) {
+                return Err(invalid());
+            }
+            return Ok(Self::Named(ids));
         }
-        text.parse()
-            .ok()
-            .filter(|count| *count > 0)
-            .map(Self::Count)
-            .ok_or_else(invalid)
-    }
-}
 
-struct BoolLabel(bool);
-
-impl std::str::FromStr for BoolLabel {
-    type Err = HardwareError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
-            "true" => Ok(Self(true)),
-            "false" => Ok(Self(false)),
-            _ => Err(HardwareError::Boolean(text.to_owned())),
+        match text.parse() {
+            Ok(count) if count > 0 => Ok(Self::Count(count)),
+            _ => Err(invalid()),
         }
-    }
-}
-
-/// A size in a label.
-struct ByteSize(u64);
-
-impl std::str::FromStr for ByteSize {
-    type Err = HardwareError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        text.parse()
-            .map(|Bytes(bytes)| Self(bytes))
-            .map_err(|_| HardwareError::Size(text.to_owned()))
     }
 }
 

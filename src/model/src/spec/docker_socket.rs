@@ -2,6 +2,7 @@
 
 use super::json_cursor::quoted;
 use super::{ServiceSpec, SpecError};
+use std::collections::BTreeMap;
 
 /// Service label or container label that selects a [`DockerSocket`]: `cluster`, `engine` or
 /// `read-only`.
@@ -22,26 +23,24 @@ pub enum DockerSocket {
 
 /// Reads the service label and the container label.
 pub(super) fn docker_socket(spec: &ServiceSpec) -> Result<DockerSocket, SpecError> {
-    let mut socket = DockerSocket::default();
-    for (field, labels) in [
-        ("Labels", &spec.labels),
-        (
-            "TaskTemplate.ContainerSpec.Labels",
-            &spec.task.container.labels,
-        ),
-    ] {
-        socket = socket.max(match labels.get(DOCKER_SOCKET_LABEL).map(String::as_str) {
-            None | Some("cluster") => DockerSocket::Cluster,
-            Some("engine") => DockerSocket::Engine,
-            Some("read-only") => DockerSocket::ReadOnly,
-            Some(other) => {
-                let reason = format!("{}: expected cluster, engine or read-only", quoted(other));
-                return Err(SpecError::new(
-                    format!("{field}.{DOCKER_SOCKET_LABEL}"),
-                    reason,
-                ));
-            }
-        });
+    let of_service = parse_label("Labels", &spec.labels)?;
+    let of_container = parse_label(
+        "TaskTemplate.ContainerSpec.Labels",
+        &spec.task.container.labels,
+    )?;
+
+    Ok(of_service.max(of_container))
+}
+
+/// Reads the label from `labels`, which are at the JSON path `field`.
+fn parse_label(field: &str, labels: &BTreeMap<String, String>) -> Result<DockerSocket, SpecError> {
+    match labels.get(DOCKER_SOCKET_LABEL).map(String::as_str) {
+        None | Some("cluster") => Ok(DockerSocket::Cluster),
+        Some("engine") => Ok(DockerSocket::Engine),
+        Some("read-only") => Ok(DockerSocket::ReadOnly),
+        Some(other) => Err(SpecError::new(
+            format!("{field}.{DOCKER_SOCKET_LABEL}"),
+            format!("{}: expected cluster, engine or read-only", quoted(other)),
+        )),
     }
-    Ok(socket)
 }

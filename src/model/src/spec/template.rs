@@ -97,14 +97,10 @@ pub fn expand(text: &str, context: &TemplateContext) -> Result<String, TemplateE
     if !text.contains("{{") {
         return Ok(text.to_owned());
     }
+
     parse_and_check_fields(text, SPEC_FUNCTIONS)?
         .with_max_steps(MAX_TEMPLATE_STEPS)
-        .render(&RenderContext {
-            root: &context.to_json(),
-            missing_text: "",
-            strict: false,
-            call: &call_spec_function,
-        })
+        .render(&spec_context(&context.to_json()))
         .map_err(TemplateError::Render)
 }
 
@@ -113,15 +109,21 @@ pub fn check(text: &str) -> Result<(), TemplateError> {
     if !text.contains("{{") {
         return Ok(());
     }
+
     parse_and_check_fields(text, SPEC_FUNCTIONS)?
         .with_max_steps(MAX_TEMPLATE_STEPS)
-        .check_all_branches(&RenderContext {
-            root: &sample_data(),
-            missing_text: "",
-            strict: false,
-            call: &call_spec_function,
-        })
+        .check_all_branches(&spec_context(&sample_data()))
         .map_err(TemplateError::Render)
+}
+
+/// Returns the settings with which a spec field is rendered over the data `root`.
+fn spec_context(root: &Value) -> RenderContext<'_> {
+    RenderContext {
+        root,
+        missing_text: "",
+        strict: false,
+        call: &call_spec_function,
+    }
 }
 
 /// Adds up the steps that [`expand`] takes for the fields of one task.
@@ -138,10 +140,12 @@ impl StepCounter {
     pub fn new(labels: &BTreeMap<String, String>) -> Self {
         let mut root = sample_data();
         root["Service"]["Labels"] = json!(labels);
+
         let label_steps: usize = labels
             .iter()
             .map(|(key, value)| 1 + (key.len() + value.len()) / 64)
             .sum();
+
         Self {
             root,
             context_steps: STRING_FIELDS.len() + MAP_FIELDS.len() + label_steps,
@@ -151,22 +155,17 @@ impl StepCounter {
 
     /// Adds the steps of one field. [`check`] reports invalid templates, so they add nothing.
     pub fn add(&mut self, text: &str) {
-        let Some(Ok(template)) = text
-            .contains("{{")
-            .then(|| Template::parse(text, SPEC_FUNCTIONS))
-        else {
+        if !text.contains("{{") {
+            return;
+        }
+        let Ok(template) = Template::parse(text, SPEC_FUNCTIONS) else {
             return;
         };
-        let data = RenderContext {
-            root: &self.root,
-            missing_text: "",
-            strict: false,
-            call: &call_spec_function,
-        };
-        self.steps += self.context_steps
-            + template
-                .with_max_steps(MAX_TEMPLATE_STEPS)
-                .count_steps(&data);
+
+        let render_steps = template
+            .with_max_steps(MAX_TEMPLATE_STEPS)
+            .count_steps(&spec_context(&self.root));
+        self.steps += self.context_steps + render_steps;
     }
 
     /// Returns the sum so far.
@@ -182,6 +181,7 @@ pub fn expand_content(
     lookup: Lookup<'_>,
 ) -> Result<String, TemplateError> {
     let call = |name: &str, args: &[Value]| call_function(name, args, lookup);
+
     parse_and_check_fields(text, CONTENT_FUNCTIONS)?
         .render(&RenderContext {
             root: &context.to_json(),
@@ -196,6 +196,7 @@ pub fn expand_content(
 pub fn check_content(text: &str) -> Result<(), TemplateError> {
     let call =
         |name: &str, args: &[Value]| call_function(name, args, &|_, _| Ok("sample".to_owned()));
+
     parse_and_check_fields(text, CONTENT_FUNCTIONS)?
         .check_all_branches(&RenderContext {
             root: &sample_data(),
@@ -219,6 +220,7 @@ fn is_known_field(names: &[String]) -> bool {
     let is_label = field
         .strip_prefix(LABEL_PREFIX)
         .is_some_and(|label| !label.contains('.'));
+
     is_label || STRING_FIELDS.contains(&field.as_str()) || MAP_FIELDS.contains(&field.as_str())
 }
 
@@ -226,29 +228,14 @@ fn call_spec_function(name: &str, args: &[Value]) -> Option<Result<Value, Custom
     call_function(name, args, &|_, _| Ok(String::new()))
 }
 
+/// Calls one of the [`CONTENT_FUNCTIONS`]. Returns `None` for any other name.
 fn call_function(
     name: &str,
     args: &[Value],
     lookup: Lookup<'_>,
 ) -> Option<Result<Value, CustomError>> {
     match (name, args) {
-        ("join", [Value::String(separator), parts @ ..])
-            if separator.len().saturating_mul(parts.len()) > MAX_SPEC_BYTES =>
-        {
-            Some(Err(format!(
-                "the output exceeds the limit of {MAX_SPEC_BYTES} bytes"
-            )
-            .into()))
-        }
-        ("join", [Value::String(separator), parts @ ..]) => {
-            let parts: Option<Vec<&str>> = parts.iter().map(Value::as_str).collect();
-            Some(
-                parts
-                    .map(|parts| parts.join(separator).into())
-                    .ok_or_else(|| "expected strings, for example: join \",\" .A .B".into()),
-            )
-        }
-        ("join", _) => Some(Err("expected strings, for example: join \",\" .A .B".into())),
+        ("join", _) => Some(join(args)),
         ("secret" | "config" | "env", [Value::String(argument)]) => {
             Some(lookup(name, argument).map(Value::String))
         }
@@ -259,10 +246,30 @@ fn call_function(
     }
 }
 
+/// Implements `join SEPARATOR TEXT...`.
+fn join(args: &[Value]) -> Result<Value, CustomError> {
+    const USAGE: &str = "expected strings, for example: join \",\" .A .B";
+
+    let [Value::String(separator), parts @ ..] = args else {
+        return Err(USAGE.into());
+    };
+    if separator.len().saturating_mul(parts.len()) > MAX_SPEC_BYTES {
+        return Err(format!("the output exceeds the limit of {MAX_SPEC_BYTES} bytes").into());
+    }
+
+    let texts: Option<Vec<&str>> = parts.iter().map(Value::as_str).collect();
+    match texts {
+        Some(texts) => Ok(texts.join(separator).into()),
+        None => Err(USAGE.into()),
+    }
+}
+
 /// Returns sample data with the same types as a real context.
 fn sample_data() -> Value {
     // `slice` fails on a value that is too short, so the samples are as long as real values can be.
-    let (id, name) = ("x".repeat(ID_TEXT_LEN), "x".repeat(SAMPLE_NAME_LEN));
+    let id = "x".repeat(ID_TEXT_LEN);
+    let name = "x".repeat(SAMPLE_NAME_LEN);
+
     json!({
         "Service": { "ID": id, "Name": name, "Labels": { "x": "x" } },
         "Node": { "ID": id, "Hostname": name, "Platform": { "OS": name, "Architecture": name } },
@@ -276,10 +283,16 @@ impl TemplateContext {
             Slot::Replica(number) => number.to_string(),
             Slot::Node(node) => node.to_string(),
         };
+
         json!({
-            "Service": { "ID": self.service_id.to_string(), "Name": self.service_name, "Labels": self.service_labels },
+            "Service": {
+                "ID": self.service_id.to_string(),
+                "Name": self.service_name,
+                "Labels": self.service_labels,
+            },
             "Node": {
-                "ID": self.node_id.to_string(), "Hostname": self.node_hostname,
+                "ID": self.node_id.to_string(),
+                "Hostname": self.node_hostname,
                 "Platform": { "OS": self.node_os, "Architecture": self.node_arch },
             },
             "Task": { "ID": self.task_id.to_string(), "Name": self.task_name, "Slot": slot },
