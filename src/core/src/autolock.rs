@@ -3,15 +3,12 @@
 //! The key is a sealed record, so only a running full node can read it. The agent follows the
 //! record and encrypts its key file.
 
-use crate::Query;
 use crate::cluster::ClusterState;
+use crate::cluster::sealing::UNLOCK_KEY_CONTEXT;
 use crate::io::RequestError;
 use peer_crypto::UnlockKey;
 use peer_model::record::{Key, Value};
 use peer_model::sealed::Sealed;
-
-/// The context of the sealed unlock key.
-pub const SEAL_CONTEXT: &[u8] = b"unlock key";
 
 /// The autolock setting, as far as this node can read it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,27 +46,9 @@ impl Autolock {
     }
 }
 
-impl Query<'_> {
-    /// Returns the autolock setting.
-    pub fn autolock(&self) -> Autolock {
-        match self.cluster.store.get(&Key::UnlockKey) {
-            Some(Value::UnlockKey(Some(sealed))) => {
-                let bytes = self.keyring().open(SEAL_CONTEXT, sealed).ok();
-                Autolock::On(
-                    bytes
-                        .and_then(|bytes| bytes.try_into().ok())
-                        .map(UnlockKey::from_bytes),
-                )
-            }
-            Some(Value::UnlockKey(None)) => Autolock::Off,
-            _ => Autolock::Unset,
-        }
-    }
-}
-
 /// Returns the value that sets the unlock key, or that turns autolock off.
 pub fn value(key: Option<&UnlockKey>, cluster: &mut ClusterState) -> Result<Value, RequestError> {
-    key.map(|key| cluster.seal(SEAL_CONTEXT, key.as_bytes()))
+    key.map(|key| cluster.seal(UNLOCK_KEY_CONTEXT, key.as_bytes()))
         .transpose()
         .map(Value::UnlockKey)
 }

@@ -1,9 +1,10 @@
 //! Inputs and outputs of the core. The agent and the simulator (the *drivers*) use the same
 //! interface.
+//!
+//! The module holds only plain types. It re-exports the request errors, and imports nothing else
+//! from this crate.
 
-pub use crate::request_error::RequestError;
-pub use crate::requests::admission::{AdmissionError, Candidate};
-pub use crate::requests::canary::CanaryError;
+pub use crate::request_error::{AdmissionError, CanaryError, RequestError};
 pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_crypto::{NodeSecrets, TokenSecret};
 use peer_model::access::{ClientCertificate, UnsealedApiCa};
@@ -16,7 +17,7 @@ use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::{Hlc, Key, RevisionId, SwarmSettings, Value};
-use peer_model::trust::{PublicKey, Role, RosterEntry};
+use peer_model::trust::{NodeKeys, PublicKey, Role, RosterEntry};
 use peer_model::volume::HoldPurpose;
 use peer_model::wire::envelope::{RawKey, RawValue};
 use peer_model::wire::message::MemberEntry;
@@ -27,7 +28,7 @@ pub use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
 pub use peer_store::RecordAllocator;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -598,6 +599,25 @@ pub enum Request {
     Stop,
 }
 
+/// A node that requests to join.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Candidate {
+    /// The node's id.
+    pub node: NodeId,
+    /// The node's public keys.
+    pub keys: NodeKeys,
+    /// The public key of the token, whose secret the node has proven to have.
+    pub token: PublicKey,
+    /// The node's hostname.
+    pub hostname: String,
+    /// The address from which the node connected.
+    pub source: IpAddr,
+    /// The protocol versions that the node supports.
+    pub protocol: VersionRange,
+    /// The node's initial availability. A worker cannot write it itself.
+    pub availability: Availability,
+}
+
 /// A kind of access to a task's container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ContainerAccess {
@@ -679,5 +699,28 @@ impl WriteReceipt {
         self.warnings
             .iter()
             .find(|warning| warning.code == WarningCode::Pending)
+    }
+}
+
+/// The replication progress of a write that a majority of the voters has not acknowledged. Displays
+/// as "pending: stored on 1 of 5 nodes".
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PendingNote {
+    /// The number of nodes that are known to have the write.
+    pub stored_on: usize,
+    /// The number of nodes in the cluster.
+    pub nodes: usize,
+}
+
+impl PendingNote {
+    /// Returns the text without the "pending: " prefix.
+    pub fn detail(&self) -> String {
+        format!("stored on {} of {} nodes", self.stored_on, self.nodes)
+    }
+}
+
+impl std::fmt::Display for PendingNote {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "pending: {}", self.detail())
     }
 }

@@ -1,12 +1,13 @@
 //! The reasons why the core rejects an operator's request.
+//!
+//! Most modules return these types, so this module imports no other module of the crate.
 
-use crate::requests::admission::AdmissionError;
-use crate::requests::canary::CanaryError;
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
-use peer_model::ids::PublicId;
-use peer_model::limits;
+use peer_model::ids::{NodeId, PublicId, TokenId};
+use peer_model::limits::{self, MAX_MEMBERS};
 use peer_model::object::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
+use peer_model::trust::{MAX_TOKEN_USES, TokenState};
 use peer_model::volume::{HoldPurpose, MAX_VOLUME_NAME_BYTES};
 use peer_model::wire::version::Feature;
 use peer_network::allocator::SubnetError;
@@ -384,6 +385,83 @@ impl RequestError {
             _ => None,
         }
     }
+}
+
+/// The reason why a node cannot be admitted, or a token cannot be issued or revoked.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AdmissionError {
+    /// This node is not the leader, or has not caught up yet.
+    #[error("the cluster has no leader, so it cannot admit a node: run `peer status` on a member")]
+    NotLeader,
+    /// The cluster key is being replaced, or has not reached this node.
+    #[error("the cluster key is being replaced: try again")]
+    KeyUnavailable,
+    /// The cluster does not know the token.
+    #[error(
+        "wrong token (it may have expired or been rotated, and Docker's join tokens change when a full node is removed): run `peer token` on a full node"
+    )]
+    UnknownToken,
+    /// The token is no longer valid.
+    #[error("the token is no longer valid ({}): run `peer token` on a full node", .0.as_str())]
+    InvalidToken(TokenState),
+    /// No issued token has this id.
+    #[error("token {0} not found: see `peer token ls`")]
+    TokenNotFound(TokenId),
+    /// Another node has this id, or had it before its removal.
+    #[error("node id {0} is in use")]
+    NodeIdInUse(NodeId),
+    /// The cluster has the maximum number of members.
+    #[error(
+        "the cluster already has {MAX_MEMBERS} members: remove unused nodes with `peer node rm`"
+    )]
+    ClusterFull,
+    /// The lifetime of a new token is out of range.
+    #[error("a token must be valid for at least one second and at most ten years")]
+    InvalidLifetime,
+    /// The use limit of a new token is out of range.
+    #[error("the number of uses must be between 1 and {MAX_TOKEN_USES}")]
+    InvalidUseLimit,
+}
+
+impl AdmissionError {
+    /// Returns the code that the API sends for this error.
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::NotLeader | Self::KeyUnavailable => ErrorCode::Unavailable,
+            Self::TokenNotFound(_) => ErrorCode::NotFound,
+            Self::NodeIdInUse(_) | Self::ClusterFull => ErrorCode::Conflict,
+            Self::UnknownToken
+            | Self::InvalidToken(_)
+            | Self::InvalidLifetime
+            | Self::InvalidUseLimit => ErrorCode::InvalidArgument,
+        }
+    }
+}
+
+/// The reason why a canary release cannot be promoted or aborted. The strings are service names.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CanaryError {
+    /// The latest rollout has no canary release, or the request names none and the latest has ended.
+    #[error("service {0} has no canary release in progress")]
+    NotInProgress(String),
+    /// The request names another release than the latest one.
+    #[error(
+        "that change is not the latest canary release of service {0}: check `peer service history {0}`"
+    )]
+    OtherRelease(String),
+    /// The request names a later step than the current one.
+    #[error("the canary release of service {0} has not reached that step yet")]
+    StepNotReached(String),
+    /// An aborted release cannot be promoted.
+    #[error(
+        "the canary release of service {0} was already aborted or rolled back: update the service to try again"
+    )]
+    AlreadyAborted(String),
+    /// A promoted release cannot be aborted.
+    #[error(
+        "the canary release of service {0} has passed all of its steps: run `peer service rollback {0}` to undo it"
+    )]
+    AlreadyPromoted(String),
 }
 
 /// Returns the text before the name in an "already exists" error. Docker adds this text only for

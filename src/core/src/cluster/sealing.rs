@@ -19,6 +19,8 @@ use peer_model::task::Task;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The context of the sealed unlock key.
+pub const UNLOCK_KEY_CONTEXT: &[u8] = b"unlock key";
 /// The maximum number of tasks in a request for data keys.
 pub const MAX_REQUESTED_TASKS: usize = 256;
 /// A response covers no further task once it has this many keys. The others are requested again.
@@ -205,7 +207,7 @@ fn sealed_field(value: &mut Value) -> Option<(Vec<u8>, &mut Vec<u8>)> {
         Value::MetricsToken(token) => {
             Some((MetricsToken::SEAL_CONTEXT.to_vec(), &mut token.token.0))
         }
-        Value::UnlockKey(Some(key)) => Some((crate::autolock::SEAL_CONTEXT.to_vec(), &mut key.0)),
+        Value::UnlockKey(Some(key)) => Some((UNLOCK_KEY_CONTEXT.to_vec(), &mut key.0)),
         Value::ApiCa(ca) => Some((ApiCa::SEAL_CONTEXT.to_vec(), &mut ca.key.0)),
         _ => None,
     }

@@ -1,10 +1,11 @@
 //! Queries about the cluster key and the values that it seals.
 
 use super::Query;
+use crate::autolock::Autolock;
 use crate::cluster::keys::current_key;
 use crate::cluster::sealing;
 use crate::io::RequestError;
-use peer_crypto::Keyring;
+use peer_crypto::{Keyring, UnlockKey};
 use peer_model::record::{Key, Value};
 use peer_model::sealed::MetricsToken;
 use peer_model::service::Revision;
@@ -24,6 +25,25 @@ impl Query<'_> {
     /// until a new cluster key is current.
     pub fn is_key_rotation_due(&self) -> bool {
         self.cluster.is_key_rotation_due()
+    }
+
+    /// Returns the autolock setting.
+    pub fn autolock(&self) -> Autolock {
+        match self.cluster.store.get(&Key::UnlockKey) {
+            Some(Value::UnlockKey(Some(sealed))) => {
+                let bytes = self
+                    .keyring()
+                    .open(sealing::UNLOCK_KEY_CONTEXT, sealed)
+                    .ok();
+                Autolock::On(
+                    bytes
+                        .and_then(|bytes| bytes.try_into().ok())
+                        .map(UnlockKey::from_bytes),
+                )
+            }
+            Some(Value::UnlockKey(None)) => Autolock::Off,
+            _ => Autolock::Unset,
+        }
     }
 
     /// Returns the record of the metrics token, if it has arrived.

@@ -1,6 +1,7 @@
 //! Result types of the core's queries. They own their data, so the API can use them outside the
 //! core.
 
+pub use crate::io::PendingNote;
 use peer_api_types::canary::CanaryStatus;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, TaskId};
 use peer_model::network::{Addresses, Ipv4Net, NetworkSettings, NetworkSupport, Subnet};
@@ -292,27 +293,4 @@ pub struct ClusterView {
     pub conflicts: Vec<String>,
     /// The number of received records that the store has rejected.
     pub rejected_records: u64,
-}
-
-/// The replication progress of a write that a majority of the voters has not acknowledged. Displays
-/// as "pending: stored on 1 of 5 nodes".
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PendingNote {
-    /// The number of nodes that are known to have the write.
-    pub stored_on: usize,
-    /// The number of nodes in the cluster.
-    pub nodes: usize,
-}
-
-impl PendingNote {
-    /// Returns the text without the "pending: " prefix.
-    pub fn detail(&self) -> String {
-        format!("stored on {} of {} nodes", self.stored_on, self.nodes)
-    }
-}
-
-impl std::fmt::Display for PendingNote {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "pending: {}", self.detail())
-    }
 }

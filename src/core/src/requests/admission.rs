@@ -9,90 +9,18 @@
 
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
-use crate::io::{ErrorCode, RequestError};
+use crate::io::{AdmissionError, Candidate, RequestError};
 use peer_crypto::{ServerKey, TokenSecret};
 use peer_model::ids::{NodeId, TokenId};
 use peer_model::limits::MAX_MEMBERS;
-use peer_model::node::{Availability, NodeSpec};
+use peer_model::node::NodeSpec;
 use peer_model::record::{ClusterSettings, Key, Value};
 use peer_model::time::{Now, WallTime};
 use peer_model::trust::{
-    Admission, JoinToken, MAX_TOKEN_LIFETIME, MAX_TOKEN_USES, NodeKeys, PublicKey, Role, TokenState,
+    Admission, JoinToken, MAX_TOKEN_LIFETIME, MAX_TOKEN_USES, PublicKey, Role, TokenState,
 };
-use peer_model::wire::version::VersionRange;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Duration;
-
-/// A node that requests to join.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Candidate {
-    /// The node's id.
-    pub node: NodeId,
-    /// The node's public keys.
-    pub keys: NodeKeys,
-    /// The public key of the token, whose secret the node has proven to have.
-    pub token: PublicKey,
-    /// The node's hostname.
-    pub hostname: String,
-    /// The address from which the node connected.
-    pub source: IpAddr,
-    /// The protocol versions that the node supports.
-    pub protocol: VersionRange,
-    /// The node's initial availability. A worker cannot write it itself.
-    pub availability: Availability,
-}
-
-/// The reason why a node cannot be admitted, or a token cannot be issued or revoked.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AdmissionError {
-    /// This node is not the leader, or has not caught up yet.
-    #[error("the cluster has no leader, so it cannot admit a node: run `peer status` on a member")]
-    NotLeader,
-    /// The cluster key is being replaced, or has not reached this node.
-    #[error("the cluster key is being replaced: try again")]
-    KeyUnavailable,
-    /// The cluster does not know the token.
-    #[error(
-        "wrong token (it may have expired or been rotated, and Docker's join tokens change when a full node is removed): run `peer token` on a full node"
-    )]
-    UnknownToken,
-    /// The token is no longer valid.
-    #[error("the token is no longer valid ({}): run `peer token` on a full node", .0.as_str())]
-    InvalidToken(TokenState),
-    /// No issued token has this id.
-    #[error("token {0} not found: see `peer token ls`")]
-    TokenNotFound(TokenId),
-    /// Another node has this id, or had it before its removal.
-    #[error("node id {0} is in use")]
-    NodeIdInUse(NodeId),
-    /// The cluster has the maximum number of members.
-    #[error(
-        "the cluster already has {MAX_MEMBERS} members: remove unused nodes with `peer node rm`"
-    )]
-    ClusterFull,
-    /// The lifetime of a new token is out of range.
-    #[error("a token must be valid for at least one second and at most ten years")]
-    InvalidLifetime,
-    /// The use limit of a new token is out of range.
-    #[error("the number of uses must be between 1 and {MAX_TOKEN_USES}")]
-    InvalidUseLimit,
-}
-
-impl AdmissionError {
-    /// Returns the code that the API sends for this error.
-    pub fn code(&self) -> ErrorCode {
-        match self {
-            Self::NotLeader | Self::KeyUnavailable => ErrorCode::Unavailable,
-            Self::TokenNotFound(_) => ErrorCode::NotFound,
-            Self::NodeIdInUse(_) | Self::ClusterFull => ErrorCode::Conflict,
-            Self::UnknownToken
-            | Self::InvalidToken(_)
-            | Self::InvalidLifetime
-            | Self::InvalidUseLimit => ErrorCode::InvalidArgument,
-        }
-    }
-}
 
 /// A token that can admit a node.
 #[derive(Debug, Clone, Copy)]

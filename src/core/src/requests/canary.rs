@@ -6,7 +6,7 @@
 use super::write::ValidatedWrite;
 use crate::cluster::{SpecCache, StoreExt};
 use crate::cluster_events::change_id;
-use crate::io::{RequestError, ResourceKind};
+use crate::io::{CanaryError, RequestError, ResourceKind};
 use peer_model::canary::{self, Canary, CanaryCommand, CanaryPhase};
 use peer_model::ids::ServiceId;
 use peer_model::record::{Key, RevisionId, Value};
@@ -15,32 +15,6 @@ use peer_model::spec::{CANARY_LABEL, PublishedPort, ServiceSpec};
 use peer_model::wire::version::Feature;
 use peer_store::Store;
 use std::collections::BTreeSet;
-
-/// The reason why a canary release cannot be promoted or aborted. The strings are service names.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CanaryError {
-    /// The latest rollout has no canary release, or the request names none and the latest has ended.
-    #[error("service {0} has no canary release in progress")]
-    NotInProgress(String),
-    /// The request names another release than the latest one.
-    #[error(
-        "that change is not the latest canary release of service {0}: check `peer service history {0}`"
-    )]
-    OtherRelease(String),
-    /// The request names a later step than the current one.
-    #[error("the canary release of service {0} has not reached that step yet")]
-    StepNotReached(String),
-    /// An aborted release cannot be promoted.
-    #[error(
-        "the canary release of service {0} was already aborted or rolled back: update the service to try again"
-    )]
-    AlreadyAborted(String),
-    /// A promoted release cannot be aborted.
-    #[error(
-        "the canary release of service {0} has passed all of its steps: run `peer service rollback {0}` to undo it"
-    )]
-    AlreadyPromoted(String),
-}
 
 /// Returns the feature that every member must support before `spec` is stored.
 pub fn required_feature(spec: &ServiceSpec) -> Feature {
