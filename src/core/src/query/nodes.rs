@@ -1,0 +1,181 @@
+//! Queries for nodes and their health.
+
+use super::view::{HealthView, MemberHealth, NodeView};
+use super::{Query, is_id_prefix};
+use crate::cluster::StoreExt;
+use peer_model::ids::NodeId;
+use peer_model::record::Key;
+use peer_model::time::WallTime;
+use peer_model::wire::message::MemberEntry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long after its admission a node without a description is left out of the list of nodes.
+const START_GRACE: Duration = Duration::from_secs(5);
+
+impl Query<'_> {
+    /// Returns all nodes that have not been removed.
+    pub fn nodes(&self) -> Vec<NodeView> {
+        let store = &self.cluster.store;
+        // Scripts wait for a node to be listed, and then use its hostname.
+        let is_starting = |node: &NodeId| {
+            let age =
+                |admitted: WallTime| Duration::from_millis(self.now.wall.0.abs_diff(admitted.0));
+            store.description(*node).is_none()
+                && store
+                    .admission(*node)
+                    .is_some_and(|a| age(a.admitted) < START_GRACE)
+        };
+        self.nodes_by_id(store.nodes().into_iter().filter(|node| !is_starting(node)))
+    }
+
+    /// Returns the ids of the nodes that an id, a hostname, an id prefix or `self` can refer to. The
+    /// result can include the id of a removed node, whose tasks may still exist.
+    pub fn find_nodes(&self, reference: &str) -> Vec<NodeId> {
+        let store = &self.cluster.store;
+        let is_match = |node: &NodeId| {
+            (reference == "self" && *node == self.cluster.me())
+                || store
+                    .description(*node)
+                    .is_some_and(|description| description.hostname == reference)
+                || (is_id_prefix(reference) && node.to_string().starts_with(reference))
+        };
+        store
+            .nodes()
+            .into_iter()
+            .filter(is_match)
+            .chain(reference.parse())
+            .collect()
+    }
+
+    /// Returns those of the nodes that exist and have not been removed.
+    pub fn nodes_by_id(&self, ids: impl IntoIterator<Item = NodeId>) -> Vec<NodeView> {
+        let leader = self.cluster.leader(self.now.mono).map(|(node, _)| node);
+        let last_seen: BTreeMap<NodeId, WallTime> = self
+            .cluster
+            .members
+            .detector
+            .member_health()
+            .filter_map(|member| Some((member.node, self.wall_ago(member.last_seen_ago?))))
+            .collect();
+        let view = |id: NodeId| NodeView {
+            id,
+            role: self.cluster.role(id),
+            description: self.cluster.store.description(id).cloned(),
+            spec: self.cluster.store.node_spec(id),
+            admission: self.admission(id),
+            name: self.cluster.store.node_name(id).to_owned(),
+            index: self
+                .cluster
+                .store
+                .index(&Key::NodeSpec(id))
+                .unwrap_or_default(),
+            liveness: self.cluster.members.liveness(id),
+            last_seen: last_seen.get(&id).copied(),
+            is_self: id == self.cluster.me(),
+            is_leader: leader == Some(id),
+            disk_pressure: self.cluster.disk_pressure(id),
+            is_voter: self.cluster.lease.voter_set().voters.contains(&id),
+        };
+        ids.into_iter()
+            .filter(|node| self.cluster.is_member(*node))
+            .map(view)
+            .collect()
+    }
+
+    /// Returns a node, or `None` if it is unknown or removed.
+    pub fn node(&self, id: NodeId) -> Option<NodeView> {
+        self.nodes_by_id([id]).pop()
+    }
+
+    /// Returns a node's hostname, or its id if its description has not arrived.
+    pub fn hostname(&self, node: NodeId) -> String {
+        self.cluster.store.hostname(node)
+    }
+
+    /// Returns true if the node was removed from the cluster.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        self.cluster.members.is_removed(node)
+    }
+
+    /// Returns the encoded removal record of each other node that was removed from the cluster.
+    pub fn removal_records(&self) -> BTreeMap<NodeId, Vec<u8>> {
+        self.cluster.members.removal_records(&self.cluster.store)
+    }
+
+    /// Returns the nodes to which the driver should keep its links open: the neighbors and, on a
+    /// voter, the other voters, so that an election needs no handshake.
+    pub fn regular_peers(&self) -> BTreeSet<NodeId> {
+        let (me, voters) = (self.cluster.me(), &self.cluster.lease.voter_set().voters);
+        let other_voters = voters
+            .iter()
+            .copied()
+            .filter(|voter| *voter != me && voters.contains(&me));
+        self.cluster
+            .members
+            .detector
+            .neighbors()
+            .into_iter()
+            .chain(other_voters)
+            .collect()
+    }
+
+    /// Returns statistics on failure detection and replication.
+    pub fn health(&self) -> HealthView {
+        // Only the nodes that receive this node's pushes acknowledge them.
+        let present = self
+            .regular_peers()
+            .into_iter()
+            .filter(|node| self.cluster.members.is_present(*node));
+        HealthView {
+            suspicions: self.cluster.members.suspicions(),
+            refuted: self.cluster.members.refuted(),
+            local_health_multiplier: self.cluster.members.detector.local_health_multiplier(),
+            replication_lags: present
+                .map(|node| (node, self.cluster.store.replication_lag(node)))
+                .collect(),
+        }
+    }
+
+    /// Returns the failure detector's view of all other members that have not been removed.
+    pub fn member_health(&self) -> Vec<MemberHealth> {
+        self.cluster.members.detector.member_health().collect()
+    }
+
+    fn wall_ago(&self, ago: Duration) -> WallTime {
+        WallTime(
+            self.now
+                .wall
+                .0
+                .saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
+        )
+    }
+
+    /// Returns the member table that is sent to a joining node.
+    pub fn member_table(&self) -> Vec<MemberEntry> {
+        self.cluster.members.detector.snapshot()
+    }
+
+    /// Returns a member's last known address.
+    pub fn member_address(&self, node: NodeId) -> Option<std::net::SocketAddr> {
+        self.cluster.members.address(node)
+    }
+
+    /// Returns true if this node has neighbors and all of them have stored its latest description.
+    /// In a small cluster, all other live members are neighbors. Workers count only if no neighbor is
+    /// a full node.
+    pub fn is_description_replicated(&self) -> bool {
+        let Some(description) = self
+            .cluster
+            .store
+            .record(&Key::NodeDescription(self.cluster.me()))
+        else {
+            return false;
+        };
+        let neighbors = self.cluster.members.detector.preferred_neighbors();
+        !neighbors.is_empty()
+            && neighbors
+                .into_iter()
+                .all(|node| self.cluster.is_stored_on(node, description.seq))
+    }
+}
