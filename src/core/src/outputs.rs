@@ -1,0 +1,303 @@
+//! Forwarding of each component's outputs to the components that depend on them.
+
+use crate::cluster::{ClusterState, StoreExt};
+use crate::io::{Effect, Notice};
+use crate::{Core, disk, replication};
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::limits;
+use peer_model::node::Liveness;
+use peer_model::record::{Key, Term, Value};
+use peer_model::time::Now;
+use peer_model::voter_set::VoterSet;
+use peer_model::wire::codec;
+
+impl Core {
+    pub(crate) fn on_membership(&mut self, output: peer_membership::Output) {
+        use peer_membership::Output;
+        let (members, outbox) = (&mut self.cluster.members, &mut self.outbox);
+        match output {
+            Output::Send {
+                to,
+                addr,
+                message,
+                datagram,
+            } => {
+                members.send_gossip(
+                    Effect::Send {
+                        to,
+                        addr,
+                        datagram,
+                        bytes: codec::encode(&message),
+                    },
+                    outbox,
+                );
+            }
+            Output::Changed { node, from, to } => self.on_liveness(node, from, to),
+            Output::NewGeneration(generation) => {
+                members.persist_generation(generation, Vec::new(), outbox)
+            }
+            Output::AddrChanged { node, .. } | Output::ReachabilityChanged(node) => {
+                self.routes.node_changed(node, &self.cluster.store);
+            }
+        }
+    }
+
+    fn on_liveness(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness) {
+        let ClusterState { store, members, .. } = &mut self.cluster;
+        members.liveness_changed(node, from, to);
+        self.changes.liveness_changed(node);
+        self.routes.node_changed(node, store);
+        self.leader.liveness_changed();
+        let was_up = matches!(from, Some(Liveness::Alive | Liveness::Suspect));
+        // Gossip may first report a new or returning member as suspect.
+        if to <= Liveness::Suspect && !was_up {
+            self.outbox.notice(Notice::NodeUp(node));
+            replication::AntiEntropy::node_up(node, store, members);
+        } else if to == Liveness::Down {
+            self.deregistrations.node_gone(node);
+            self.outbox.notice(Notice::NodeDown(node));
+        }
+        // A voter that was unreachable may have missed a write whose client is still waiting.
+        if to == Liveness::Alive
+            && self
+                .pending_writes
+                .awaited_voters(&self.cluster)
+                .any(|voter| voter == node)
+        {
+            self.cluster.store.start_anti_entropy(node);
+        }
+    }
+
+    pub(crate) fn on_lease(&mut self, output: peer_lease::Output, now: Now) {
+        use peer_lease::Output;
+        let ClusterState {
+            store,
+            members,
+            lease,
+            ..
+        } = &mut self.cluster;
+        match output {
+            Output::Persist(durable) => self
+                .outbox
+                .persist_lease(vec![disk::put(disk::LEASE, &durable)]),
+            Output::Send { to, message } => {
+                members.send_lease(to, message, &mut self.outbox, now.mono)
+            }
+            Output::Acquired(term) => {
+                self.changes.lease_changed();
+                self.leader
+                    .start(term, store, members, &mut self.rng, &mut self.outbox, now);
+            }
+            Output::Lost(term) => {
+                self.changes.lease_changed();
+                self.leader.stop(term, lease, &mut self.outbox);
+            }
+            Output::VoterSetCommitted(voter_set) => self.on_voter_set_committed(voter_set, now),
+        }
+    }
+
+    fn on_voter_set_committed(&mut self, voter_set: VoterSet, now: Now) {
+        let ClusterState { store, lease, .. } = &mut self.cluster;
+        self.changes.lease_changed();
+        self.outbox.notice(Notice::VoterSetChanged {
+            voters: voter_set.voters.iter().copied().collect(),
+        });
+        store.set_voters(voter_set.voters.clone());
+        self.leader.reset_baseline(store, lease);
+        if let Some(term) = lease.held_term(now.mono) {
+            store.write(
+                vec![(Key::VoterSet, Some(Value::VoterSet(voter_set)))],
+                term,
+                now,
+            );
+            // The next change of the voter set waits for these voters. Anti-entropy must start
+            // after the write, which changes the version vector that is compared.
+            for voter in self.leader.lagging_voters(&self.cluster) {
+                self.cluster.store.start_anti_entropy(voter);
+            }
+        }
+    }
+
+    pub(crate) fn on_worker(&mut self, output: peer_executor::Output, now: Now) {
+        use peer_executor::Output;
+        match output {
+            Output::Engine { op, operation } => self.outbox.push(Effect::Engine { op, operation }),
+            Output::Status(status) => self.local.queue_status(status),
+            Output::AddressChanged(task) => self.routes.address_changed(task, &self.cluster.store),
+            Output::Deregister(task) => self.deregister(task, now),
+            Output::AwaitDrained {
+                task,
+                deregistered_everywhere,
+            } => {
+                self.outbox.push_now(Effect::AwaitDrained {
+                    task,
+                    deregistered_everywhere,
+                });
+            }
+            Output::EngineState { state, info } => {
+                self.description.set_engine_state(
+                    state,
+                    info,
+                    &mut self.cluster.store,
+                    &mut self.outbox,
+                    now,
+                );
+            }
+        }
+    }
+
+    fn deregister(&mut self, task: TaskId, now: Now) {
+        let ClusterState { store, members, .. } = &self.cluster;
+        // Without a record, other nodes have nothing to confirm, so draining starts immediately.
+        let Some(record) = store.record(&Key::Task(task)) else {
+            return self
+                .local
+                .worker
+                .handle_deregistered(task, limits::DRAIN_GRACE, now);
+        };
+        // Publish the table without the task now, so that its version covers the change.
+        self.routes
+            .publish(&self.cluster, &self.local.worker, &mut self.outbox);
+        self.deregistrations
+            .start(task, record, self.routes.version(), members, now);
+    }
+
+    pub(crate) fn on_store(&mut self, output: peer_store::Output, now: Now) {
+        use peer_store::Output;
+        match output {
+            Output::Persist(writes) => drop(self.outbox.persist(writes)),
+            Output::Send { to, message } => {
+                self.cluster.members.send(to, &message, &mut self.outbox)
+            }
+            Output::Push(records) => self.pusher.push(records, &self.cluster, &mut self.outbox),
+            Output::Changed(key) => self.on_record_changed(key, now),
+            Output::DiskRollback {
+                local_number,
+                peer_number,
+            } => {
+                self.outbox.warn(format!(
+                    "this node's disk was restored to an earlier state: it has {local_number} of the {peer_number} writes of an earlier run; the node will not vote until it has recovered its promises from the other voters"
+                ));
+                self.cluster.lease.on_disk_restored(now.mono);
+            }
+            // The leader repeats its own changes if they are still needed.
+            Output::WritesLost { record, writes }
+                if record.is_automatic() && writes == [record.write_id()] => {}
+            Output::WritesLost { record, writes } => {
+                let ClusterState {
+                    store, conflicts, ..
+                } = &mut self.cluster;
+                for write in writes
+                    .into_iter()
+                    .filter(|write| !self.pending_writes.informs_client_of(*write))
+                {
+                    conflicts.report(&record, write, store, &mut self.outbox, now.mono);
+                }
+            }
+            Output::Rejected { author, reason } => {
+                self.outbox.warn(format!(
+                    "rejected a record written by node {author}: {reason}"
+                ));
+            }
+        }
+    }
+
+    /// Updates the keyring from the records, and retries the tasks that wait for a key.
+    pub(crate) fn refresh_keys(&mut self) {
+        let role = self.cluster.role(self.cluster.me());
+        self.cluster.keys.refresh(&self.cluster.store, role);
+        self.local.set_keyring(self.cluster.keys.keyring().clone());
+    }
+
+    pub(crate) fn on_record_changed(&mut self, key: Key, now: Now) {
+        if self.cluster.keys.depends_on(&key) {
+            self.refresh_keys();
+        }
+        let ClusterState {
+            store,
+            specs,
+            members,
+            lease,
+            conflicts,
+            ..
+        } = &mut self.cluster;
+        self.changes.record_changed(&key);
+        self.leader.record_changed(&key);
+        self.local.record_changed(&key, store);
+        self.routes.record_changed(&key, store);
+        self.roster.record_changed(&key);
+        if let Some(record) = store
+            .record(&key)
+            .filter(|record| record.stamp.term != Term::ZERO)
+        {
+            lease.observe_term(record.stamp.term, now.mono);
+        }
+        if let Some(record) = store
+            .record(&key)
+            .filter(|record| !record.lineage.is_empty())
+        {
+            conflicts.record_changed(record, &mut self.outbox);
+        }
+        match key {
+            Key::Revision(service, revision) => {
+                specs.revision_changed(service, revision, store, &mut self.outbox)
+            }
+            // Overwrite any stale or forged version.
+            Key::NodeDescription(node) if node == members.me() => {
+                self.description.write(store, now)
+            }
+            // After a disk rollback, a record of an earlier generation may arrive.
+            Key::Attachments(node) if node == members.me() => {
+                self.description.write_attachments(store, now)
+            }
+            Key::NodeSpec(node) if store.node_spec(node).removed => self.remove_node(node, now),
+            // The removal records of the listed nodes may have been collected.
+            Key::RemovedNodes(_) => {
+                if let Some(Value::RemovedNodes(nodes)) = store.get(&key).cloned() {
+                    nodes
+                        .into_iter()
+                        .for_each(|node| self.remove_node(node, now));
+                }
+            }
+            Key::Admission(node) => self.update_role(node, now),
+            Key::VoterSet => self.cluster.learn_voter_set(now.mono),
+            Key::MinProtocol(version) => {
+                if let Err(error) = self.description.get().protocol.check_minimum(version) {
+                    self.outbox.warn(format!("stopping the agent: {error}"));
+                    self.shutdown.stop(members, lease, now.mono);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Passes a node's role to all components, if it has changed.
+    pub(crate) fn update_role(&mut self, node: NodeId, now: Now) {
+        if self.cluster.update_role(node, &mut self.outbox, now.mono) {
+            self.changes.record_changed(&Key::NodeSpec(node));
+            self.leader.record_changed(&Key::NodeSpec(node));
+            self.routes.node_changed(node, &self.cluster.store);
+        }
+    }
+
+    /// Removes a node from all components. Does nothing if the node is already removed.
+    fn remove_node(&mut self, node: NodeId, now: Now) {
+        if node == self.cluster.me() {
+            self.end_membership(now);
+        } else if self.cluster.remove_node(node, &mut self.outbox, now.mono) {
+            self.deregistrations.node_gone(node);
+            self.routes.node_changed(node, &self.cluster.store);
+        }
+    }
+
+    /// Stops all local containers and then the agent, after this node was removed. The cluster no
+    /// longer routes to or manages these containers.
+    pub(crate) fn end_membership(&mut self, now: Now) {
+        if self.cluster.members.remove(self.cluster.me()) {
+            self.outbox.notice(Notice::Removed);
+            self.cluster.lease.release(now.mono);
+            self.local.remove_all(&self.cluster.store, now);
+            self.shutdown.await_removal(now.mono);
+        }
+    }
+}
