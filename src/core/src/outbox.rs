@@ -1,14 +1,21 @@
 //! Effect queue that enforces *persist before send*.
 //!
-//! An effect pushed while a disk write is in progress is held back until that write is durable. A
-//! promise, acknowledgement or version vector therefore never reports state that a power failure
-//! could undo, and the rest of the core need not track this.
+//! An effect that is pushed while a disk write is in progress is *gated*: it is held back until
+//! that write is durable. A promise, acknowledgement or version vector therefore never reports
+//! state that a power failure could undo, and the rest of the core need not track this.
 //!
-//! Lease renewals are the exception. They report only the lease's own state, so they overtake other
-//! writes unless the disk has stalled. See [`Outbox::push_renewal`].
+//! # Invariants
 //!
-//! A failed write is merged with all later writes and retried until it succeeds. Until then,
-//! effects stay held back and this node promises nothing.
+//! - An effect from [`Outbox::push`] leaves only after all earlier writes are durable.
+//! - No write is skipped. A failed write is merged with all later writes and retried until it
+//!   succeeds. Until then, effects stay gated and this node promises nothing.
+//! - At most [`MAX_GATED_EFFECTS`] outputs are gated. Beyond that, the oldest are dropped.
+//!
+//! # Exceptions
+//!
+//! - [`Outbox::push_now`] never waits. It is for effects that imply nothing about the disk.
+//! - [`Outbox::push_renewal`] waits only for the lease's own state, unless the disk is unhealthy.
+//! - While the disk is failing, the effects in [`bypasses_failing_disk`] do not wait.
 
 use crate::io::{Effect, Notice, PersistId};
 use peer_model::engine::EngineOp;
@@ -19,9 +26,14 @@ use peer_model::wire::message::LeaseMessage;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+/// The delay from a failed write to its retry.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// A disk counts as stalled if it has not finished the writes of this long ago.
+/// The disk counts as stalled if a write is still unfinished this long after a renewal has seen it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The first write of a generation. It contains the generation number.
+const FIRST_WRITE: PersistId = PersistId(1);
+/// An id below that of every write. An output that waits for it is released at once.
+const NO_WRITE: PersistId = PersistId(0);
 
 /// Disk keys to set (`Some`) or delete (`None`).
 pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
@@ -29,23 +41,48 @@ pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 /// The queue through which all effects leave the core.
 #[derive(Default)]
 pub struct Outbox {
+    /// The effects that the driver may take.
     ready: VecDeque<Effect>,
-    /// Outputs that are held back, each with the write that it waits for.
-    gated: VecDeque<(PersistId, GatedOutput)>,
-    /// The writes that are not yet durable, oldest first. Merged writes have the id of the earliest.
-    outstanding: VecDeque<(PersistId, Writes)>,
+    /// The outputs that are held back, in the order in which they will be released.
+    gated: VecDeque<Gated>,
+    /// The writes that are not yet durable, oldest first.
+    outstanding: VecDeque<OutstandingWrite>,
     /// The id of the most recent write.
     last_id: u64,
+
     /// When to retry the outstanding writes. No write is issued until then.
     retry_at: Option<MonoTime>,
     /// The id of the latest retry.
     retry_id: u64,
     /// The error message, from a failure until its retry has succeeded.
     disk_error: Option<String>,
+
     /// The most recent write of the lease's state.
     lease_persist: Option<PersistId>,
-    /// The latest write at the time of an earlier renewal, and that time.
-    watched_write: Option<(PersistId, MonoTime)>,
+    /// The write by which renewals detect a stalled disk.
+    watched_write: Option<WatchedWrite>,
+}
+
+/// An output that is held back.
+struct Gated {
+    /// The write that must be durable first.
+    waits_for: PersistId,
+    output: GatedOutput,
+}
+
+/// A write that is not yet durable.
+struct OutstandingWrite {
+    /// The write's id. Merged writes have the id of the earliest one.
+    id: PersistId,
+    writes: Writes,
+}
+
+/// The write that was the most recent one when a renewal was queued.
+#[derive(Clone, Copy)]
+struct WatchedWrite {
+    id: PersistId,
+    /// The time of that renewal.
+    since: MonoTime,
 }
 
 /// An output that waits for a disk write.
@@ -62,17 +99,23 @@ impl Outbox {
     pub fn persist(&mut self, writes: Writes) -> PersistId {
         self.last_id += 1;
         let id = PersistId(self.last_id);
+
         if self.retry_at.is_some() {
-            self.outstanding.push_back((id, writes));
+            // The disk has failed, so this write becomes part of the retry.
+            self.outstanding.push_back(OutstandingWrite { id, writes });
             self.merge_outstanding();
         } else {
-            self.outstanding.push_back((id, writes.clone()));
+            self.outstanding.push_back(OutstandingWrite {
+                id,
+                writes: writes.clone(),
+            });
             self.ready.push_back(Effect::Persist {
                 id,
                 writes,
                 is_retry: false,
             });
         }
+
         id
     }
 
@@ -91,19 +134,45 @@ impl Outbox {
     /// It does not wait for unrelated writes, so a busy disk does not cost the lease. It does wait
     /// if the disk has failed or stalled, so that another voter takes over (rule R9).
     pub fn push_renewal(&mut self, output: GatedOutput, now: MonoTime) {
-        let unfinished = self.watched_write.filter(|(id, _)| !self.is_durable(*id));
-        let (_, since) = *self
-            .watched_write
-            .insert(unfinished.unwrap_or((self.last_persist(), now)));
-        // After a restart, the first write must be durable. It contains the new generation.
-        let is_lease_durable = self.is_durable(self.lease_persist.unwrap_or(PersistId(1)));
-        if self.disk_error.is_some() || now.since(since) >= STALL_TIMEOUT || !is_lease_durable {
-            return self.enqueue(output);
+        let watched = self.watch_write(now);
+        let is_stalled = now.since(watched.since) >= STALL_TIMEOUT;
+        if self.disk_error.is_some() || is_stalled {
+            self.enqueue(output);
+            return;
         }
+
+        // A renewal reports the lease's state, so that state must be durable. If the lease has not
+        // written since the restart, at least the new generation number must be.
+        let lease_write = self.lease_persist.unwrap_or(FIRST_WRITE);
+        if !self.is_durable(lease_write) {
+            self.enqueue(output);
+            return;
+        }
+
         match output {
             GatedOutput::Effect(effect) => self.ready.push_back(effect),
-            loopback => self.gated.push_front((PersistId(0), loopback)),
+            // A message to this node can leave only through `release`, so it goes to the front.
+            GatedOutput::Loopback(_) => self.gated.push_front(Gated {
+                waits_for: NO_WRITE,
+                output,
+            }),
         }
+    }
+
+    /// Returns the watched write. If the previous one is durable, starts to watch the latest write.
+    fn watch_write(&mut self, now: MonoTime) -> WatchedWrite {
+        if let Some(watched) = self.watched_write
+            && !self.is_durable(watched.id)
+        {
+            return watched;
+        }
+
+        let watched = WatchedWrite {
+            id: self.last_persist(),
+            since: now,
+        };
+        self.watched_write = Some(watched);
+        watched
     }
 
     /// Queues an effect without waiting. The effect must not imply that anything is durable.
@@ -121,56 +190,46 @@ impl Outbox {
         self.notice(Notice::Warning(text.into()));
     }
 
-    /// Returns true if the effect may proceed while the disk is failing. Containers must still
-    /// restart and stop, and the agent must be able to exit. Among engine operations, only image
-    /// pulls and the creation of a task's first container wait for the disk.
-    fn bypasses_failing_disk(effect: &Effect) -> bool {
-        match effect {
-            Effect::Engine {
-                operation: EngineOp::Create(plan),
-                ..
-            } => plan.attempt > 0,
-            Effect::Engine {
-                operation: EngineOp::Pull { .. },
-                ..
-            } => false,
-            Effect::Engine { .. } | Effect::Stopped => true,
-            _ => false,
+    /// Queues an output that waits for all writes issued so far.
+    pub fn enqueue(&mut self, output: GatedOutput) {
+        match output {
+            GatedOutput::Effect(effect) if !self.must_wait(&effect) => self.ready.push_back(effect),
+            output => self.gated.push_back(Gated {
+                waits_for: self.last_persist(),
+                output,
+            }),
+        }
+
+        if self.gated.len() > MAX_GATED_EFFECTS {
+            self.drop_oldest_gated();
         }
     }
 
-    /// Queues an output that waits for all writes issued so far.
-    pub fn enqueue(&mut self, output: GatedOutput) {
-        let is_open = (self.outstanding.is_empty() && self.gated.is_empty())
-            || is_injected(Bug::AckBeforeFsync);
-        match output {
-            GatedOutput::Effect(effect)
-                if is_open
-                    || (self.disk_error.is_some() && Self::bypasses_failing_disk(&effect)) =>
-            {
-                self.ready.push_back(effect)
-            }
-            output => self.gated.push_back((self.last_persist(), output)),
+    /// Returns true if a new effect must be held back.
+    fn must_wait(&self, effect: &Effect) -> bool {
+        // Even if all writes are durable, an effect must not overtake one that is still gated.
+        let is_idle = self.outstanding.is_empty() && self.gated.is_empty();
+        if is_idle || is_injected(Bug::AckBeforeFsync) {
+            return false;
         }
-        if self.gated.len() > MAX_GATED_EFFECTS {
-            // Bans and roster entries are never repeated.
-            let is_droppable = |(_, output): &(_, _)| {
-                !matches!(
-                    output,
-                    GatedOutput::Effect(Effect::Ban(_) | Effect::Roster(_))
-                )
-            };
-            let oldest = self.gated.iter().position(is_droppable);
-            self.gated.remove(oldest.unwrap_or_default());
-        }
+
+        let may_bypass = self.disk_error.is_some() && bypasses_failing_disk(effect);
+        !may_bypass
+    }
+
+    /// Drops the oldest gated output whose loss is tolerable, or else the oldest of all.
+    fn drop_oldest_gated(&mut self) {
+        let oldest = self
+            .gated
+            .iter()
+            .position(|gated| is_droppable(&gated.output));
+        self.gated.remove(oldest.unwrap_or(0));
     }
 
     /// Returns true if the write is durable. A failed write counts as durable once its retry is
     /// durable.
     pub fn is_durable(&self, id: PersistId) -> bool {
-        self.outstanding
-            .front()
-            .is_none_or(|(oldest, _)| id < *oldest)
+        self.outstanding.front().is_none_or(|oldest| id < oldest.id)
     }
 
     /// Returns the id of the most recent write.
@@ -190,14 +249,16 @@ impl Outbox {
 
     /// Records that a write is durable. The driver reports in order, so all earlier writes are too.
     pub fn persisted(&mut self, id: PersistId) {
-        if !self.is_replaced_by_retry(id) {
-            while self
-                .outstanding
-                .pop_front_if(|(oldest, _)| *oldest <= id)
-                .is_some()
-            {}
-            self.disk_error = None;
+        if self.is_replaced_by_retry(id) {
+            return;
         }
+
+        while let Some(oldest) = self.outstanding.front()
+            && oldest.id <= id
+        {
+            self.outstanding.pop_front();
+        }
+        self.disk_error = None;
     }
 
     /// Schedules a retry of a failed write and all later writes.
@@ -205,17 +266,23 @@ impl Outbox {
         if self.is_replaced_by_retry(id) {
             return;
         }
-        (self.disk_error, self.retry_at) = (Some(reason), Some(now + RETRY_AFTER));
-        for (waits_for, output) in std::mem::take(&mut self.gated) {
+
+        self.disk_error = Some(reason);
+        self.retry_at = Some(now + RETRY_AFTER);
+
+        // Release the gated effects that must not wait for a failing disk.
+        for Gated { waits_for, output } in std::mem::take(&mut self.gated) {
             match output {
-                GatedOutput::Effect(effect) if Self::bypasses_failing_disk(&effect) => {
+                GatedOutput::Effect(effect) if bypasses_failing_disk(&effect) => {
                     self.ready.push_back(effect)
                 }
-                output => self.gated.push_back((waits_for, output)),
+                output => self.gated.push_back(Gated { waits_for, output }),
             }
         }
     }
 
+    /// Returns true if a scheduled or issued retry contains this write. The driver's report about
+    /// such a write is ignored, because only the result of the retry counts.
     fn is_replaced_by_retry(&self, id: PersistId) -> bool {
         self.retry_at.is_some() || id.0 < self.retry_id
     }
@@ -223,16 +290,17 @@ impl Outbox {
     /// Merges the outstanding writes into one. It keeps only the last write of each key, so it does
     /// not keep growing while the disk is full.
     fn merge_outstanding(&mut self) {
-        let Some(&(oldest, _)) = self.outstanding.front() else {
+        let Some(id) = self.outstanding.front().map(|oldest| oldest.id) else {
             return;
         };
-        let merged: BTreeMap<_, _> = self
+
+        let latest_by_key: BTreeMap<_, _> = self
             .outstanding
             .drain(..)
-            .flat_map(|(_, writes)| writes)
+            .flat_map(|write| write.writes)
             .collect();
-        self.outstanding
-            .push_back((oldest, merged.into_iter().collect()));
+        let writes = latest_by_key.into_iter().collect();
+        self.outstanding.push_back(OutstandingWrite { id, writes });
     }
 
     /// Returns the time of the scheduled retry.
@@ -242,33 +310,34 @@ impl Outbox {
 
     /// Issues the retry if it is due.
     pub fn handle_deadline(&mut self, now: MonoTime) {
-        if self.retry_at.take_if(|at| *at <= now).is_some() {
-            self.merge_outstanding();
-            self.last_id += 1;
-            self.retry_id = self.last_id;
-            let writes = self
-                .outstanding
-                .front()
-                .map(|(_, writes)| writes.clone())
-                .unwrap_or_default();
-            self.ready.push_back(Effect::Persist {
-                id: self.last_persist(),
-                writes,
-                is_retry: true,
-            });
+        if self.retry_at.is_none_or(|at| now < at) {
+            return;
         }
+        self.retry_at = None;
+
+        self.merge_outstanding();
+        let merged = self.outstanding.front();
+        let writes = merged.map(|write| write.writes.clone()).unwrap_or_default();
+
+        // The retry has a new id, which distinguishes its report from those of the failed writes.
+        self.last_id += 1;
+        self.retry_id = self.last_id;
+        self.ready.push_back(Effect::Persist {
+            id: self.last_persist(),
+            writes,
+            is_retry: true,
+        });
     }
 
     /// Releases the outputs whose writes are durable. Returns the released lease messages that are
     /// addressed to this node.
     pub fn release(&mut self) -> Vec<LeaseMessage> {
+        let oldest_outstanding = self.outstanding.front().map(|write| write.id);
+        let is_durable = |id: PersistId| oldest_outstanding.is_none_or(|oldest| id < oldest);
+
         let mut to_self = Vec::new();
-        let lowest = self.outstanding.front().map(|(id, _)| *id);
-        while let Some((_, output)) = self
-            .gated
-            .pop_front_if(|(waits_for, _)| lowest.is_none_or(|lowest| *waits_for < lowest))
-        {
-            match output {
+        while let Some(gated) = self.gated.pop_front_if(|gated| is_durable(gated.waits_for)) {
+            match gated.output {
                 GatedOutput::Effect(effect) => self.ready.push_back(effect),
                 GatedOutput::Loopback(message) => to_self.push(message),
             }
@@ -278,11 +347,38 @@ impl Outbox {
 
     /// Returns the next effect that is ready.
     pub fn poll(&mut self) -> Option<Effect> {
+        // Return the memory that a burst has left in the queues.
         limits::shrink_if_empty(&mut self.ready);
         limits::shrink_if_empty(&mut self.gated);
         limits::shrink_if_empty(&mut self.outstanding);
+
         self.ready.pop_front()
     }
+}
+
+/// Returns true if the effect may proceed while the disk is failing. Containers must still restart
+/// and stop, and the agent must be able to exit. Among engine operations, only image pulls and the
+/// creation of a task's first container wait for the disk.
+fn bypasses_failing_disk(effect: &Effect) -> bool {
+    match effect {
+        Effect::Engine { operation, .. } => match operation {
+            EngineOp::Pull { .. } => false,
+            // Every attempt after the first is a restart.
+            EngineOp::Create(plan) => plan.attempt > 0,
+            _ => true,
+        },
+        Effect::Stopped => true,
+        _ => false,
+    }
+}
+
+/// Returns true if the output may be dropped from a full queue. Bans and roster entries must stay,
+/// because they are never repeated.
+fn is_droppable(output: &GatedOutput) -> bool {
+    !matches!(
+        output,
+        GatedOutput::Effect(Effect::Ban(_) | Effect::Roster(_))
+    )
 }
 
 #[cfg(test)]
