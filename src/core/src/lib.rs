@@ -1,12 +1,28 @@
 //! The sans-IO core of an agent. It combines membership, the store, the lease, the orchestrator and
-//! the worker.
+//! the executor, which runs this node's containers.
 //!
-//! An event and the current time go in, and effects come out in order. The core never blocks, and
-//! it reads no clock, file or random device.
+//! An event and the current time go in, and effects come out in order. Each component owns its
+//! state and receives whatever else it needs as parameters. [`Core`] only connects them: it passes
+//! an event to the responsible component, and then forwards outputs between the components until
+//! none remain.
 //!
-//! Each component owns its state and receives whatever else it needs as parameters. [`Core`] only
-//! connects them: it passes an event to the responsible component, and then forwards outputs
-//! between the components until none remain.
+//! # Invariants
+//!
+//! - The core never blocks, and it reads no clock, file or random device. The same events at the
+//!   same times therefore produce the same effects.
+//! - Every effect leaves through the `outbox`. It holds back an effect that reports state until
+//!   that state is on disk.
+//! - When [`Core::handle`] returns, every component has seen every change that the event caused.
+//!
+//! # Terms
+//!
+//! - The *driver* runs the core and carries out its effects. It is the agent or the simulator.
+//! - A *generation* is one run of the agent.
+//! - A *full node* has all rights. A *worker* is a node whose role lets it only run tasks.
+//! - The type `Worker` and the variables named `worker` are the executor, which every node has.
+//! - R1 to R10 are the lease rules in `ARCHITECTURE.md`. Its glossary defines the other terms.
+//!
+//! # Modules
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -19,7 +35,7 @@
 //! | `replication` | When and where records are sent |
 //! | `requests` | Validation of operator requests, the wait for a quorum, and the audit log |
 //! | `backup` | The contents of a backup, and the records that restore it |
-//! | `leader` | Catching up, committing writes, planning, allocating addresses and granting run permits |
+//! | `leader` | Catching up, committing writes, planning and granting run permits |
 //! | `planning` | The orchestrator's input, and provisional replicas while there is no leader |
 //! | `local` | This node's tasks, run permits and description |
 //! | `routing` | The route and network tables, and deregistration of tasks before they stop |
@@ -77,23 +93,29 @@ use requests::Action;
 pub struct Core {
     cluster: ClusterState,
     outbox: outbox::Outbox,
-    /// Shared by all components.
+    /// The random number generator that the components share. Its seed is not secret.
     rng: ChaCha8Rng,
+
     pusher: replication::Pusher,
     anti_entropy: replication::AntiEntropy,
     resync: replication::Resync,
+
     pending_writes: requests::PendingWrites,
     audit: requests::audit::AuditOutcomes,
+
     leader: leader::Leader,
     provisional: planning::ProvisionalReplicas,
+
     local: local::LocalTasks,
     description: local::LocalDescription,
     disk_monitor: local::DiskMonitor,
     permits: local::PermitClient,
+
     routes: routing::Routes,
     traffic: canary::TrafficReporter,
     roster: cluster::RosterPublisher,
     deregistrations: routing::Deregistrations,
+
     housekeeping: housekeeping::Housekeeping,
     shutdown: shutdown::Shutdown,
     changes: ChangeTracker,
@@ -106,20 +128,13 @@ pub struct Core {
 impl Core {
     /// Returns a read-only view of the cluster for the API.
     pub fn query(&self) -> Query<'_> {
-        let Self {
-            cluster,
-            routes,
-            outbox,
-            changes,
-            ..
-        } = self;
         Query {
-            cluster,
-            routes,
+            cluster: &self.cluster,
+            routes: &self.routes,
             worker: &self.local.worker,
             disk_space: self.disk_monitor.latest(),
-            outbox,
-            changes,
+            outbox: &self.outbox,
+            changes: &self.changes,
             is_leading: self.is_leading(),
             now: self.last_now,
         }
@@ -183,7 +198,7 @@ impl Core {
     pub fn poll_effect(&mut self) -> Option<Effect> {
         loop {
             match self.outbox.poll()? {
-                // A failing disk delayed this operation until the worker abandoned it.
+                // A failing disk delayed this operation until the executor abandoned it.
                 Effect::Engine { op, .. } if !self.local.worker.is_awaiting(op) => {}
                 effect => return Some(effect),
             }
@@ -194,13 +209,25 @@ impl Core {
     pub fn handle(&mut self, event: Event, now: Now) {
         self.last_now = now;
         let change_count = self.changes.count();
+
+        self.handle_event(event, now);
+        self.handle_timers(now);
+        self.run_to_fixpoint(now);
+
+        if self.changes.count() != change_count {
+            self.anti_entropy.record_activity(now.mono);
+            self.cluster.update_heartbeat_peers(now.mono);
+        }
+    }
+
+    /// Passes an event to the component that is responsible for it.
+    fn handle_event(&mut self, event: Event, now: Now) {
         match event {
             Event::Message { from, bytes } => self.receive(from, &bytes, now),
-            Event::LinkLost { node } => self
-                .cluster
-                .members
-                .detector
-                .hint_unreachable(node, now.mono),
+            Event::LinkLost { node } => {
+                let detector = &mut self.cluster.members.detector;
+                detector.hint_unreachable(node, now.mono);
+            }
             Event::AgentStopped { node } => self.leader.record_agent_missing(node, now.mono),
             Event::RemovalRecord { from, bytes } => self.receive_removal(from, &bytes, now),
             Event::Wake => {}
@@ -210,20 +237,7 @@ impl Core {
                 self.outbox.persist_failed(id, reason, now.mono);
             }
             Event::Engine(event) => self.local.worker.handle_engine(event, now),
-            Event::Mesh(MeshEvent::Applied { version }) => self.routes.mark_mesh_applied(version),
-            Event::Mesh(MeshEvent::Drained { task }) => self.drain_networks(task, now),
-            Event::Mesh(MeshEvent::Traffic(counts)) => {
-                self.traffic.record(&counts, &self.cluster, now.mono)
-            }
-            Event::Mesh(MeshEvent::PortsBlocked(ports)) => {
-                let ClusterState { store, specs, .. } = &mut self.cluster;
-                self.description
-                    .set_blocked_ports(ports, store, specs, &mut self.outbox, now);
-            }
-            Event::Mesh(MeshEvent::DirectPortsBlocked(ports)) => {
-                self.routes
-                    .set_blocked_direct_ports(ports, &self.cluster, &mut self.outbox);
-            }
+            Event::Mesh(event) => self.on_mesh(event, now),
             Event::Network(event) => self.on_network(event, now),
             Event::Attachments(attachments) => {
                 self.description
@@ -246,12 +260,6 @@ impl Core {
             }
             Event::Request { id, request, actor } => self.handle_request(id, request, actor, now),
         }
-        self.handle_timers(now);
-        self.run_to_fixpoint(now);
-        if self.changes.count() != change_count {
-            self.anti_entropy.record_activity(now.mono);
-            self.cluster.update_heartbeat_peers(now.mono);
-        }
     }
 
     /// Forwards outputs between the components until none remain. Each pass has two phases.
@@ -261,7 +269,7 @@ impl Core {
     /// 1. The outbox releases this node's lease messages to itself once they are durable.
     /// 2. Membership reports liveness changes, and the lease receives them in one batch.
     /// 3. The lease starts or stops the leader, and may write the voter set.
-    /// 4. The worker's statuses are collected and written in one batch.
+    /// 4. The executor's task statuses are collected and written in one batch.
     /// 5. The store issues the disk writes of all earlier steps, and reports the changed records.
     ///
     /// The second phase makes decisions. It starts only when every component has seen the current
@@ -269,10 +277,10 @@ impl Core {
     ///
     /// 6. Permit and commit requests come before the leader, which can then respond to its own
     ///    requests in this pass.
-    /// 7. The leader commits writes, plans and grants permits. Without a leader, this node may start
-    ///    provisional replicas.
-    /// 8. Routes are published before any deregistration is confirmed. A confirmation waits for the
-    ///    latest table version, so that version must already reflect the received records.
+    /// 7. The leader commits writes, plans and grants permits. Without a leader, this node may
+    ///    start provisional replicas.
+    /// 8. Routes are published before any deregistration is confirmed. A confirmation waits for
+    ///    the latest table version, so that version must already reflect the received records.
     /// 9. Replies come after the routes, because they report port conflicts.
     ///
     /// The order also determines the sequence of effects and random draws. Changing the order
@@ -286,6 +294,7 @@ impl Core {
                 break;
             }
         }
+
         self.cluster
             .members
             .ban_removed(&self.cluster.store, &mut self.outbox);
@@ -295,42 +304,48 @@ impl Core {
     /// Runs steps 1 to 5 of [`Core::run_to_fixpoint`]. Returns true if any queue had an output.
     fn drain_queues(&mut self, now: Now) -> bool {
         let mut progressed = false;
+
         for message in self.outbox.release() {
-            self.cluster
-                .lease
-                .handle(self.cluster.members.me(), message, now.mono);
+            let me = self.cluster.me();
+            self.cluster.lease.handle(me, message, now.mono);
             progressed = true;
         }
+
         while let Some(output) = self.cluster.members.detector.poll_output() {
             self.on_membership(output);
             progressed = true;
         }
-        if self
-            .cluster
-            .members
-            .update_lease(&mut self.cluster.lease, now.mono)
-        {
+        let ClusterState { members, lease, .. } = &mut self.cluster;
+        let members_changed = members.update_lease(lease, now.mono);
+        if members_changed {
             self.routes.mark_members_dirty();
         }
+
         while let Some(output) = self.cluster.lease.poll_output() {
             self.on_lease(output, now);
             progressed = true;
         }
+
         while let Some(output) = self.local.worker.poll_output() {
             self.on_worker(output, now);
             progressed = true;
         }
         self.local
             .write_statuses(&mut self.cluster.store, &mut self.outbox, now);
-        progressed | self.drain_store(now)
+
+        progressed |= self.drain_store(now);
+        progressed
     }
 
+    /// Handles the store's outputs, and then updates the local tasks whose records have changed.
+    /// Returns true if the store had an output.
     fn drain_store(&mut self, now: Now) -> bool {
         let mut progressed = false;
         while let Some(output) = self.cluster.store.poll_output() {
             self.on_store(output, now);
             progressed = true;
         }
+
         self.local
             .assign_changed(&self.cluster.store, &self.cluster.specs, now);
         progressed
@@ -338,30 +353,16 @@ impl Core {
 
     /// Runs steps 6 to 9 of [`Core::run_to_fixpoint`]. Returns true if any of them made progress.
     fn make_decisions(&mut self, now: Now) -> bool {
-        let mut progressed = false;
-        if let Some((leader, request)) =
-            self.permits
-                .poll_request(&self.cluster, &mut self.local.worker, now)
-        {
-            self.deliver(leader, request, now);
-            progressed = true;
-        }
-        for (leader, request) in self
-            .pending_writes
-            .poll_requests(&mut self.cluster, now.mono)
-        {
-            self.deliver(leader, request, now);
-        }
-        for (leader, message) in self.traffic.poll_messages(&self.cluster, now.mono) {
-            self.deliver(leader, message, now);
-        }
+        let mut progressed = self.send_to_leader(now);
+
         let step = self
             .leader
             .step(&mut self.cluster, &mut self.rng, &mut self.outbox, now);
         progressed |= step.progressed;
-        step.responses
-            .into_iter()
-            .for_each(|(node, response)| self.deliver(node, response, now));
+        for (node, response) in step.responses {
+            self.deliver(node, response, now);
+        }
+
         progressed |= self.provisional.step(
             &mut self.cluster,
             self.changes.count(),
@@ -369,138 +370,215 @@ impl Core {
             &mut self.outbox,
             now,
         );
-        let is_current = || {
-            self.is_synchronized
-                || self.leader.is_ready()
-                || self.cluster.members.others().next().is_none()
-        };
-        if self
-            .local
-            .sync_deadline()
-            .is_some_and(|at| at <= now.mono || is_current())
-        {
+
+        if self.is_sync_wait_over(now.mono) {
             self.local
                 .end_sync_wait(&self.cluster.store, &self.cluster.specs, now);
         }
+        self.local
+            .keys
+            .send_requests(&self.cluster, &mut self.outbox, now.mono);
+
+        progressed |= self.update_routing(now);
+
+        self.pending_writes.reply_to_finished(
+            &mut self.cluster,
+            &self.routes,
+            &mut self.outbox,
+            now.mono,
+        );
+        progressed
+    }
+
+    /// Sends the permit request, the commit requests and the traffic counts that are due. Returns
+    /// true if it sent a permit request.
+    fn send_to_leader(&mut self, now: Now) -> bool {
+        let permit_request = self
+            .permits
+            .poll_request(&self.cluster, &mut self.local.worker, now);
+        let requests_permits = permit_request.is_some();
+        if let Some((leader, request)) = permit_request {
+            self.deliver(leader, request, now);
+        }
+
+        let commit_requests = self
+            .pending_writes
+            .poll_requests(&mut self.cluster, now.mono);
+        for (leader, request) in commit_requests {
+            self.deliver(leader, request, now);
+        }
+
+        for (leader, message) in self.traffic.poll_messages(&self.cluster, now.mono) {
+            self.deliver(leader, message, now);
+        }
+
+        requests_permits
+    }
+
+    /// Returns true if this node still waits for current records before it starts containers, and
+    /// that wait can end now.
+    fn is_sync_wait_over(&self, now: MonoTime) -> bool {
+        let Some(deadline) = self.local.sync_deadline() else {
+            return false;
+        };
+
+        deadline <= now || self.has_current_records()
+    }
+
+    /// Returns true if this node has caught up since it started, or is the only member.
+    fn has_current_records(&self) -> bool {
+        if self.is_synchronized || self.leader.is_ready() {
+            return true;
+        }
+
+        self.cluster.members.others().next().is_none()
+    }
+
+    /// Publishes the changed tables, and then advances the deregistrations that wait for them.
+    /// Returns true if either made progress.
+    fn update_routing(&mut self, now: Now) -> bool {
         let Self {
             cluster,
             outbox,
             routes,
             deregistrations,
             local,
-            pending_writes,
             ..
         } = self;
-        local.keys.send_requests(cluster, outbox, now.mono);
-        progressed |= routes.publish(cluster, &local.worker, outbox);
-        progressed |= deregistrations.finish_confirmed(routes, cluster, &mut local.worker, now);
-        progressed |=
+
+        let published = routes.publish(cluster, &local.worker, outbox);
+        let finished = deregistrations.finish_confirmed(routes, cluster, &mut local.worker, now);
+        let confirmed =
             deregistrations.confirm_applied(routes, &cluster.store, &cluster.members, outbox);
-        pending_writes.reply_to_finished(cluster, routes, outbox, now.mono);
-        progressed
+
+        published || finished || confirmed
     }
 
+    /// Runs the timers that are due, except for those that [`Core::make_decisions`] checks.
     fn handle_timers(&mut self, now: Now) {
-        if self.housekeeping.deadline() <= now.mono {
-            // Replaces a record from before a disk rollback, or makes a write that had to wait.
-            self.disk_monitor.write(&mut self.cluster, now);
-            for (leader, request) in self.audit.store_outcomes(&mut self.cluster, now) {
-                self.deliver(leader, request, now);
-            }
+        let is_housekeeping_due = self.housekeeping.deadline() <= now.mono;
+        if is_housekeeping_due {
+            self.write_periodic_records(now);
         }
-        let Self {
-            cluster,
-            outbox,
-            rng,
-            anti_entropy,
-            local,
-            housekeeping,
-            ..
-        } = self;
-        let due = |at: Option<MonoTime>| at.is_some_and(|at| at <= now.mono);
-        let has_writes = !self.pending_writes.is_empty();
-        if due(cluster.members.detector.deadline()) {
-            cluster.members.detector.handle_deadline(now.mono);
+        let has_pending_writes = !self.pending_writes.is_empty();
+
+        self.handle_component_deadlines(now);
+        if self.anti_entropy.deadline() <= now.mono {
+            self.start_anti_entropy_round(has_pending_writes, now.mono);
         }
-        if due(cluster.lease.deadline()) {
-            cluster.lease.handle_deadline(now.mono);
+        if is_housekeeping_due {
+            self.run_housekeeping(now);
         }
-        if due(local.worker.deadline()) {
-            local.worker.handle_deadline(now);
+
+        let ClusterState { store, members, .. } = &self.cluster;
+        let outbox = &mut self.outbox;
+        self.pusher.relay(members, outbox, now.mono);
+        self.deregistrations
+            .send_requests(store, members, &self.local.worker, outbox, now);
+        self.shutdown
+            .check(has_pending_writes, members, &self.local, outbox, now.mono);
+    }
+
+    /// Brings this node's disk pressure record and its audit entries up to date.
+    fn write_periodic_records(&mut self, now: Now) {
+        // The stored record may predate a restore of the disk, or an earlier write may have been
+        // skipped because another node did not support it.
+        self.disk_monitor.write(&mut self.cluster, now);
+
+        for (leader, request) in self.audit.store_outcomes(&mut self.cluster, now) {
+            self.deliver(leader, request, now);
         }
-        outbox.handle_deadline(now.mono);
-        cluster.store.handle_deadline(now.mono);
-        if anti_entropy.deadline() <= now.mono {
-            let mut awaited: Vec<NodeId> = self.pending_writes.awaited_voters(cluster).collect();
-            awaited.extend(self.leader.lagging_voters(cluster));
-            let ClusterState { store, members, .. } = cluster;
-            anti_entropy.start_round(
-                &awaited,
-                has_writes || self.resync.is_ahead(),
-                store,
-                members,
-                rng,
-                now.mono,
-            );
+    }
+
+    /// Runs the timers of the failure detector, the lease, the executor, the outbox and the store.
+    fn handle_component_deadlines(&mut self, now: Now) {
+        let is_due = |deadline: Option<MonoTime>| deadline.is_some_and(|at| at <= now.mono);
+
+        if is_due(self.cluster.members.detector.deadline()) {
+            self.cluster.members.detector.handle_deadline(now.mono);
         }
-        if housekeeping.deadline() <= now.mono {
-            housekeeping.run(cluster, rng, outbox, now);
-            if self.leader.is_ready() {
-                housekeeping.orphans.mark_in_sync(cluster, now.mono);
-            }
-            housekeeping
-                .orphans
-                .stop_expired(&mut local.worker, outbox, now);
-            cluster.update_heartbeat_peers(now.mono);
+        if is_due(self.cluster.lease.deadline()) {
+            self.cluster.lease.handle_deadline(now.mono);
         }
-        self.pusher.relay(&cluster.members, outbox, now.mono);
-        self.deregistrations.send_requests(
-            &cluster.store,
-            &cluster.members,
-            &local.worker,
-            outbox,
+        if is_due(self.local.worker.deadline()) {
+            self.local.worker.handle_deadline(now);
+        }
+
+        self.outbox.handle_deadline(now.mono);
+        self.cluster.store.handle_deadline(now.mono);
+    }
+
+    /// Starts anti-entropy, preferably with a voter whose acknowledgement this node waits for.
+    fn start_anti_entropy_round(&mut self, has_pending_writes: bool, now: MonoTime) {
+        let mut awaited: Vec<NodeId> = self.pending_writes.awaited_voters(&self.cluster).collect();
+        awaited.extend(self.leader.lagging_voters(&self.cluster));
+
+        let has_unreplicated_records = has_pending_writes || self.resync.is_ahead();
+        let ClusterState { store, members, .. } = &mut self.cluster;
+        self.anti_entropy.start_round(
+            &awaited,
+            has_unreplicated_records,
+            store,
+            members,
+            &mut self.rng,
             now,
         );
-        self.shutdown
-            .check(has_writes, &cluster.members, local, outbox, now.mono);
     }
 
-    fn handle_request(&mut self, id: RequestId, request: Request, actor: Option<Actor>, now: Now) {
-        if matches!(request, Request::UseToken { .. } | Request::Admit(_)) && !self.is_leading() {
-            return self.outbox.push_now(Effect::Reply {
-                id,
-                reply: Err(io::AdmissionError::NotLeader.into()),
-            });
+    /// Runs the periodic cleanup, and stops the containers that have no task record.
+    fn run_housekeeping(&mut self, now: Now) {
+        self.housekeeping
+            .run(&mut self.cluster, &mut self.rng, &mut self.outbox, now);
+
+        let orphans = &mut self.housekeeping.orphans;
+        if self.leader.is_ready() {
+            orphans.mark_in_sync(&self.cluster, now.mono);
         }
+        orphans.stop_expired(&mut self.local.worker, &mut self.outbox, now);
+
+        self.cluster.update_heartbeat_peers(now.mono);
+    }
+
+    /// Validates an operator's request and writes its records. An invalid request gets its reply at
+    /// once. Otherwise `pending_writes` replies when the outcome of the write is known.
+    fn handle_request(&mut self, id: RequestId, request: Request, actor: Option<Actor>, now: Now) {
+        // Only a leader that has caught up is certain to have every revocation of a token.
+        let is_join = matches!(request, Request::UseToken { .. } | Request::Admit(_));
+        if is_join && !self.is_leading() {
+            self.reject(id, io::AdmissionError::NotLeader.into());
+            return;
+        }
+
+        // Validation consumes the request, so it is described for the audit log first.
         let description =
             actor.and_then(|actor| requests::Description::new(&request, actor, &self.cluster));
         let mut write = match requests::validate(request, &mut self.cluster, &self.outbox, now) {
             Ok(write) => write,
             Err(error) => {
-                return self.outbox.push_now(Effect::Reply {
-                    id,
-                    reply: Err(error),
-                });
+                self.reject(id, error);
+                return;
             }
         };
+
+        let ClusterState { members, lease, .. } = &mut self.cluster;
         match write.action.take() {
-            Some(Action::Recover(voters)) => self.cluster.lease.force_recover(voters, now.mono),
-            Some(Action::Stop) => {
-                self.shutdown
-                    .stop(&mut self.cluster.members, &mut self.cluster.lease, now.mono)
-            }
+            Some(Action::Recover(voters)) => lease.force_recover(voters, now.mono),
+            Some(Action::Stop) => self.shutdown.stop(members, lease, now.mono),
             None => {}
         }
+
         if let Some(description) = description {
             description.attach(&mut write, &mut self.cluster, now);
         }
         let audit_entry = write.audit_entry.as_ref().map(|entry| entry.id);
         let applied = write.apply(id, &mut self.cluster.store, now);
-        audit_entry
-            .into_iter()
-            .for_each(|entry| self.audit.track(entry, &self.cluster.store));
+        if let Some(entry) = audit_entry {
+            self.audit.track(entry, &self.cluster.store);
+        }
+
         // The disk write that the reply must wait for is among the store's outputs.
         self.drain_store(now);
+
         let ClusterState {
             store,
             members,
@@ -517,7 +595,34 @@ impl Core {
         );
     }
 
-    /// Continues a drain after the connections to a task's published ports have ended.
+    /// Replies to a request with an error. Nothing was written, so the reply does not wait.
+    fn reject(&mut self, id: RequestId, error: io::RequestError) {
+        self.outbox.push_now(Effect::Reply {
+            id,
+            reply: Err(error),
+        });
+    }
+
+    /// Handles a report from the routing mesh, which serves the published ports.
+    fn on_mesh(&mut self, event: MeshEvent, now: Now) {
+        match event {
+            MeshEvent::Applied { version } => self.routes.mark_mesh_applied(version),
+            MeshEvent::Drained { task } => self.drain_networks(task, now),
+            MeshEvent::Traffic(counts) => self.traffic.record(&counts, &self.cluster, now.mono),
+            MeshEvent::PortsBlocked(ports) => {
+                let ClusterState { store, specs, .. } = &mut self.cluster;
+                self.description
+                    .set_blocked_ports(ports, store, specs, &mut self.outbox, now);
+            }
+            MeshEvent::DirectPortsBlocked(ports) => {
+                self.routes
+                    .set_blocked_direct_ports(ports, &self.cluster, &mut self.outbox);
+            }
+        }
+    }
+
+    /// Starts the second phase of a task's drain. The connections to its published ports have
+    /// ended, but it may still have connections on cluster networks.
     fn drain_networks(&mut self, task: TaskId, now: Now) {
         let addresses = self.routes.network_addresses(task, &self.cluster.store);
         if addresses.is_empty() {
@@ -528,6 +633,7 @@ impl Core {
         }
     }
 
+    /// Handles a report from the router, which serves the cluster networks.
     fn on_network(&mut self, event: NetworkEvent, now: Now) {
         match event {
             NetworkEvent::Applied { version } => self.routes.mark_network_applied(version),

@@ -1,4 +1,6 @@
 //! Shutdown of the agent, on request or because this node was removed from the cluster.
+//!
+//! Invariant: once a shutdown has a deadline, a later request does not move it.
 
 use crate::cluster::Members;
 use crate::io::Effect;
@@ -17,6 +19,7 @@ const STOP_LINGER: Duration = Duration::from_millis(200);
 /// The progress of a shutdown.
 #[derive(Default)]
 pub struct Shutdown {
+    /// When the agent must exit at the latest. `None` unless it is shutting down.
     deadline: Option<MonoTime>,
 }
 
@@ -29,8 +32,11 @@ impl Shutdown {
     /// Starts a graceful shutdown. The containers keep running.
     pub fn stop(&mut self, members: &mut Members, lease: &mut Lease, now: MonoTime) {
         lease.release(now);
-        // A leader that missed the message would replace this node's tasks.
+
+        // The voters are notified first. A leader that missed the leave message would mark this
+        // node as down and replace its tasks.
         members.detector.leave(&lease.voter_set().voters, now);
+
         self.deadline.get_or_insert(now + STOP_LINGER);
     }
 
@@ -43,7 +49,7 @@ impl Shutdown {
     /// work.
     pub fn check(
         &mut self,
-        pending_writes: bool,
+        has_pending_writes: bool,
         members: &Members,
         local: &LocalTasks,
         outbox: &mut Outbox,
@@ -52,11 +58,14 @@ impl Shutdown {
         let Some(deadline) = self.deadline else {
             return;
         };
+
         // A node that accepted its own removal must replicate that write before it exits, because
         // no other node has it.
-        let removal_complete =
-            members.is_removed(members.me()) && local.worker.is_idle() && !pending_writes;
-        if deadline <= now || (removal_complete && outbox.is_durable(outbox.last_persist())) {
+        let is_replicated = !has_pending_writes && outbox.is_durable(outbox.last_persist());
+        let is_removal_complete =
+            members.is_removed(members.me()) && local.worker.is_idle() && is_replicated;
+
+        if deadline <= now || is_removal_complete {
             self.deadline = None;
             outbox.push(Effect::Stopped);
         }
