@@ -1,4 +1,11 @@
 //! Dispatch of the messages from other nodes to the components.
+//!
+//! # Invariants
+//!
+//! - Messages from a removed node are dropped unread.
+//! - A component sees a message from a worker only after `worker_filter` has admitted it.
+//! - Only an exchange with a full node counts as being in sync, because a worker relays no records
+//!   of other nodes.
 
 use crate::local::PermitGrant;
 use crate::{Core, disk, replication, worker_filter};
@@ -8,14 +15,22 @@ use peer_model::limits;
 use peer_model::record::LogId;
 use peer_model::time::Now;
 use peer_model::wire::codec;
-use peer_model::wire::message::Message;
+use peer_model::wire::message::{
+    CommittedVersion, Message, Scope, VersionVector, is_from_later_version,
+};
 use peer_store::Delta;
 
+/// The reason that is logged when a worker's records are refused.
+const REFUSAL_REASON: &str = "a worker may write only its own description and the statuses of its \
+    own tasks, with a correct clock";
+
 impl Core {
+    /// Decodes and handles a message from the member `from`.
     pub(crate) fn receive(&mut self, from: NodeId, bytes: &[u8], now: Now) {
         if self.cluster.members.is_removed(from) || from == self.cluster.me() {
             return;
         }
+
         match codec::decode::<Message>(bytes, limits::MAX_MESSAGE_BYTES) {
             Ok(message) => {
                 self.cluster.members.detector.record_message(from, now.mono);
@@ -25,7 +40,8 @@ impl Core {
                     self.dispatch(from, message, now);
                 }
             }
-            Err(_) if peer_model::wire::message::is_from_later_version(bytes) => {
+            // This agent cannot read a message of a later release, but the sender is alive.
+            Err(_) if is_from_later_version(bytes) => {
                 self.cluster.members.detector.record_message(from, now.mono);
             }
             Err(error) => self
@@ -34,13 +50,14 @@ impl Core {
         }
     }
 
+    /// Handles the part of a message that a worker is permitted to send.
     fn dispatch_from_worker(&mut self, from: NodeId, message: Message, now: Now) {
         let verdict =
             worker_filter::admit(from, message, &self.cluster, &self.deregistrations, now);
-        let reason = "a worker may write only its own description and the statuses of its own tasks, with a correct clock";
         self.cluster
             .store
-            .report_refused(from, verdict.refused_records, reason, now.mono);
+            .report_refused(from, verdict.refused_records, REFUSAL_REASON, now.mono);
+
         if let Some(message) = verdict.message {
             self.dispatch(from, message, now);
         }
@@ -52,13 +69,18 @@ impl Core {
         if self.cluster.is_worker(from) {
             return;
         }
-        if !self.cluster.accept_removal_record(from, bytes) {
-            return self.outbox.warn(format!(
+
+        let is_valid = self.cluster.accept_removal_record(from, bytes);
+        if !is_valid {
+            self.outbox.warn(format!(
                 "ignored an invalid removal record from node {from}"
             ));
+            return;
         }
+
         if !self.cluster.members.is_removed(self.cluster.me()) {
-            // The store accepts the records of a log only in order, so it cannot hold this one.
+            // The store accepts the records of a log only in order, so it cannot hold this one. A
+            // separate disk key keeps the removal across a restart.
             self.outbox
                 .persist(vec![disk::put(disk::MEMBERSHIP_ENDED, &true)]);
             self.end_membership(now);
@@ -74,16 +96,16 @@ impl Core {
         }
     }
 
+    /// Passes a message to the component that handles it.
     fn dispatch(&mut self, from: NodeId, message: Message, now: Now) {
-        let (is_worker, is_from_full_node) = (
-            self.cluster.is_worker(self.cluster.me()),
-            !self.cluster.is_worker(from),
-        );
         let Self {
             cluster, outbox, ..
         } = self;
-        let (store, detector) = (&mut cluster.store, &mut cluster.members.detector);
+        let store = &mut cluster.store;
+        let detector = &mut cluster.members.detector;
+
         match message {
+            // Membership.
             Message::Gossip(packet) => detector.handle_gossip(from, &packet, now.mono),
             Message::Members {
                 members,
@@ -96,67 +118,38 @@ impl Core {
                 bucket_count,
                 buckets,
                 members,
-                reply_requested: reply,
+                reply_requested,
             } => {
-                detector.handle_members_part(
-                    from,
-                    MembersPart {
-                        bucket_count,
-                        buckets,
-                        members,
-                        reply,
-                    },
-                    now.mono,
-                );
+                let part = MembersPart {
+                    bucket_count,
+                    buckets,
+                    members,
+                    reply: reply_requested,
+                };
+                detector.handle_members_part(from, part, now.mono);
             }
             Message::Leaving => detector.handle_leaving(from, now.mono),
+
+            // Replication.
             Message::CompareHash { hash } => store.handle_compare_hash(from, hash, now.mono),
-            Message::HashMatch { hash } => {
-                if store.handle_hash_match(from, hash) && is_from_full_node {
-                    self.resync.mark_in_sync();
-                    self.is_synchronized = true;
-                    self.housekeeping.orphans.mark_in_sync(cluster, now.mono);
-                }
-            }
+            Message::HashMatch { hash } => self.on_hash_match(from, hash, now),
             Message::HashMismatch { buckets } => {
                 store.handle_hash_mismatch(from, &buckets, now.mono)
             }
-            // A new leader that has missed this node's demotion would take its logs for all records.
-            Message::DeltaRequest { nonce: 1.., .. } if is_worker => {}
             Message::DeltaRequest {
                 nonce,
                 scope,
                 versions,
                 is_reverse,
-            } => {
-                store.handle_delta_request(
-                    from,
-                    nonce,
-                    scope.clone(),
-                    &versions,
-                    is_reverse,
-                    now.mono,
-                );
-                if is_worker && is_from_full_node {
-                    self.resync
-                        .compare(&scope, &versions, cluster, &mut self.rng, now.mono);
-                }
-            }
+            } => self.on_delta_request(from, nonce, scope, versions, is_reverse, now),
             Message::Delta {
                 nonce,
                 scope,
                 base,
-                mut records,
-                mut up_to,
+                records,
+                up_to,
                 has_more,
             } => {
-                replication::drop_forged_records(
-                    from,
-                    &mut records,
-                    Some(&mut up_to),
-                    cluster,
-                    outbox,
-                );
                 let page = Delta {
                     nonce,
                     scope,
@@ -165,21 +158,7 @@ impl Core {
                     up_to,
                     has_more,
                 };
-                if cluster.store.is_snapshot(from, nonce) {
-                    return self.resync.handle_page(from, page, cluster, outbox, now);
-                }
-                if !page.records.is_empty() {
-                    self.anti_entropy.record_delta();
-                }
-                let remote = is_worker.then(|| (page.scope.clone(), page.up_to.clone()));
-                if cluster.store.handle_delta(from, page, now) && is_from_full_node {
-                    self.is_synchronized = true;
-                    self.leader.delta_merged(from, nonce);
-                    if let Some((scope, versions)) = remote {
-                        self.resync
-                            .compare(&scope, &versions, cluster, &mut self.rng, now.mono);
-                    }
-                }
+                self.on_delta(from, page, now);
             }
             Message::NextPageRequest {
                 nonce,
@@ -188,25 +167,32 @@ impl Core {
             } => store.handle_next_page_request(from, nonce, scope, &received),
             Message::Push { mut records } => {
                 replication::drop_forged_records(from, &mut records, None, cluster, outbox);
-                let fresh = cluster.store.handle_push(from, records, now);
-                self.pusher.queue_relay(fresh, &cluster.members, now.mono);
+                let new_records = cluster.store.handle_push(from, records, now);
+                self.pusher
+                    .queue_relay(new_records, &cluster.members, now.mono);
             }
             Message::PushAck { versions } => store.handle_push_ack(from, &versions),
             Message::TombstonesCollected { positions } => {
                 store.handle_tombstones_collected(&positions)
             }
+
+            // Deregistration of tasks before they stop.
             Message::RoutesAppliedRequest { author, seq } => {
+                let position = LogId::from_seq(author, seq);
                 self.deregistrations.handle_request(
                     from,
-                    LogId::from_seq(author, seq),
+                    position,
                     store,
                     &cluster.members,
                     now.mono,
                 );
             }
-            Message::RoutesApplied { author, seq } => self
-                .deregistrations
-                .handle_confirmation(from, LogId::from_seq(author, seq)),
+            Message::RoutesApplied { author, seq } => {
+                let position = LogId::from_seq(author, seq);
+                self.deregistrations.handle_confirmation(from, position);
+            }
+
+            // The election, and exchanges with the leader.
             Message::Lease(message) => cluster.lease.handle(from, message, now.mono),
             Message::RequestPermits { .. }
             | Message::CommitRequest { .. }
@@ -228,14 +214,14 @@ impl Core {
                 self.permits
                     .handle_grant(from, grant, &mut self.local.worker, outbox, now);
             }
-            Message::Committed(ref version) => {
-                self.audit.handle_committed(version);
-                self.pending_writes.handle_committed(
-                    version,
-                    (from == cluster.me()).then(|| outbox.last_persist()),
-                );
-                self.leader.handle_message(from, message, cluster, now);
+            Message::Committed(version) => self.on_committed(from, version, now),
+            Message::CanaryTraffic(traffic) => self.leader.handle_traffic(from, traffic),
+            Message::ClockRequest => {
+                let response = Message::ClockResponse { wall: now.wall };
+                cluster.members.send(from, &response, outbox);
             }
+
+            // Keys.
             Message::DataKeyRequest { tasks } => {
                 let keys = cluster.data_keys_for(from, &tasks);
                 if !keys.is_empty() {
@@ -250,13 +236,118 @@ impl Core {
                         .add_data_keys(keys, &cluster.store, &cluster.specs);
                 }
             }
-            Message::CanaryTraffic(traffic) => self.leader.handle_traffic(from, traffic),
             Message::KeyGrantRequest => cluster.handle_key_grant_request(from, now),
-            Message::ClockRequest => {
-                cluster
-                    .members
-                    .send(from, &Message::ClockResponse { wall: now.wall }, outbox)
-            }
         }
+    }
+
+    /// Handles the response that `from` has the same version vector as this node.
+    fn on_hash_match(&mut self, from: NodeId, hash: u64, now: Now) {
+        let is_from_full_node = !self.cluster.is_worker(from);
+        let still_matches = self.cluster.store.handle_hash_match(from, hash);
+
+        if still_matches && is_from_full_node {
+            self.resync.mark_in_sync();
+            self.is_synchronized = true;
+            self.housekeeping
+                .orphans
+                .mark_in_sync(&self.cluster, now.mono);
+        }
+    }
+
+    /// Sends `from` the records that it lacks, given its `versions` within `scope`.
+    fn on_delta_request(
+        &mut self,
+        from: NodeId,
+        nonce: u64,
+        scope: Scope,
+        versions: VersionVector,
+        is_reverse: bool,
+        now: Now,
+    ) {
+        let is_worker = self.cluster.is_worker(self.cluster.me());
+        let is_from_full_node = !self.cluster.is_worker(from);
+
+        // A request with a nonce needs all records, but a worker sends only its own. A new leader
+        // that has missed this node's demotion would wrongly count the response as a catch-up.
+        if is_worker && nonce != 0 {
+            return;
+        }
+
+        self.cluster.store.handle_delta_request(
+            from,
+            nonce,
+            scope.clone(),
+            &versions,
+            is_reverse,
+            now.mono,
+        );
+
+        // The request also shows which of this worker's records the full node lacks.
+        if is_worker && is_from_full_node {
+            self.resync.compare(
+                &scope,
+                &versions,
+                &mut self.cluster,
+                &mut self.rng,
+                now.mono,
+            );
+        }
+    }
+
+    /// Handles one page of the records that this node has requested from `from`.
+    fn on_delta(&mut self, from: NodeId, mut page: Delta, now: Now) {
+        let Self {
+            cluster, outbox, ..
+        } = self;
+        let is_worker = cluster.is_worker(cluster.me());
+        let is_from_full_node = !cluster.is_worker(from);
+        let nonce = page.nonce;
+
+        replication::drop_forged_records(
+            from,
+            &mut page.records,
+            Some(&mut page.up_to),
+            cluster,
+            outbox,
+        );
+
+        // A snapshot is not merged. A worker uses it to revert the records that only it has.
+        if cluster.store.is_snapshot(from, nonce) {
+            self.resync.handle_page(from, page, cluster, outbox, now);
+            return;
+        }
+
+        if !page.records.is_empty() {
+            self.anti_entropy.record_delta();
+        }
+
+        // The merge consumes the page, and only a worker needs the sender's versions afterwards.
+        let sender_versions = is_worker.then(|| (page.scope.clone(), page.up_to.clone()));
+        let is_complete = cluster.store.handle_delta(from, page, now);
+        if !is_complete || !is_from_full_node {
+            return;
+        }
+
+        self.is_synchronized = true;
+        self.leader.delta_merged(from, nonce);
+        if let Some((scope, versions)) = sender_versions {
+            self.resync
+                .compare(&scope, &versions, cluster, &mut self.rng, now.mono);
+        }
+    }
+
+    /// Handles the leader's report that a majority of the voters has a version of a record.
+    fn on_committed(&mut self, from: NodeId, version: CommittedVersion, now: Now) {
+        self.audit.handle_committed(&version);
+
+        // The leader counts its own copy, and its message to itself has bypassed the outbox. The
+        // reply to the client must therefore wait until that copy is durable.
+        let awaited_write = (from == self.cluster.me()).then(|| self.outbox.last_persist());
+        self.pending_writes
+            .handle_committed(&version, awaited_write);
+
+        // The planner waits for the commitment of volume bindings.
+        self.leader
+            .handle_message(from, Message::Committed(version), &self.cluster, now);
     }
 }

@@ -1,20 +1,27 @@
 //! Forwarding of each component's outputs to the components that depend on them.
+//!
+//! Invariant: every changed record passes through [`Core::on_record_changed`], and so does every
+//! stored record at startup. The components keep their caches current from these calls alone.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{Effect, Notice};
 use crate::{Core, disk, replication};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
+use peer_model::lineage::WriteId;
 use peer_model::node::Liveness;
-use peer_model::record::{Key, Term, Value};
+use peer_model::record::{Key, Record, Term, Value};
 use peer_model::time::Now;
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
 
 impl Core {
+    /// Handles an output of the failure detector.
     pub(crate) fn on_membership(&mut self, output: peer_membership::Output) {
         use peer_membership::Output;
-        let (members, outbox) = (&mut self.cluster.members, &mut self.outbox);
+
+        let members = &mut self.cluster.members;
+        let outbox = &mut self.outbox;
         match output {
             Output::Send {
                 to,
@@ -22,15 +29,14 @@ impl Core {
                 message,
                 datagram,
             } => {
-                members.send_gossip(
-                    Effect::Send {
-                        to,
-                        addr,
-                        datagram,
-                        bytes: codec::encode(&message),
-                    },
-                    outbox,
-                );
+                let bytes = codec::encode(&message);
+                let send = Effect::Send {
+                    to,
+                    addr,
+                    datagram,
+                    bytes,
+                };
+                members.send_gossip(send, outbox);
             }
             Output::Changed { node, from, to } => self.on_liveness(node, from, to),
             Output::NewGeneration(generation) => {
@@ -42,34 +48,42 @@ impl Core {
         }
     }
 
+    /// Handles a change of a member's liveness. `from` is `None` for a new member.
     fn on_liveness(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness) {
         let ClusterState { store, members, .. } = &mut self.cluster;
         members.liveness_changed(node, from, to);
         self.changes.liveness_changed(node);
         self.routes.node_changed(node, store);
         self.leader.liveness_changed();
+
+        // Gossip may first report a new or returning member as suspect, so that counts as up too.
         let was_up = matches!(from, Some(Liveness::Alive | Liveness::Suspect));
-        // Gossip may first report a new or returning member as suspect.
-        if to <= Liveness::Suspect && !was_up {
+        let is_up = matches!(to, Liveness::Alive | Liveness::Suspect);
+        if is_up && !was_up {
             self.outbox.notice(Notice::NodeUp(node));
             replication::AntiEntropy::node_up(node, store, members);
         } else if to == Liveness::Down {
             self.deregistrations.node_gone(node);
             self.outbox.notice(Notice::NodeDown(node));
         }
+
         // A voter that was unreachable may have missed a write whose client is still waiting.
-        if to == Liveness::Alive
-            && self
-                .pending_writes
-                .awaited_voters(&self.cluster)
-                .any(|voter| voter == node)
-        {
+        if to == Liveness::Alive && self.awaits_acknowledgement_from(node) {
             self.cluster.store.start_anti_entropy(node);
         }
     }
 
+    /// Returns true if `node` is a voter that has not acknowledged a pending write of this node.
+    fn awaits_acknowledgement_from(&self, node: NodeId) -> bool {
+        self.pending_writes
+            .awaited_voters(&self.cluster)
+            .any(|voter| voter == node)
+    }
+
+    /// Handles an output of the leader election.
     pub(crate) fn on_lease(&mut self, output: peer_lease::Output, now: Now) {
         use peer_lease::Output;
+
         let ClusterState {
             store,
             members,
@@ -96,6 +110,7 @@ impl Core {
         }
     }
 
+    /// Adopts a committed voter set. The leader also publishes it as a record.
     fn on_voter_set_committed(&mut self, voter_set: VoterSet, now: Now) {
         let ClusterState { store, lease, .. } = &mut self.cluster;
         self.changes.lease_changed();
@@ -104,22 +119,24 @@ impl Core {
         });
         store.set_voters(voter_set.voters.clone());
         self.leader.reset_baseline(store, lease);
-        if let Some(term) = lease.held_term(now.mono) {
-            store.write(
-                vec![(Key::VoterSet, Some(Value::VoterSet(voter_set)))],
-                term,
-                now,
-            );
-            // The next change of the voter set waits for these voters. Anti-entropy must start
-            // after the write, which changes the version vector that is compared.
-            for voter in self.leader.lagging_voters(&self.cluster) {
-                self.cluster.store.start_anti_entropy(voter);
-            }
+
+        let Some(term) = lease.held_term(now.mono) else {
+            return;
+        };
+        let change = (Key::VoterSet, Some(Value::VoterSet(voter_set)));
+        store.write(vec![change], term, now);
+
+        // The next change of the voter set waits for these voters. Anti-entropy must start after
+        // the write, which changes the version vector that is compared.
+        for voter in self.leader.lagging_voters(&self.cluster) {
+            self.cluster.store.start_anti_entropy(voter);
         }
     }
 
+    /// Handles an output of the executor, which runs this node's containers.
     pub(crate) fn on_worker(&mut self, output: peer_executor::Output, now: Now) {
         use peer_executor::Output;
+
         match output {
             Output::Engine { op, operation } => self.outbox.push(Effect::Engine { op, operation }),
             Output::Status(status) => self.local.queue_status(status),
@@ -146,15 +163,18 @@ impl Core {
         }
     }
 
+    /// Starts to remove a local task from the routes of all nodes, because it is about to stop.
     fn deregister(&mut self, task: TaskId, now: Now) {
         let ClusterState { store, members, .. } = &self.cluster;
+
         // Without a record, other nodes have nothing to confirm, so draining starts immediately.
         let Some(record) = store.record(&Key::Task(task)) else {
-            return self
-                .local
+            self.local
                 .worker
                 .handle_deregistered(task, limits::DRAIN_GRACE, now);
+            return;
         };
+
         // Publish the table without the task now, so that its version covers the change.
         self.routes
             .publish(&self.cluster, &self.local.worker, &mut self.outbox);
@@ -162,10 +182,14 @@ impl Core {
             .start(task, record, self.routes.version(), members, now);
     }
 
+    /// Handles an output of the store.
     pub(crate) fn on_store(&mut self, output: peer_store::Output, now: Now) {
         use peer_store::Output;
+
         match output {
-            Output::Persist(writes) => drop(self.outbox.persist(writes)),
+            Output::Persist(writes) => {
+                self.outbox.persist(writes);
+            }
             Output::Send { to, message } => {
                 self.cluster.members.send(to, &message, &mut self.outbox)
             }
@@ -176,28 +200,35 @@ impl Core {
                 peer_number,
             } => {
                 self.outbox.warn(format!(
-                    "this node's disk was restored to an earlier state: it has {local_number} of the {peer_number} writes of an earlier run; the node will not vote until it has recovered its promises from the other voters"
+                    "this node's disk was restored to an earlier state: it has {local_number} of \
+                     the {peer_number} writes of an earlier run; the node will not vote until it \
+                     has recovered its promises from the other voters"
                 ));
                 self.cluster.lease.on_disk_restored(now.mono);
             }
-            // The leader repeats its own changes if they are still needed.
-            Output::WritesLost { record, writes }
-                if record.is_automatic() && writes == [record.write_id()] => {}
-            Output::WritesLost { record, writes } => {
-                let ClusterState {
-                    store, conflicts, ..
-                } = &mut self.cluster;
-                for write in writes
-                    .into_iter()
-                    .filter(|write| !self.pending_writes.informs_client_of(*write))
-                {
-                    conflicts.report(&record, write, store, &mut self.outbox, now.mono);
-                }
-            }
+            Output::WritesLost { record, writes } => self.on_writes_lost(&record, writes, now),
             Output::Rejected { author, reason } => {
                 self.outbox.warn(format!(
                     "rejected a record written by node {author}: {reason}"
                 ));
+            }
+        }
+    }
+
+    /// Reports pending `writes` of this node as conflicts, because another write has replaced them.
+    fn on_writes_lost(&mut self, record: &Record, writes: Vec<WriteId>, now: Now) {
+        // The leader repeats its own changes if they are still needed.
+        if record.is_automatic() && writes == [record.write_id()] {
+            return;
+        }
+
+        let ClusterState {
+            store, conflicts, ..
+        } = &mut self.cluster;
+        for write in writes {
+            // A client that is still waiting gets an error instead.
+            if !self.pending_writes.informs_client_of(write) {
+                conflicts.report(record, write, store, &mut self.outbox, now.mono);
             }
         }
     }
@@ -209,14 +240,14 @@ impl Core {
         self.local.set_keyring(self.cluster.keys.keyring().clone());
     }
 
+    /// Notifies all components that the record of `key` was written or deleted.
     pub(crate) fn on_record_changed(&mut self, key: Key, now: Now) {
         if self.cluster.keys.depends_on(&key) {
             self.refresh_keys();
         }
+
         let ClusterState {
             store,
-            specs,
-            members,
             lease,
             conflicts,
             ..
@@ -226,27 +257,40 @@ impl Core {
         self.local.record_changed(&key, store);
         self.routes.record_changed(&key, store);
         self.roster.record_changed(&key);
-        if let Some(record) = store
-            .record(&key)
-            .filter(|record| record.stamp.term != Term::ZERO)
-        {
-            lease.observe_term(record.stamp.term, now.mono);
+
+        if let Some(record) = store.record(&key) {
+            // A decision from a higher term makes this node step down (R7).
+            if record.stamp.term != Term::ZERO {
+                lease.observe_term(record.stamp.term, now.mono);
+            }
+
+            // Only a record that the leader confirms has a lineage, and can be in conflict.
+            if !record.lineage.is_empty() {
+                conflicts.record_changed(record, &mut self.outbox);
+            }
         }
-        if let Some(record) = store
-            .record(&key)
-            .filter(|record| !record.lineage.is_empty())
-        {
-            conflicts.record_changed(record, &mut self.outbox);
-        }
+
+        self.act_on_record(key, now);
+    }
+
+    /// Carries out the immediate consequences of a changed record. Most kinds have none.
+    fn act_on_record(&mut self, key: Key, now: Now) {
+        let ClusterState {
+            store,
+            specs,
+            members,
+            lease,
+            ..
+        } = &mut self.cluster;
         match key {
             Key::Revision(service, revision) => {
                 specs.revision_changed(service, revision, store, &mut self.outbox)
             }
-            // Overwrite any stale or forged version.
+            // This node is the only writer of its description. Overwrite a stale or forged version.
             Key::NodeDescription(node) if node == members.me() => {
                 self.description.write(store, now)
             }
-            // After a disk rollback, a record of an earlier generation may arrive.
+            // After the disk was restored, a record of an earlier generation may arrive.
             Key::Attachments(node) if node == members.me() => {
                 self.description.write_attachments(store, now)
             }
@@ -254,13 +298,14 @@ impl Core {
             // The removal records of the listed nodes may have been collected.
             Key::RemovedNodes(_) => {
                 if let Some(Value::RemovedNodes(nodes)) = store.get(&key).cloned() {
-                    nodes
-                        .into_iter()
-                        .for_each(|node| self.remove_node(node, now));
+                    for node in nodes {
+                        self.remove_node(node, now);
+                    }
                 }
             }
             Key::Admission(node) => self.update_role(node, now),
             Key::VoterSet => self.cluster.learn_voter_set(now.mono),
+            // The cluster has started to use a feature, which this agent may be too old for.
             Key::MinProtocol(version) => {
                 if let Err(error) = self.description.get().protocol.check_minimum(version) {
                     self.outbox.warn(format!("stopping the agent: {error}"));
@@ -273,7 +318,8 @@ impl Core {
 
     /// Passes a node's role to all components, if it has changed.
     pub(crate) fn update_role(&mut self, node: NodeId, now: Now) {
-        if self.cluster.update_role(node, &mut self.outbox, now.mono) {
+        let has_changed = self.cluster.update_role(node, &mut self.outbox, now.mono);
+        if has_changed {
             self.changes.record_changed(&Key::NodeSpec(node));
             self.leader.record_changed(&Key::NodeSpec(node));
             self.routes.node_changed(node, &self.cluster.store);
@@ -284,7 +330,11 @@ impl Core {
     fn remove_node(&mut self, node: NodeId, now: Now) {
         if node == self.cluster.me() {
             self.end_membership(now);
-        } else if self.cluster.remove_node(node, &mut self.outbox, now.mono) {
+            return;
+        }
+
+        let is_newly_removed = self.cluster.remove_node(node, &mut self.outbox, now.mono);
+        if is_newly_removed {
             self.deregistrations.node_gone(node);
             self.routes.node_changed(node, &self.cluster.store);
         }
@@ -293,7 +343,8 @@ impl Core {
     /// Stops all local containers and then the agent, after this node was removed. The cluster no
     /// longer routes to or manages these containers.
     pub(crate) fn end_membership(&mut self, now: Now) {
-        if self.cluster.members.remove(self.cluster.me()) {
+        let is_newly_removed = self.cluster.members.remove(self.cluster.me());
+        if is_newly_removed {
             self.outbox.notice(Notice::Removed);
             self.cluster.lease.release(now.mono);
             self.local.remove_all(&self.cluster.store, now);
