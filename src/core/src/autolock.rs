@@ -1,7 +1,7 @@
 //! The cluster's unlock key, with which full nodes encrypt their private keys on disk.
 //!
-//! The key is a sealed record, so only a running full node can read it. The agent follows the
-//! record and encrypts its key file.
+//! The key is a sealed record, so only a running full node can read it. The agent watches the
+//! record, and encrypts its key file again whenever the unlock key changes.
 
 use crate::cluster::ClusterState;
 use crate::cluster::sealing::UNLOCK_KEY_CONTEXT;
@@ -25,10 +25,9 @@ pub enum Autolock {
 impl Autolock {
     /// Returns the entry of [`crate::io::FirstBoot::initial_values`] that turns autolock on.
     pub fn initial_value(key: &UnlockKey) -> (Key, Value) {
-        (
-            Key::UnlockKey,
-            Value::UnlockKey(Some(Sealed(key.as_bytes().to_vec()))),
-        )
+        // Initial values are in plaintext. The core seals them before it writes them.
+        let plaintext = Sealed(key.as_bytes().to_vec());
+        (Key::UnlockKey, Value::UnlockKey(Some(plaintext)))
     }
 
     /// Returns true if autolock is on.
@@ -48,7 +47,10 @@ impl Autolock {
 
 /// Returns the value that sets the unlock key, or that turns autolock off.
 pub fn value(key: Option<&UnlockKey>, cluster: &mut ClusterState) -> Result<Value, RequestError> {
-    key.map(|key| cluster.seal(UNLOCK_KEY_CONTEXT, key.as_bytes()))
-        .transpose()
-        .map(Value::UnlockKey)
+    let Some(key) = key else {
+        return Ok(Value::UnlockKey(None));
+    };
+
+    let sealed = cluster.seal(UNLOCK_KEY_CONTEXT, key.as_bytes())?;
+    Ok(Value::UnlockKey(Some(sealed)))
 }

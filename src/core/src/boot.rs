@@ -1,12 +1,18 @@
 //! Startup of the core, either from persisted state or as a new node.
+//!
+//! # Invariants
+//!
+//! - Every start has a higher generation number than the previous one.
+//! - A new node's initial state is one atomic disk write, together with that number.
+//! - A node that has started before never starts without its lease state, which holds its promises.
 
 use crate::cluster::{ClusterKeys, ClusterState, Conflicts, Members, RosterPublisher, SpecCache};
 use crate::cluster_events::ChangeTracker;
 use crate::housekeeping::Housekeeping;
-use crate::io::{Boot, Effect, FirstBoot};
+use crate::io::{Boot, Effect, FirstBoot, Timing};
 use crate::leader::Leader;
 use crate::local::{LocalDescription, LocalTasks, PermitClient};
-use crate::outbox::Outbox;
+use crate::outbox::{Outbox, Writes};
 use crate::planning::ProvisionalReplicas;
 use crate::replication::{AntiEntropy, Pusher, Resync};
 use crate::requests::PendingWrites;
@@ -17,8 +23,10 @@ use crate::{Core, disk};
 use peer_executor::Worker;
 use peer_lease::{DurableState, Lease};
 use peer_membership::Membership;
+use peer_model::engine::ContainerOwner;
 use peer_model::ids::TaskId;
 use peer_model::limits;
+use peer_model::network::NetworkSettings;
 use peer_model::node::NodeSpec;
 use peer_model::record::{ClusterSettings, Key, Term, Value};
 use peer_model::time::{MonoTime, Now};
@@ -56,6 +64,18 @@ pub enum BootError {
     MissingLeaseState,
 }
 
+/// The values outside the store with which a generation starts.
+struct StartState {
+    /// The number of the new generation.
+    generation: u64,
+    /// The member table.
+    members: Vec<MemberEntry>,
+    /// The promises and the voter set.
+    lease: DurableState,
+    /// When the run permit of each local task expires, as the value of a [`MonoTime`].
+    permits: BTreeMap<TaskId, u64>,
+}
+
 impl Core {
     /// Starts a new generation of this node. The caller must then drain [`Core::poll_effect`].
     ///
@@ -63,43 +83,65 @@ impl Core {
     ///
     /// Fails if the persisted state is incomplete or cannot be decoded, or needs a later release.
     pub fn boot(boot: Boot, now: Now) -> Result<Self, BootError> {
-        let me = boot.node;
-        let generation =
-            read_value::<u64>(&boot, disk::GENERATION, "generation number")?.unwrap_or(0) + 1;
-        let members = read_value::<Vec<MemberEntry>>(&boot, disk::MEMBERS, "member table")?
-            .unwrap_or_default();
-        let durable = read_lease_state(&boot)?;
-        let store = Store::load(me, boot.boot_id, boot.alloc_record, &boot.durable)?;
+        let last_generation: Option<u64> =
+            read_value(&boot, disk::GENERATION, "generation number")?;
+        let members = read_value(&boot, disk::MEMBERS, "member table")?;
+        let lease = read_lease_state(&boot)?;
+        let store = Store::load(boot.node, boot.boot_id, boot.alloc_record, &boot.durable)?;
         boot.protocol.check_minimum(store.min_protocol())?;
-        let permits = read_value::<BTreeMap<TaskId, u64>>(&boot, disk::PERMITS, "run permits")?
-            .unwrap_or_default();
-        let seed = boot.boot_id;
+        let permits = read_value(&boot, disk::PERMITS, "run permits")?;
+        let state = StartState {
+            generation: last_generation.unwrap_or(0) + 1,
+            members: members.unwrap_or_default(),
+            lease,
+            permits: permits.unwrap_or_default(),
+        };
+
+        let mut core = Self::new(&boot, &state, store, now);
+
+        // The voter set may change only after a leader has caught up with a majority of the voters.
+        core.cluster.lease.forbid_changes();
+        if boot.durable.contains_key(disk::MEMBERSHIP_ENDED) {
+            core.end_membership(now);
+        }
+
+        let seeds = core.persist_start(boot, &state, now);
+        core.start_components(seeds.unwrap_or(state.members), state.permits, now);
+        Ok(core)
+    }
+
+    /// Creates the components, none of which has seen a record yet.
+    fn new(boot: &Boot, state: &StartState, store: Store, now: Now) -> Self {
+        let me = boot.node;
         let timing = boot.timing;
-        let membership_config = peer_membership::Config {
-            probe_period: timing.probe_period,
-            probe_rtt: timing.probe_rtt,
-            suspect_to_down: timing.suspect_to_down,
-        };
-        let lease_timing = peer_lease::Timing {
-            grant_duration: timing.lease_grant_duration,
-            lease_duration: timing.lease_hold_duration,
-            renew_interval: timing.lease_renew_interval,
-        };
-        let owner = peer_model::engine::ContainerOwner {
-            cluster: boot.cluster,
-            node: me,
-        };
+
+        // Each generator gets its own seed, so that their sequences are independent.
+        let seed = boot.boot_id;
         let membership = Membership::new(
             me,
             boot.addr,
-            generation,
-            membership_config,
+            state.generation,
+            membership_config(&timing),
             seed ^ 1,
             now.mono,
         );
+        let lease = Lease::new(
+            me,
+            lease_timing(&timing),
+            state.lease.clone(),
+            boot.first_boot.is_some(),
+            seed ^ 2,
+            now.mono,
+        );
+
+        let owner = ContainerOwner {
+            cluster: boot.cluster,
+            node: me,
+        };
         let worker = Worker::new(owner, boot.hostname.clone(), 1, now.mono);
-        let mut core = Self {
-            description: LocalDescription::new(&boot, &store, now),
+
+        Self {
+            description: LocalDescription::new(boot, &store, now),
             audit: AuditOutcomes::load(me, &store),
             cluster: ClusterState {
                 id: boot.cluster,
@@ -109,14 +151,7 @@ impl Core {
                 keys: ClusterKeys::new(me, &boot.secrets),
                 conflicts: Conflicts::default(),
                 members: Members::new(me, boot.addr, membership),
-                lease: Lease::new(
-                    me,
-                    lease_timing,
-                    durable.clone(),
-                    boot.first_boot.is_some(),
-                    seed ^ 2,
-                    now.mono,
-                ),
+                lease,
             },
             outbox: Outbox::default(),
             rng: ChaCha8Rng::seed_from_u64(seed),
@@ -138,94 +173,50 @@ impl Core {
             changes: ChangeTracker::new(now.wall),
             is_synchronized: false,
             last_now: now,
-        };
-        // The voter set may change only after a leader has caught up with a majority of the voters.
-        core.cluster.lease.forbid_changes();
-        if boot.durable.contains_key(disk::MEMBERSHIP_ENDED) {
-            core.end_membership(now);
         }
-        let mut first_boot = boot.first_boot;
-        if let Some(founder) = first_boot
-            .as_mut()
-            .filter(|first_boot| first_boot.members.is_none())
-        {
-            let encryption = peer_crypto::encryption_public_key(&boot.secrets.encryption_key);
-            let admission = Admission {
-                node: me,
-                role: Role::Full,
-                keys: NodeKeys {
-                    signing: boot.signing_key,
-                    encryption,
-                },
-                hostname: boot.hostname,
-                admitted_by: me,
-                token: None,
-                source: None,
-                admitted: now.wall,
-            };
-            founder
-                .initial_values
-                .push((Key::Admission(me), Value::Admission(admission)));
-        }
-        core.start(generation, durable, members, first_boot, permits, now);
-        Ok(core)
     }
 
-    /// Persists the new generation and a new node's initial state, then starts the components.
-    fn start(
+    /// Issues the first disk write: the generation number, and the initial state of a new node.
+    /// Returns the member table from the join response, if this node has just joined.
+    fn persist_start(
         &mut self,
-        generation: u64,
-        durable: DurableState,
-        members: Vec<MemberEntry>,
-        first_boot: Option<FirstBoot>,
-        permits: BTreeMap<TaskId, u64>,
+        mut boot: Boot,
+        state: &StartState,
         now: Now,
-    ) {
-        let me = self.cluster.me();
-        let mut writes = Vec::new();
-        let mut seeds = members;
-        if let Some(first_boot) = first_boot {
-            writes.push(disk::put(disk::LEASE, &durable));
-            if let Some(members) = first_boot.members {
+    ) -> Option<Vec<MemberEntry>> {
+        let mut writes = Writes::new();
+        let mut joined_members = None;
+        if let Some(first_boot) = boot.first_boot.take() {
+            let FirstBoot {
+                members,
+                mut initial_values,
+                network_settings,
+                availability,
+                labels,
+            } = first_boot;
+            writes.push(disk::put(disk::LEASE, &state.lease));
+
+            if let Some(members) = members {
                 writes.push(disk::put(disk::MEMBERS, &members));
-                seeds = members;
+                joined_members = Some(members);
             } else {
-                let mut values = BTreeMap::from([
-                    (Key::Cluster, Value::Cluster(ClusterSettings::new(now.wall))),
-                    (
-                        Key::NetworkSettings,
-                        Value::NetworkSettings(first_boot.network_settings),
-                    ),
-                ]);
-                self.cluster.keys.found(&mut self.cluster.store, now);
-                for (key, value) in first_boot.initial_values {
-                    match self.cluster.keys.seal_value(value) {
-                        Ok(value) => _ = values.insert(key, value),
-                        Err(error) => self
-                            .outbox
-                            .warn(format!("skipped the initial record {key:?}: {error}")),
-                    }
-                }
-                let values = values
-                    .into_iter()
-                    .map(|(key, value)| (key, Some(value)))
-                    .collect();
-                self.cluster.store.write(values, Term::ZERO, now);
+                let admission = founder_admission(&boot, now);
+                initial_values.push((Key::Admission(boot.node), Value::Admission(admission)));
+                self.found_cluster(network_settings, initial_values, now);
             }
+
             // The leader writes a worker's spec when it admits the worker.
-            if !self.cluster.is_worker(me) {
-                let node_spec = NodeSpec {
-                    availability: first_boot.availability,
-                    labels: first_boot.labels,
-                    ..NodeSpec::new(me)
+            if !self.cluster.is_worker(boot.node) {
+                let spec = NodeSpec {
+                    availability,
+                    labels,
+                    ..NodeSpec::new(boot.node)
                 };
-                self.cluster.store.write(
-                    vec![(Key::NodeSpec(me), Some(Value::NodeSpec(node_spec)))],
-                    Term::ZERO,
-                    now,
-                );
+                let change = (Key::NodeSpec(boot.node), Some(Value::NodeSpec(spec)));
+                self.cluster.store.write(vec![change], Term::ZERO, now);
             }
         }
+
         // The initial state is written atomically. A partial write could lose the cluster key,
         // which no other node has yet.
         while let Some(output) = self.cluster.store.poll_output() {
@@ -235,28 +226,76 @@ impl Core {
         }
         self.cluster
             .members
-            .persist_generation(generation, writes, &mut self.outbox);
+            .persist_generation(state.generation, writes, &mut self.outbox);
+
+        joined_members
+    }
+
+    /// Writes the first records of a new cluster. `initial_values` are in plaintext, and take
+    /// precedence over the default settings.
+    fn found_cluster(
+        &mut self,
+        network_settings: NetworkSettings,
+        initial_values: Vec<(Key, Value)>,
+        now: Now,
+    ) {
+        self.cluster.keys.found(&mut self.cluster.store, now);
+
+        let mut values = BTreeMap::from([
+            (Key::Cluster, Value::Cluster(ClusterSettings::new(now.wall))),
+            (
+                Key::NetworkSettings,
+                Value::NetworkSettings(network_settings),
+            ),
+        ]);
+        for (key, value) in initial_values {
+            match self.cluster.keys.seal_value(value) {
+                Ok(sealed) => {
+                    values.insert(key, sealed);
+                }
+                Err(error) => self
+                    .outbox
+                    .warn(format!("skipped the initial record {key:?}: {error}")),
+            }
+        }
+
+        let changes = values
+            .into_iter()
+            .map(|(key, value)| (key, Some(value)))
+            .collect();
+        self.cluster.store.write(changes, Term::ZERO, now);
+    }
+
+    /// Passes the stored records, run permits and members to the components, and runs them.
+    fn start_components(
+        &mut self,
+        members: Vec<MemberEntry>,
+        permits: BTreeMap<TaskId, u64>,
+        now: Now,
+    ) {
         self.refresh_keys();
+
         // The local tasks' networks depend on the description.
         self.description.write(&mut self.cluster.store, now);
-        self.update_role(me, now);
+        self.update_role(self.cluster.me(), now);
+
         // To the other components, every record is new. This includes the tombstone of a task that
         // may still have a container here.
-        let keys: Vec<Key> = self
-            .cluster
-            .store
-            .records()
-            .map(|record| record.key.clone())
-            .collect();
-        keys.into_iter()
-            .for_each(|key| self.on_record_changed(key, now));
+        let records = self.cluster.store.records();
+        let keys: Vec<Key> = records.map(|record| record.key.clone()).collect();
+        for key in keys {
+            self.on_record_changed(key, now);
+        }
+
         self.local
             .assign_changed(&self.cluster.store, &self.cluster.specs, now);
         for (task, until) in permits {
             self.local.worker.restore_permit(task, MonoTime(until), now);
         }
-        self.cluster.members.restore(seeds, now.mono);
+
+        self.cluster.members.restore(members, now.mono);
         self.cluster.inherit_voter_set(&mut self.outbox, now.mono);
+
         // The data plane starts with an empty route table and reports when it has applied it.
         self.outbox.push_now(Effect::Publish {
             version: 0,
@@ -266,34 +305,70 @@ impl Core {
     }
 }
 
+fn membership_config(timing: &Timing) -> peer_membership::Config {
+    peer_membership::Config {
+        probe_period: timing.probe_period,
+        probe_rtt: timing.probe_rtt,
+        suspect_to_down: timing.suspect_to_down,
+    }
+}
+
+fn lease_timing(timing: &Timing) -> peer_lease::Timing {
+    peer_lease::Timing {
+        grant_duration: timing.lease_grant_duration,
+        lease_duration: timing.lease_hold_duration,
+        renew_interval: timing.lease_renew_interval,
+    }
+}
+
+/// Returns the admission of the node that creates a cluster. That node admits itself.
+fn founder_admission(boot: &Boot, now: Now) -> Admission {
+    Admission {
+        node: boot.node,
+        role: Role::Full,
+        keys: NodeKeys {
+            signing: boot.signing_key,
+            encryption: peer_crypto::encryption_public_key(&boot.secrets.encryption_key),
+        },
+        hostname: boot.hostname.clone(),
+        admitted_by: boot.node,
+        token: None,
+        source: None,
+        admitted: now.wall,
+    }
+}
+
 /// Returns the persisted lease state, or the initial one on the first start.
 fn read_lease_state(boot: &Boot) -> Result<DurableState, BootError> {
     if let Some(durable) = read_value(boot, disk::LEASE, "lease state")? {
         return Ok(durable);
     }
+    let Some(first_boot) = &boot.first_boot else {
+        return Err(BootError::MissingLeaseState);
+    };
+
     // The founder is the only voter at first. A joining node starts with an empty set and learns
     // the current set from replicated records.
     let mut voter_set = VoterSet::initial(boot.node);
-    if boot
-        .first_boot
-        .as_ref()
-        .ok_or(BootError::MissingLeaseState)?
-        .members
-        .is_some()
-    {
+    let is_joining = first_boot.members.is_some();
+    if is_joining {
         voter_set.voters.clear();
     }
     Ok(DurableState::new(voter_set))
 }
 
+/// Decodes the persisted value of `key`, if there is one. `name` describes the value in an error.
 fn read_value<T: serde::de::DeserializeOwned>(
     boot: &Boot,
     key: &[u8],
     name: &'static str,
 ) -> Result<Option<T>, BootError> {
-    let bytes = boot.durable.get(key);
-    bytes
-        .map(|b| codec::decode(b, limits::MAX_MESSAGE_BYTES))
-        .transpose()
-        .map_err(|reason| BootError::Value { name, reason })
+    let Some(bytes) = boot.durable.get(key) else {
+        return Ok(None);
+    };
+
+    match codec::decode(bytes, limits::MAX_MESSAGE_BYTES) {
+        Ok(value) => Ok(Some(value)),
+        Err(reason) => Err(BootError::Value { name, reason }),
+    }
 }
