@@ -1,8 +1,10 @@
 //! The rules for reading disk pressure records in a cluster with older agents.
 //!
-//! An agent of protocol version 1 cannot delete a record that it wrote before a downgrade. As a full
-//! node, it also refuses the record from a worker, which would block the worker's later records.
-//! A record is therefore written and obeyed only while its node can also delete it.
+//! An agent of protocol version 1 does not support the record. After a downgrade, it cannot delete
+//! the record that it wrote earlier. As a full node, it also refuses the record from a worker,
+//! which would block the worker's later records.
+//!
+//! Invariant: a record is written and obeyed only while its node can also delete it.
 
 use super::{ClusterState, StoreExt};
 use peer_model::disk::{DISK_PRESSURE, DiskSpace};
@@ -20,17 +22,24 @@ impl ClusterState {
 
     /// Returns whether the node supports the record, and all nodes accept it from that node.
     pub fn can_report_disk_pressure(&self, node: NodeId) -> bool {
-        let supports = |node| {
-            self.store
-                .description(node)
-                .map(|d| d.protocol.max >= DISK_PRESSURE.since)
-        };
-        // A full node without a description has not started yet.
-        let all_accept = || {
-            self.full_nodes()
-                .into_iter()
-                .all(|full_node| supports(full_node) != Some(false))
-        };
-        supports(node) == Some(true) && (!self.is_worker(node) || all_accept())
+        if self.supports_disk_pressure(node) != Some(true) {
+            return false;
+        }
+
+        // Records from full nodes are not filtered, so every node accepts them.
+        if !self.is_worker(node) {
+            return true;
+        }
+
+        // A full node without a description has not started yet, so it refuses nothing.
+        self.full_nodes()
+            .into_iter()
+            .all(|full_node| self.supports_disk_pressure(full_node) != Some(false))
+    }
+
+    /// Returns whether the node's agent supports the record, or `None` if it has no description.
+    fn supports_disk_pressure(&self, node: NodeId) -> Option<bool> {
+        let description = self.store.description(node)?;
+        Some(description.protocol.max >= DISK_PRESSURE.since)
     }
 }

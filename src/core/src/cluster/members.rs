@@ -1,4 +1,11 @@
-//! The member list: the failure detector's view, combined with the removals by operators.
+//! The member list: the failure detector's view, combined with the removals by operators. Messages
+//! to members are sent through this module, because it has their addresses.
+//!
+//! # Invariants
+//!
+//! - The set of removed nodes only grows. Each of them, except this node, is banned exactly once
+//!   in each generation.
+//! - No other node sees this node's generation number before that number is durable.
 
 use crate::disk;
 use crate::io::{Effect, PersistId};
@@ -26,6 +33,7 @@ pub struct Members {
     /// The write of the generation number. Gossip is held back until this write is durable, so that
     /// other nodes never see a number that a crash could reuse.
     generation_persist: PersistId,
+    /// The nodes that were removed from the cluster, possibly including this node.
     removed: BTreeSet<NodeId>,
     /// Members that rejected this node because it was removed from the cluster. Each of them has
     /// stored the removal record.
@@ -36,7 +44,9 @@ pub struct Members {
     liveness_changed: BTreeSet<NodeId>,
     /// False until the persisted member table has been loaded.
     is_restored: bool,
+    /// How often this node has suspected another member.
     suspicions: u64,
+    /// How often a suspected member turned out to be alive.
     refuted: u64,
 }
 
@@ -72,7 +82,9 @@ impl Members {
     /// Sets whether a node is a worker. Returns true if that is a change.
     pub fn set_worker(&mut self, node: NodeId, is_worker: bool) -> bool {
         let changed = self.detector.set_worker(node, is_worker);
-        self.liveness_changed.extend(changed.then_some(node));
+        if changed {
+            self.liveness_changed.insert(node);
+        }
         changed
     }
 
@@ -92,7 +104,7 @@ impl Members {
         if node == self.me {
             Some(self.addr)
         } else {
-            self.detector.member(node).map(|m| m.addr)
+            self.detector.member(node).map(|member| member.addr)
         }
     }
 
@@ -110,13 +122,13 @@ impl Members {
     /// Returns the other members that are alive or suspect, sorted by id.
     pub fn reachable(&self) -> impl Iterator<Item = NodeId> {
         self.others()
-            .filter(|m| m.liveness <= Liveness::Suspect)
-            .map(|m| m.node)
+            .filter(|member| member.liveness <= Liveness::Suspect)
+            .map(|member| member.node)
     }
 
     /// Returns this node and the other members that have not been removed.
     pub fn ids(&self) -> impl Iterator<Item = NodeId> {
-        self.others().map(|m| m.node).chain([self.me])
+        self.others().map(|member| member.node).chain([self.me])
     }
 
     /// Returns a node's liveness. Another node that is unknown or removed counts as down.
@@ -126,7 +138,7 @@ impl Members {
         } else {
             self.detector
                 .member(node)
-                .map_or(Liveness::Down, |m| m.liveness)
+                .map_or(Liveness::Down, |member| member.liveness)
         }
     }
 
@@ -143,12 +155,8 @@ impl Members {
 
     /// Returns true if a majority of the voters is alive or suspect.
     pub fn has_quorum(&self, voter_set: &VoterSet) -> bool {
-        voter_set.is_majority(
-            voter_set
-                .voters
-                .iter()
-                .filter(|voter| self.is_reachable(**voter)),
-        )
+        let voters = voter_set.voters.iter();
+        voter_set.is_majority(voters.filter(|voter| self.is_reachable(**voter)))
     }
 
     /// Returns how often this node has suspected another member.
@@ -164,8 +172,13 @@ impl Members {
     /// Records a liveness change that the failure detector has reported.
     pub fn liveness_changed(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness) {
         self.liveness_changed.insert(node);
-        self.suspicions += u64::from(to == Liveness::Suspect && from != Some(Liveness::Suspect));
-        self.refuted += u64::from(to == Liveness::Alive && from == Some(Liveness::Suspect));
+
+        let was_suspect = from == Some(Liveness::Suspect);
+        match to {
+            Liveness::Suspect if !was_suspect => self.suspicions += 1,
+            Liveness::Alive if was_suspect => self.refuted += 1,
+            _ => {}
+        }
     }
 
     /// Passes the members that were added, removed or changed to the lease. Returns true if there
@@ -173,11 +186,16 @@ impl Members {
     pub fn update_lease(&mut self, lease: &mut Lease, now: MonoTime) -> bool {
         let mut changed = std::mem::take(&mut self.liveness_changed);
         changed.append(&mut self.detector.take_added_or_removed());
-        if !changed.is_empty() {
-            let liveness = |node: NodeId| self.address(node).map(|_| self.liveness(node));
-            lease.update_members(changed.iter().map(|node| (*node, liveness(*node))), now);
+        if changed.is_empty() {
+            return false;
         }
-        !changed.is_empty()
+
+        let updates = changed.into_iter().map(|node| {
+            let is_member = self.address(node).is_some();
+            (node, is_member.then(|| self.liveness(node)))
+        });
+        lease.update_members(updates, now);
+        true
     }
 
     /// Returns true if the node is known to be removed from the cluster.
@@ -204,14 +222,15 @@ impl Members {
     /// be durable, because a node that removed itself treats the returned record as an
     /// acknowledgement.
     pub fn ban_removed(&mut self, store: &Store, outbox: &mut Outbox) {
-        if !self.not_yet_banned.is_empty() {
-            let nodes = std::mem::take(&mut self.not_yet_banned).into_iter();
-            outbox.push(Effect::Ban(
-                nodes
-                    .map(|node| (node, self.removal_record(node, store)))
-                    .collect(),
-            ));
+        if self.not_yet_banned.is_empty() {
+            return;
         }
+
+        let removal_records = std::mem::take(&mut self.not_yet_banned)
+            .into_iter()
+            .map(|node| (node, self.removal_record(node, store)))
+            .collect();
+        outbox.push(Effect::Ban(removal_records));
     }
 
     /// Returns the encoded removal record of each other node that was removed.
@@ -224,12 +243,14 @@ impl Members {
     /// Returns the encoded removal record of a node, or an equivalent if it has been collected.
     fn removal_record(&self, node: NodeId, store: &Store) -> Vec<u8> {
         let key = Key::NodeSpec(node);
-        if let Some(record) = store
-            .record(&key)
-            .filter(|record| record.value.is_some() && record.is_final())
+        if let Some(record) = store.record(&key)
+            && record.value.is_some()
+            && record.is_final()
         {
             return codec::encode(record);
         }
+
+        // The removed node checks only the key and the value, so the other fields are placeholders.
         let value = Some(Value::NodeSpec(NodeSpec {
             removed: true,
             ..NodeSpec::new(node)
@@ -280,11 +301,13 @@ impl Members {
         now: MonoTime,
     ) {
         use LeaseMessage::{Accepted, Propose, Renew, Renewed};
+
+        let Some(addr) = self.address(to) else { return };
         let is_renewal = matches!(
             message,
             Propose { .. } | Accepted { .. } | Renew { .. } | Renewed { .. }
         );
-        let Some(addr) = self.address(to) else { return };
+
         let output = if to == self.me {
             GatedOutput::Loopback(message)
         } else {
@@ -296,6 +319,7 @@ impl Members {
                 bytes,
             })
         };
+
         if is_renewal {
             outbox.push_renewal(output, now)
         } else {

@@ -2,6 +2,13 @@
 //!
 //! Almost every component reads this state. A function that only reads takes `&ClusterState`. A
 //! function that writes takes the parts that it needs, or documents which parts it writes.
+//!
+//! # Invariants
+//!
+//! - A removal is final: a node that was removed never counts as a member again.
+//! - A worker counts neither towards a quorum nor as the leader, even while an outdated voter set
+//!   or record still names it.
+//! - This node considers itself the leader only while it holds the lease.
 
 mod conflicts;
 mod disk_pressure;
@@ -70,20 +77,18 @@ impl ClusterState {
             Key::NodeDescription(node),
             Key::NodeSpec(node),
         ];
-        keys.iter().any(|key| self.store.get(key).is_some()) && !self.members.is_removed(node)
+        let has_record = keys.iter().any(|key| self.store.get(key).is_some());
+        has_record && !self.members.is_removed(node)
     }
 
     /// Returns a node's role. Another node whose admission has not arrived counts as a full node,
     /// because the transport gives no link to an unlisted worker.
     pub fn role(&self, node: NodeId) -> Role {
-        let fallback = if node == self.me() {
-            self.initial_role
-        } else {
-            Role::Full
-        };
-        self.store
-            .admission(node)
-            .map_or(fallback, |admission| admission.role)
+        match self.store.admission(node) {
+            Some(admission) => admission.role,
+            None if node == self.me() => self.initial_role,
+            None => Role::Full,
+        }
     }
 
     /// Returns true if the node has the worker role.
@@ -108,27 +113,37 @@ impl ClusterState {
     /// Passes a node's role to the failure detector, the lease and the store. Returns true if the
     /// role has changed.
     pub fn update_role(&mut self, node: NodeId, outbox: &mut Outbox, now: MonoTime) -> bool {
-        let is_worker = self.is_worker(node);
-        if self.members.is_removed(node) || !self.members.set_worker(node, is_worker) {
+        if self.members.is_removed(node) {
             return false;
         }
+
+        let is_worker = self.is_worker(node);
+        let has_changed = self.members.set_worker(node, is_worker);
+        if !has_changed {
+            return false;
+        }
+
         self.lease.set_worker(node, is_worker, now);
         if node == self.me() {
             self.store.set_relaying(!is_worker);
         }
+
+        // The node may have been the last voter that was a full node.
         if self.lease.voter_set().voters.contains(&node) {
             self.inherit_voter_set(outbox, now);
         }
         true
     }
 
-    /// Returns true if a majority of the voters satisfies `condition`. A voter that was demoted does
-    /// not count.
+    /// Returns true if a majority of the voters satisfies `condition`. A voter that was demoted
+    /// does not count.
     pub fn is_quorum(&self, condition: impl Fn(NodeId) -> bool) -> bool {
         let voter_set = self.lease.voter_set();
-        let counts =
-            |voter: &&NodeId| !self.members.detector.is_worker(**voter) && condition(**voter);
-        voter_set.is_majority(voter_set.voters.iter().filter(counts))
+        let full_voters = voter_set
+            .voters
+            .iter()
+            .filter(|voter| !self.members.detector.is_worker(**voter));
+        voter_set.is_majority(full_voters.filter(|voter| condition(**voter)))
     }
 
     /// Returns true if a majority of the voters is alive or suspect.
@@ -139,37 +154,50 @@ impl ClusterState {
     /// Returns the leader as far as this node knows. The leader is the node to which this node has
     /// granted the lease, or else the leader that wrote the voter set record.
     pub fn leader(&self, now: MonoTime) -> Option<(NodeId, Term)> {
-        let recorded = || match self.store.record(&Key::VoterSet) {
-            Some(record) if record.stamp.term != Term::ZERO => {
-                Some((record.stamp.term.node, record.stamp.term))
-            }
-            _ => None,
-        };
-        let leader = self
-            .lease
-            .leader(now)
-            .or_else(recorded)
-            .filter(|(node, _)| !self.members.detector.is_worker(*node))?;
-        if leader.0 == self.me() {
-            return self.lease.held_term(now).map(|term| (self.me(), term));
+        let (node, term) = self.lease.leader(now).or_else(|| self.recorded_leader())?;
+        if self.members.detector.is_worker(node) {
+            return None;
         }
+
+        if node == self.me() {
+            return self.lease.held_term(now).map(|term| (node, term));
+        }
+
         // A leader cannot keep its lease if it is down or there is no quorum to renew it.
-        (self.members.is_reachable(leader.0) && self.has_quorum()).then_some(leader)
+        if !self.members.is_reachable(node) || !self.has_quorum() {
+            return None;
+        }
+
+        Some((node, term))
     }
 
-    /// Returns true if `node` has stored this node's writes up to `seq`. A member that rejects this
-    /// node as removed has stored the removal record. If this node wrote that record, the record
-    /// was this node's last write, so the rejection acts as an acknowledgement.
+    /// Returns the leader that wrote the voter set record. Every new leader rewrites that record,
+    /// so a node that is not a voter learns the leader from it.
+    fn recorded_leader(&self) -> Option<(NodeId, Term)> {
+        let term = self.store.record(&Key::VoterSet)?.stamp.term;
+        (term != Term::ZERO).then_some((term.node, term))
+    }
+
+    /// Returns true if `node` has stored this node's writes up to `seq`.
     pub fn is_stored_on(&self, node: NodeId, seq: u64) -> bool {
-        let removal = || {
-            self.store
-                .record(&Key::NodeSpec(self.me()))
-                .filter(|_| self.store.node_spec(self.me()).removed)
+        // A member that has stored this node's removal sends no more acknowledgements. It rejects
+        // this node instead, and that rejection acknowledges the removal.
+        if self.members.was_rejected_by(node) && self.has_removed_itself_by(seq) {
+            return true;
+        }
+
+        self.store.peer_has_writes(node, self.me(), seq)
+    }
+
+    /// Returns true if this node wrote its own removal with a sequence number of at most `seq`.
+    /// That record is the last write of a node that removes itself.
+    fn has_removed_itself_by(&self, seq: u64) -> bool {
+        let me = self.me();
+        let Some(record) = self.store.record(&Key::NodeSpec(me)) else {
+            return false;
         };
-        let is_covered = |removal: &Record| removal.stamp.author == self.me() && removal.seq <= seq;
-        let acked_by_rejection =
-            self.members.was_rejected_by(node) && removal().is_some_and(is_covered);
-        acked_by_rejection || self.store.peer_has_writes(node, self.me(), seq)
+
+        self.store.node_spec(me).removed && record.stamp.author == me && record.seq <= seq
     }
 
     /// Returns true if a majority of the voters is known to have `author`'s writes up to `seq`.
@@ -180,69 +208,83 @@ impl ClusterState {
     /// Returns a node's addresses on the ingress network, or `None` if it cannot use that network.
     pub fn ingress_of(&self, node: NodeId) -> Option<Ingress> {
         let id = ObjectId::ingress(self.id);
-        let (network, subnet) = (
-            self.store.description(node)?.network.available()?,
-            self.store.subnet(id)?.prefix,
-        );
+        let network = self.store.description(node)?.network.available()?;
+        let subnet = self.store.subnet(id)?.prefix;
         let block = (*self.store.node_blocks(node)?.blocks.get(&id)?)?;
-        (subnet.contains(&block) && network.overlapping_route(subnet).is_none())
-            .then(|| Ingress::new(subnet, block))
+
+        // The block may still belong to an earlier subnet.
+        if !subnet.contains(&block) {
+            return None;
+        }
+
+        // The machine already uses these addresses for something else.
+        if network.overlapping_route(subnet).is_some() {
+            return None;
+        }
+
+        Some(Ingress::new(subnet, block))
     }
 
     /// Returns the records that the address allocator reads.
     pub fn allocator_input(&self) -> AllocatorInput<'_> {
-        let node_input = |id: NodeId| {
-            let description = self
-                .store
-                .description(id)
-                .filter(|_| !self.members.is_removed(id))?;
-            let (hostname, address) = (description.hostname.as_str(), description.addr.ip());
-            let (network, attachments) =
-                (description.network.available(), self.store.attachments(id));
-            Some((
-                id,
-                NodeInput {
-                    hostname,
-                    address,
-                    network,
-                    attachments,
-                },
-            ))
-        };
-        let (mut blocks, mut virtual_ips) = (BTreeMap::new(), BTreeMap::new());
-        for value in self.store.address_values() {
+        let store = &self.store;
+
+        let mut blocks = BTreeMap::new();
+        let mut virtual_ips = BTreeMap::new();
+        for value in store.address_values() {
             match value {
-                Value::NodeBlocks(record) => _ = blocks.insert(record.node, record),
-                Value::VirtualIps(record) => _ = virtual_ips.insert(record.service, record),
+                Value::NodeBlocks(record) => {
+                    blocks.insert(record.node, record);
+                }
+                Value::VirtualIps(record) => {
+                    virtual_ips.insert(record.service, record);
+                }
                 _ => {}
             }
         }
+
+        let ingress_subnet = store
+            .custom_ingress()
+            .and_then(|ingress| NetworkSpec::parse(&ingress.spec_json).ok()?.subnet);
+        let networks = store
+            .objects(ObjectKind::Network)
+            .filter(|network| !is_node_local(&network.spec_json))
+            .collect();
+        let subnets = store
+            .subnets()
+            .map(|subnet| (subnet.network, subnet))
+            .collect();
+        let nodes = store
+            .nodes()
+            .into_iter()
+            .filter_map(|node| Some((node, self.allocator_node(node)?)))
+            .collect();
+
         AllocatorInput {
             ingress: ObjectId::ingress(self.id),
-            ingress_subnet: self
-                .store
-                .custom_ingress()
-                .and_then(|ingress| NetworkSpec::parse(&ingress.spec_json).ok()?.subnet),
-            settings: self.store.network_settings(),
-            networks: self
-                .store
-                .objects(ObjectKind::Network)
-                .filter(|o| !is_node_local(&o.spec_json))
-                .collect(),
-            subnets: self
-                .store
-                .subnets()
-                .map(|subnet| (subnet.network, subnet))
-                .collect(),
-            nodes: self
-                .store
-                .nodes()
-                .into_iter()
-                .filter_map(node_input)
-                .collect(),
+            ingress_subnet,
+            settings: store.network_settings(),
+            networks,
+            subnets,
+            nodes,
             blocks,
             virtual_ips,
         }
+    }
+
+    /// Returns the allocator's view of a node, or `None` if it was removed or has no description.
+    fn allocator_node(&self, node: NodeId) -> Option<NodeInput<'_>> {
+        if self.members.is_removed(node) {
+            return None;
+        }
+
+        let description = self.store.description(node)?;
+        Some(NodeInput {
+            hostname: description.hostname.as_str(),
+            address: description.addr.ip(),
+            network: description.network.available(),
+            attachments: self.store.attachments(node),
+        })
     }
 
     /// Passes the voter set record to the lease.
@@ -255,9 +297,11 @@ impl ClusterState {
     /// Removes another node from the members, the store's peers and the voters. Returns false if it
     /// was already removed.
     pub fn remove_node(&mut self, node: NodeId, outbox: &mut Outbox, now: MonoTime) -> bool {
-        if !self.members.remove(node) {
+        let is_newly_removed = self.members.remove(node);
+        if !is_newly_removed {
             return false;
         }
+
         self.store.forget_peer(node);
         self.lease.forget_voter(node, now);
         self.inherit_voter_set(outbox, now);
@@ -265,17 +309,21 @@ impl ClusterState {
     }
 
     /// Returns true if `bytes` is a record that removes this node, and its sender is a member.
-    /// `from` must be a full node. Trusting it is no extra risk, because it could write that record.
+    ///
+    /// `from` must be a full node. Trusting it adds no risk, because it could write that record.
     pub fn accept_removal_record(&mut self, from: NodeId, bytes: &[u8]) -> bool {
         let me = self.me();
         let Ok(record) = codec::decode::<Record>(bytes, MAX_MESSAGE_BYTES) else {
             return false;
         };
+
         let removes_me =
             matches!(&record.value, Some(Value::NodeSpec(spec)) if spec.id == me && spec.removed);
         if !removes_me || record.key != Key::NodeSpec(me) || self.members.is_removed(from) {
             return false;
         }
+
+        // If this node has the same record, the sender has in effect acknowledged it.
         if self.store.record(&record.key) == Some(&record) {
             self.members.record_rejection(from);
         }
@@ -283,35 +331,40 @@ impl ClusterState {
     }
 
     /// Makes one surviving full node the voter if all voters were removed or demoted, for example
-    /// when the only voter of a two-node cluster leaves. No voter remains to hand over its vote, and
-    /// no node can still hold the lease.
+    /// when the only voter of a two-node cluster leaves. No voter remains to hand over its vote,
+    /// and no node can still hold the lease.
     ///
     /// The survivor is the full node with the lowest id that is not down. After a restart, that
     /// includes the members that have not responded yet.
     pub fn inherit_voter_set(&mut self, outbox: &mut Outbox, now: MonoTime) {
-        if !self.members.is_restored()
-            || self.is_worker(self.me())
-            || self.members.is_removed(self.me())
-        {
+        // Without the member table, this node would wrongly appear to be the only survivor.
+        if !self.members.is_restored() {
             return;
         }
+        if !self.is_full_member(self.me()) {
+            return;
+        }
+
         // A later voter set may have arrived together with the removal.
         self.learn_voter_set(now);
-        let voters = &self.lease.voter_set().voters;
-        if voters.is_empty()
-            || !voters
-                .iter()
-                .all(|v| self.members.is_removed(*v) || self.is_worker(*v))
-        {
-            return;
-        }
-        let precedes_me = |node: NodeId| {
-            node < self.me() && self.members.is_present(node) && !self.is_worker(node)
-        };
-        if !self.members.ids().any(precedes_me) {
+
+        if self.has_lost_all_voters() && self.is_first_survivor() {
             outbox.warn("all voters were removed or demoted: this node forms a new voter set");
             self.lease.replace_removed_voters(now);
         }
+    }
+
+    /// Returns true if every voter was removed or demoted. An empty voter set does not count: it
+    /// means that this node has just joined and has not received the set yet.
+    fn has_lost_all_voters(&self) -> bool {
+        let voters = &self.lease.voter_set().voters;
+        !voters.is_empty() && voters.iter().all(|voter| !self.is_full_member(*voter))
+    }
+
+    /// Returns true if all full nodes with a lower id than this node's are down.
+    fn is_first_survivor(&self) -> bool {
+        let mut lower_ids = self.members.ids().filter(|node| *node < self.me());
+        lower_ids.all(|node| !self.members.is_present(node) || self.is_worker(node))
     }
 
     /// Updates the set of members whose lease messages serve as heartbeats, so that they need not
@@ -332,6 +385,7 @@ impl ClusterState {
         if !voters.contains(&self.me()) || !voters.contains(&leader) {
             return HeartbeatPeers::default();
         }
+
         let nodes = if leader == self.me() {
             voters
                 .iter()
@@ -341,6 +395,7 @@ impl ClusterState {
         } else {
             vec![leader]
         };
+
         let covers_all_members = self.members.reachable().all(|node| voters.contains(&node));
         HeartbeatPeers {
             nodes,

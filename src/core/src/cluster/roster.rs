@@ -1,4 +1,9 @@
-//! Publishing of the members' keys and roles to the transport.
+//! Publisher of the *roster*: the members' keys and roles, by which the transport authenticates
+//! connections.
+//!
+//! Invariant: the transport receives this node's own entry only after all earlier bans. That entry
+//! makes the transport of a new node accept unlisted nodes that a member has endorsed, and a
+//! removed node still has such an endorsement.
 
 use super::{ClusterState, StoreExt};
 use crate::io::Effect;
@@ -22,20 +27,23 @@ impl RosterPublisher {
     }
 
     /// Emits the changed entries. Call it after the bans for the same records have been queued.
-    ///
-    /// Other nodes' entries do not wait for the disk, so that a node with a failing disk still accepts
-    /// new members and refuses replaced keys. This node's entry follows the bans, because it makes
-    /// the transport of a new node accept endorsements.
     pub fn publish(&mut self, cluster: &ClusterState, outbox: &mut Outbox) {
-        let changed = std::mem::take(&mut self.changed)
-            .into_iter()
-            .filter(|node| !cluster.members.is_removed(*node));
-        let mut entries: BTreeMap<_, _> = changed
-            .filter_map(|node| Some((node, cluster.store.roster_entry(node)?)))
-            .collect();
+        let mut entries = BTreeMap::new();
+        for node in std::mem::take(&mut self.changed) {
+            if !cluster.members.is_removed(node)
+                && let Some(entry) = cluster.store.roster_entry(node)
+            {
+                entries.insert(node, entry);
+            }
+        }
+
+        // The bans wait for the disk, so this node's entry must wait too.
         if let Some(own) = entries.remove_entry(&cluster.me()) {
             outbox.push(Effect::Roster([own].into()));
         }
+
+        // The other entries do not wait, so that a node with a failing disk still accepts new
+        // members and refuses replaced keys.
         if !entries.is_empty() {
             outbox.push_now(Effect::Roster(entries));
         }
