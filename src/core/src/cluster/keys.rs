@@ -1,9 +1,16 @@
 //! The cluster keys as this node sees them: which are granted to it, and which one is current.
 //!
-//! Every key has an immutable record under its own id, so neither a change of leader nor a
-//! partition can overwrite a key. The leader's part is in `leader::key_rotation`.
+//! A *grant* is a cluster key that is encrypted to one node's public key. A key's record holds the
+//! grants for the nodes that existed when the key was created. A node that joins or is promoted
+//! later gets its grant in a separate record. The leader's part is in `leader::key_rotation`.
 //!
-//! Invariant: a worker has no cluster key in memory.
+//! # Invariants
+//!
+//! - Every key has an immutable record under its own id, so neither a change of leader nor a
+//!   partition can overwrite a key.
+//! - A worker has no cluster key in memory.
+//! - A key is granted only to a member whose admission as a full node the leader has confirmed.
+//! - [`ClusterState::seal`] fails while a removed or demoted node may have the current key.
 
 use super::{ClusterState, StoreExt};
 use crate::io::RequestError;
@@ -22,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The keys that this node has, and its secrets.
 pub struct ClusterKeys {
     me: NodeId,
+    /// The private key that opens this node's grants.
     encryption_key: [u8; 32],
     /// Generates secrets. The seed of the core's shared generator is not secret.
     rng: ChaCha20Rng,
@@ -49,18 +57,17 @@ impl ClusterKeys {
     pub fn found(&mut self, store: &mut Store, now: Now) {
         let key = self.create(1, &BTreeMap::new(), BTreeSet::new());
         self.keyring.set_current(Some(key.id));
-        let token = self
-            .new_metrics_token()
-            .ok()
-            .map(|token| (Key::MetricsToken, Some(Value::MetricsToken(token))));
-        let changes = [(Key::ClusterKey(key.id), Some(Value::ClusterKey(key)))]
-            .into_iter()
-            .chain(token);
-        store.write(changes.collect(), Term::ZERO, now);
+
+        let mut changes = vec![(Key::ClusterKey(key.id), Some(Value::ClusterKey(key)))];
+        if let Ok(token) = self.new_metrics_token() {
+            changes.push((Key::MetricsToken, Some(Value::MetricsToken(token))));
+        }
+        store.write(changes, Term::ZERO, now);
     }
 
     /// Generates a key, and returns its record. The record has grants for this node and for
-    /// `recipients`, and contains all keys that this node has.
+    /// `recipients`, and contains all keys that this node has. The `excluded` nodes must never get
+    /// a grant of the key.
     pub fn create(
         &mut self,
         generation: u64,
@@ -68,19 +75,23 @@ impl ClusterKeys {
         excluded: BTreeSet<NodeId>,
     ) -> ClusterKey {
         let secret = ClusterSecret::new(self.rng.random());
+
         let mut recipients = recipients.clone();
         recipients.insert(self.me, encryption_public_key(&self.encryption_key));
-        let grants = recipients
-            .iter()
-            .filter_map(|(node, key)| Some((*node, secret.grant(key, &mut self.rng)?)));
-        let (older_ids, older_keys) = (self.keyring.ids(), self.keyring.export(&secret));
+        let mut grants = BTreeMap::new();
+        for (node, public_key) in &recipients {
+            if let Some(grant) = secret.grant(public_key, &mut self.rng) {
+                grants.insert(*node, grant);
+            }
+        }
+
         let key = ClusterKey {
             id: secret.id(),
             generation,
-            grants: grants.collect(),
+            grants,
             excluded,
-            older_ids,
-            older_keys,
+            older_ids: self.keyring.ids(),
+            older_keys: self.keyring.export(&secret),
         };
         self.keyring.insert(secret);
         key
@@ -120,25 +131,41 @@ impl ClusterKeys {
             self.keyring = Keyring::default();
             return;
         }
+
         for key in store.cluster_keys() {
-            if self.keyring.get(key.id).is_none()
-                && let Some(grant) = find_grant(key, self.me, store)
-                && let Ok(secret) = ClusterSecret::from_grant(key.id, grant, &self.encryption_key)
-            {
-                self.keyring.insert(secret);
-            }
-            // A missing key is reported when a value needs it.
-            if key
-                .older_ids
-                .iter()
-                .any(|id| self.keyring.get(*id).is_none())
-                && !is_injected(Bug::IgnoresOlderKeys)
-            {
-                _ = self.keyring.import(&key.older_keys);
-            }
+            self.open_grant(key, store);
+            self.import_older_keys(key);
         }
+
         self.keyring
             .set_current(current_key(store).map(|key| key.id));
+    }
+
+    /// Adds `key` to the keyring if it is missing there and this node has a valid grant of it.
+    fn open_grant(&mut self, key: &ClusterKey, store: &Store) {
+        if self.has_key(key.id) {
+            return;
+        }
+
+        if let Some(grant) = find_grant(key, self.me, store)
+            && let Ok(secret) = ClusterSecret::from_grant(key.id, grant, &self.encryption_key)
+        {
+            self.keyring.insert(secret);
+        }
+    }
+
+    /// Adds the older keys that are sealed in the record of `key`, if any of them is missing.
+    fn import_older_keys(&mut self, key: &ClusterKey) {
+        let lacks_older_key = key.older_ids.iter().any(|id| !self.has_key(*id));
+        if lacks_older_key && !is_injected(Bug::IgnoresOlderKeys) {
+            // A failure is not reported here, but when a value needs the missing key.
+            _ = self.keyring.import(&key.older_keys);
+        }
+    }
+
+    /// Returns true if this node has the key `id`.
+    pub fn has_key(&self, id: KeyId) -> bool {
+        self.keyring.get(id).is_some()
     }
 }
 
@@ -162,36 +189,47 @@ pub fn requested_generation(store: &Store) -> u64 {
 
 /// Returns the nodes that have a grant of `key`.
 pub fn grantees<'a>(key: &'a ClusterKey, store: &'a Store) -> impl Iterator<Item = NodeId> + 'a {
-    key.grants.keys().copied().chain(
-        store
-            .key_grants()
-            .filter(|(id, _)| *id == key.id)
-            .map(|(_, node)| node),
-    )
+    let later_grantees = store
+        .key_grants()
+        .filter(|(id, _)| *id == key.id)
+        .map(|(_, node)| node);
+    key.grants.keys().copied().chain(later_grantees)
 }
 
+/// Returns a node's grant of `key`, from the key's own record or from a later one.
 fn find_grant<'a>(key: &'a ClusterKey, node: NodeId, store: &'a Store) -> Option<&'a KeyGrant> {
-    let later_grant = || {
-        if let Value::KeyGrant(g) = store.get(&Key::KeyGrant(key.id, node))? {
-            Some(g)
-        } else {
-            None
-        }
-    };
-    key.grants.get(&node).or_else(later_grant)
+    if let Some(grant) = key.grants.get(&node) {
+        return Some(grant);
+    }
+
+    match store.get(&Key::KeyGrant(key.id, node))? {
+        Value::KeyGrant(grant) => Some(grant),
+        _ => None,
+    }
 }
 
 impl ClusterState {
-    /// Returns true if the current key must be replaced, because an operator has requested that, or
-    /// because a node that may have the key was removed or demoted.
+    /// Returns true if the current key must be replaced.
     pub fn is_key_rotation_due(&self) -> bool {
         let Some(key) = current_key(&self.store) else {
             return true;
         };
-        key.generation < requested_generation(&self.store)
-            || grantees(key, &self.store).any(|node| !self.is_full_member(node)) && !is_injected(Bug::NoRotationAfterDemotion)
-            // A node can have received a grant whose record was lost together with a leader.
-            || self.removed_full_nodes().any(|node| !key.excluded.contains(&node))
+
+        // An operator has requested a newer key.
+        if key.generation < requested_generation(&self.store) {
+            return true;
+        }
+
+        // A node that has the key was removed or demoted.
+        let has_former_grantee = grantees(key, &self.store).any(|node| !self.is_full_member(node));
+        if has_former_grantee && !is_injected(Bug::NoRotationAfterDemotion) {
+            return true;
+        }
+
+        // A removed node may have the key even without a known grant: the grant's record can have
+        // been lost together with a leader. Only a key that excludes the node is safe.
+        self.removed_full_nodes()
+            .any(|node| !key.excluded.contains(&node))
     }
 
     /// Returns true if the node is a full node and has not been removed.
@@ -204,7 +242,7 @@ impl ClusterState {
         self.members.removed().filter(|node| {
             self.store
                 .admission(*node)
-                .is_some_and(|a| a.role == Role::Full)
+                .is_some_and(|admission| admission.role == Role::Full)
         })
     }
 
@@ -212,11 +250,11 @@ impl ClusterState {
     /// node the leader has confirmed.
     pub fn grant_recipient(&self, node: NodeId) -> Option<PublicKey> {
         let is_confirmed = !self.store.record(&Key::Admission(node))?.is_proposal();
-        let admission = self
-            .store
-            .admission(node)
-            .filter(|_| is_confirmed && self.is_full_member(node))?;
-        Some(admission.keys.encryption)
+        if !is_confirmed || !self.is_full_member(node) {
+            return None;
+        }
+
+        Some(self.store.admission(node)?.keys.encryption)
     }
 
     /// Writes a grant of the key `id` for each of `nodes` that may get one and has none. Returns
@@ -225,56 +263,58 @@ impl ClusterState {
         let Some((key, secret)) = self.store.cluster_key(id).zip(self.keys.keyring.get(id)) else {
             return false;
         };
-        let needs_grant = |node: &&NodeId| {
-            !key.excluded.contains(node) && find_grant(key, **node, &self.store).is_none()
-        };
-        let recipients: Vec<_> = nodes
-            .iter()
-            .filter(needs_grant)
-            .filter_map(|node| Some((*node, self.grant_recipient(*node)?)))
-            .collect();
-        let grant = |(node, recipient): (NodeId, PublicKey)| {
-            Some((
-                Key::KeyGrant(id, node),
-                Some(Value::KeyGrant(
-                    secret.grant(&recipient, &mut self.keys.rng)?,
-                )),
-            ))
-        };
-        let changes = recipients.into_iter().filter_map(grant).collect();
-        !self.store.write(changes, Term::ZERO, now).is_empty()
+
+        let mut changes = Vec::new();
+        for &node in nodes {
+            if key.excluded.contains(&node) || find_grant(key, node, &self.store).is_some() {
+                continue;
+            }
+            let Some(recipient) = self.grant_recipient(node) else {
+                continue;
+            };
+
+            if let Some(grant) = secret.grant(&recipient, &mut self.keys.rng) {
+                changes.push((Key::KeyGrant(id, node), Some(Value::KeyGrant(grant))));
+            }
+        }
+
+        let written = self.store.write(changes, Term::ZERO, now);
+        !written.is_empty()
     }
 
     /// Grants this node's keys to a leader that lacks them. Ignores a request from any other node,
     /// because only the leader is certain to know of every demotion.
     pub fn handle_key_grant_request(&mut self, from: NodeId, now: Now) {
-        if self
+        let is_from_leader = self
             .leader(now.mono)
-            .is_some_and(|(leader, _)| leader == from)
-        {
-            let ids: Vec<KeyId> = self.store.cluster_keys().map(|key| key.id).collect();
-            ids.into_iter()
-                .for_each(|id| _ = self.grant_key(id, &[from], now));
+            .is_some_and(|(leader, _)| leader == from);
+        if !is_from_leader {
+            return;
+        }
+
+        let ids: Vec<KeyId> = self.store.cluster_keys().map(|key| key.id).collect();
+        for id in ids {
+            self.grant_key(id, &[from], now);
         }
     }
 
     /// Checks that new values can be sealed under a key that no former full node has.
     pub fn check_can_seal(&self) -> Result<(), RequestError> {
-        let has_key =
-            current_key(&self.store).is_some_and(|key| self.keys.keyring.get(key.id).is_some());
+        let has_key = current_key(&self.store).is_some_and(|key| self.keys.has_key(key.id));
         if !has_key {
             return Err(peer_crypto::SealError::NoKey.into());
         }
         if self.is_key_rotation_due() {
-            Err(RequestError::KeyRotationDue)
-        } else {
-            Ok(())
+            return Err(RequestError::KeyRotationDue);
         }
+
+        Ok(())
     }
 
     /// Seals a value under the current key. Opening it needs the same `context`.
     ///
     /// # Errors
+    ///
     /// Fails if this node lacks the current key, and while a rotation is due.
     pub fn seal(&mut self, context: &[u8], plaintext: &[u8]) -> Result<Sealed, RequestError> {
         self.check_can_seal()?;

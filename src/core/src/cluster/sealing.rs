@@ -1,7 +1,13 @@
 //! The sealed fields of records, and their conversion from and to plaintext.
 //!
-//! A sealed value is bound to its *context*: a secret or config to its id, and an environment or
-//! registry credentials to their service.
+//! To *seal* a value is to encrypt it under a *data key*, which is derived from the cluster key for
+//! that one value.
+//!
+//! # Invariants
+//!
+//! - A sealed value is bound to its *context*, and opens in no other: a secret or config to its id,
+//!   and an environment or registry credentials to their service.
+//! - A node receives data keys only for the live tasks that a leader has assigned to it.
 
 use super::keys::ClusterKeys;
 use super::{ClusterState, SpecCache};
@@ -51,7 +57,8 @@ pub fn into_text(plaintext: Vec<u8>) -> Result<String, SealError> {
 
 /// Returns a revision's spec with its environment, given the plaintext of [`Revision::env`].
 pub fn restore_env(revision: &Revision, plaintext: Vec<u8>) -> Result<String, SealError> {
-    spec::with_restored_env(&revision.spec_json, &into_text(plaintext)?).ok_or(SealError::Damaged)
+    let env_json = into_text(plaintext)?;
+    spec::with_restored_env(&revision.spec_json, &env_json).ok_or(SealError::Damaged)
 }
 
 /// Returns a revision's spec with its environment.
@@ -67,6 +74,7 @@ pub fn open_content(object: &Object, keyring: &Keyring) -> Result<Vec<u8>, SealE
     if object.data.is_empty() {
         return Ok(Vec::new());
     }
+
     keyring.open(&object_context(object.kind, object.id), &object.data)
 }
 
@@ -86,7 +94,8 @@ pub struct RevisionSealer<'a> {
 }
 
 impl RevisionSealer<'_> {
-    /// Returns the stored form of a spec whose environment is `env`, and that environment.
+    /// Seals the environment `env` of a spec. Returns the spec with a placeholder instead of the
+    /// environment, and the sealed environment.
     pub fn seal_spec(
         &self,
         spec_json: String,
@@ -95,64 +104,81 @@ impl RevisionSealer<'_> {
         if env.is_empty() {
             return Ok((spec_json, None));
         }
+
+        // The client has sent back a placeholder. Sealing it would lose the real environment.
         if spec::has_env_placeholder(env) {
-            let reason = "the spec was read from a node without the cluster key: read it again from a full node";
+            let reason = "the spec was read from a node without the cluster key: read it again \
+                from a full node";
             return Err(RequestError::invalid_field(
                 "TaskTemplate.ContainerSpec.Env",
                 reason,
             ));
         }
-        let sealed = self.seal(
-            &env_context(self.service),
-            &spec::env_json(env),
-            |revision| &revision.env,
-        )?;
-        Ok((
-            spec::with_env_placeholder(&spec_json, env, data_key_id(&sealed.0)?),
-            Some(sealed),
-        ))
+
+        let context = env_context(self.service);
+        let sealed = self.seal(&context, &spec::env_json(env), |revision| &revision.env)?;
+        let stored_spec = spec::with_env_placeholder(&spec_json, env, data_key_id(&sealed.0)?);
+        Ok((stored_spec, Some(sealed)))
     }
 
     /// Seals registry credentials.
     pub fn seal_auth(&self, auth: Option<String>) -> Result<Option<Sealed>, RequestError> {
-        auth.map(|auth| {
-            self.seal(&auth_context(self.service), &auth, |revision| {
-                &revision.registry_auth
-            })
-        })
-        .transpose()
+        let Some(auth) = auth else {
+            return Ok(None);
+        };
+
+        let context = auth_context(self.service);
+        let sealed = self.seal(&context, &auth, |revision| &revision.registry_auth)?;
+        Ok(Some(sealed))
     }
 
+    /// Seals `text`, unless `field` of a stored revision already holds it. That value is reused.
     fn seal(
         &self,
         context: &[u8],
         text: &str,
         field: fn(&Revision) -> &Option<Sealed>,
     ) -> Result<Sealed, RequestError> {
-        // A removed service of the same name may have had the same value before a rotation.
-        let service = self.store.service(self.service);
-        let own = self.store.revisions(self.service);
-        let own = own
-            .filter(|revision| service.is_some_and(|s| !s.is_revision_of_predecessor(revision.id)));
-        // After concurrent writes, there can be two candidates. The running tasks have the current one.
-        let current = service.and_then(|service| self.store.revision(service.id, service.current));
-        let is_same = |sealed: &&Sealed| {
-            sealed.0.len() == text.len() + Sealed::OVERHEAD
-                && self
-                    .keyring
-                    .open(context, sealed)
-                    .is_ok_and(|plaintext| plaintext == text.as_bytes())
-        };
-        if let Some(sealed) = current
-            .into_iter()
-            .chain(own)
-            .filter_map(|r| field(r).as_ref())
-            .find(is_same)
-        {
-            return Ok(sealed.clone());
+        for revision in self.reusable_revisions() {
+            if let Some(sealed) = field(revision)
+                && self.opens_to(sealed, context, text)
+            {
+                return Ok(sealed.clone());
+            }
         }
+
         self.can_seal.clone()?;
         Ok(self.keyring.seal(context, text.as_bytes(), NO_RANDOMNESS)?)
+    }
+
+    /// Returns the revisions whose sealed values may be reused, the preferred one first.
+    fn reusable_revisions(&self) -> Vec<&Revision> {
+        let Some(service) = self.store.service(self.service) else {
+            return Vec::new();
+        };
+
+        // After concurrent writes, two sealed values can have the same plaintext. The running tasks
+        // have that of the current revision.
+        let current = self.store.revision(service.id, service.current);
+
+        // A removed service of the same name may have sealed the same value before a rotation.
+        let own = self
+            .store
+            .revisions(self.service)
+            .filter(|revision| !service.is_revision_of_predecessor(revision.id));
+
+        current.into_iter().chain(own).collect()
+    }
+
+    /// Returns true if `text` is the plaintext of `sealed`.
+    fn opens_to(&self, sealed: &Sealed, context: &[u8], text: &str) -> bool {
+        // Comparing the lengths first avoids most decryptions.
+        if sealed.0.len() != text.len() + Sealed::OVERHEAD {
+            return false;
+        }
+
+        let plaintext = self.keyring.open(context, sealed);
+        plaintext.is_ok_and(|plaintext| plaintext == text.as_bytes())
     }
 }
 
@@ -163,7 +189,8 @@ impl ClusterKeys {
     /// plaintext. A value without such fields is returned unchanged.
     pub fn open_value(&self, mut value: Value) -> Result<Value, SealError> {
         if let Value::Revision(revision) = &mut value {
-            (revision.spec_json, revision.env) = (open_spec(revision, self.keyring())?, None);
+            revision.spec_json = open_spec(revision, self.keyring())?;
+            revision.env = None;
         }
         if let Some((context, bytes)) = sealed_field(&mut value) {
             *bytes = self.keyring().open(&context, bytes)?;
@@ -174,23 +201,31 @@ impl ClusterKeys {
     /// Reverses [`ClusterKeys::open_value`], for the founder of a cluster.
     pub fn seal_value(&self, mut value: Value) -> Result<Value, RequestError> {
         if let Value::Revision(revision) = &mut value {
-            let env = spec::parse(&revision.spec_json)?.task.container.env;
-            if !env.is_empty() {
-                let text = spec::env_json(&env);
-                let sealed = self.keyring().seal(
-                    &env_context(revision.service),
-                    text.as_bytes(),
-                    NO_RANDOMNESS,
-                )?;
-                revision.spec_json =
-                    spec::with_env_placeholder(&revision.spec_json, &env, data_key_id(&sealed.0)?);
-                revision.env = Some(sealed);
-            }
+            self.seal_env(revision)?;
         }
         if let Some((context, bytes)) = sealed_field(&mut value) {
             *bytes = self.keyring().seal(&context, bytes, NO_RANDOMNESS)?.0;
         }
         Ok(value)
+    }
+
+    /// Moves the environment from a revision's spec into its sealed field.
+    fn seal_env(&self, revision: &mut Revision) -> Result<(), RequestError> {
+        let env = spec::parse(&revision.spec_json)?.task.container.env;
+        if env.is_empty() {
+            return Ok(());
+        }
+
+        let context = env_context(revision.service);
+        let env_json = spec::env_json(&env);
+        let sealed = self
+            .keyring()
+            .seal(&context, env_json.as_bytes(), NO_RANDOMNESS)?;
+
+        let key_id = data_key_id(&sealed.0)?;
+        revision.spec_json = spec::with_env_placeholder(&revision.spec_json, &env, key_id);
+        revision.env = Some(sealed);
+        Ok(())
     }
 }
 
@@ -219,62 +254,71 @@ pub fn values_of_task<'a>(
     store: &'a Store,
     specs: &SpecCache,
 ) -> Vec<(Vec<u8>, &'a [u8])> {
-    let Some((revision, spec)) = store
-        .revision(task.service, task.revision)
-        .zip(specs.get(task.revision))
-    else {
+    let Some(revision) = store.revision(task.service, task.revision) else {
         return Vec::new();
     };
-    let objects = spec
-        .task
-        .container
-        .files
-        .iter()
-        .filter_map(|file| store.object(file.kind, file.id.object()));
-    let files = objects.map(|object| {
-        (
-            object_context(object.kind, object.id),
-            object.data.as_slice(),
-        )
-    });
-    let env = revision
-        .env
-        .as_ref()
-        .map(|env| (env_context(task.service), env.as_ref()));
-    let auth = revision
-        .registry_auth
-        .as_ref()
-        .map(|auth| (auth_context(task.service), auth.as_ref()));
-    files.chain(env).chain(auth).collect()
+    let Some(spec) = specs.get(task.revision) else {
+        return Vec::new();
+    };
+
+    let mut values = Vec::new();
+    for file in &spec.task.container.files {
+        if let Some(object) = store.object(file.kind, file.id.object()) {
+            let context = object_context(object.kind, object.id);
+            values.push((context, object.data.as_slice()));
+        }
+    }
+    if let Some(env) = &revision.env {
+        values.push((env_context(task.service), env.as_ref()));
+    }
+    if let Some(auth) = &revision.registry_auth {
+        values.push((auth_context(task.service), auth.as_ref()));
+    }
+    values
 }
 
 impl ClusterState {
-    /// Returns the data keys of those `tasks` that a leader has assigned to `node`, and that should
-    /// be running. Only this node's own records decide that.
+    /// Returns the data keys of those `tasks` whose values `node` may open.
     pub fn data_keys_for(&self, node: NodeId, tasks: &[TaskId]) -> Vec<DataKey> {
-        let is_entitled = |task: &&Task| {
-            let is_from_leader = self
-                .store
-                .record(&Key::Task(task.id))
-                .is_some_and(|r| r.stamp.term != Term::ZERO);
-            let is_assigned = task.node == Some(node) || is_injected(Bug::SendsAnyDataKey);
-            is_from_leader && !task.is_provisional && is_assigned && task.desired.is_live()
-        };
-        let (mut keys, mut revisions) = (BTreeMap::new(), BTreeSet::new());
-        for task in tasks
+        let requested = tasks
             .iter()
             .take(MAX_REQUESTED_TASKS)
-            .filter_map(|id| self.store.task(*id))
-            .filter(is_entitled)
-        {
-            if keys.len() < MAX_RESPONSE_KEYS && revisions.insert(task.revision) {
-                let values = values_of_task(task, &self.store, &self.specs).into_iter();
-                let found = values.filter_map(|(context, sealed)| {
-                    self.keys.keyring().data_key(&context, sealed).ok()
-                });
-                keys.extend(found.map(|key| (key.id, key)));
+            .filter_map(|id| self.store.task(*id));
+
+        let mut keys = BTreeMap::new();
+        let mut covered_revisions = BTreeSet::new();
+        for task in requested.filter(|task| self.may_open_values(node, task)) {
+            if keys.len() >= MAX_RESPONSE_KEYS {
+                break;
+            }
+
+            // The tasks of one revision need the same keys.
+            let is_new_revision = covered_revisions.insert(task.revision);
+            if !is_new_revision {
+                continue;
+            }
+
+            for (context, sealed) in values_of_task(task, &self.store, &self.specs) {
+                if let Ok(key) = self.keys.keyring().data_key(&context, sealed) {
+                    keys.insert(key.id, key);
+                }
             }
         }
+
         keys.into_values().collect()
+    }
+
+    /// Returns true if a leader has assigned `task` to `node`, and the task should be running. Only
+    /// this node's own records decide that.
+    fn may_open_values(&self, node: NodeId, task: &Task) -> bool {
+        // A node writes a provisional task by itself, so that proves no assignment.
+        let record = self.store.record(&Key::Task(task.id));
+        let is_from_leader = record.is_some_and(|record| record.stamp.term != Term::ZERO);
+        if !is_from_leader || task.is_provisional {
+            return false;
+        }
+
+        let is_assigned = task.node == Some(node) || is_injected(Bug::SendsAnyDataKey);
+        is_assigned && task.desired.is_live()
     }
 }
