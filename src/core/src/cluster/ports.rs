@@ -6,10 +6,25 @@
 use super::{SpecCache, StoreExt};
 use peer_model::record::RevisionId;
 use peer_model::service::Service;
-use peer_model::spec::{PublishMode, PublishedPort};
+use peer_model::spec::{Protocol, PublishMode, PublishedPort};
 use peer_store::Store;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+
+/// A protocol and a published port number.
+type PortNumber = (Protocol, u16);
+
+/// What an update may have done to a dynamic port of the earlier revision. It decides which of the
+/// service's ports has that port's number now.
+#[derive(Clone, Copy)]
+enum PortChange {
+    /// The port is still dynamic, and has the same target.
+    Kept,
+    /// The port has the same target, but the spec now fixes its number.
+    NumberFixed,
+    /// The port is still dynamic, but has another target.
+    TargetChanged,
+}
 
 impl SpecCache {
     /// Returns the ports of the service's effective revision. See [`SpecCache::ports_of`].
@@ -24,43 +39,86 @@ impl SpecCache {
     /// Returns the ports that the service publishes if it returns to `revision`. The result is
     /// borrowed if they are those of the record.
     ///
-    /// A dynamic port takes one of the service's numbers. If none is left, the port is omitted,
-    /// because only a request can assign a free number.
+    /// A dynamic port has no number in its spec, and takes one of the service's numbers. If none is
+    /// left, the port is omitted, because only a request can assign a free number.
     pub fn ports_of<'a>(
         &self,
         service: &'a Service,
         revision: RevisionId,
     ) -> Cow<'a, [PublishedPort]> {
-        let current = self.get(service.current).map(|spec| &spec.ports);
-        let restored = self
-            .get(revision)
-            .filter(|spec| revision != service.current && Some(&spec.ports) != current);
-        let Some(mut ports) = restored.map(|spec| spec.ports.clone()) else {
+        if revision == service.current {
+            return Cow::Borrowed(&service.ports);
+        }
+        let Some(restored) = self.get(revision) else {
             return Cow::Borrowed(&service.ports);
         };
-        let number = |port: &PublishedPort| (port.protocol, port.published);
-        let lacks_number =
-            |port: &PublishedPort| port.mode == PublishMode::Ingress && port.published == 0;
-        let fixed: BTreeSet<_> = current.into_iter().flatten().map(number).collect();
-        let mut used: BTreeSet<_> = ports.iter().map(number).collect();
-        // The update has kept the port, given it a fixed number, or changed its target.
-        for (has_same_target, is_fixed) in [(true, false), (true, true), (false, false)] {
-            for port in ports.iter_mut().filter(|port| lacks_number(port)) {
-                let fits = |old: &&PublishedPort| {
-                    (old.mode, old.protocol) == (port.mode, port.protocol)
-                        && (old.target == port.target) == has_same_target
-                        && fixed.contains(&number(old)) == is_fixed
-                        && !used.contains(&number(old))
-                };
-                port.published = service
-                    .ports
-                    .iter()
-                    .find(fits)
-                    .map_or(0, |old| old.published);
-                used.insert(number(port));
-            }
+        let current_ports = self.get(service.current).map(|spec| &spec.ports);
+        if current_ports == Some(&restored.ports) {
+            return Cow::Borrowed(&service.ports);
         }
+
+        let fixed = current_ports.into_iter().flatten().map(number).collect();
+        let mut ports = restored.ports.clone();
+        reuse_numbers(&mut ports, &service.ports, &fixed);
+
         ports.retain(|port| !lacks_number(port));
         Cow::Owned(ports)
     }
+}
+
+/// Gives the dynamic ports in `ports` the numbers of the `published` ones, best matches first.
+/// `fixed` are the numbers that the current spec sets.
+fn reuse_numbers(
+    ports: &mut [PublishedPort],
+    published: &[PublishedPort],
+    fixed: &BTreeSet<PortNumber>,
+) {
+    let mut used: BTreeSet<PortNumber> = ports.iter().map(number).collect();
+
+    for change in [
+        PortChange::Kept,
+        PortChange::NumberFixed,
+        PortChange::TargetChanged,
+    ] {
+        for port in ports.iter_mut().filter(|port| lacks_number(port)) {
+            let successor = published
+                .iter()
+                .filter(|candidate| !used.contains(&number(candidate)))
+                .find(|candidate| change.turns_into(port, candidate, fixed));
+
+            port.published = successor.map_or(0, |successor| successor.published);
+            used.insert(number(port));
+        }
+    }
+}
+
+impl PortChange {
+    /// Returns true if this change would turn the dynamic port `old` into `new`.
+    fn turns_into(
+        self,
+        old: &PublishedPort,
+        new: &PublishedPort,
+        fixed: &BTreeSet<PortNumber>,
+    ) -> bool {
+        if new.mode != old.mode || new.protocol != old.protocol {
+            return false;
+        }
+
+        let has_same_target = new.target == old.target;
+        let is_fixed = fixed.contains(&number(new));
+        match self {
+            Self::Kept => has_same_target && !is_fixed,
+            Self::NumberFixed => has_same_target && is_fixed,
+            Self::TargetChanged => !has_same_target && !is_fixed,
+        }
+    }
+}
+
+fn number(port: &PublishedPort) -> PortNumber {
+    (port.protocol, port.published)
+}
+
+/// Returns true for a dynamic ingress port that has no number yet.
+fn lacks_number(port: &PublishedPort) -> bool {
+    port.mode == PublishMode::Ingress && port.published == 0
 }

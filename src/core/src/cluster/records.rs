@@ -97,11 +97,13 @@ impl StoreExt for Store {
 
     fn roster_entry(&self, node: NodeId) -> Option<RosterEntry> {
         let admission = self.admission(node)?;
-        let key = self
-            .description(node)
-            .map_or(admission.keys.signing, |description| {
-                description.signing_key
-            });
+
+        // The admission has the node's first key. After a rotation, the description has a newer
+        // one.
+        let key = match self.description(node) {
+            Some(description) => description.signing_key,
+            None => admission.keys.signing,
+        };
         Some(RosterEntry {
             key,
             role: admission.role,
@@ -209,16 +211,18 @@ impl StoreExt for Store {
     }
 
     fn node_spec(&self, node: NodeId) -> NodeSpec {
-        match self
-            .record(&Key::NodeSpec(node))
-            .map(|record| &record.value)
-        {
-            Some(Some(Value::NodeSpec(node_spec))) => node_spec.clone(),
-            Some(None) => NodeSpec {
+        let Some(record) = self.record(&Key::NodeSpec(node)) else {
+            return NodeSpec::new(node);
+        };
+
+        match &record.value {
+            Some(Value::NodeSpec(node_spec)) => node_spec.clone(),
+            Some(_) => NodeSpec::new(node),
+            // A node's spec is deleted only after the node was removed.
+            None => NodeSpec {
                 removed: true,
                 ..NodeSpec::new(node)
             },
-            _ => NodeSpec::new(node),
         }
     }
 
@@ -230,14 +234,17 @@ impl StoreExt for Store {
     }
 
     fn hostname(&self, node: NodeId) -> String {
-        let known = self
-            .description(node)
-            .filter(|description| !description.hostname.is_empty());
-        let unknown = || match self.get(&Key::FormerNode(node)) {
+        if let Some(description) = self.description(node)
+            && !description.hostname.is_empty()
+        {
+            return description.hostname.clone();
+        }
+
+        // A restored backup refers to the nodes of the earlier cluster.
+        match self.get(&Key::FormerNode(node)) {
             Some(Value::FormerNode(former)) => format!("former {}", former.hostname),
             _ => node.to_string(),
-        };
-        known.map_or_else(unknown, |description| description.hostname.clone())
+        }
     }
 
     fn task_history(&self) -> usize {
@@ -248,40 +255,46 @@ impl StoreExt for Store {
     }
 
     fn effective_revision(&self, service: &Service) -> RevisionId {
-        let rollout = self.rollout(service.id).filter(|r| r.to == service.current);
-        let target = rollout.map(|r| r.target(service.rolled_back));
+        // A rollout to any other revision belongs to an earlier update.
+        let rollout = self
+            .rollout(service.id)
+            .filter(|rollout| rollout.to == service.current);
+        let Some(rollout) = rollout else {
+            return service.current;
+        };
+
         // Another node may have deleted the rollback target. See `pause_if_rollback_target_missing`
         // in `peer-orchestrator`.
+        let target = rollout.target(service.rolled_back);
+        if self.revision(service.id, target).is_none() {
+            return service.current;
+        }
+
         target
-            .filter(|target| self.revision(service.id, *target).is_some())
-            .unwrap_or(service.current)
     }
 
     fn public_service_id(&self, task: &Task) -> PublicId {
-        // A live task can run a revision of a concurrent creation that lost.
-        let owns = |service: &&Service| {
-            task.desired.is_live() || !service.is_revision_of_predecessor(task.revision)
-        };
-        let of_revision = || {
-            Some(
-                self.revision(task.service, task.revision)?
-                    .service_public_id,
-            )
-        };
-        let known = self
-            .service(task.service)
-            .filter(owns)
-            .map(Service::public_id)
-            .or_else(of_revision);
-        known.unwrap_or_else(|| task.service.public(WallTime(0)))
+        if let Some(service) = self.service(task.service) {
+            // A live task always belongs to the existing service. Its revision can look like that
+            // of a removed service, if it comes from a concurrent creation that lost.
+            if task.desired.is_live() || !service.is_revision_of_predecessor(task.revision) {
+                return service.public_id();
+            }
+        }
+
+        match self.revision(task.service, task.revision) {
+            Some(revision) => revision.service_public_id,
+            None => task.service.public(WallTime(0)),
+        }
     }
 
     fn lease_acquired_at(&self, term: Term) -> Option<WallTime> {
-        let record = self
-            .record(&Key::VoterSet)
-            .filter(|record| record.stamp.term == term)?;
-        let is_first =
-            matches!(&record.value, Some(Value::VoterSet(voter_set)) if voter_set.id.version == 0);
-        is_first.then(|| record.stamp.hlc.wall())
+        let record = self.record(&Key::VoterSet)?;
+        let Some(Value::VoterSet(voter_set)) = &record.value else {
+            return None;
+        };
+
+        let is_first_of_term = record.stamp.term == term && voter_set.id.version == 0;
+        is_first_of_term.then(|| record.stamp.hlc.wall())
     }
 }

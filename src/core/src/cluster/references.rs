@@ -1,4 +1,7 @@
 //! Resolution of a spec's references to secrets, configs and networks.
+//!
+//! Invariant: a missing record is never taken for a removal. A reference without a record does not
+//! resolve, so its task waits. Only a tombstone means that the object was removed.
 
 use super::StoreExt;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
@@ -26,8 +29,8 @@ impl<'a> Resolver<'a> {
         Self { cluster, store }
     }
 
-    /// Resolves a task's files and networks. Returns `None` until all of their records have
-    /// arrived.
+    /// Resolves a task's files and networks. `service` is the name of its service. Returns `None`
+    /// until all of their records have arrived.
     pub fn resolve(
         &self,
         task: &Task,
@@ -35,23 +38,25 @@ impl<'a> Resolver<'a> {
         service: &str,
     ) -> Option<(Vec<ResolvedFile>, Vec<ResolvedNetwork>)> {
         let container = &spec.task.container;
-        let files: Option<Vec<_>> = container
+        let files = container
             .files
             .iter()
             .map(|file| self.resolve_file(file))
-            .collect();
-        let networks: Option<Vec<_>> = container
+            .collect::<Option<Vec<_>>>()?;
+        let mut networks = container
             .networks
             .iter()
             .map(|network| self.resolve_network(network, task, service))
-            .collect();
-        let mut networks = networks?;
+            .collect::<Option<Vec<_>>>()?;
+
+        // On an overlay network, the engine's aliases would hide the cluster's DNS answers.
         if networks.iter().any(|network| network.overlay.is_some()) {
-            networks
-                .iter_mut()
-                .for_each(|network| network.aliases.clear());
+            for network in &mut networks {
+                network.aliases.clear();
+            }
         }
-        Some((files?, networks))
+
+        Some((files, networks))
     }
 
     /// Returns the secrets, configs and networks that a spec refers to.
@@ -76,13 +81,19 @@ impl<'a> Resolver<'a> {
             .iter()
             .map(|file| Key::Object(file.kind, file.id.object()))
             .collect();
+
+        // A reference is a name or an id, and `network_id` may select either.
         for NetworkRef { target, .. } in &container.networks {
             let by_name = ObjectId::from_name(self.cluster, ObjectKind::Network, target);
-            for id in [by_name].into_iter().chain(target.parse::<ObjectId>().ok()) {
-                keys.extend([Key::Object(ObjectKind::Network, id), Key::Subnet(id)]);
+            keys.extend(network_keys(by_name));
+            if let Ok(by_id) = target.parse() {
+                keys.extend(network_keys(by_id));
             }
         }
-        keys.extend((!container.networks.is_empty()).then_some(Key::NodeBlocks(node)));
+
+        if !container.networks.is_empty() {
+            keys.push(Key::NodeBlocks(node));
+        }
         keys
     }
 
@@ -107,13 +118,12 @@ impl<'a> Resolver<'a> {
     /// Returns the ids of a spec's overlay networks, in the spec's order and without duplicates.
     pub fn overlay_ids(&self, spec: &ServiceSpec) -> Vec<ObjectId> {
         let mut ids = Vec::new();
-        let overlays = spec
-            .task
-            .container
-            .networks
-            .iter()
-            .filter(|n| self.node_local_network(n).is_none());
-        for id in overlays.map(|reference| self.network_id(reference)) {
+        for reference in &spec.task.container.networks {
+            if self.node_local_network(reference).is_some() {
+                continue;
+            }
+
+            let id = self.network_id(reference);
             if !ids.contains(&id) {
                 ids.push(id);
             }
@@ -138,6 +148,8 @@ impl<'a> Resolver<'a> {
         self.attachment(network, block, address)
     }
 
+    /// Combines a network's subnet with a node's block and a task's address. Returns `None` while
+    /// these records do not agree, because only some of them have been updated.
     fn attachment(
         &self,
         network: ObjectId,
@@ -145,49 +157,50 @@ impl<'a> Resolver<'a> {
         address: Option<Ipv4Addr>,
     ) -> Option<OverlayAttachment> {
         let subnet = self.store.subnet(network)?;
-        let is_valid = address.is_none_or(|address| subnet.prefix.contains(&address))
-            && block.is_none_or(|block| subnet.prefix.contains(&block))
-            && self
-                .store
-                .object(ObjectKind::Network, network)
-                .is_none_or(|o| o.created == subnet.network_created);
-        is_valid.then(|| OverlayAttachment {
+        if address.is_some_and(|address| !subnet.prefix.contains(&address)) {
+            return None;
+        }
+        if block.is_some_and(|block| !subnet.prefix.contains(&block)) {
+            return None;
+        }
+
+        // The subnet may belong to a removed network of the same name.
+        let object = self.store.object(ObjectKind::Network, network);
+        if object.is_some_and(|object| object.created != subnet.network_created) {
+            return None;
+        }
+
+        Some(OverlayAttachment {
             subnet: subnet.clone(),
             block,
             address,
         })
     }
 
-    /// Returns the id of the network that a reference names.
+    /// Returns the id of the network that a reference names. A name takes precedence over an id.
     pub fn network_id(&self, reference: &NetworkRef) -> ObjectId {
         let by_name = ObjectId::from_name(self.cluster, ObjectKind::Network, &reference.target);
-        match reference.target.parse() {
-            Ok(id)
-                if self
-                    .store
-                    .record(&Key::Object(ObjectKind::Network, by_name))
-                    .is_none() =>
-            {
-                id
-            }
-            _ => by_name,
+        let Ok(by_id) = reference.target.parse() else {
+            return by_name;
+        };
+
+        match self
+            .store
+            .record(&Key::Object(ObjectKind::Network, by_name))
+        {
+            Some(_) => by_name,
+            None => by_id,
         }
     }
 
+    /// Looks up a secret or config. Returns `None` until its record has arrived.
     fn resolve_file(&self, file: &FileRef) -> Option<ResolvedFile> {
-        let record = self
-            .store
-            .record(&Key::Object(file.kind, file.id.object()))?;
-        let content = match &record.value {
-            Some(Value::Object(object)) => {
-                match secret_driver(&object.spec_json).filter(|_| file.kind == ObjectKind::Secret) {
-                    Some(driver) => FileContent::FromDriver(driver),
-                    None if object.data.is_empty() => FileContent::Plain(Vec::new()),
-                    None => FileContent::Encrypted(object.data.clone()),
-                }
-            }
+        let key = Key::Object(file.kind, file.id.object());
+        let content = match &self.store.record(&key)?.value {
+            Some(Value::Object(object)) => file_content(object, file.kind),
             _ => FileContent::Removed,
         };
+
         Some(ResolvedFile {
             file: file.clone(),
             content,
@@ -195,6 +208,7 @@ impl<'a> Resolver<'a> {
         })
     }
 
+    /// Returns how a task joins a network. Returns `None` until the needed records have arrived.
     fn resolve_network(
         &self,
         reference: &NetworkRef,
@@ -208,51 +222,83 @@ impl<'a> Resolver<'a> {
             _ => None,
         };
         let node = task.node?;
-        let has_router = self
-            .store
-            .description(node)
-            .is_some_and(|d| d.network.available().is_some());
-        let (overlay, aliases) = match task
-            .addresses
-            .get(&id)
-            .filter(|_| has_router && object.is_some())
-        {
-            Some(address) => {
-                // Only a leader allocates blocks, and a task with its own address needs none.
-                let without_block = || {
-                    self.attachment(id, None, Some(*address))
-                        .filter(|_| task.is_provisional)
-                };
-                (
-                    Some(
-                        self.overlay(id, node, Some(*address))
-                            .or_else(without_block)?,
-                    ),
-                    Vec::new(),
-                )
-            }
-            None => {
-                let aliases = reference
-                    .aliases
-                    .iter()
-                    .map(String::as_str)
-                    .filter(|alias| *alias != service);
-                let names = [service].into_iter().chain(aliases);
-                (
-                    None,
-                    names
-                        .flat_map(|name| [name.to_owned(), format!("tasks.{name}")])
-                        .collect(),
-                )
-            }
-        };
-        Some(ResolvedNetwork {
+
+        let mut network = ResolvedNetwork {
             id,
-            name: object.map_or_else(|| reference.target.clone(), |o| o.name.clone()),
-            spec_json: object.map(|o| o.spec_json.clone()),
-            aliases,
+            name: object.map_or_else(|| reference.target.clone(), |object| object.name.clone()),
+            spec_json: object.map(|object| object.spec_json.clone()),
+            aliases: Vec::new(),
             driver_options: reference.driver_options.clone(),
-            overlay,
-        })
+            overlay: None,
+        };
+
+        // Without an address or a router, the task joins a network of its own engine instead.
+        match task.addresses.get(&id) {
+            Some(address) if object.is_some() && self.has_router(node) => {
+                network.overlay = Some(self.task_overlay(task, id, node, *address)?);
+            }
+            _ => network.aliases = engine_aliases(reference, service),
+        }
+        Some(network)
     }
+
+    /// Returns true if the node takes part in the cluster network.
+    fn has_router(&self, node: NodeId) -> bool {
+        let description = self.store.description(node);
+        description.is_some_and(|description| description.network.available().is_some())
+    }
+
+    /// Like [`Resolver::overlay`], but a provisional task does not wait for its node's block.
+    fn task_overlay(
+        &self,
+        task: &Task,
+        network: ObjectId,
+        node: NodeId,
+        address: Ipv4Addr,
+    ) -> Option<OverlayAttachment> {
+        let overlay = self.overlay(network, node, Some(address));
+
+        // Only a leader allocates blocks, and a task with its own address needs none.
+        if overlay.is_none() && task.is_provisional {
+            return self.attachment(network, None, Some(address));
+        }
+
+        overlay
+    }
+}
+
+/// Returns the keys of a network's record and of its subnet.
+fn network_keys(id: ObjectId) -> [Key; 2] {
+    [Key::Object(ObjectKind::Network, id), Key::Subnet(id)]
+}
+
+/// Returns where the content of a secret or config comes from.
+fn file_content(object: &Object, kind: ObjectKind) -> FileContent {
+    if kind == ObjectKind::Secret
+        && let Some(driver) = secret_driver(&object.spec_json)
+    {
+        return FileContent::FromDriver(driver);
+    }
+
+    // Empty content is not sealed.
+    if object.data.is_empty() {
+        return FileContent::Plain(Vec::new());
+    }
+
+    FileContent::Encrypted(object.data.clone())
+}
+
+/// Returns the names under which the engine's own DNS server must resolve a task: the service's
+/// name and its aliases, each also with the prefix `tasks.`.
+fn engine_aliases(reference: &NetworkRef, service: &str) -> Vec<String> {
+    let aliases = reference
+        .aliases
+        .iter()
+        .map(String::as_str)
+        .filter(|alias| *alias != service);
+
+    std::iter::once(service)
+        .chain(aliases)
+        .flat_map(|name| [name.to_owned(), format!("tasks.{name}")])
+        .collect()
 }

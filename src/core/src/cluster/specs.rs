@@ -1,4 +1,7 @@
 //! Cache of parsed service specs.
+//!
+//! A revision's spec never changes, so a cached spec never becomes stale. The specs are in their
+//! stored form, with a placeholder instead of the environment.
 
 use super::StoreExt;
 use crate::outbox::Outbox;
@@ -41,15 +44,20 @@ impl SpecCache {
         outbox: &mut Outbox,
     ) {
         let Some(revision) = store.revision(service, id) else {
-            return self.deleted.push((service, id));
+            self.deleted.push((service, id));
+            return;
         };
-        if let Entry::Vacant(entry) = self.specs.entry(id) {
-            match spec::parse(&revision.spec_json) {
-                Ok(spec) => _ = entry.insert(Arc::new(spec)),
-                Err(error) => outbox.warn(format!(
-                    "cannot parse a revision of service {service}: {error}"
-                )),
+        let Entry::Vacant(entry) = self.specs.entry(id) else {
+            return;
+        };
+
+        match spec::parse(&revision.spec_json) {
+            Ok(spec) => {
+                entry.insert(Arc::new(spec));
             }
+            Err(error) => outbox.warn(format!(
+                "cannot parse a revision of service {service}: {error}"
+            )),
         }
     }
 
@@ -60,20 +68,21 @@ impl SpecCache {
         revision: RevisionId,
         store: &'a Store,
     ) -> Option<&'a str> {
-        store
-            .service(service)
-            .map(|service| service.name.as_str())
-            .or_else(|| Some(&self.get(revision)?.name))
+        match store.service(service) {
+            Some(service) => Some(&service.name),
+            None => Some(&self.get(revision)?.name),
+        }
     }
 
     /// Returns the volumes that a task claims. See [`ServiceSpec::volume_claims`].
     pub fn claims(&self, task: &Task, store: &Store) -> Vec<VolumeClaim> {
-        let Some(spec) = self
-            .get(task.revision)
-            .filter(|spec| !spec.task.container.mounts.is_empty())
-        else {
+        let Some(spec) = self.get(task.revision) else {
             return Vec::new();
         };
+        if spec.task.container.mounts.is_empty() {
+            return Vec::new();
+        }
+
         let current = store
             .service(task.service)
             .and_then(|service| self.get(store.effective_revision(service)));
