@@ -3,9 +3,14 @@
 //! The records of a service are checked whenever an operator changes it. A periodic sweep checks
 //! all records. Deleted records leave tombstones, which every node collects by itself.
 //!
-//! Invariant: a removed node's id is in a [`Value::RemovedNodes`] list before its removal record is
-//! deleted, and a list is deleted only after its ids are in another list. Both steps are one write,
-//! so a node that has the deletion also has the id.
+//! # Invariants
+//!
+//! - A removed node stays banned forever. Its id is in a [`Value::RemovedNodes`] list before its
+//!   removal record is deleted, and a list is deleted only after its ids are in another list. Both
+//!   steps are one write, so a node that has the deletion also has the id.
+//! - A revision is kept while a task or its service's record refers to it.
+//! - The tombstone of a service or object is *released* (replaced by a record that all nodes may
+//!   collect) only when nothing refers to that service or object.
 
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
@@ -16,6 +21,7 @@ use peer_model::lineage::WriteId;
 use peer_model::node::NodeSpec;
 use peer_model::object::ObjectKind;
 use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
+use peer_model::service::Service;
 use peer_model::task::{Slot, Task};
 use peer_model::time::{MonoTime, Now};
 use peer_store::Store;
@@ -28,16 +34,16 @@ use std::time::Duration;
 const REVISION_RETENTION: Duration = Duration::from_secs(60 * 60);
 /// How long the records of a removed node are kept, so that logs and tasks can still show its name.
 const NODE_RETENTION: Duration = Duration::from_secs(60 * 60);
-/// This many of the latest reads of containers, and as many other accesses, stay in a full audit log
-/// like any other entry.
+/// The number of the latest container accesses of each [`AccessClass`] that a full audit log treats
+/// like any other entry. Older ones are deleted first.
 const MIN_ACCESS_ENTRIES: usize = 500;
 /// How long an expired token is kept, so that a late user gets a precise error.
 const TOKEN_RETENTION: Duration = Duration::from_secs(60 * 60);
 /// How long an admitted node may take to start. A join that fails after the commit leaves an
 /// admission that no machine will use.
 const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// The delay from a change to the next sweep. Lease renewals wake the leader often enough, so a sweep
-/// needs no deadline of its own.
+/// The delay from a change to the next sweep. Lease renewals wake the leader often enough, so a
+/// sweep needs no deadline of its own.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between two sweeps while no record changes. Records also become garbage with age.
 const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -46,11 +52,13 @@ const FULL_LIST_LEN: usize = 1_024;
 
 /// Finds and deletes the garbage during one term.
 pub struct GarbageCollector {
+    /// How long the records of a removed node are kept.
     node_retention: Duration,
     /// The services that have changed since the last step.
     changed_services: BTreeSet<ServiceId>,
     /// The admitted nodes that have not started, each with the time of the first sweep that saw it.
     unstarted: BTreeMap<NodeId, MonoTime>,
+    /// True if any record has changed since the last step.
     has_changes: bool,
     sweep_at: MonoTime,
 }
@@ -58,6 +66,7 @@ pub struct GarbageCollector {
 /// The result of one step.
 #[derive(Default)]
 struct Garbage {
+    /// The records to delete.
     keys: BTreeSet<Key>,
     /// Removed nodes whose ids must be listed before `keys` are deleted.
     nodes: BTreeSet<NodeId>,
@@ -65,6 +74,14 @@ struct Garbage {
     releases: Vec<Key>,
     /// Admitted nodes that never started, and must be removed.
     unstarted: Vec<NodeId>,
+}
+
+/// The two classes of audit entries about containers, in the order in which a full log drops them.
+#[derive(Clone, Copy, PartialEq)]
+enum AccessClass {
+    /// The reads that monitoring tools repeat.
+    Polled,
+    Other,
 }
 
 impl GarbageCollector {
@@ -91,61 +108,47 @@ impl GarbageCollector {
     ///
     /// The caller must hold the lease in `term` and must have caught up.
     pub fn step(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
-        let (mut garbage, store) = (Garbage::default(), &cluster.store);
-        let mut services = std::mem::take(&mut self.changed_services);
         if std::mem::take(&mut self.has_changes) {
             self.sweep_at = self.sweep_at.min(now.mono + SWEEP_INTERVAL);
         }
+
+        let mut garbage = Garbage::default();
+        let mut services = std::mem::take(&mut self.changed_services);
         if self.sweep_at <= now.mono {
             self.sweep_at = now.mono + IDLE_SWEEP_INTERVAL;
-            services.extend(store.all_revisions().map(|(service, _)| service));
-            services.extend(
-                store
-                    .rollouts()
-                    .map(|r| r.service)
-                    .chain(store.rebalances().map(|r| r.service)),
-            );
-            services.extend(store.canary_commands().map(|command| command.service));
-            services.extend(store.all_canary_reports().map(|report| report.service));
-            let orphaned = store
-                .statuses()
-                .filter(|status| store.task(status.task).is_none());
-            garbage
-                .keys
-                .extend(orphaned.map(|status| Key::TaskStatus(status.task)));
-            garbage.find_in_removed_nodes(cluster, self.node_retention, now);
-            garbage.find_releases(cluster);
-            garbage.find_in_audit_log(store, now);
-            garbage.find_former_nodes(store, now);
-            let expired = store
-                .join_tokens()
-                .filter(|token| !is_recent(Hlc::new(token.expires, 0), TOKEN_RETENTION, now));
-            garbage
-                .keys
-                .extend(expired.map(|token| Key::JoinToken(token.id())));
-            garbage.unstarted = self.find_unstarted(cluster, now.mono);
+            services.extend(services_with_records(&cluster.store));
+            self.sweep(&mut garbage, cluster, now);
         }
-        services
-            .into_iter()
-            .for_each(|service| garbage.find_in_service(service, store, now));
+        for service in services {
+            garbage.find_in_service(service, &cluster.store, now);
+        }
+
         garbage.delete(term, cluster, now)
+    }
+
+    /// Finds all garbage other than the records of services.
+    fn sweep(&mut self, garbage: &mut Garbage, cluster: &ClusterState, now: Now) {
+        let store = &cluster.store;
+        garbage.find_orphaned_statuses(store);
+        garbage.find_in_removed_nodes(cluster, self.node_retention, now);
+        garbage.find_releases(cluster);
+        garbage.find_in_audit_log(store, now);
+        garbage.find_former_nodes(store, now);
+        garbage.find_expired_tokens(store, now);
+        garbage.unstarted = self.find_unstarted(cluster, now.mono);
     }
 
     /// Returns the admitted nodes that have sent neither a record nor gossip for [`START_TIMEOUT`].
     fn find_unstarted(&mut self, cluster: &ClusterState, now: MonoTime) -> Vec<NodeId> {
-        let ClusterState { store, members, .. } = cluster;
-        let is_unstarted = |node: &NodeId| {
-            store.description(*node).is_none()
-                && members.address(*node).is_none()
-                && !members.is_removed(*node)
-        };
-        let nodes = store
-            .admissions()
-            .map(|admission| admission.node)
-            .filter(is_unstarted);
-        self.unstarted = nodes
-            .map(|node| (node, self.unstarted.get(&node).copied().unwrap_or(now)))
-            .collect();
+        let previous = std::mem::take(&mut self.unstarted);
+        for admission in cluster.store.admissions() {
+            let node = admission.node;
+            if !has_started(node, cluster) && !cluster.members.is_removed(node) {
+                let since = previous.get(&node).copied().unwrap_or(now);
+                self.unstarted.insert(node, since);
+            }
+        }
+
         self.unstarted
             .iter()
             .filter(|(_, since)| now.since(**since) >= START_TIMEOUT)
@@ -155,175 +158,131 @@ impl GarbageCollector {
 }
 
 impl Garbage {
-    /// Finds the revisions beyond the history limit, the canary reports of deleted revisions, and the
-    /// records of a removed service.
-    fn find_in_service(&mut self, service: ServiceId, store: &Store, now: Now) {
-        let mut revisions: Vec<RevisionId> = store
-            .revisions(service)
-            .map(|revision| revision.id)
-            .collect();
-        let latest_canary = store
-            .service(service)
-            .and(store.rollout(service))
-            .and_then(|r| r.canary.as_ref());
-        let is_listed = |id| {
-            let is_own = store
-                .service(service)
-                .is_some_and(|s| !s.is_revision_of_predecessor(id));
-            is_own && revisions.contains(&id) || latest_canary.is_some_and(|canary| canary.id == id)
-        };
-        let reports = store
-            .canary_reports(service)
-            .filter(|report| !is_listed(report.canary));
-        self.keys
-            .extend(reports.map(|report| Key::CanaryReport(service, report.canary)));
-        let (referenced, history) = if let Some(s) = store.service(service) {
-            // A revision from just before the creation can belong to a concurrent creation, which
-            // the next leader may commit instead.
-            let is_kept = |r: &&RevisionId| {
-                !s.is_revision_of_predecessor(**r) || is_recent(r.hlc, REVISION_RETENTION, now)
-            };
-            let history = revisions
-                .iter()
-                .filter(is_kept)
-                .count()
-                .min(limits::MAX_REVISIONS);
-            ([Some(s.current), s.previous, s.before_last_write], history)
-        } else {
-            self.add_existing(
-                [
-                    Key::Rollout(service),
-                    Key::Rebalance(service),
-                    Key::CanaryCommand(service),
-                ],
-                store,
-            );
-            let removal = store
-                .record(&Key::Service(service))
-                .filter(|removal| !store.is_settled(removal));
-            if removal.is_some_and(|removal| is_recent(removal.stamp.hlc, REVISION_RETENTION, now))
-            {
-                return;
+    /// Finds the garbage among the records that belong to a service, which may have been removed.
+    fn find_in_service(&mut self, id: ServiceId, store: &Store, now: Now) {
+        for report in store.canary_reports(id) {
+            if !is_report_needed(id, report.canary, store) {
+                self.keys.insert(Key::CanaryReport(id, report.canary));
             }
-            // A large revision is pushed before the record of its new service.
-            let removed_at = store
-                .record(&Key::Service(service))
-                .map(|removal| removal.write_id().hlc);
-            revisions
-                .retain(|r| Some(r.hlc) < removed_at || !is_recent(r.hlc, REVISION_RETENTION, now));
-            ([None; 3], 0)
-        };
-        let is_in_use = |revision: &RevisionId| {
-            store
-                .tasks_of(service)
-                .any(|task| task.revision == *revision)
-        };
-        let oldest = revisions.iter().take(revisions.len() - history);
-        let unused = oldest.filter(|r| !referenced.contains(&Some(**r)) && !is_in_use(r));
-        self.keys
-            .extend(unused.map(|revision| Key::Revision(service, *revision)));
-    }
+        }
 
-    /// Finds the records of removed nodes. They stay while a task, a volume or the voter set refers
-    /// to the node.
-    fn find_in_removed_nodes(&mut self, cluster: &ClusterState, retention: Duration, now: Now) {
-        let store = &cluster.store;
-        let listed = LazyCell::new(|| {
-            store
-                .removed_nodes()
-                .flat_map(|(_, ids)| ids)
-                .collect::<BTreeSet<_>>()
-        });
-        let with_volume = LazyCell::new(|| {
-            let nodes = store
-                .volumes()
-                .flat_map(|binding| [Some(binding.node), binding.hold.map(|hold| hold.node)]);
-            nodes.flatten().collect::<BTreeSet<_>>()
-        });
-        for node in cluster.members.removed() {
-            let removal = store
-                .record(&Key::NodeSpec(node))
-                .filter(|record| record.value.is_some());
-            if removal.is_some_and(|removal| is_recent(removal.stamp.hlc, retention, now)) {
-                continue;
-            }
-            // The history of a node's own slot ends with the node. Without a description, the
-            // orchestrator cannot detect that the node of a task was removed.
-            let is_obsolete = |task: &&Task| {
-                let has_ended = !task.desired.is_live() || task.is_finished(store.status_of(task));
-                (has_ended && task.slot == Slot::Node(node)) || store.description(node).is_none()
-            };
-            let obsolete = store.tasks_on(node).filter(is_obsolete);
-            self.add_existing(
-                obsolete.flat_map(|task| [Key::Task(task.id), Key::TaskStatus(task.id)]),
-                store,
-            );
-            let keys = [
-                Key::NodeSpec,
-                Key::NodeDescription,
-                Key::NodeName,
-                Key::Attachments,
-                Key::DiskPressure,
-                Key::Admission,
-            ];
-            let keys = keys.map(|key| key(node));
-            let is_unused = || {
-                store.tasks_on(node).next().is_none()
-                    && !with_volume.contains(&node)
-                    && !cluster.lease.voter_set().voters.contains(&node)
-            };
-            if keys.iter().any(|key| store.get(key).is_some())
-                && is_unused()
-                && self.nodes.len() < FULL_LIST_LEN
-            {
-                self.nodes
-                    .extend(Some(node).filter(|node| !listed.contains(node)));
+        let old_revisions = match store.service(id) {
+            Some(service) => revisions_beyond_history(service, store, now),
+            None => {
+                let keys = [Key::Rollout(id), Key::Rebalance(id), Key::CanaryCommand(id)];
                 self.add_existing(keys, store);
+                revisions_of_removed_service(id, store, now)
+            }
+        };
+        for revision in old_revisions {
+            let is_in_use = store.tasks_of(id).any(|task| task.revision == revision);
+            if !is_in_use {
+                self.keys.insert(Key::Revision(id, revision));
             }
         }
     }
 
-    /// Finds the audit entries that are too old or too many. In a full log, the oldest reads of
-    /// containers are deleted first, then other accesses to containers, and then any entries. It visits
-    /// only one other entry unless the log is full.
+    /// Finds the statuses that have no task.
+    fn find_orphaned_statuses(&mut self, store: &Store) {
+        for status in store.statuses() {
+            if store.task(status.task).is_none() {
+                self.keys.insert(Key::TaskStatus(status.task));
+            }
+        }
+    }
+
+    /// Finds the join tokens that expired more than [`TOKEN_RETENTION`] ago.
+    fn find_expired_tokens(&mut self, store: &Store, now: Now) {
+        for token in store.join_tokens() {
+            if !is_recent(Hlc::new(token.expires, 0), TOKEN_RETENTION, now) {
+                self.keys.insert(Key::JoinToken(token.id()));
+            }
+        }
+    }
+
+    /// Finds the records of the nodes that were removed more than `retention` ago.
+    fn find_in_removed_nodes(&mut self, cluster: &ClusterState, retention: Duration, now: Now) {
+        let store = &cluster.store;
+        let listed = LazyCell::new(|| listed_removed_nodes(store));
+        let with_volume = LazyCell::new(|| nodes_with_volume_or_hold(store));
+
+        for node in cluster.members.removed() {
+            if is_recently_removed(node, store, retention, now) {
+                continue;
+            }
+
+            for task in store.tasks_on(node) {
+                if is_obsolete_task(task, node, store) {
+                    self.add_existing([Key::Task(task.id), Key::TaskStatus(task.id)], store);
+                }
+            }
+
+            let keys = node_keys(node);
+            if keys.iter().all(|key| store.get(key).is_none()) {
+                continue;
+            }
+
+            // The node's records stay while a task, a volume or the voter set refers to the node.
+            let is_referenced = store.tasks_on(node).next().is_some()
+                || with_volume.contains(&node)
+                || cluster.lease.voter_set().voters.contains(&node);
+            if is_referenced {
+                continue;
+            }
+
+            // The new list of removed nodes is full, so this node waits for the next sweep.
+            if self.nodes.len() >= FULL_LIST_LEN {
+                continue;
+            }
+
+            if !listed.contains(&node) {
+                self.nodes.insert(node);
+            }
+            self.add_existing(keys, store);
+        }
+    }
+
+    /// Finds the audit entries that are too old or too many. Unless the log is full, this visits
+    /// only the expired entries and the one after them.
     fn find_in_audit_log(&mut self, store: &Store, now: Now) {
-        let ids = || store.audit_entries().map(|entry| entry.id);
-        let mut garbage: BTreeSet<WriteId> = ids()
+        let mut garbage: BTreeSet<WriteId> = store
+            .audit_entries()
+            .map(|entry| entry.id)
             .take_while(|id| !is_recent(id.hlc, limits::AUDIT_RETENTION, now))
             .collect();
         let excess = store
             .audit_count()
             .saturating_sub(limits::MAX_AUDIT_ENTRIES);
-        for is_polled in [true, false] {
+
+        // Accesses to containers are dropped first, so that they cannot displace the changes.
+        for class in [AccessClass::Polled, AccessClass::Other] {
             if garbage.len() >= excess {
                 break;
             }
-            let kinds = || {
-                ContainerAccess::ALL
-                    .into_iter()
-                    .filter(|kind| kind.is_polled() == is_polled)
-            };
-            let accesses = store
+
+            let accesses: Vec<WriteId> = store
                 .audit_entries()
-                .filter(|entry| kinds().any(|kind| kind.action() == entry.action));
-            let accesses: Vec<WriteId> = accesses
+                .filter(|entry| access_class(&entry.action) == Some(class))
                 .map(|entry| entry.id)
                 .filter(|id| !garbage.contains(id))
                 .collect();
-            let count = accesses
-                .len()
-                .saturating_sub(MIN_ACCESS_ENTRIES)
-                .min(excess - garbage.len());
-            garbage.extend(accesses.into_iter().take(count));
+            let droppable = accesses.len().saturating_sub(MIN_ACCESS_ENTRIES);
+            let still_needed = excess - garbage.len();
+            garbage.extend(accesses.into_iter().take(droppable.min(still_needed)));
         }
-        let oldest = ids()
+
+        // If that was not enough, the oldest entries of any kind follow.
+        let oldest = store
+            .audit_entries()
+            .map(|entry| entry.id)
             .filter(|id| !garbage.contains(id))
             .take(excess.saturating_sub(garbage.len()));
-        self.keys
-            .extend(oldest.chain(garbage.iter().copied()).map(Key::Audit));
+        self.keys.extend(oldest.map(Key::Audit));
+        self.keys.extend(garbage.into_iter().map(Key::Audit));
     }
 
-    /// Finds the nodes from a restored backup that no node can inherit from and no volume is bound to.
+    /// Finds the nodes from a restored backup that no node can inherit from and that no volume is
+    /// bound to.
     fn find_former_nodes(&mut self, store: &Store, now: Now) {
         let with_volume = LazyCell::new(|| {
             store
@@ -331,85 +290,257 @@ impl Garbage {
                 .map(|binding| binding.node)
                 .collect::<BTreeSet<_>>()
         });
-        let unused = store.former_nodes().filter(|(id, node)| {
-            !super::former_nodes::is_inheritable(node, store, now) && !with_volume.contains(id)
-        });
-        self.keys.extend(unused.map(|(id, _)| Key::FormerNode(id)));
+
+        for (id, node) in store.former_nodes() {
+            if !super::former_nodes::is_inheritable(node, store, now) && !with_volume.contains(&id)
+            {
+                self.keys.insert(Key::FormerNode(id));
+            }
+        }
     }
 
-    /// Finds the tombstones of ordered keys that no other record depends on.
+    /// Finds the tombstones that every member has, and that no other record depends on.
     fn find_releases(&mut self, cluster: &ClusterState) {
         let store = &cluster.store;
-        // A task distinguishes a removed object from one whose record has not arrived.
         let referenced = LazyCell::new(|| referenced_objects(cluster));
-        let is_unused = |key: &&Key| match key {
-            Key::Service(id) => {
-                store.revisions(*id).next().is_none() && store.tasks_of(*id).next().is_none()
+
+        for key in store.settled_deletions() {
+            let is_needed = match key {
+                Key::Service(id) => {
+                    store.revisions(*id).next().is_some() || store.tasks_of(*id).next().is_some()
+                }
+                // A task needs the tombstone to distinguish a removed object from one whose record
+                // has not arrived.
+                Key::Object(kind, id) => referenced.contains(&(*kind, *id)),
+                _ => false,
+            };
+            if !is_needed {
+                self.releases.push(key.clone());
             }
-            Key::Object(kind, id) => !referenced.contains(&(*kind, *id)),
-            _ => true,
-        };
-        self.releases
-            .extend(store.settled_deletions().filter(is_unused).cloned());
+        }
     }
 
+    /// Marks those of `keys` for deletion that have a value.
     fn add_existing(&mut self, keys: impl IntoIterator<Item = Key>, store: &Store) {
         self.keys
             .extend(keys.into_iter().filter(|key| store.get(key).is_some()));
     }
 
     /// Writes the deletions. Returns true if there were any.
-    fn delete(self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
-        let Self {
-            mut keys,
-            mut nodes,
-            releases,
-            unstarted,
-        } = self;
-        if keys.is_empty() && releases.is_empty() && unstarted.is_empty() {
+    fn delete(mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
+        if self.keys.is_empty() && self.releases.is_empty() && self.unstarted.is_empty() {
             return false;
         }
-        let (author, store) = (cluster.me(), &mut cluster.store);
-        let (mut decisions, mut others) = (Vec::new(), Vec::new());
-        for node in unstarted {
-            others.push((
-                Key::NodeSpec(node),
-                Some(Value::NodeSpec(NodeSpec {
-                    removed: true,
-                    ..NodeSpec::new(node)
-                })),
-            ));
-        }
-        if !nodes.is_empty() {
-            for (id, listed) in store
-                .removed_nodes()
-                .filter(|(_, listed)| listed.len() < FULL_LIST_LEN)
-            {
-                nodes.extend(listed);
-                keys.insert(Key::RemovedNodes(id));
-            }
-            let id = WriteId {
-                hlc: store.next_timestamp(now),
-                author,
+
+        // Only the leader's own records are written under its term. All other changes are proposed
+        // in one atomic write, which keeps the invariant about removed nodes.
+        let mut decisions = Vec::new();
+        let mut proposals = Vec::new();
+        for &node in &self.unstarted {
+            let removal = NodeSpec {
+                removed: true,
+                ..NodeSpec::new(node)
             };
-            others.push((Key::RemovedNodes(id), Some(Value::RemovedNodes(nodes))));
+            proposals.push((Key::NodeSpec(node), Some(Value::NodeSpec(removal))));
         }
-        for key in keys.into_iter().filter(|key| store.can_propose(key)) {
+        if !self.nodes.is_empty() {
+            proposals.push(self.merge_removed_node_lists(cluster, now));
+        }
+
+        let store = &mut cluster.store;
+        for key in self.keys.into_iter().filter(|key| store.can_propose(key)) {
             if key.is_leader_owned() {
-                decisions.push((key, None))
+                decisions.push((key, None));
             } else {
-                others.push((key, None))
+                proposals.push((key, None));
             }
         }
-        let wrote = !decisions.is_empty() || !others.is_empty() || !releases.is_empty();
+
+        let has_writes =
+            !decisions.is_empty() || !proposals.is_empty() || !self.releases.is_empty();
         store.write(decisions, term, now);
-        store.propose(others, now);
-        store.release(releases, now);
-        wrote
+        store.propose(proposals, now);
+        store.release(self.releases, now);
+        has_writes
+    }
+
+    /// Returns the write of a new list with `self.nodes` and the ids of all lists that are not
+    /// full. Marks those lists for deletion.
+    ///
+    /// A list is never changed in place, because another leader's version could overwrite it.
+    fn merge_removed_node_lists(
+        &mut self,
+        cluster: &mut ClusterState,
+        now: Now,
+    ) -> (Key, Option<Value>) {
+        let mut nodes = std::mem::take(&mut self.nodes);
+        for (id, listed) in cluster.store.removed_nodes() {
+            if listed.len() < FULL_LIST_LEN {
+                nodes.extend(listed);
+                self.keys.insert(Key::RemovedNodes(id));
+            }
+        }
+
+        let id = WriteId {
+            hlc: cluster.store.next_timestamp(now),
+            author: cluster.me(),
+        };
+        (Key::RemovedNodes(id), Some(Value::RemovedNodes(nodes)))
     }
 }
 
-/// Returns the secrets, configs and networks that a service or a task refers to.
+/// Returns the services that any record belongs to, including removed services.
+fn services_with_records(store: &Store) -> BTreeSet<ServiceId> {
+    let mut services = BTreeSet::new();
+    services.extend(store.all_revisions().map(|(service, _)| service));
+    services.extend(store.rollouts().map(|rollout| rollout.service));
+    services.extend(store.rebalances().map(|rebalance| rebalance.service));
+    services.extend(store.canary_commands().map(|command| command.service));
+    services.extend(store.all_canary_reports().map(|report| report.service));
+    services
+}
+
+/// Returns true if the report about the canary release of revision `release` must be kept.
+fn is_report_needed(id: ServiceId, release: RevisionId, store: &Store) -> bool {
+    let Some(service) = store.service(id) else {
+        return false;
+    };
+
+    // The report of the latest release outlives its revision.
+    let latest = store
+        .rollout(id)
+        .and_then(|rollout| rollout.canary.as_ref());
+    if latest.is_some_and(|canary| canary.id == release) {
+        return true;
+    }
+
+    !service.is_revision_of_predecessor(release) && store.revision(id, release).is_some()
+}
+
+/// Returns the revisions that are older than the service's history, except for those that the
+/// service's record refers to.
+fn revisions_beyond_history(service: &Service, store: &Store, now: Now) -> Vec<RevisionId> {
+    let mut revisions: Vec<RevisionId> = store
+        .revisions(service.id)
+        .map(|revision| revision.id)
+        .collect();
+
+    // The revisions from before the service's creation belong to a removed service of the same
+    // name, and are no part of the history. A recent one is kept anyway: it can belong to a
+    // concurrent creation, which the next leader may commit instead.
+    let history_len = revisions
+        .iter()
+        .filter(|id| {
+            !service.is_revision_of_predecessor(**id) || is_recent(id.hlc, REVISION_RETENTION, now)
+        })
+        .count()
+        .min(limits::MAX_REVISIONS);
+    revisions.truncate(revisions.len() - history_len);
+
+    let referenced = [
+        Some(service.current),
+        service.previous,
+        service.before_last_write,
+    ];
+    revisions.retain(|id| !referenced.contains(&Some(*id)));
+    revisions
+}
+
+/// Returns the revisions that are no longer needed, of a service that has no live record.
+fn revisions_of_removed_service(id: ServiceId, store: &Store, now: Now) -> Vec<RevisionId> {
+    let removal = store.record(&Key::Service(id));
+
+    // A concurrent update may still override the removal.
+    if let Some(removal) = removal
+        && !store.is_settled(removal)
+        && is_recent(removal.stamp.hlc, REVISION_RETENTION, now)
+    {
+        return Vec::new();
+    }
+
+    // A recent revision that does not predate a removal may belong to a new service, because a
+    // large revision is pushed before the record of its service.
+    let removed_at = removal.map(|removal| removal.write_id().hlc);
+    let predates_removal = |id: &RevisionId| removed_at.is_some_and(|at| id.hlc < at);
+    store
+        .revisions(id)
+        .map(|revision| revision.id)
+        .filter(|id| predates_removal(id) || !is_recent(id.hlc, REVISION_RETENTION, now))
+        .collect()
+}
+
+/// Returns true if this node has received a description or gossip from `node`.
+fn has_started(node: NodeId, cluster: &ClusterState) -> bool {
+    cluster.store.description(node).is_some() || cluster.members.address(node).is_some()
+}
+
+/// Returns true if the node's removal record exists and is younger than `retention`.
+fn is_recently_removed(node: NodeId, store: &Store, retention: Duration, now: Now) -> bool {
+    let Some(removal) = store.record(&Key::NodeSpec(node)) else {
+        return false;
+    };
+
+    removal.value.is_some() && is_recent(removal.stamp.hlc, retention, now)
+}
+
+/// Returns true for a task on the removed `node` that the orchestrator would never delete.
+fn is_obsolete_task(task: &Task, node: NodeId, store: &Store) -> bool {
+    // Without a description, the orchestrator cannot detect that the task's node was removed.
+    if store.description(node).is_none() {
+        return true;
+    }
+
+    // A global service has one slot for each node. That slot's history ends with the node.
+    let has_ended = !task.desired.is_live() || task.is_finished(store.status_of(task));
+    has_ended && task.slot == Slot::Node(node)
+}
+
+/// Returns the keys of the records that describe a node.
+fn node_keys(node: NodeId) -> [Key; 6] {
+    [
+        Key::NodeSpec(node),
+        Key::NodeDescription(node),
+        Key::NodeName(node),
+        Key::Attachments(node),
+        Key::DiskPressure(node),
+        Key::Admission(node),
+    ]
+}
+
+/// Returns the ids in all lists of removed nodes.
+fn listed_removed_nodes(store: &Store) -> BTreeSet<NodeId> {
+    store
+        .removed_nodes()
+        .flat_map(|(_, ids)| ids)
+        .copied()
+        .collect()
+}
+
+/// Returns the nodes that have a volume's data, or that hold a volume while it is copied.
+fn nodes_with_volume_or_hold(store: &Store) -> BTreeSet<NodeId> {
+    let mut nodes = BTreeSet::new();
+    for binding in store.volumes() {
+        nodes.insert(binding.node);
+        if let Some(hold) = binding.hold {
+            nodes.insert(hold.node);
+        }
+    }
+    nodes
+}
+
+/// Returns the class of an audit entry's action, or `None` if it is not an access to a container.
+fn access_class(action: &str) -> Option<AccessClass> {
+    let access = ContainerAccess::ALL
+        .into_iter()
+        .find(|access| access.action() == action)?;
+    if access.is_polled() {
+        Some(AccessClass::Polled)
+    } else {
+        Some(AccessClass::Other)
+    }
+}
+
+/// Returns the secrets, configs and networks that a service or a live task refers to.
 fn referenced_objects(cluster: &ClusterState) -> BTreeSet<(ObjectKind, ObjectId)> {
     let store = &cluster.store;
     let of_services = store
@@ -420,6 +551,7 @@ fn referenced_objects(cluster: &ClusterState) -> BTreeSet<(ObjectKind, ObjectId)
         .filter(|task| task.desired.is_live())
         .map(|task| task.revision);
     let revisions: BTreeSet<RevisionId> = of_services.chain(of_tasks).collect();
+
     let resolver = Resolver::new(cluster.id, store);
     revisions
         .into_iter()
@@ -428,6 +560,7 @@ fn referenced_objects(cluster: &ClusterState) -> BTreeSet<(ObjectKind, ObjectId)
         .collect()
 }
 
+/// Returns true if less than `retention` has passed since `time`, by this node's wall clock.
 fn is_recent(time: Hlc, retention: Duration, now: Now) -> bool {
     time.wall().0 + retention.as_millis() as u64 > now.wall.0
 }
