@@ -1,12 +1,19 @@
 //! The leader's management of the cluster key: grants, rotation and collection.
 //!
-//! A rotation has two steps. The leader writes the new key's record, which has a grant for every
-//! full node. Once a majority of the voters has that record, the leader makes the key current. No
-//! value is therefore sealed under a key that the loss of a minority could destroy.
+//! A rotation has three steps:
 //!
-//! Invariant: a key's record and grants are deleted only if the current key's record contains that
-//! key. A key that it does not contain, for example from an interrupted rotation or from the other
-//! side of a partition, causes another rotation.
+//! 1. The leader writes the new key's record. It has a *grant* for every full node, which is the
+//!    key encrypted to that node. It also contains all older keys, sealed under the new one.
+//! 2. Once a majority of the voters has that record, the leader makes the key current.
+//! 3. The leader deletes the records and the grants of the older keys.
+//!
+//! # Invariants
+//!
+//! - No value is sealed under a new key that the loss of a minority could destroy.
+//! - A key's record and grants are deleted only if the current key's record contains that key. A
+//!   key that it does not contain, for example from an interrupted rotation or from the other side
+//!   of a partition, causes another rotation.
+//! - A node that any known key excludes gets no grant of a new key.
 
 use crate::cluster::ClusterState;
 use crate::cluster::keys::{current_key, grantees, requested_generation};
@@ -16,7 +23,7 @@ use peer_model::record::{Key, Term, Value};
 use peer_model::sealed::KeyId;
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::Message;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The interval between two attempts to replicate a new key, or to obtain a missing one.
@@ -26,11 +33,20 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 pub struct KeyRotation {
     /// True if a record that concerns the keys has changed since the last check.
     has_changes: bool,
-    /// The new key and the sequence number of its record, until a majority has that record.
-    pending: Option<(KeyId, u64)>,
+    /// The new key, until a majority of the voters has its record.
+    pending: Option<PendingKey>,
+    /// When to replicate the pending key again, or to request a missing key again.
     retry_at: Option<MonoTime>,
     /// The number of grant requests so far. It selects the next receiver.
     requests: usize,
+}
+
+/// A key that was written, but is not current yet.
+#[derive(Clone, Copy)]
+struct PendingKey {
+    id: KeyId,
+    /// The sequence number of the key's record in this node's log.
+    seq: u64,
 }
 
 impl KeyRotation {
@@ -78,56 +94,46 @@ impl KeyRotation {
         outbox: &mut Outbox,
         now: Now,
     ) -> bool {
-        let is_retry = self.retry_at.take_if(|at| *at <= now.mono).is_some();
-        // A leader that is being demoted or removed must not know the next key.
+        let is_retry = self.retry_at.is_some_and(|at| at <= now.mono);
+        if is_retry {
+            self.retry_at = None;
+        }
+
+        // A leader that is being demoted or removed must not have the next key.
         if !cluster.is_full_member(cluster.me()) {
             return false;
         }
-        if let Some((id, seq)) = self.pending {
-            if cluster.is_on_majority(cluster.me(), seq) {
-                (self.pending, self.retry_at) = (None, None);
-                cluster.store.write(
-                    vec![(Key::CurrentKey, Some(Value::CurrentKey(id)))],
-                    term,
-                    now,
-                );
+
+        if let Some(key) = self.pending {
+            if cluster.is_on_majority(cluster.me(), key.seq) {
+                self.make_current(key, term, cluster, now);
                 return true;
             }
             if is_retry {
-                self.retry_at = Some(now.mono + RETRY_INTERVAL);
-                let (me, voters) = (cluster.me(), cluster.lease.voter_set().voters.clone());
-                let lagging: Vec<_> = voters
-                    .into_iter()
-                    .filter(|v| !cluster.store.peer_has_writes(*v, me, seq))
-                    .collect();
-                lagging
-                    .into_iter()
-                    .for_each(|voter| cluster.store.start_anti_entropy(voter));
+                self.replicate_again(key, cluster, now.mono);
             }
             return is_retry;
         }
-        if !std::mem::take(&mut self.has_changes) && !is_retry {
+
+        let has_changes = std::mem::take(&mut self.has_changes);
+        if !has_changes && !is_retry {
             return false;
         }
+
         if cluster.is_key_rotation_due() || has_stray_key(cluster) {
             self.start(cluster, now);
             return true;
         }
+
         if self.retry_at.is_none() {
             self.request_missing_keys(cluster, outbox, now.mono);
         }
-        let Some(current) = current_key(&cluster.store).map(|key| key.id) else {
-            return false;
-        };
-        let nodes: Vec<NodeId> = cluster
-            .store
-            .admissions()
-            .map(|admission| admission.node)
-            .collect();
-        cluster.grant_key(current, &nodes, now) | delete_older_keys(cluster, now)
+        let granted = grant_current_key(cluster, now);
+        let deleted = delete_older_keys(cluster, now);
+        granted || deleted
     }
 
-    /// Writes the record of a new key.
+    /// Starts a rotation: writes the record of a new key.
     fn start(&mut self, cluster: &mut ClusterState, now: Now) {
         let store = &cluster.store;
         let latest = store
@@ -136,58 +142,77 @@ impl KeyRotation {
             .max()
             .unwrap_or(1);
         let generation = latest.saturating_add(1).max(requested_generation(store));
-        // An earlier leader may have seen a removal that has not arrived here.
-        let was_excluded =
-            |node: &NodeId| store.cluster_keys().any(|key| key.excluded.contains(node));
-        let (mut excluded, others): (BTreeSet<NodeId>, BTreeSet<NodeId>) = store
-            .admissions()
-            .map(|admission| admission.node)
-            .partition(was_excluded);
-        excluded.extend(cluster.removed_full_nodes());
-        let recipients = others
-            .into_iter()
-            .filter_map(|node| Some((node, cluster.grant_recipient(node)?)))
-            .collect();
+
+        let mut excluded: BTreeSet<NodeId> = cluster.removed_full_nodes().collect();
+        let mut recipients = BTreeMap::new();
+        for node in store.admissions().map(|admission| admission.node) {
+            // An earlier leader may have seen a removal that has not arrived here.
+            let was_excluded = store.cluster_keys().any(|key| key.excluded.contains(&node));
+            if was_excluded {
+                excluded.insert(node);
+            } else if let Some(public_key) = cluster.grant_recipient(node) {
+                recipients.insert(node, public_key);
+            }
+        }
+
         let key = cluster.keys.create(generation, &recipients, excluded);
         let id = key.id;
-        cluster.store.write(
-            vec![(Key::ClusterKey(id), Some(Value::ClusterKey(key)))],
-            Term::ZERO,
-            now,
-        );
-        (self.pending, self.retry_at) = (
-            Some((id, cluster.store.own_seq())),
-            Some(now.mono + RETRY_INTERVAL),
-        );
+        let change = (Key::ClusterKey(id), Some(Value::ClusterKey(key)));
+        cluster.store.write(vec![change], Term::ZERO, now);
+
+        self.pending = Some(PendingKey {
+            id,
+            seq: cluster.store.own_seq(),
+        });
+        self.retry_at = Some(now.mono + RETRY_INTERVAL);
+    }
+
+    /// Starts anti-entropy with the voters that have not acknowledged the key's record.
+    fn replicate_again(&mut self, key: PendingKey, cluster: &mut ClusterState, now: MonoTime) {
+        self.retry_at = Some(now + RETRY_INTERVAL);
+
+        let me = cluster.me();
+        for &voter in &cluster.lease.voter_set().voters {
+            if !cluster.store.peer_has_writes(voter, me, key.seq) {
+                cluster.store.start_anti_entropy(voter);
+            }
+        }
+    }
+
+    /// Makes the key seal all new values. A majority of the voters must have its record.
+    fn make_current(&mut self, key: PendingKey, term: Term, cluster: &mut ClusterState, now: Now) {
+        self.pending = None;
+        self.retry_at = None;
+
+        let change = (Key::CurrentKey, Some(Value::CurrentKey(key.id)));
+        cluster.store.write(vec![change], term, now);
     }
 
     /// Requests the keys that this node lacks from one reachable node that has any of them.
     fn request_missing_keys(&mut self, cluster: &ClusterState, outbox: &mut Outbox, now: MonoTime) {
-        let missing = cluster
+        let holders: Vec<NodeId> = cluster
             .store
             .cluster_keys()
-            .filter(|key| cluster.keys.keyring().get(key.id).is_none());
-        let can_grant = |node: &NodeId| {
-            *node != cluster.me()
-                && cluster.is_full_member(*node)
-                && cluster.members.is_reachable(*node)
-        };
-        let nodes: Vec<NodeId> = missing
+            .filter(|key| !cluster.keys.has_key(key.id))
             .flat_map(|key| grantees(key, &cluster.store))
-            .filter(can_grant)
+            .filter(|node| can_grant(*node, cluster))
             .collect();
-        if let Some(node) = self
-            .requests
-            .checked_rem(nodes.len())
-            .map(|index| nodes[index])
-        {
-            cluster
-                .members
-                .send(node, &Message::KeyGrantRequest, outbox);
-            self.requests += 1;
-            self.retry_at = Some(now + RETRY_INTERVAL);
+        if holders.is_empty() {
+            return;
         }
+
+        let node = holders[self.requests % holders.len()];
+        cluster
+            .members
+            .send(node, &Message::KeyGrantRequest, outbox);
+        self.requests += 1;
+        self.retry_at = Some(now + RETRY_INTERVAL);
     }
+}
+
+/// Returns true if `node` is another full node that can respond to a grant request now.
+fn can_grant(node: NodeId, cluster: &ClusterState) -> bool {
+    node != cluster.me() && cluster.is_full_member(node) && cluster.members.is_reachable(node)
 }
 
 /// Returns true if this node has a key that the current key's record does not contain.
@@ -195,11 +220,23 @@ fn has_stray_key(cluster: &ClusterState) -> bool {
     let Some(current) = current_key(&cluster.store) else {
         return false;
     };
+
     let is_stray = |id: KeyId| id != current.id && !current.older_ids.contains(&id);
     cluster
         .store
         .cluster_keys()
-        .any(|key| is_stray(key.id) && cluster.keys.keyring().get(key.id).is_some())
+        .any(|key| is_stray(key.id) && cluster.keys.has_key(key.id))
+}
+
+/// Grants the current key to the full nodes that lack it. Returns true if there were any.
+fn grant_current_key(cluster: &mut ClusterState, now: Now) -> bool {
+    let Some(current) = current_key(&cluster.store).map(|key| key.id) else {
+        return false;
+    };
+
+    let admissions = cluster.store.admissions();
+    let nodes: Vec<NodeId> = admissions.map(|admission| admission.node).collect();
+    cluster.grant_key(current, &nodes, now)
 }
 
 /// Deletes the records and the grants of the keys that the current key's record contains. Returns
@@ -209,6 +246,7 @@ fn delete_older_keys(cluster: &mut ClusterState, now: Now) -> bool {
     let Some(older) = current_key(store).map(|key| &key.older_ids) else {
         return false;
     };
+
     let records = store
         .cluster_keys()
         .filter(|key| older.contains(&key.id))
@@ -218,5 +256,7 @@ fn delete_older_keys(cluster: &mut ClusterState, now: Now) -> bool {
         .filter(|(id, _)| older.contains(id))
         .map(|(id, node)| Key::KeyGrant(id, node));
     let deletions = records.chain(grants).map(|key| (key, None)).collect();
-    !cluster.store.write(deletions, Term::ZERO, now).is_empty()
+
+    let written = cluster.store.write(deletions, Term::ZERO, now);
+    !written.is_empty()
 }

@@ -1,7 +1,14 @@
 //! Granting of run permits, which fence at-most-once tasks.
 //!
-//! The leader grants a permit only when no other task of the slot can still be running. The
-//! orchestrator keeps the table of requests and grants.
+//! A task of a service with `--stop-after-disconnect` runs only while it has a *run permit* from
+//! the leader. Its node renews the permit, and stops the task when the permit expires. The
+//! orchestrator keeps the table of requests and grants, and `local::permits` is the node's side.
+//!
+//! # Invariants
+//!
+//! - A permit is granted only when no other task of the slot can still be running.
+//! - A task's record is on a majority of the voters before its first permit, so every later leader
+//!   knows that the task may be running.
 
 use crate::cluster::ClusterState;
 use peer_model::ids::{NodeId, TaskId};
@@ -33,9 +40,11 @@ pub struct PermitIssuer {
 
 /// The leader's decision on a permit request for one task.
 enum PermitDecision {
+    /// The task may run.
     Grant,
     /// Not yet. Evaluate again at the given time, or at the next change if no time is given.
     Defer(Option<MonoTime>),
+    /// The task must not run on the requesting node.
     Deny,
 }
 
@@ -80,10 +89,13 @@ impl PermitIssuer {
         cluster: &ClusterState,
         now: Now,
     ) -> Vec<(NodeId, Message)> {
-        if !self.due && self.recheck_at.is_none_or(|at| at > now.mono) {
+        let is_recheck_due = self.recheck_at.is_some_and(|at| at <= now.mono);
+        if !self.due && !is_recheck_due {
             return Vec::new();
         }
-        (self.due, self.recheck_at) = (false, None);
+        self.due = false;
+        self.recheck_at = None;
+
         let mut responses = Vec::new();
         for (node, number, requests) in permits.pending_requests() {
             let mut granted = Vec::new();
@@ -96,7 +108,10 @@ impl PermitIssuer {
                     PermitDecision::Deny => permits.deny(node, request.task),
                 }
             }
-            if permits.mark_responded(node) || !granted.is_empty() {
+
+            // Every request gets one response. It gets a further one only with a new permit.
+            let is_first_response = permits.mark_responded(node);
+            if is_first_response || !granted.is_empty() {
                 responses.push((node, self.response(number, granted)));
             }
         }
@@ -104,6 +119,7 @@ impl PermitIssuer {
     }
 }
 
+/// Decides the request of `node` for one task, and records a grant in `permits`.
 fn decide(
     node: NodeId,
     request: &PermitRequest,
@@ -111,80 +127,136 @@ fn decide(
     cluster: &ClusterState,
     now: Now,
 ) -> PermitDecision {
-    let Some(task) = cluster
-        .store
-        .task(request.task)
-        .filter(|t| t.node == Some(node))
-    else {
+    let Some(task) = cluster.store.task(request.task) else {
         return PermitDecision::Deny;
     };
+    if task.node != Some(node) {
+        return PermitDecision::Deny;
+    }
     match task.desired {
         DesiredState::Running => {}
         // The task's desired state may change to running at any moment.
         DesiredState::Ready => return PermitDecision::Defer(None),
         DesiredState::Shutdown | DesiredState::Remove => return PermitDecision::Deny,
     }
+
+    // This leader has already checked the slot, when it granted the permit that is renewed.
     if permits.is_renewal(request) {
         permits.grant(node, task.id, []);
         return PermitDecision::Grant;
     }
-    let Some(own_spec) = cluster.specs.get(task.revision) else {
+
+    let Some(spec) = cluster.specs.get(task.revision) else {
         return PermitDecision::Defer(None);
     };
-    let others: Vec<&Task> = cluster
-        .store
-        .tasks_in(task.service, task.slot)
-        .filter(|t| t.id != task.id)
-        .collect();
-    // If another task's spec is no longer available, assume that it equals this task's spec.
-    let spec = |other: &Task| {
-        cluster
+    let rivals = rivals_of(task, spec, permits, cluster, now.mono);
+    if !owns_slot(request, &rivals, permits)
+        && let Some(at) = first_permit_delay(task, &rivals, cluster, now.mono)
+    {
+        return PermitDecision::Defer(Some(at));
+    }
+
+    permits.grant(node, task.id, rivals.iter().map(|rival| rival.task.id));
+    PermitDecision::Grant
+}
+
+/// Another task in the slot of the task for which a permit is requested.
+struct Rival<'a> {
+    task: &'a Task,
+    spec: &'a ServiceSpec,
+    /// Until when the task may be running under a permit. `None` if it certainly is not.
+    may_run_until: Option<MonoTime>,
+}
+
+/// Returns the other tasks in the slot of `task`, whose spec is `own_spec`.
+fn rivals_of<'a>(
+    task: &Task,
+    own_spec: &'a ServiceSpec,
+    permits: &PermitTable,
+    cluster: &'a ClusterState,
+    now: MonoTime,
+) -> Vec<Rival<'a>> {
+    let mut rivals = Vec::new();
+    for other in cluster.store.tasks_in(task.service, task.slot) {
+        if other.id == task.id {
+            continue;
+        }
+
+        // If the other task's spec is no longer available, assume that it equals this task's spec.
+        let spec = cluster
             .specs
             .get(other.revision)
-            .unwrap_or(own_spec)
-            .clone()
-    };
-    let maybe_running: Vec<(TaskId, MonoTime)> = others
-        .iter()
-        .filter_map(|t| Some((t.id, permits.may_run_until(t, &spec(t), now.mono)?)))
-        .collect();
-    // While this task's permit is valid, no earlier leader can have granted a permit to another
-    // task of the slot. Only this leader's own grants need to be checked.
-    let is_exclusive = request.permit_valid
-        && !maybe_running
-            .iter()
-            .any(|(other, _)| permits.is_granted(*other));
-    if !is_exclusive {
-        if let Some(until) = maybe_running.iter().map(|(_, until)| *until).max() {
-            return PermitDecision::Defer(Some(until));
-        }
-        if others
-            .iter()
-            .any(|t| may_run_unfenced(t, &spec(t), cluster))
-        {
-            return PermitDecision::Defer(Some(now.mono + UNFENCED_RECHECK_INTERVAL));
-        }
-        // Every later leader must see the task's record.
-        if !cluster
-            .store
-            .record(&Key::Task(task.id))
-            .is_some_and(|r| cluster.is_on_majority(r.stamp.author, r.seq))
-        {
-            return PermitDecision::Defer(Some(now.mono + REPLICATION_DELAY));
-        }
+            .map_or(own_spec, |spec| spec);
+        rivals.push(Rival {
+            task: other,
+            spec,
+            may_run_until: permits.may_run_until(other, spec, now),
+        });
     }
-    permits.grant(node, task.id, others.iter().map(|t| t.id));
-    PermitDecision::Grant
+    rivals
+}
+
+/// Returns true if the request proves that its task still owns the slot.
+///
+/// While the task's permit is valid, no earlier leader can have granted a permit to another task of
+/// the slot. Only this leader's own grants need to be checked.
+fn owns_slot(request: &PermitRequest, rivals: &[Rival], permits: &PermitTable) -> bool {
+    if !request.permit_valid {
+        return false;
+    }
+
+    let mut maybe_running = rivals.iter().filter(|rival| rival.may_run_until.is_some());
+    !maybe_running.any(|rival| permits.is_granted(rival.task.id))
+}
+
+/// Returns when to check again, if a task that does not own its slot cannot get a permit yet.
+fn first_permit_delay(
+    task: &Task,
+    rivals: &[Rival],
+    cluster: &ClusterState,
+    now: MonoTime,
+) -> Option<MonoTime> {
+    // Every other permit in the slot must have expired or been given up.
+    if let Some(until) = rivals.iter().filter_map(|rival| rival.may_run_until).max() {
+        return Some(until);
+    }
+
+    if rivals.iter().any(|rival| may_run_unfenced(rival, cluster)) {
+        return Some(now + UNFENCED_RECHECK_INTERVAL);
+    }
+
+    // Every later leader must see the task's record.
+    let record = cluster.store.record(&Key::Task(task.id));
+    let is_replicated =
+        record.is_some_and(|record| cluster.is_on_majority(record.stamp.author, record.seq));
+    if !is_replicated {
+        return Some(now + REPLICATION_DELAY);
+    }
+
+    None
 }
 
 /// Returns true if the task may be running without a permit, because it was created before the
 /// service required permits. No timeout stops such a task, so the leader waits until the task has
 /// ended or its node is down.
-fn may_run_unfenced(task: &Task, spec: &ServiceSpec, cluster: &ClusterState) -> bool {
-    spec.task.container.stop_after_disconnect.is_none()
-        && task.desired != DesiredState::Ready
-        && task
-            .node
-            .is_some_and(|node| cluster.members.is_present(node))
-        && !cluster.store.status_of(task).is_some_and(|s| s.has_ended())
+fn may_run_unfenced(rival: &Rival, cluster: &ClusterState) -> bool {
+    let needs_permit = rival.spec.task.container.stop_after_disconnect.is_some();
+    if needs_permit {
+        return false;
+    }
+
+    // The task is only prepared, and has not been allowed to start.
+    let task = rival.task;
+    if task.desired == DesiredState::Ready {
+        return false;
+    }
+
+    let is_node_present = task
+        .node
+        .is_some_and(|node| cluster.members.is_present(node));
+    let has_ended = cluster
+        .store
+        .status_of(task)
+        .is_some_and(|status| status.has_ended());
+    is_node_present && !has_ended
 }
