@@ -1,4 +1,4 @@
-//! Detector of a wrong clock on the leader (R9).
+//! Detector of a wrong clock on the leader (lease rule R9).
 //!
 //! Nodes reject records whose timestamps are more than a day ahead. A leader whose clock is ahead,
 //! or was ahead when it wrote a record, therefore cannot replicate its decisions. A leader whose
@@ -14,7 +14,6 @@ use peer_model::limits::MAX_CLOCK_DRIFT;
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::message::Message;
 use peer_store::Store;
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -25,21 +24,32 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The symptoms at the previous check, and the voters' responses since then.
 pub struct ClockCheck {
     next_check: MonoTime,
+    /// The number of records that the store had rejected at the previous check.
     rejected_count: u64,
+    /// This node's latest write at the previous check.
     own_seq: u64,
-    /// Whether this node is far ahead of each voter (`Greater`), far behind it, or neither.
-    comparisons: BTreeMap<NodeId, Ordering>,
+    /// How this node's clock compares with that of each voter that has responded.
+    offsets: BTreeMap<NodeId, ClockOffset>,
+}
+
+/// How this node's clock compares with a voter's.
+#[derive(Clone, Copy, PartialEq)]
+enum ClockOffset {
+    /// This node's timestamps are more than [`MAX_CLOCK_DRIFT`] ahead.
+    Ahead,
+    /// This node's clock is more than [`MAX_CLOCK_DRIFT`] behind.
+    Behind,
+    Tolerable,
 }
 
 impl ClockCheck {
     /// Creates the detector for a term that starts at `now`.
     pub fn new(store: &Store, now: MonoTime) -> Self {
-        let (rejected_count, own_seq) = (store.rejected_count(), store.own_seq());
         Self {
             next_check: now + INTERVAL,
-            rejected_count,
-            own_seq,
-            comparisons: BTreeMap::new(),
+            rejected_count: store.rejected_count(),
+            own_seq: store.own_seq(),
+            offsets: BTreeMap::new(),
         }
     }
 
@@ -54,19 +64,20 @@ impl ClockCheck {
         if !cluster.lease.voter_set().voters.contains(&from) {
             return;
         }
-        let comparison = if cluster.store.clock().wall().since(wall) > MAX_CLOCK_DRIFT {
-            Ordering::Greater
+
+        // The store's clock stamps the records. It stays ahead after the wall clock is corrected.
+        let offset = if cluster.store.clock().wall().since(wall) > MAX_CLOCK_DRIFT {
+            ClockOffset::Ahead
         } else if wall.since(now.wall) > MAX_CLOCK_DRIFT {
-            Ordering::Less
+            ClockOffset::Behind
         } else {
-            Ordering::Equal
+            ClockOffset::Tolerable
         };
-        self.comparisons.insert(from, comparison);
+        self.offsets.insert(from, offset);
     }
 
-    /// Returns true if most of the voters that responded disagree with this node's clock. In a tie
-    /// the clock that is ahead counts as wrong, because all nodes accept the other one's records.
-    /// Requests the voters' times if there is a symptom.
+    /// Returns true if the responses since the previous check show that this node's clock is wrong.
+    /// Otherwise requests the voters' times if there is a symptom.
     pub fn is_clock_wrong(
         &mut self,
         cluster: &ClusterState,
@@ -77,26 +88,34 @@ impl ClockCheck {
             return false;
         }
         self.next_check = now + INTERVAL;
-        let (me, store, voter_set) = (cluster.me(), &cluster.store, cluster.lease.voter_set());
-        let comparisons = std::mem::take(&mut self.comparisons);
-        let count = |wanted: Ordering| {
-            comparisons
-                .values()
-                .filter(|comparison| **comparison == wanted)
-                .count()
-        };
-        let agreeing = count(Ordering::Equal) + 1;
-        if count(Ordering::Greater) >= agreeing || count(Ordering::Less) > agreeing {
+
+        let offsets = std::mem::take(&mut self.offsets);
+        if is_outvoted(&offsets) {
             return true;
         }
-        let seq = std::mem::replace(&mut self.own_seq, store.own_seq());
-        let has_rejected = std::mem::replace(&mut self.rejected_count, store.rejected_count())
-            != store.rejected_count();
-        if has_rejected || !cluster.is_on_majority(me, seq) {
-            for voter in voter_set.voters.iter().filter(|voter| **voter != me) {
-                cluster.members.send(*voter, &Message::ClockRequest, outbox);
+
+        let has_rejected = cluster.store.rejected_count() != self.rejected_count;
+        let is_unreplicated = !cluster.is_on_majority(cluster.me(), self.own_seq);
+        self.rejected_count = cluster.store.rejected_count();
+        self.own_seq = cluster.store.own_seq();
+
+        if has_rejected || is_unreplicated {
+            for &voter in &cluster.lease.voter_set().voters {
+                if voter != cluster.me() {
+                    cluster.members.send(voter, &Message::ClockRequest, outbox);
+                }
             }
         }
         false
     }
+}
+
+/// Returns true if more voters disagree with this node's clock in one direction than agree with it.
+/// In a tie, the clock that is ahead counts as wrong, because all nodes accept the other's records.
+fn is_outvoted(offsets: &BTreeMap<NodeId, ClockOffset>) -> bool {
+    let count = |wanted| offsets.values().filter(|offset| **offset == wanted).count();
+
+    // This node agrees with itself.
+    let agreeing = count(ClockOffset::Tolerable) + 1;
+    count(ClockOffset::Ahead) >= agreeing || count(ClockOffset::Behind) > agreeing
 }

@@ -1,82 +1,106 @@
-//! Passes the settings of the nodes in a restored backup on to the new nodes with their hostnames.
+//! Inheritance of node settings after a restore. A *former node* is a node in the restored backup.
+//! The new node with the same hostname inherits its labels, availability and name.
 //!
-//! Volume bindings are not passed on. A hostname does not show that a machine has the data, so an
-//! operator must bind each volume.
+//! # Invariants
+//!
+//! - A former node's settings are passed on once. The same write marks the former node as settled.
+//! - A worker does not inherit from a full node.
+//! - Volume bindings are not passed on. A hostname does not show that a machine has the data, so an
+//!   operator must bind each volume.
 
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::backup::FormerNode;
 use peer_model::ids::NodeId;
 use peer_model::limits::FORMER_NODE_RETENTION;
-use peer_model::node::Availability;
+use peer_model::node::{Availability, NodeSpec};
 use peer_model::record::{Key, Value};
 use peer_model::time::Now;
-use peer_model::trust::Role;
+use peer_model::trust::{Admission, Role};
 use peer_store::Store;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 /// Returns true if a new node can still inherit the settings of `node`.
 pub fn is_inheritable(node: &FormerNode, store: &Store, now: Now) -> bool {
-    let expiry = store
-        .cluster_settings()
-        .map(|settings| settings.created.0 + FORMER_NODE_RETENTION.as_millis() as u64);
-    !node.is_settled && expiry.is_none_or(|expiry| now.wall.0 < expiry)
+    if node.is_settled {
+        return false;
+    }
+
+    // The period starts with the restore, which created the cluster's settings.
+    let Some(settings) = store.cluster_settings() else {
+        return true;
+    };
+    now.wall.0 < settings.created.0 + FORMER_NODE_RETENTION.as_millis() as u64
 }
 
 /// Writes the settings that members inherit. Returns true if there were any.
-///
-/// A member's own labels take precedence, and so does any availability other than active.
 pub fn pass_on_settings(cluster: &mut ClusterState, now: Now) -> bool {
+    let changes = inheritance_changes(cluster, now);
+    let has_changes = !changes.is_empty();
+    cluster.store.propose(changes, now);
+    has_changes
+}
+
+/// Returns the writes for all former nodes that now have a successor.
+fn inheritance_changes(cluster: &ClusterState, now: Now) -> Vec<(Key, Option<Value>)> {
     let store = &cluster.store;
-    // A node writes its initial spec before its description. It cannot change the hostname in its
-    // admission.
-    let is_present =
-        |node: NodeId| store.description(node).is_some() && !cluster.members.is_removed(node);
-    let by_hostname = LazyCell::new(|| {
-        let members = store
-            .admissions()
-            .filter(|admission| is_present(admission.node));
-        members
-            .map(|admission| (admission.hostname.as_str(), admission))
-            .collect::<BTreeMap<_, _>>()
-    });
+    let by_hostname = LazyCell::new(|| members_by_hostname(cluster));
+
     let mut changes = Vec::new();
-    for (id, former) in store
-        .former_nodes()
-        .filter(|(_, former)| is_inheritable(former, store, now))
-    {
-        let successor = by_hostname.get(former.hostname.as_str());
-        let Some(successor) = successor.filter(|new| former.was_worker || new.role == Role::Full)
-        else {
+    for (id, former) in store.former_nodes() {
+        if !is_inheritable(former, store, now) {
+            continue;
+        }
+        let Some(successor) = by_hostname.get(former.hostname.as_str()) else {
             continue;
         };
-        let (node, mut spec) = (successor.node, store.node_spec(successor.node));
-        spec.labels = former
-            .labels
-            .clone()
-            .into_iter()
-            .chain(spec.labels)
-            .collect();
-        if spec.availability == Availability::Active {
-            spec.availability = former.availability;
+        if successor.role == Role::Worker && !former.was_worker {
+            continue;
         }
+
+        let node = successor.node;
+        let spec = inherit(store.node_spec(node), former);
         changes.push((Key::NodeSpec(node), Some(Value::NodeSpec(spec))));
         if !former.name.is_empty() {
-            changes.push((
-                Key::NodeName(node),
-                Some(Value::NodeName(former.name.clone())),
-            ));
+            let name = Value::NodeName(former.name.clone());
+            changes.push((Key::NodeName(node), Some(name)));
         }
-        changes.push((
-            Key::FormerNode(id),
-            Some(Value::FormerNode(FormerNode {
-                is_settled: true,
-                ..former.clone()
-            })),
-        ));
+
+        let settled = FormerNode {
+            is_settled: true,
+            ..former.clone()
+        };
+        changes.push((Key::FormerNode(id), Some(Value::FormerNode(settled))));
     }
-    drop(by_hostname);
-    let wrote = !changes.is_empty();
-    cluster.store.propose(changes, now);
-    wrote
+    changes
+}
+
+/// Returns the members that can inherit, by the hostname in their admission. Unlike the hostname in
+/// its description, a node cannot change that one.
+fn members_by_hostname(cluster: &ClusterState) -> BTreeMap<&str, &Admission> {
+    // A node writes its initial spec before its description, so that spec has arrived too.
+    let has_started = |node: NodeId| cluster.store.description(node).is_some();
+
+    cluster
+        .store
+        .admissions()
+        .filter(|admission| has_started(admission.node))
+        .filter(|admission| !cluster.members.is_removed(admission.node))
+        .map(|admission| (admission.hostname.as_str(), admission))
+        .collect()
+}
+
+/// Adds a former node's settings to a member's `spec`. The member's own labels take precedence, and
+/// so does any availability other than active.
+fn inherit(mut spec: NodeSpec, former: &FormerNode) -> NodeSpec {
+    spec.labels = former
+        .labels
+        .clone()
+        .into_iter()
+        .chain(spec.labels)
+        .collect();
+    if spec.availability == Availability::Active {
+        spec.availability = former.availability;
+    }
+    spec
 }

@@ -1,7 +1,12 @@
 //! The leader's work: catching up, committing writes, planning, and granting run permits.
 //!
-//! A new leader first reads all records from a majority of the voters. It then plans and writes
-//! decisions under its term, and only while it holds the lease (R5).
+//! # Invariants
+//!
+//! - A new leader *catches up* before its first decision: it reads all records from a majority of
+//!   the voters, so it has every acknowledged write (lease rule R5).
+//! - Every step first checks that this node still holds the lease.
+//! - Decisions are written under the leader's term, so those of a later leader replace them.
+//! - No state survives a term. A new leader continues from the replicated records alone.
 
 mod clock_check;
 mod commits;
@@ -27,7 +32,7 @@ use peer_model::node::Liveness;
 use peer_model::record::{Key, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
-use peer_model::wire::message::{Message, TrafficReport};
+use peer_model::wire::message::{Message, PermitRequest, TrafficReport};
 use peer_network::allocator::Allocator;
 use peer_orchestrator::Orchestrator;
 use peer_store::Store;
@@ -43,6 +48,7 @@ use voter_sync::VoterSync;
 pub struct Leader {
     rebalance_delay: Duration,
     tombstone_retention: Duration,
+    /// `None` while this node is not the leader.
     state: Option<Box<LeaderState>>,
 }
 
@@ -71,7 +77,8 @@ pub struct Step {
 }
 
 impl Leader {
-    /// Creates the role of a node that does not lead yet. The durations are from [`crate::io::Timing`].
+    /// Creates the role of a node that does not lead yet. The durations are those of
+    /// [`crate::io::Timing`].
     pub fn new(rebalance_delay: Duration, tombstone_retention: Duration) -> Self {
         Self {
             rebalance_delay,
@@ -92,23 +99,14 @@ impl Leader {
     ) {
         outbox.notice(Notice::LeaseAcquired { term: term.round });
         if is_injected(Bug::NewLeaderResetsFailures) {
-            let active = store
-                .rollouts()
-                .filter(|r| r.state.is_active() && !r.failed.is_empty());
-            let reset = active.map(|r| Rollout {
-                failed: BTreeSet::new(),
-                ..r.clone()
-            });
-            let reset = reset
-                .map(|r| (Key::Rollout(r.service), Some(Value::Rollout(r))))
-                .collect();
-            store.write(reset, term, now);
+            reset_rollout_failures(store, term, now);
         }
-        let down = members
-            .detector
-            .members()
-            .filter(|member| member.liveness == Liveness::Down);
-        let down = down.map(|member| (member.node, member.since)).collect();
+
+        let down_since = members
+            .others()
+            .filter(|member| member.liveness == Liveness::Down)
+            .map(|member| (member.node, member.since))
+            .collect();
 
         self.state = Some(Box::new(LeaderState {
             term,
@@ -119,7 +117,7 @@ impl Leader {
             key_rotation: KeyRotation::new(),
             planner: Planner::new(
                 term,
-                Orchestrator::new(now.mono, down),
+                Orchestrator::new(now.mono, down_since),
                 Allocator::new(rng.random()),
                 self.rebalance_delay,
             ),
@@ -153,13 +151,17 @@ impl Leader {
     /// Returns when [`Leader::step`] must next run.
     pub fn deadline(&self) -> Option<MonoTime> {
         let state = self.state.as_ref()?;
-        // The leader does not plan until it has caught up.
-        let work = earlier_deadline(state.planner.deadline(), state.key_rotation.deadline());
-        let work = earlier_deadline(work, state.canaries.deadline());
-        earlier_deadline(
-            state.voter_sync.deadline().or(work),
-            state.permit_issuer.deadline(),
-        )
+
+        let work_deadlines = [
+            state.planner.deadline(),
+            state.key_rotation.deadline(),
+            state.canaries.deadline(),
+        ];
+        let next_work = work_deadlines.into_iter().flatten().min();
+
+        // That work waits until the leader has caught up, so until then only the catch-up is due.
+        let next_step = state.voter_sync.deadline().or(next_work);
+        earlier_deadline(next_step, state.permit_issuer.deadline())
     }
 
     /// Runs one step of the leader's work. Writes decisions to the store, and allows the lease to
@@ -171,77 +173,55 @@ impl Leader {
         outbox: &mut Outbox,
         now: Now,
     ) -> Step {
-        // If the lease is not valid at this instant, make no decisions. A later `Output::Lost` from
-        // the lease stops the leader.
-        let state = self
-            .state
-            .as_deref_mut()
-            .filter(|state| cluster.lease.held_term(now.mono) == Some(state.term));
-        let Some(state) = state else {
+        let Some(state) = self.state.as_deref_mut() else {
             return Step::default();
         };
-        let LeaderState {
-            term,
-            voter_sync,
-            clock_check,
-            commits,
-            garbage,
-            key_rotation,
-            planner,
-            canaries,
-            permit_issuer,
-            has_new_nodes,
-            ..
-        } = state;
-        if clock_check.is_clock_wrong(cluster, outbox, now.mono) {
+
+        // The lease may have expired at this instant. A later `Output::Lost` stops the leader.
+        if !state.holds_lease(cluster, now.mono) {
+            return Step::default();
+        }
+
+        if state.clock_check.is_clock_wrong(cluster, outbox, now.mono) {
             outbox.warn(
-                "giving up the lease: this node's clock or timestamps differ from those of the other voters by more than a day: correct the clock",
+                "giving up the lease: this node's clock or timestamps differ from those of the \
+                 other voters by more than a day: correct the clock",
             );
             cluster.lease.resign(now.mono);
-            return Step {
-                progressed: true,
-                responses: Vec::new(),
-            };
+            return Step::progress();
         }
-        if !voter_sync.catch_up(
+
+        let is_caught_up = state.voter_sync.catch_up(
             cluster.me(),
             cluster.lease.voter_set(),
             &mut cluster.store,
             now.mono,
-        ) {
+        );
+        if !is_caught_up {
             return Step::default();
         }
-        // The next plan must already use the inherited labels and availability.
-        if std::mem::take(has_new_nodes) && former_nodes::pass_on_settings(cluster, now) {
-            return Step {
-                progressed: true,
-                responses: Vec::new(),
-            };
+
+        // The next plan must already use the inherited labels and availability, so the step ends
+        // here if they were written.
+        if std::mem::take(&mut state.has_new_nodes) {
+            let wrote_settings = former_nodes::pass_on_settings(cluster, now);
+            if wrote_settings {
+                return Step::progress();
+            }
         }
-        let mut responses = Vec::new();
-        let confirmed = commits.step(*term, cluster, &mut responses, now);
-        let voter_change_unblocked = voter_sync.check_baseline(cluster, now.mono);
-        for (service, assessment) in canaries.step(*term, cluster, outbox, now) {
-            planner.set_assessment(service, assessment);
-        }
-        let mut planned =
-            planner.is_due(now.mono) && planner.plan(cluster, commits, rng, outbox, now);
-        planned |= garbage.step(*term, cluster, now);
-        planned |= key_rotation.step(*term, cluster, outbox, now);
-        responses.extend(permit_issuer.respond(planner.permits(), cluster, now));
-        Step {
-            progressed: confirmed || planned || voter_change_unblocked || !responses.is_empty(),
-            responses,
-        }
+
+        state.decide(cluster, rng, outbox, now)
     }
 
     /// Schedules the work that depends on a record.
     pub fn record_changed(&mut self, key: &Key) {
         let Some(state) = &mut self.state else { return };
+
         state.planner.record_changed(key);
         state.garbage.record_changed(key);
         state.canaries.record_changed(key);
         state.key_rotation.record_changed(key);
+
         state.has_new_nodes |= matches!(key, Key::NodeDescription(_));
         if matches!(key, Key::Task(_)) {
             state.permit_issuer.recheck();
@@ -259,14 +239,14 @@ impl Leader {
     /// Returns the changes that another plan would make now. Returns nothing if the leader is still
     /// catching up or a plan is already due.
     pub fn dry_run_plan(&self, cluster: &ClusterState, now: Now) -> Vec<String> {
-        let held_term = cluster.lease.held_term(now.mono);
-        let state = self
-            .state
-            .as_ref()
-            .filter(|state| held_term == Some(state.term) && state.voter_sync.is_caught_up());
-        state
-            .map(|state| state.planner.dry_run(cluster, now))
-            .unwrap_or_default()
+        let Some(state) = &self.state else {
+            return Vec::new();
+        };
+        if !state.holds_lease(cluster, now.mono) || !state.voter_sync.is_caught_up() {
+            return Vec::new();
+        }
+
+        state.planner.dry_run(cluster, now)
     }
 
     /// Records that a member's complete response to the delta request `nonce` has been merged.
@@ -317,45 +297,124 @@ impl Leader {
         cluster: &ClusterState,
         now: Now,
     ) -> Option<Message> {
-        let LeaderState {
-            term,
-            commits,
-            clock_check,
-            planner,
-            permit_issuer,
-            ..
-        } = self.state.as_deref_mut()?;
+        let state = self.state.as_deref_mut()?;
         match message {
             Message::CommitRequest { key, after } => {
-                commits.handle_request(from, key, after, now.mono)
+                state.commits.handle_request(from, key, after, now.mono)
             }
-            Message::Committed(version) => planner.handle_committed(&version),
+            Message::Committed(version) => state.planner.handle_committed(&version),
             Message::ClockResponse { wall } => {
-                clock_check.handle_response(from, wall, cluster, now)
+                state.clock_check.handle_response(from, wall, cluster, now)
             }
             Message::RequestPermits {
                 number,
                 leadership_id,
                 requests,
-            } if cluster.lease.held_term(now.mono) == Some(*term) => {
-                if leadership_id != permit_issuer.leadership_id() {
-                    return Some(permit_issuer.response(number, Vec::new()));
+            } if state.holds_lease(cluster, now.mono) => {
+                // The request may predate this term. An empty response gives the sender the
+                // current id, with which it repeats the request.
+                if leadership_id != state.permit_issuer.leadership_id() {
+                    return Some(state.permit_issuer.response(number, Vec::new()));
                 }
-                let is_first = !planner.permits().has_report(from);
-                let mut changed = planner
-                    .permits()
-                    .record_requests(from, number, requests, now.mono)?;
-                if is_first {
-                    // The report also shows that the node's other tasks are not running.
-                    changed.extend(cluster.store.tasks_on(from).map(|task| task.id));
-                }
-                permit_issuer.recheck();
-                changed
-                    .into_iter()
-                    .for_each(|task| planner.record_changed(&Key::TaskStatus(task)));
+
+                state.record_permit_requests(from, number, requests, &cluster.store, now.mono);
             }
             _ => {}
         }
         None
     }
+}
+
+impl LeaderState {
+    /// Returns true if the lease of this term is valid at `now`.
+    fn holds_lease(&self, cluster: &ClusterState, now: MonoTime) -> bool {
+        cluster.lease.held_term(now) == Some(self.term)
+    }
+
+    /// Makes all decisions that are due. The leader must hold the lease and must have caught up.
+    fn decide(
+        &mut self,
+        cluster: &mut ClusterState,
+        rng: &mut ChaCha8Rng,
+        outbox: &mut Outbox,
+        now: Now,
+    ) -> Step {
+        let mut responses = Vec::new();
+        let mut progressed = self.commits.step(self.term, cluster, &mut responses, now);
+        progressed |= self.voter_sync.check_baseline(cluster, now.mono);
+
+        // The plan acts on the results of the canary analysis.
+        for (service, assessment) in self.canaries.step(self.term, cluster, outbox, now) {
+            self.planner.set_assessment(service, assessment);
+        }
+        if self.planner.is_due(now.mono) {
+            progressed |= self
+                .planner
+                .plan(cluster, &mut self.commits, rng, outbox, now);
+        }
+
+        progressed |= self.garbage.step(self.term, cluster, now);
+        progressed |= self.key_rotation.step(self.term, cluster, outbox, now);
+
+        let permits = self.planner.permits();
+        responses.extend(self.permit_issuer.respond(permits, cluster, now));
+
+        Step {
+            progressed: progressed || !responses.is_empty(),
+            responses,
+        }
+    }
+
+    /// Records a node's permit requests for the next step. They also report which of its tasks may
+    /// be running, so the slots whose report has changed are planned again.
+    fn record_permit_requests(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        requests: Vec<PermitRequest>,
+        store: &Store,
+        now: MonoTime,
+    ) {
+        let permits = self.planner.permits();
+        let is_first_report = !permits.has_report(from);
+        let Some(mut changed) = permits.record_requests(from, number, requests, now) else {
+            // A later request has overtaken this one.
+            return;
+        };
+
+        // The first report also shows that the node's other tasks are not running.
+        if is_first_report {
+            changed.extend(store.tasks_on(from).map(|task| task.id));
+        }
+
+        self.permit_issuer.recheck();
+        for task in changed {
+            self.planner.record_changed(&Key::TaskStatus(task));
+        }
+    }
+}
+
+impl Step {
+    /// Returns the result of a step that has changed something, and has no responses.
+    fn progress() -> Self {
+        Self {
+            progressed: true,
+            responses: Vec::new(),
+        }
+    }
+}
+
+/// Implements [`Bug::NewLeaderResetsFailures`]: clears the failures of all active rollouts.
+fn reset_rollout_failures(store: &mut Store, term: Term, now: Now) {
+    let mut changes = Vec::new();
+    for rollout in store.rollouts() {
+        if rollout.state.is_active() && !rollout.failed.is_empty() {
+            let reset = Rollout {
+                failed: BTreeSet::new(),
+                ..rollout.clone()
+            };
+            changes.push((Key::Rollout(reset.service), Some(Value::Rollout(reset))));
+        }
+    }
+    store.write(changes, term, now);
 }
