@@ -1,4 +1,11 @@
-//! Planning: runs the orchestrator and the address allocator, and turns their changes into writes.
+//! The leader's planner. A *plan* runs the orchestrator, which decides the tasks, and then the
+//! address allocator. The planner turns their changes into writes.
+//!
+//! # Invariants
+//!
+//! - Every change of an input schedules a plan. A plan visits only what has changed.
+//! - The states of tasks and rollouts only move forward. Debug builds assert this.
+//! - A volume's binding counts as committed only in the version that was committed in this term.
 
 use super::commits::Commits;
 use crate::canary::StepAssessment;
@@ -16,15 +23,16 @@ use peer_model::rebalance::Moves;
 use peer_model::record::{Hlc, Key, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::spec::ServiceSpec;
+use peer_model::task::Task;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use peer_model::wire::message::CommittedVersion;
-use peer_network::allocator::Allocator;
-use peer_orchestrator::{Change, Orchestrator, PermitTable, ReconcileInput};
+use peer_network::allocator::{Allocator, Writes};
+use peer_orchestrator::{Change, Orchestrator, PermitTable, Plan, ReconcileInput};
 use peer_scheduler::NodeInfo;
 use peer_store::Store;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The pause after a plan that changed something, so that the next plan handles a batch of changes.
@@ -40,6 +48,7 @@ pub struct Planner {
     /// What the allocator must visit in the next plan. `None` stands for everything.
     changed_records: Option<ChangedRecords>,
     term: Term,
+    /// When the next plan is due.
     plan_at: Option<MonoTime>,
     /// The earliest time at which a change may trigger another plan.
     cooldown_until: MonoTime,
@@ -50,6 +59,17 @@ pub struct Planner {
     assessments: BTreeMap<ServiceId, StepAssessment>,
     /// Cached scheduling information about all nodes. Cleared when any node changes.
     nodes: Option<BTreeMap<NodeId, NodeInfo>>,
+}
+
+/// The writes of one plan, grouped by the way in which they are written.
+#[derive(Default)]
+struct PlanWrites {
+    /// Changes of the leader's own records, which are written under its term.
+    decisions: Writes,
+    /// Changes of records that operators write too. They are proposed and confirmed like theirs.
+    proposals: Writes,
+    /// Deletions of task statuses. Statuses belong to other nodes, so these have no term.
+    status_deletions: Writes,
 }
 
 impl Planner {
@@ -76,21 +96,31 @@ impl Planner {
 
     /// Schedules a plan if `version` is a volume's binding that was not known to be committed.
     pub fn handle_committed(&mut self, version: &CommittedVersion) {
-        if let Key::Volume(name) = &version.key
-            && version.stamp.term == self.term
-            && self.committed_volumes.get(name) < Some(&version.stamp)
-        {
-            self.committed_volumes.insert(name.clone(), version.stamp);
-            self.orchestrator.volume_changed(name);
-            self.schedule();
+        let Key::Volume(name) = &version.key else {
+            return;
+        };
+        if version.stamp.term != self.term {
+            return;
         }
+
+        // The message may be late or repeated.
+        let known = self.committed_volumes.get(name);
+        if known.is_some_and(|known| *known >= version.stamp) {
+            return;
+        }
+
+        self.committed_volumes.insert(name.clone(), version.stamp);
+        self.orchestrator.volume_changed(name);
+        self.schedule();
     }
 
     /// Replaces the result of a service's canary analysis, and schedules a plan of that service.
     pub fn set_assessment(&mut self, service: ServiceId, assessment: Option<StepAssessment>) {
-        self.assessments.remove(&service);
-        self.assessments
-            .extend(assessment.map(|assessment| (service, assessment)));
+        match assessment {
+            Some(assessment) => self.assessments.insert(service, assessment),
+            None => self.assessments.remove(&service),
+        };
+
         self.orchestrator.service_changed(service);
         self.schedule();
     }
@@ -120,28 +150,27 @@ impl Planner {
         match key {
             Key::Task(id) | Key::TaskStatus(id) => {
                 self.orchestrator.task_changed(*id);
-                self.changed_records
-                    .iter_mut()
-                    .for_each(|changed| _ = changed.tasks.insert(*id));
+                if let Some(changed) = &mut self.changed_records {
+                    changed.tasks.insert(*id);
+                }
             }
             Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _) => {
                 self.orchestrator.service_changed(*id);
-                self.changed_records
-                    .iter_mut()
-                    .for_each(|changed| _ = changed.services.insert(*id));
+                self.mark_service_addresses(*id);
             }
-            Key::VirtualIps(id) => self
-                .changed_records
-                .iter_mut()
-                .for_each(|changed| _ = changed.services.insert(*id)),
+            Key::VirtualIps(id) => self.mark_service_addresses(*id),
             Key::Rebalance(service) => self.orchestrator.moves_changed(*service),
             Key::CanaryCommand(service) => self.orchestrator.service_changed(*service),
-            Key::DiskPressure(_) => self.cluster_changed(),
             Key::Volume(name) => self.orchestrator.volume_changed(name),
-            Key::NodeDescription(_)
+
+            // These can affect every service.
+            Key::DiskPressure(_)
+            | Key::NodeDescription(_)
             | Key::NodeSpec(_)
             | Key::Admission(_)
             | Key::TaskHistoryLimit => self.cluster_changed(),
+
+            // These can affect every address.
             Key::Object(ObjectKind::Network, _)
             | Key::Cluster
             | Key::NetworkSettings
@@ -149,6 +178,8 @@ impl Planner {
             | Key::Subnet(_)
             | Key::NodeBlocks(_)
             | Key::Attachments(_) => self.changed_records = None,
+
+            // These need no plan. They are listed so that a new kind of record must be classified.
             Key::Object(..)
             | Key::VoterSet
             | Key::MetricsToken
@@ -171,7 +202,15 @@ impl Planner {
             | Key::Unknown(_)
             | Key::NodeName(_) => return,
         }
+
         self.schedule();
+    }
+
+    /// Makes the allocator visit a service in the next plan.
+    fn mark_service_addresses(&mut self, service: ServiceId) {
+        if let Some(changed) = &mut self.changed_records {
+            changed.services.insert(service);
+        }
     }
 
     /// Schedules a plan of all services, with fresh information about the nodes.
@@ -181,12 +220,9 @@ impl Planner {
         self.schedule();
     }
 
-    /// Schedules a plan for the end of the cooldown.
+    /// Schedules a plan for the end of the cooldown, unless an earlier one is scheduled.
     fn schedule(&mut self) {
-        self.plan_at = Some(
-            self.plan_at
-                .map_or(self.cooldown_until, |at| at.min(self.cooldown_until)),
-        );
+        self.plan_at = earlier_deadline(self.plan_at, Some(self.cooldown_until));
     }
 
     /// Runs a plan, writes its changes and schedules the next one. Requests the commitment of the
@@ -199,129 +235,95 @@ impl Planner {
         outbox: &mut Outbox,
         now: Now,
     ) -> bool {
-        let nodes = self.nodes.take().unwrap_or_else(|| node_infos(cluster));
-        let mut rng = ChaCha8Rng::seed_from_u64(rng.random());
-        let shortages = self.allocator.shortages().clone();
-        let mut orchestrator = std::mem::take(&mut self.orchestrator);
-        let mut new_id = || TaskId::from_u128(rng.random());
-        let mut plan =
-            orchestrator.reconcile(&self.reconcile_input(cluster, &nodes), now, &mut new_id);
-        (self.orchestrator, self.nodes) = (orchestrator, Some(nodes));
+        let mut plan = self.run_orchestrator(cluster, rng, now);
+        self.schedule_after(&plan, now.mono);
 
+        let mut writes = PlanWrites {
+            decisions: self.run_allocator(&mut plan, cluster, now),
+            ..PlanWrites::default()
+        };
+        for change in plan.changes {
+            writes.add(change, &cluster.store, outbox);
+        }
+        request_commits(&plan.awaited_volumes, cluster.me(), commits, now.mono);
+
+        let seq_before = cluster.store.own_seq();
+        cluster.store.propose(writes.proposals, now);
+        cluster.store.write(writes.decisions, self.term, now);
+        cluster
+            .store
+            .write(writes.status_deletions, Term::ZERO, now);
+
+        let has_written = cluster.store.own_seq() != seq_before;
+        has_written || !plan.awaited_volumes.is_empty()
+    }
+
+    /// Decides the changes of tasks, rollouts, volume bindings and rebalancings.
+    fn run_orchestrator(&mut self, cluster: &ClusterState, rng: &mut ChaCha8Rng, now: Now) -> Plan {
+        // A plan draws one number from the shared generator, however many tasks it creates.
+        let mut id_rng = ChaCha8Rng::seed_from_u64(rng.random());
+        let mut new_id = || TaskId::from_u128(id_rng.random());
+
+        // The input borrows `self`, so the orchestrator is moved out for the call.
+        let mut orchestrator = std::mem::take(&mut self.orchestrator);
+        let nodes = self.nodes.take().unwrap_or_else(|| node_infos(cluster));
+        let plan = orchestrator.reconcile(&self.reconcile_input(cluster, &nodes), now, &mut new_id);
+        self.orchestrator = orchestrator;
+        self.nodes = Some(nodes);
+
+        plan
+    }
+
+    /// Starts the cooldown after `plan`, and schedules the next plan for the orchestrator's timers.
+    fn schedule_after(&mut self, plan: &Plan, now: MonoTime) {
         let pause = if plan.changes.is_empty() {
             Duration::ZERO
         } else {
             COOLDOWN
         };
-        self.cooldown_until = now.mono
-            + pause
-            + COOLDOWN_PER_TASK * u32::try_from(plan.visited_tasks).unwrap_or(u32::MAX);
+        let visited_tasks = u32::try_from(plan.visited_tasks).unwrap_or(u32::MAX);
+        self.cooldown_until = now + pause + COOLDOWN_PER_TASK * visited_tasks;
+
+        let earliest = self.cooldown_until.max(now + COOLDOWN);
         let timer = earlier_deadline(plan.wake_at, Some(self.orchestrator.next_rebalance_check()));
-        self.plan_at = timer.map(|at| at.max(self.cooldown_until).max(now.mono + COOLDOWN));
-        let changed_records = self
-            .changed_records
-            .replace(ChangedRecords::default())
-            .filter(|_| !plan.is_resync);
-        let mut changes = addresses::allocate(
+        self.plan_at = timer.map(|at| at.max(earliest));
+    }
+
+    /// Adds addresses to the tasks in `plan`, and returns the allocator's other writes.
+    fn run_allocator(&mut self, plan: &mut Plan, cluster: &ClusterState, now: Now) -> Writes {
+        // If the orchestrator has visited everything, the allocator does so too.
+        let mut changed_records = self.changed_records.replace(ChangedRecords::default());
+        if plan.is_resync {
+            changed_records = None;
+        }
+
+        let old_shortages = self.allocator.shortages().clone();
+        let writes = addresses::allocate(
             &mut self.allocator,
             cluster,
             changed_records,
             &mut plan.changes,
             now.wall,
         );
-        if *self.allocator.shortages() != shortages {
+
+        // The orchestrator's input includes the networks that have no free address.
+        if *self.allocator.shortages() != old_shortages {
             self.cluster_changed();
         }
-        // Statuses belong to other nodes, so their deletions have no term. Changes of ordered records
-        // are proposals, like the changes of operators.
-        let (mut deletions, mut proposals) = (Vec::new(), Vec::new());
-        for change in plan.changes {
-            match change {
-                Change::PutTask(task) => {
-                    debug_assert!(
-                        cluster
-                            .store
-                            .task(task.id)
-                            .is_none_or(|old| invariants::task_moves_forward(old, &task)),
-                        "task state regressed from {:?} to {task:?}",
-                        cluster.store.task(task.id)
-                    );
-                    changes.push((Key::Task(task.id), Some(Value::Task(task))));
-                }
-                Change::RemoveTask(id) => {
-                    changes.push((Key::Task(id), None));
-                    deletions.push((Key::TaskStatus(id), None));
-                }
-                Change::PutRollout(rollout) => {
-                    debug_assert!(
-                        cluster
-                            .store
-                            .rollout(rollout.service)
-                            .is_none_or(|old| invariants::rollout_moves_forward(old, &rollout)),
-                        "rollout state regressed from {:?} to {rollout:?}",
-                        cluster.store.rollout(rollout.service)
-                    );
-                    log_rollout_state(&rollout, &cluster.store, outbox);
-                    changes.push((Key::Rollout(rollout.service), Some(Value::Rollout(rollout))));
-                }
-                Change::RemoveRollout(service) => changes.push((Key::Rollout(service), None)),
-                Change::PutVolume(binding) => proposals.push((
-                    Key::Volume(binding.name.clone()),
-                    Some(Value::Volume(binding)),
-                )),
-                Change::PutRebalance(rebalance) => {
-                    let (service, moves) = (rebalance.service, rebalance.moves.len());
-                    if moves > 0 && cluster.store.moves(service).is_none_or(Moves::is_empty) {
-                        outbox.notice(Notice::RebalanceStarted { service, moves });
-                    }
-                    proposals.push((Key::Rebalance(service), Some(Value::Rebalance(rebalance))));
-                }
-            }
-        }
-        let any_version = Stamp {
-            term: Term::ZERO,
-            hlc: Hlc(0),
-            author: cluster.me(),
-        };
-        for name in &plan.awaited_volumes {
-            commits.handle_request(
-                cluster.me(),
-                Key::Volume(name.clone()),
-                any_version,
-                now.mono,
-            );
-        }
-        let seq = cluster.store.own_seq();
-        cluster.store.propose(proposals, now);
-        cluster.store.write(changes, self.term, now);
-        cluster.store.write(deletions, Term::ZERO, now);
-        cluster.store.own_seq() != seq || !plan.awaited_volumes.is_empty()
+        writes
     }
 
+    /// Returns the orchestrator's input, including the parts that only the leader has.
     fn reconcile_input<'a>(
         &'a self,
         cluster: &'a ClusterState,
         nodes: &'a BTreeMap<NodeId, NodeInfo>,
     ) -> ReconcileInput<'a> {
-        let (store, shortages) = (&cluster.store, self.allocator.shortages());
-        let stamp = move |key: Key| store.record(&key).map(|record| record.stamp);
+        let store = &cluster.store;
         ReconcileInput {
-            is_inherited: Box::new(move |id| {
-                stamp(Key::Task(id)).is_some_and(|stamp| stamp.term < self.term)
-            }),
-            is_binding_committed: Box::new(move |name| {
-                self.committed_volumes.get(name).copied() == stamp(Key::Volume(name.to_owned()))
-            }),
-            address_shortage: Box::new(move |spec: &ServiceSpec| {
-                let resolver = Resolver::new(cluster.id, store);
-                let mut networks = spec
-                    .task
-                    .container
-                    .networks
-                    .iter()
-                    .filter(|_| !shortages.is_empty());
-                networks.find_map(|network| shortages.get(&resolver.network_id(network)).cloned())
-            }),
+            is_inherited: Box::new(move |task| self.is_from_earlier_term(task, store)),
+            is_binding_committed: Box::new(move |name| self.is_binding_committed(name, store)),
+            address_shortage: Box::new(move |spec| self.address_shortage(spec, cluster)),
             assessment: Box::new(move |service, canary| {
                 self.assessments
                     .get(&service)
@@ -333,11 +335,38 @@ impl Planner {
         }
     }
 
+    /// Returns true if the task's record was written before this term.
+    fn is_from_earlier_term(&self, task: TaskId, store: &Store) -> bool {
+        let record = store.record(&Key::Task(task));
+        record.is_some_and(|record| record.stamp.term < self.term)
+    }
+
+    /// Returns true if the stored version of a volume's binding is the committed one.
+    fn is_binding_committed(&self, name: &str, store: &Store) -> bool {
+        let stored = store.record(&Key::Volume(name.to_owned()));
+        self.committed_volumes.get(name) == stored.map(|record| &record.stamp)
+    }
+
+    /// Returns the reason why one of the spec's networks has no address for a new task, if any.
+    fn address_shortage(&self, spec: &ServiceSpec, cluster: &ClusterState) -> Option<String> {
+        let shortages = self.allocator.shortages();
+        if shortages.is_empty() {
+            return None;
+        }
+
+        let resolver = Resolver::new(cluster.id, &cluster.store);
+        let mut networks = spec.task.container.networks.iter();
+        networks.find_map(|network| shortages.get(&resolver.network_id(network)).cloned())
+    }
+
     /// Returns the changes that another plan would make now, unless a plan is already due.
     pub fn dry_run(&self, cluster: &ClusterState, now: Now) -> Vec<String> {
         if self.is_pending(now.mono) {
             return Vec::new();
         }
+
+        // The run uses copies of the orchestrator and the allocator, and made-up task ids. It thus
+        // changes no state and draws no random number.
         let nodes = node_infos(cluster);
         let mut orchestrator = self.orchestrator.clone();
         orchestrator.cluster_changed();
@@ -346,6 +375,7 @@ impl Planner {
             next -= 1;
             TaskId::from_u128(next)
         };
+
         let mut plan =
             orchestrator.reconcile(&self.reconcile_input(cluster, &nodes), now, &mut new_id);
         let writes = addresses::allocate(
@@ -355,6 +385,7 @@ impl Planner {
             &mut plan.changes,
             now.wall,
         );
+
         let changes = plan.changes.iter().map(|change| format!("{change:?}"));
         changes
             .chain(writes.iter().map(|write| format!("{write:?}")))
@@ -362,31 +393,98 @@ impl Planner {
     }
 }
 
+impl PlanWrites {
+    /// Adds the writes for one change, and logs the change if it concerns the operator.
+    fn add(&mut self, change: Change, store: &Store, outbox: &mut Outbox) {
+        match change {
+            Change::PutTask(task) => {
+                debug_assert_task_moves_forward(&task, store);
+                self.decisions
+                    .push((Key::Task(task.id), Some(Value::Task(task))));
+            }
+            Change::RemoveTask(id) => {
+                self.decisions.push((Key::Task(id), None));
+                self.status_deletions.push((Key::TaskStatus(id), None));
+            }
+            Change::PutRollout(rollout) => {
+                debug_assert_rollout_moves_forward(&rollout, store);
+                log_rollout_state(&rollout, store, outbox);
+
+                let key = Key::Rollout(rollout.service);
+                self.decisions.push((key, Some(Value::Rollout(rollout))));
+            }
+            Change::RemoveRollout(service) => self.decisions.push((Key::Rollout(service), None)),
+            Change::PutVolume(binding) => {
+                let key = Key::Volume(binding.name.clone());
+                self.proposals.push((key, Some(Value::Volume(binding))));
+            }
+            Change::PutRebalance(rebalance) => {
+                let service = rebalance.service;
+                let moves = rebalance.moves.len();
+                let was_idle = store.moves(service).is_none_or(Moves::is_empty);
+                if moves > 0 && was_idle {
+                    outbox.notice(Notice::RebalanceStarted { service, moves });
+                }
+
+                let key = Key::Rebalance(service);
+                self.proposals
+                    .push((key, Some(Value::Rebalance(rebalance))));
+            }
+        }
+    }
+}
+
+/// Requests the commitment of the bindings of `volumes`, as a node does for a client's write. The
+/// results arrive at [`Planner::handle_committed`].
+fn request_commits(volumes: &BTreeSet<String>, me: NodeId, commits: &mut Commits, now: MonoTime) {
+    // A request is for any version above its stamp, and every version is above this one.
+    let lowest_stamp = Stamp {
+        term: Term::ZERO,
+        hlc: Hlc(0),
+        author: me,
+    };
+    for name in volumes {
+        commits.handle_request(me, Key::Volume(name.clone()), lowest_stamp, now);
+    }
+}
+
+fn debug_assert_task_moves_forward(task: &Task, store: &Store) {
+    debug_assert!(
+        store
+            .task(task.id)
+            .is_none_or(|old| invariants::task_moves_forward(old, task)),
+        "task state regressed from {:?} to {task:?}",
+        store.task(task.id)
+    );
+}
+
+fn debug_assert_rollout_moves_forward(rollout: &Rollout, store: &Store) {
+    debug_assert!(
+        store
+            .rollout(rollout.service)
+            .is_none_or(|old| invariants::rollout_moves_forward(old, rollout)),
+        "rollout state regressed from {:?} to {rollout:?}",
+        store.rollout(rollout.service)
+    );
+}
+
+/// Logs a rollout's new state, and the start of a step of its canary release.
 fn log_rollout_state(rollout: &Rollout, store: &Store, outbox: &mut Outbox) {
-    if store
-        .rollout(rollout.service)
-        .is_none_or(|old| old.state != rollout.state)
-    {
-        let (service, state, message) = (
-            rollout.service,
-            rollout.state.as_str(),
-            rollout.message.clone(),
-        );
+    let old = store.rollout(rollout.service);
+
+    if old.is_none_or(|old| old.state != rollout.state) {
         outbox.notice(Notice::RolloutState {
-            service,
-            state,
-            message,
+            service: rollout.service,
+            state: rollout.state.as_str(),
+            message: rollout.message.clone(),
         });
     }
-    if rollout
-        .newly_running_step(store.rollout(rollout.service))
-        .is_some()
-    {
-        let (service, message) = (rollout.service, rollout.message.clone());
+
+    if rollout.newly_running_step(old).is_some() {
         outbox.notice(Notice::RolloutState {
-            service,
+            service: rollout.service,
             state: STEP_ACTION,
-            message,
+            message: rollout.message.clone(),
         });
     }
 }
