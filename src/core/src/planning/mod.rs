@@ -23,24 +23,21 @@ use std::collections::BTreeMap;
 
 /// Returns the scheduler's view of every node that has a description.
 pub fn node_infos(cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
-    let info = |id: NodeId| {
-        let description = cluster.store.description(id)?.clone();
-        let liveness = cluster.members.liveness(id);
-        let role = cluster.has_workers().then(|| cluster.role(id));
-        let has_disk_pressure = cluster.disk_pressure(id).is_some();
-        Some((
-            id,
-            NodeInfo {
-                id,
-                description,
-                spec: cluster.store.node_spec(id),
-                liveness,
-                role,
-                has_disk_pressure,
-            },
-        ))
-    };
-    cluster.store.nodes().into_iter().filter_map(info).collect()
+    let nodes = cluster.store.nodes().into_iter();
+    nodes
+        .filter_map(|id| Some((id, node_info(id, cluster)?)))
+        .collect()
+}
+
+fn node_info(id: NodeId, cluster: &ClusterState) -> Option<NodeInfo> {
+    Some(NodeInfo {
+        id,
+        description: cluster.store.description(id)?.clone(),
+        spec: cluster.store.node_spec(id),
+        liveness: cluster.members.liveness(id),
+        role: cluster.has_workers().then(|| cluster.role(id)),
+        has_disk_pressure: cluster.disk_pressure(id).is_some(),
+    })
 }
 
 /// Returns the orchestrator's input, without the parts that only a leader knows.

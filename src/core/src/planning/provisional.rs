@@ -1,10 +1,15 @@
-//! Starts provisional replicas on this node while the cluster has no leader.
+//! Provisional replicas. While the cluster has no leader, a full node may start a replica of a
+//! service that has no reachable one. The next leader adopts or stops that task.
+//!
+//! Invariant: without a leader, a node only creates tasks for itself. It changes no existing task,
+//! and writes no other decision.
 
 use super::{addresses, node_infos, reconcile_input};
 use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
 use peer_model::ids::TaskId;
 use peer_model::record::{Key, Term, Value};
+use peer_model::task::Task;
 use peer_model::time::{MonoTime, Now};
 use peer_network::allocator::Allocator;
 use peer_orchestrator::Change;
@@ -43,55 +48,76 @@ impl ProvisionalReplicas {
         outbox: &mut Outbox,
         now: Now,
     ) -> bool {
-        let me = cluster.me();
-        if cluster.leader(now.mono).is_some()
-            || cluster.members.is_removed(me)
-            || cluster.is_worker(me)
-        {
+        if cluster.leader(now.mono).is_some() || !cluster.is_full_member(cluster.me()) {
             *self = Self::default();
             return false;
         }
-        if now.mono < *self.next_check.get_or_insert(now.mono + LEADERLESS_DELAY) {
+
+        let check_at = *self.next_check.get_or_insert(now.mono + LEADERLESS_DELAY);
+        if now.mono < check_at {
             return false;
         }
         self.next_check = Some(now.mono + CHECK_INTERVAL);
-        if self.checked_changes.replace(changes) == Some(changes) {
+
+        // Without a change, the check would have the same result as the last one.
+        if self.checked_changes == Some(changes) {
             return false;
         }
-        let (nodes, mut new_id) = (node_infos(cluster), || TaskId::from_u128(rng.random()));
-        let tasks = peer_orchestrator::provisional_tasks(
-            &reconcile_input(cluster, &nodes),
-            me,
-            now.wall,
-            &mut new_id,
-        );
+        self.checked_changes = Some(changes);
+
+        let tasks = plan_tasks(cluster, rng, now);
         if tasks.is_empty() {
             return false;
         }
-        // The allocator starts at a random address, so a clash with another partition is unlikely.
-        // The next leader repairs it. The allocator's other results are for a leader to write.
-        let mut changes = tasks.into_iter().map(Change::PutTask).collect();
-        addresses::allocate(
-            &mut Allocator::new(rng.random()),
-            cluster,
-            None,
-            &mut changes,
-            now.wall,
-        );
+
         let mut writes = Vec::new();
-        for change in changes {
-            if let Change::PutTask(task) = change
-                && let Some(service) = cluster.store.service(task.service)
-                && task.node.is_some()
-                && cluster.store.task(task.id).is_none()
-            {
-                outbox.warn(format!(
-                    "starting a provisional replica of service {}: there is no leader, and no replica is reachable",
-                    service.name
-                ));
-                writes.push((Key::Task(task.id), Some(Value::Task(task))));
-            }
+        for task in with_addresses(tasks, cluster, rng, now) {
+            let Some(service) = cluster.store.service(task.service) else {
+                continue;
+            };
+            outbox.warn(format!(
+                "starting a provisional replica of service {}: there is no leader, and no replica \
+                 is reachable",
+                service.name
+            ));
+            writes.push((Key::Task(task.id), Some(Value::Task(task))));
         }
-        !cluster.store.write(writes, Term::ZERO, now).is_empty()
+
+        let written = cluster.store.write(writes, Term::ZERO, now);
+        !written.is_empty()
     }
+}
+
+/// Returns the provisional tasks that this node should start.
+fn plan_tasks(cluster: &ClusterState, rng: &mut ChaCha8Rng, now: Now) -> Vec<Task> {
+    let nodes = node_infos(cluster);
+    let input = reconcile_input(cluster, &nodes);
+    let mut new_id = || TaskId::from_u128(rng.random());
+    peer_orchestrator::provisional_tasks(&input, cluster.me(), now.wall, &mut new_id)
+}
+
+/// Gives new tasks their addresses. Omits a task that the allocator has left without a node.
+fn with_addresses(
+    tasks: Vec<Task>,
+    cluster: &ClusterState,
+    rng: &mut ChaCha8Rng,
+    now: Now,
+) -> Vec<Task> {
+    // The allocator starts at a random address, so a clash with another partition is unlikely. The
+    // next leader repairs it.
+    let mut allocator = Allocator::new(rng.random());
+    let mut changes = tasks.into_iter().map(Change::PutTask).collect();
+    addresses::allocate(&mut allocator, cluster, None, &mut changes, now.wall);
+
+    // The allocator's other results, such as changes of existing tasks, are for a leader to write.
+    let mut new_tasks = Vec::new();
+    for change in changes {
+        if let Change::PutTask(task) = change
+            && task.node.is_some()
+            && cluster.store.task(task.id).is_none()
+        {
+            new_tasks.push(task);
+        }
+    }
+    new_tasks
 }
