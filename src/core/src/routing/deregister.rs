@@ -1,11 +1,22 @@
 //! Deregistration of a task from all route tables before it is stopped.
 //!
-//! Before a container receives SIGTERM, every live node must confirm that it has the record that
-//! stops the task and that its data plane has applied the resulting routes.
+//! Before a container receives SIGTERM, every node that may still route to it must confirm two
+//! things: it has the record that stops the task, and its data plane has applied the resulting
+//! routes. Each node has both roles. It *requests* confirmations for its own tasks, and it
+//! *confirms* the requests of other nodes.
 //!
 //! Requests and confirmations name a position in a log, which covers all earlier records of that
 //! log. One message per node therefore serves any number of tasks. The tasks that stop at about the
 //! same time form a *round*, and wait for their confirmations together.
+//!
+//! # Invariants
+//!
+//! - A task is reported as deregistered only when every awaited node has confirmed, or is down or
+//!   removed, and this node's own data plane has applied the change.
+//! - A position is confirmed only after the data plane has applied a table that was computed from
+//!   all records up to that position.
+//! - Any message may be lost. Requests are repeated until they are confirmed, or until the executor
+//!   has stopped the task after its own timeout.
 
 use super::Routes;
 use crate::cluster::{ClusterState, Members};
@@ -23,6 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
+/// The interval at which unconfirmed requests are repeated.
 const RESEND_INTERVAL: Duration = Duration::from_millis(250);
 /// The minimum time between two rounds of requests. Tasks that stop meanwhile share the next round.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
@@ -33,88 +45,152 @@ const RESTART_WINDOW: Duration = Duration::from_secs(10);
 /// safe, because the sender repeats it.
 pub const MAX_PENDING_CONFIRMATIONS: usize = 10_000;
 
+/// The number of full nodes from which a record is fetched that a worker's request names.
+const MAX_FETCH_SOURCES: usize = 2;
+
 /// A log and the number of one of its records.
 type Position = (LogId, u32);
 
 /// Deregistrations of local tasks, and confirmation requests from other nodes.
 #[derive(Default)]
 pub struct Deregistrations {
-    /// The unconfirmed rounds, oldest first. Only the last one can be unsent.
+    /// This node's unconfirmed rounds, oldest first. Only the last one can be unsent.
     rounds: Vec<Round>,
+    /// The earliest time at which an unsent round is sent.
     send_not_before: MonoTime,
+    /// When the requests of all rounds are repeated.
     resend_at: MonoTime,
+
     /// The requests of other nodes whose record has not arrived.
-    awaiting_record: BTreeSet<(Position, NodeId)>,
+    awaiting_record: BTreeSet<AwaitingRecord>,
+    /// The earliest time at which a missing record is fetched again.
     fetch_not_before: MonoTime,
-    /// The other requests, by the route table version that they wait for.
-    awaiting_routes: BTreeSet<(u64, NodeId, Position)>,
+    /// The requests of other nodes whose record has arrived, but whose routes are not applied yet.
+    awaiting_routes: BTreeSet<AwaitingRoutes>,
 }
 
+/// Local tasks that wait for their confirmations together.
 #[derive(Default)]
 struct Round {
     tasks: BTreeSet<TaskId>,
     /// The missing confirmations.
-    awaited: Batch,
+    awaited: Positions,
     /// The route table version that the local data plane must reach.
     route_version: u64,
     is_sent: bool,
 }
 
-/// The highest record number for each node and log.
-#[derive(Default)]
-struct Batch(BTreeMap<(NodeId, LogId), u32>);
+/// A request that waits for a record. The field order sorts the requests by log, and then by
+/// record number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct AwaitingRecord {
+    log: LogId,
+    number: u32,
+    requester: NodeId,
+}
 
-impl Batch {
+/// A request that waits for the data plane. The field order sorts the requests by table version.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct AwaitingRoutes {
+    /// The version of a table that reflects the requested record.
+    route_version: u64,
+    requester: NodeId,
+    position: Position,
+}
+
+/// Positions to request from other nodes, or to confirm to them.
+#[derive(Default)]
+struct Positions {
+    /// The highest record number for each node and log. It covers all lower numbers.
+    highest: BTreeMap<(NodeId, LogId), u32>,
+}
+
+impl Positions {
+    fn is_empty(&self) -> bool {
+        self.highest.is_empty()
+    }
+
     fn add(&mut self, node: NodeId, (log, number): Position) {
-        let highest = self.0.entry((node, log)).or_default();
+        let highest = self.highest.entry((node, log)).or_default();
         *highest = number.max(*highest);
     }
 
+    fn add_all(&mut self, other: &Self) {
+        for (&(node, log), &number) in &other.highest {
+            self.add(node, (log, number));
+        }
+    }
+
+    /// Removes the node's entry for a log, if the given position covers that entry.
+    fn remove_covered(&mut self, node: NodeId, (log, number): Position) {
+        let needed = self.highest.get(&(node, log));
+        if needed.is_some_and(|needed| *needed <= number) {
+            self.highest.remove(&(node, log));
+        }
+    }
+
+    fn remove_node(&mut self, node: NodeId) {
+        self.highest.retain(|(other, _), _| *other != node);
+    }
+
+    fn nodes(&self) -> BTreeSet<NodeId> {
+        self.highest.keys().map(|(node, _)| *node).collect()
+    }
+
+    /// Sends one message for each entry. `message` builds it from the log's author and the record's
+    /// sequence number.
     fn send(
         &self,
         message: impl Fn(NodeId, u64) -> Message,
         members: &Members,
         outbox: &mut Outbox,
     ) {
-        for ((node, log), number) in &self.0 {
+        for ((node, log), number) in &self.highest {
             members.send(*node, &message(log.author, log.seq(*number)), outbox);
         }
     }
 }
 
 impl Round {
-    /// Forgets the tasks that have ended, because the worker stops a task after a timeout. Waits for
-    /// the latest records of the others, because a node may have dropped the log of an older version.
+    /// Brings the tasks and the awaited positions up to date before the round is sent.
     fn refresh(&mut self, store: &Store, worker: &Worker) {
-        self.tasks.retain(|task| {
+        // After a timeout, the executor stops a task without the confirmations.
+        let is_running = |task: &TaskId| {
             worker
                 .status(*task)
                 .is_some_and(|status| !status.has_ended())
-        });
-        let nodes: BTreeSet<NodeId> = std::mem::take(&mut self.awaited.0)
-            .into_keys()
-            .map(|(node, _)| node)
-            .collect();
-        for record in self
-            .tasks
-            .iter()
-            .filter_map(|task| store.record(&Key::Task(*task)))
-        {
-            nodes
-                .iter()
-                .for_each(|node| self.awaited.add(*node, record.position()));
+        };
+        self.tasks.retain(is_running);
+
+        // Wait for the latest record of each task. A node may have dropped the log of an older
+        // version, and could then never confirm it.
+        let nodes = self.awaited.nodes();
+        self.awaited = Positions::default();
+        for task in &self.tasks {
+            let Some(record) = store.record(&Key::Task(*task)) else {
+                continue;
+            };
+            for node in &nodes {
+                self.awaited.add(*node, record.position());
+            }
         }
+    }
+
+    /// Returns true if no node routes to the round's tasks any more, including this node.
+    fn is_confirmed(&self, routes: &Routes) -> bool {
+        self.awaited.is_empty() && self.route_version <= routes.applied()
     }
 }
 
 impl Deregistrations {
     /// Returns when requests must next be sent.
     pub fn deadline(&self) -> Option<MonoTime> {
-        Some(if self.rounds.last()?.is_sent {
-            self.resend_at
+        let latest = self.rounds.last()?;
+        if latest.is_sent {
+            Some(self.resend_at)
         } else {
-            self.resend_at.min(self.send_not_before)
-        })
+            Some(self.resend_at.min(self.send_not_before))
+        }
     }
 
     /// Returns the number of pending confirmation requests from other nodes.
@@ -124,30 +200,27 @@ impl Deregistrations {
 
     /// Returns the number of pending confirmation requests from `node`.
     pub fn requests_of(&self, node: NodeId) -> usize {
-        let awaiting_record = self
-            .awaiting_record
-            .iter()
-            .filter(|(_, requester)| *requester == node);
-        awaiting_record.count()
-            + self
-                .awaiting_routes
-                .iter()
-                .filter(|(_, requester, _)| *requester == node)
-                .count()
+        let for_record = self.awaiting_record.iter().map(|request| request.requester);
+        let for_routes = self.awaiting_routes.iter().map(|request| request.requester);
+        for_record
+            .chain(for_routes)
+            .filter(|requester| *requester == node)
+            .count()
     }
 
     /// Stops waiting for a node that is down or removed, and drops its requests.
     pub fn node_gone(&mut self, node: NodeId) {
-        self.rounds
-            .iter_mut()
-            .for_each(|round| round.awaited.0.retain(|(other, _), _| *other != node));
+        for round in &mut self.rounds {
+            round.awaited.remove_node(node);
+        }
+
         self.awaiting_record
-            .retain(|(_, requester)| *requester != node);
+            .retain(|request| request.requester != node);
         self.awaiting_routes
-            .retain(|(_, requester, _)| *requester != node);
+            .retain(|request| request.requester != node);
     }
 
-    /// Starts deregistering a task that the worker is about to stop. Other nodes must confirm
+    /// Starts deregistering a task that the executor is about to stop. Other nodes must confirm
     /// `record`, which is the task's current record. `route_version` is a published table that no
     /// longer contains the task.
     pub fn start(
@@ -158,28 +231,28 @@ impl Deregistrations {
         members: &Members,
         now: Now,
     ) {
-        let may_route = |member: &Member| match member.liveness {
-            Liveness::Alive | Liveness::Suspect => true,
-            Liveness::Away => now.mono.since(member.since) < RESTART_WINDOW,
-            Liveness::Down => false,
-        };
         if self.rounds.is_empty() {
             self.resend_at = now.mono + RESEND_INTERVAL;
         }
         self.send_not_before = self.send_not_before.max(now.mono);
-        self.rounds
-            .iter_mut()
-            .for_each(|round| _ = round.tasks.remove(&task));
+
+        // The confirmations of an earlier deregistration of this task do not count.
+        for round in &mut self.rounds {
+            round.tasks.remove(&task);
+        }
+
+        // The task joins the unsent round, or starts a new one.
         let mut round = self
             .rounds
             .pop_if(|round| !round.is_sent)
             .unwrap_or_default();
         round.tasks.insert(task);
         round.route_version = route_version;
-        members
-            .others()
-            .filter(may_route)
-            .for_each(|member| round.awaited.add(member.node, record.position()));
+        for member in members.others() {
+            if may_still_route(&member, now.mono) {
+                round.awaited.add(member.node, record.position());
+            }
+        }
         self.rounds.push(round);
     }
 
@@ -195,27 +268,24 @@ impl Deregistrations {
         if self.deadline().is_none_or(|at| at > now.mono) {
             return;
         }
+
         self.send_not_before = now.mono + BATCH_INTERVAL;
         let is_resend = self.resend_at <= now.mono;
         if is_resend {
             self.resend_at = now.mono + RESEND_INTERVAL;
         }
-        let mut batch = Batch::default();
-        for round in self
-            .rounds
-            .iter_mut()
-            .filter(|round| is_resend || !round.is_sent)
-        {
-            round.refresh(store, worker);
-            round.is_sent = true;
-            round
-                .awaited
-                .0
-                .iter()
-                .for_each(|((node, log), number)| batch.add(*node, (*log, *number)));
+
+        let mut requests = Positions::default();
+        for round in &mut self.rounds {
+            if is_resend || !round.is_sent {
+                round.refresh(store, worker);
+                round.is_sent = true;
+                requests.add_all(&round.awaited);
+            }
         }
         self.rounds.retain(|round| !round.tasks.is_empty());
-        batch.send(
+
+        requests.send(
             |author, seq| Message::RoutesAppliedRequest { author, seq },
             members,
             outbox,
@@ -223,19 +293,13 @@ impl Deregistrations {
     }
 
     /// Handles [`Message::RoutesApplied`].
-    pub fn handle_confirmation(&mut self, from: NodeId, (log, number): Position) {
-        for Round { awaited, .. } in &mut self.rounds {
-            if awaited
-                .0
-                .get(&(from, log))
-                .is_some_and(|needed| *needed <= number)
-            {
-                awaited.0.remove(&(from, log));
-            }
+    pub fn handle_confirmation(&mut self, from: NodeId, position: Position) {
+        for round in &mut self.rounds {
+            round.awaited.remove_covered(from, position);
         }
     }
 
-    /// Notifies the worker of tasks that no node routes to any more. Returns true if there were
+    /// Notifies the executor of tasks that no node routes to any more. Returns true if there were
     /// any.
     pub fn finish_confirmed(
         &mut self,
@@ -244,15 +308,13 @@ impl Deregistrations {
         worker: &mut Worker,
         now: Now,
     ) -> bool {
-        let count = self.rounds.len();
-        let is_confirmed = |round: &mut Round| {
-            round.awaited.0.is_empty() && round.route_version <= routes.applied()
-        };
-        for task in self
+        let confirmed: Vec<Round> = self
             .rounds
-            .extract_if(.., is_confirmed)
-            .flat_map(|round| round.tasks)
-        {
+            .extract_if(.., |round| round.is_confirmed(routes))
+            .collect();
+
+        for &task in confirmed.iter().flat_map(|round| &round.tasks) {
+            // While the last backend drains, new clients wait for its replacement.
             let grace = if routes.is_last_backend(task, cluster) {
                 limits::LAST_REPLICA_DRAIN_GRACE
             } else {
@@ -260,39 +322,62 @@ impl Deregistrations {
             };
             worker.handle_deregistered(task, grace, now);
         }
-        self.rounds.len() < count
+
+        !confirmed.is_empty()
     }
 
-    /// Handles [`Message::RoutesAppliedRequest`]. If the request is repeated and the record is still
-    /// missing, its push was lost, so this node fetches it from the requester, or from a full node if
-    /// the requester is a worker.
+    /// Handles [`Message::RoutesAppliedRequest`]. [`Deregistrations::confirm_applied`] responds.
     pub fn handle_request(
         &mut self,
         requester: NodeId,
-        position: Position,
+        (log, number): Position,
         store: &mut Store,
         members: &Members,
         now: MonoTime,
     ) {
-        let is_repeated = self.pending_confirmations() < MAX_PENDING_CONFIRMATIONS
-            && !self.awaiting_record.insert((position, requester));
-        if is_repeated && self.fetch_not_before <= now && !store.is_receiving_delta(now) {
-            self.fetch_not_before = now + RESEND_INTERVAL;
-            let is_worker = members.detector.is_worker(requester);
-            let sources = if is_worker {
-                members.detector.full_neighbors()
-            } else {
-                vec![requester]
-            };
-            sources
-                .into_iter()
-                .take(2)
-                .for_each(|node| store.start_anti_entropy(node));
+        if self.pending_confirmations() >= MAX_PENDING_CONFIRMATIONS {
+            return;
+        }
+
+        // If a request is repeated while its record is still missing, the record's push was lost.
+        let is_new = self.awaiting_record.insert(AwaitingRecord {
+            log,
+            number,
+            requester,
+        });
+        if !is_new {
+            self.fetch_record(requester, store, members, now);
+        }
+    }
+
+    /// Starts anti-entropy to get a record that `requester` has, unless a fetch is in progress.
+    fn fetch_record(
+        &mut self,
+        requester: NodeId,
+        store: &mut Store,
+        members: &Members,
+        now: MonoTime,
+    ) {
+        if now < self.fetch_not_before || store.is_receiving_delta(now) {
+            return;
+        }
+        self.fetch_not_before = now + RESEND_INTERVAL;
+
+        // A worker relays no records of other nodes, so they must come from a full node.
+        let sources = if members.detector.is_worker(requester) {
+            members.detector.full_neighbors()
+        } else {
+            vec![requester]
+        };
+        for node in sources.into_iter().take(MAX_FETCH_SOURCES) {
+            store.start_anti_entropy(node);
         }
     }
 
     /// Confirms the requests whose routes the data plane has applied. Returns true if it confirmed
     /// any.
+    ///
+    /// The caller must first publish the tables, so that they reflect all stored records.
     pub fn confirm_applied(
         &mut self,
         routes: &Routes,
@@ -300,37 +385,62 @@ impl Deregistrations {
         members: &Members,
         outbox: &mut Outbox,
     ) -> bool {
-        let mut next = self.awaiting_record.first().copied();
-        while let Some(request @ ((log, number), requester)) = next {
-            let mut checked_up_to = request;
-            if store.has_writes(log.author, log.seq(number)) {
-                self.awaiting_record.remove(&request);
-                self.awaiting_routes
-                    .insert((routes.version(), requester, (log, number)));
-            } else {
-                // The later records of this log are missing too.
-                checked_up_to = ((log, u32::MAX), NodeId::from_u128(u128::MAX));
-            }
-            next = self
-                .awaiting_record
-                .range((Bound::Excluded(checked_up_to), Bound::Unbounded))
-                .next()
-                .copied();
-        }
-        let mut batch = Batch::default();
-        while let Some(&(_, requester, position)) = self
-            .awaiting_routes
-            .first()
-            .filter(|first| first.0 <= routes.applied())
+        self.advance_arrived(routes.version(), store);
+
+        let mut confirmations = Positions::default();
+        while let Some(&request) = self.awaiting_routes.first()
+            && request.route_version <= routes.applied()
         {
             self.awaiting_routes.pop_first();
-            batch.add(requester, position);
+            confirmations.add(request.requester, request.position);
         }
-        batch.send(
+
+        confirmations.send(
             |author, seq| Message::RoutesApplied { author, seq },
             members,
             outbox,
         );
-        !batch.0.is_empty()
+        !confirmations.is_empty()
+    }
+
+    /// Makes the requests whose record has arrived wait for the table `route_version` instead.
+    fn advance_arrived(&mut self, route_version: u64, store: &Store) {
+        let mut next = self.awaiting_record.first().copied();
+        while let Some(request) = next {
+            let AwaitingRecord {
+                log,
+                number,
+                requester,
+            } = request;
+
+            let checked_up_to = if store.has_writes(log.author, log.seq(number)) {
+                self.awaiting_record.remove(&request);
+                self.awaiting_routes.insert(AwaitingRoutes {
+                    route_version,
+                    requester,
+                    position: (log, number),
+                });
+                request
+            } else {
+                // The later records of this log are missing too, so skip its other requests.
+                AwaitingRecord {
+                    log,
+                    number: u32::MAX,
+                    requester: NodeId::from_u128(u128::MAX),
+                }
+            };
+
+            let unchecked = (Bound::Excluded(checked_up_to), Bound::Unbounded);
+            next = self.awaiting_record.range(unchecked).next().copied();
+        }
+    }
+}
+
+/// Returns true if a member may still send connections to a task, and must therefore confirm.
+fn may_still_route(member: &Member, now: MonoTime) -> bool {
+    match member.liveness {
+        Liveness::Alive | Liveness::Suspect => true,
+        Liveness::Away => now.since(member.since) < RESTART_WINDOW,
+        Liveness::Down => false,
     }
 }
