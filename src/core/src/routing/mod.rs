@@ -1,8 +1,18 @@
-//! Incremental maintenance of the route table, which the routing mesh applies, and of the network
-//! table, which the router applies. Only the tasks and services whose inputs have changed are
-//! recomputed.
+//! Incremental maintenance of the tables of this node's two data planes:
 //!
-//! Both tables share one version counter, so a deregistration waits for one version.
+//! - The *route table* has the backends of each published port. The routing mesh applies it.
+//! - The *network table* has the peers, addresses and names on cluster networks. The router
+//!   applies it.
+//!
+//! A change marks the tasks and services that depend on it as *dirty*. [`Routes::publish`]
+//! recomputes only those.
+//!
+//! # Invariants
+//!
+//! - After [`Routes::publish`], both tables reflect all records that this node has.
+//! - Both tables share one version counter, so a deregistration waits for one version.
+//! - [`Routes::applied`] reaches a version only when both data planes have applied every update up
+//!   to that version.
 
 mod deregister;
 mod network;
@@ -35,7 +45,20 @@ use std::net::Ipv4Addr;
 struct Progress {
     /// The version of the latest update that was sent to it.
     sent: u64,
+    /// The latest version that it has reported as applied.
     applied: u64,
+}
+
+impl Progress {
+    /// Returns the version up to which the data plane is current, given the `latest` version.
+    fn current_up_to(&self, latest: u64) -> u64 {
+        // If it has applied its last update, all later versions concern only the other table.
+        if self.applied >= self.sent {
+            latest
+        } else {
+            self.applied
+        }
+    }
 }
 
 /// The current tables, their inputs, and the data planes' progress in applying them.
@@ -46,10 +69,13 @@ pub struct Routes {
     network_progress: Progress,
     /// `None` if this node does not take part in the cluster network.
     network: Option<NetworkRoutes>,
+    /// Computes the route table.
     router: Router,
+    /// The service of each task. A deleted task's record no longer names it.
     service_of: BTreeMap<TaskId, ServiceId>,
     /// The services whose routes are those of an automatic rollback's target.
     rolled_back: BTreeSet<ServiceId>,
+
     /// The services whose ports and tasks must be recomputed.
     dirty_services: BTreeSet<ServiceId>,
     dirty_tasks: BTreeSet<(ServiceId, TaskId)>,
@@ -57,6 +83,7 @@ pub struct Routes {
     changed_addresses: BTreeSet<TaskId>,
     /// True if the set of members or their liveness may have changed.
     members_dirty: bool,
+
     /// The port conflicts that have already been logged.
     port_conflicts: PortConflicts,
     /// See [`peer_routing::MeshEvent::DirectPortsBlocked`].
@@ -96,20 +123,32 @@ impl Routes {
         if let Some(network) = &mut self.network {
             network.record_changed(key, store);
         }
+
         match *key {
             Key::Task(id) | Key::TaskStatus(id) => self.mark_task(id, store),
             // The revision contains the options for the service's ports.
-            Key::Service(id) | Key::Revision(id, _) => _ = self.dirty_services.insert(id),
-            Key::Rollout(id) if self.rolled_back.contains(&id) || is_rolled_back(id, store) => {
-                self.dirty_services.insert(id);
-            }
-            Key::Rollout(id) | Key::CanaryCommand(id)
-                if self.router.has_canary(id) || canary_traffic(id, store).is_some() =>
-            {
-                self.dirty_services.insert(id);
+            Key::Service(id) | Key::Revision(id, _) => self.mark_service(id),
+            // A rollout changes with every replaced task, but matters only in these two cases.
+            Key::Rollout(id) if self.involves_rollback(id, store) => self.mark_service(id),
+            Key::Rollout(id) | Key::CanaryCommand(id) if self.involves_canary(id, store) => {
+                self.mark_service(id)
             }
             _ => {}
         }
+    }
+
+    /// Returns true if the service's routes are, or should be, those of an automatic rollback.
+    fn involves_rollback(&self, service: ServiceId, store: &Store) -> bool {
+        self.rolled_back.contains(&service) || is_rolled_back(service, store)
+    }
+
+    /// Returns true if the service's routes have, or should have, a share for canary tasks.
+    fn involves_canary(&self, service: ServiceId, store: &Store) -> bool {
+        self.router.has_canary(service) || canary_traffic(service, store).is_some()
+    }
+
+    fn mark_service(&mut self, service: ServiceId) {
+        self.dirty_services.insert(service);
     }
 
     fn mark_task(&mut self, id: TaskId, store: &Store) {
@@ -118,12 +157,13 @@ impl Routes {
             Some(service) => self.service_of.insert(id, service),
             None => self.service_of.remove(&id),
         };
-        // A service's first port marks the whole service.
-        let routed = old_service
-            .into_iter()
-            .chain(service)
-            .filter(|service| self.router.has_ports(*service));
-        self.dirty_tasks.extend(routed.map(|service| (service, id)));
+
+        // A service without ports has no routes. Its first port marks the whole service.
+        for service in [old_service, service].into_iter().flatten() {
+            if self.router.has_ports(service) {
+                self.dirty_tasks.insert((service, id));
+            }
+        }
     }
 
     /// Returns the network table, if this node takes part in the cluster network.
@@ -139,17 +179,27 @@ impl Routes {
         outbox: &mut Outbox,
     ) {
         let old = std::mem::replace(&mut self.unreachable, nodes);
-        for node in &old ^ &self.unreachable {
+        let changed = &old ^ &self.unreachable;
+        for node in changed {
             self.node_changed(node, &cluster.store);
-            if cluster.members.liveness(node) == Liveness::Alive {
-                let name = cluster.store.hostname(node);
+
+            // For a node that has failed, a warning about its network would be misleading.
+            if cluster.members.liveness(node) != Liveness::Alive {
+                continue;
+            }
+
+            let name = cluster.store.hostname(node);
+            if old.contains(&node) {
+                outbox.warn(format!(
+                    "node {name} is reachable on the cluster network again"
+                ));
+            } else {
                 let port = cluster.members.address(node).map_or(0, |addr| addr.port());
-                outbox.warn(match old.contains(&node) {
-                    true => format!("node {name} is reachable on the cluster network again"),
-                    false => format!(
-                        "node {name} is unreachable on the cluster network (UDP port {port}), so its tasks receive no traffic from this node unless a service has no others: run `peer network check`"
-                    ),
-                });
+                outbox.warn(format!(
+                    "node {name} is unreachable on the cluster network (UDP port {port}), so its \
+                     tasks receive no traffic from this node unless a service has no others: run \
+                     `peer network check`"
+                ));
             }
         }
     }
@@ -164,47 +214,45 @@ impl Routes {
     ) {
         let old = self.direct_port_warnings(cluster);
         self.blocked_direct_ports = blocked;
-        let new = self
-            .direct_port_warnings(cluster)
-            .into_iter()
-            .filter(|warning| !old.contains(warning));
-        new.for_each(|warning| outbox.warn(warning));
+
+        for warning in self.direct_port_warnings(cluster) {
+            if !old.contains(&warning) {
+                outbox.warn(warning);
+            }
+        }
     }
 
     /// Returns a warning for each live node that does not accept direct connections.
     pub fn direct_port_warnings(&self, cluster: &ClusterState) -> Vec<String> {
-        let warning = |(node, ports): (&NodeId, &BTreeSet<u16>)| {
-            let ports: Vec<String> = ports.iter().map(|port| format!("{port}/tcp")).collect();
-            format!(
-                "node {} does not accept direct connections to {}, so this node reaches its replicas through the cluster network: allow the published ports between the nodes, or run `peer network settings --direct-ports off`",
-                cluster.store.hostname(*node),
-                ports.join(", ")
-            )
-        };
-        let is_alive = |node: NodeId| cluster.members.liveness(node) == Liveness::Alive;
         self.blocked_direct_ports
             .iter()
-            .filter(|(node, _)| is_alive(**node))
-            .map(warning)
+            .filter(|(node, _)| cluster.members.liveness(**node) == Liveness::Alive)
+            .map(|(node, ports)| direct_port_warning(&cluster.store.hostname(*node), ports))
             .collect()
     }
 
     /// Records the start or the end of a failure of the router, and logs it.
     pub fn set_network_failure(&mut self, failure: Option<String>, outbox: &mut Outbox) {
-        if failure != self.network_failure {
-            outbox.warn(match &failure {
-                Some(reason) => format!("cannot update the cluster network on this node: {reason}"),
-                None => "the cluster network on this node is up to date again".to_owned(),
-            });
-            self.network_failure = failure;
+        if failure == self.network_failure {
+            return;
         }
+
+        outbox.warn(match &failure {
+            Some(reason) => format!("cannot update the cluster network on this node: {reason}"),
+            None => "the cluster network on this node is up to date again".to_owned(),
+        });
+        self.network_failure = failure;
     }
 
     /// Returns a local task's addresses on the networks that the router serves.
     pub fn network_addresses(&self, task: TaskId, store: &Store) -> Vec<Ipv4Addr> {
-        let (Some(table), Some(task)) = (self.network_table(), store.task(task)) else {
+        let Some(table) = self.network_table() else {
             return Vec::new();
         };
+        let Some(task) = store.task(task) else {
+            return Vec::new();
+        };
+
         task.addresses
             .iter()
             .filter(|(network, _)| table.networks.contains_key(network))
@@ -218,12 +266,12 @@ impl Routes {
         self.router.table()
     }
 
-    /// Marks a node and its tasks for recomputation, after its address or reachability has changed.
+    /// Marks a node and its tasks for recomputation after a change of its address or reachability.
     pub fn node_changed(&mut self, node: NodeId, store: &Store) {
         self.record_changed(&Key::NodeDescription(node), store);
-        store
-            .tasks_on(node)
-            .for_each(|task| self.record_changed(&Key::Task(task.id), store));
+        for task in store.tasks_on(node) {
+            self.record_changed(&Key::Task(task.id), store);
+        }
     }
 
     /// Marks the member list for recomputation.
@@ -238,17 +286,12 @@ impl Routes {
 
     /// Returns the latest version up to which both data planes have applied their tables.
     pub fn applied(&self) -> u64 {
-        let up_to = |plane: &Progress| {
-            if plane.applied >= plane.sent {
-                self.version
-            } else {
-                plane.applied
-            }
-        };
+        let mesh = self.mesh_progress.current_up_to(self.version);
         if is_injected(Bug::ConfirmsBeforeNetworkApplied) {
-            return up_to(&self.mesh_progress);
+            return mesh;
         }
-        up_to(&self.mesh_progress).min(up_to(&self.network_progress))
+
+        mesh.min(self.network_progress.current_up_to(self.version))
     }
 
     /// Returns the version of the latest route table that the routing mesh has applied.
@@ -274,10 +317,12 @@ impl Routes {
         worker: &Worker,
         outbox: &mut Outbox,
     ) -> bool {
-        let before = self.version;
-        if self.publish_network_table(cluster, outbox)
-            | self.update_route_table(cluster, worker, outbox)
-        {
+        let version_before = self.version;
+
+        // The route table depends on the network table, so that one is updated first.
+        let mut routes_changed = self.publish_network_table(cluster, outbox);
+        routes_changed |= self.update_route_table(cluster, worker, outbox);
+        if routes_changed {
             self.version += 1;
             self.mesh_progress.sent = self.version;
             outbox.push_now(Effect::Publish {
@@ -285,10 +330,12 @@ impl Routes {
                 table: self.router.table().clone(),
             });
         }
-        self.version != before
+
+        self.version != version_before
     }
 
-    /// Returns true if the new network table has also changed the route table.
+    /// Updates and publishes the network table, and marks the routes that depend on it. Returns
+    /// true if that has already changed the route table.
     fn publish_network_table(&mut self, cluster: &ClusterState, outbox: &mut Outbox) -> bool {
         let Some(network) = &mut self.network else {
             return false;
@@ -299,33 +346,29 @@ impl Routes {
             ingress_changed,
             direct_peers,
         } = network.update(cluster, &self.unreachable);
-        let mut routes_changed =
-            direct_peers.is_some_and(|peers| self.router.set_direct_peers(peers));
         let table = network.table();
+
+        // A route contains its backend's address on the ingress network, if that is reachable.
         if table.ingress != old_ingress {
             self.dirty_services
                 .extend(cluster.store.services().map(|service| service.id));
         }
-        let affected = ingress_changed
-            .into_iter()
-            .flat_map(|node| cluster.store.tasks_on(node));
-        self.dirty_tasks
-            .extend(affected.map(|task| (task.service, task.id)));
-        if changes
-            .iter()
-            .any(|change| matches!(change, Change::Ingress(_) | Change::Network(..)))
-        {
-            let internal = table
-                .networks
-                .values()
-                .filter(|subnet| subnet.internal)
-                .map(|subnet| subnet.prefix);
-            let subnets = Subnets {
-                ingress: table.ingress.map(|ingress| ingress.subnet),
-                internal: internal.collect(),
-            };
-            routes_changed |= self.router.set_subnets(subnets);
+        for node in ingress_changed {
+            for task in cluster.store.tasks_on(node) {
+                self.dirty_tasks.insert((task.service, task.id));
+            }
         }
+
+        let mut routes_changed = false;
+        if let Some(peers) = direct_peers {
+            routes_changed |= self.router.set_direct_peers(peers);
+        }
+        let changes_subnets =
+            |change: &Change| matches!(change, Change::Ingress(_) | Change::Network(..));
+        if changes.iter().any(changes_subnets) {
+            routes_changed |= self.router.set_subnets(subnets_of(table));
+        }
+
         if !changes.is_empty() {
             self.version += 1;
             self.network_progress.sent = self.version;
@@ -337,7 +380,7 @@ impl Routes {
         routes_changed
     }
 
-    /// Returns true if the route table has changed.
+    /// Recomputes the dirty parts of the route table. Returns true if the table has changed.
     fn update_route_table(
         &mut self,
         cluster: &ClusterState,
@@ -345,34 +388,14 @@ impl Routes {
         outbox: &mut Outbox,
     ) -> bool {
         let mut changed = false;
-        let services_changed = !self.dirty_services.is_empty();
-        for id in std::mem::take(&mut self.dirty_services) {
-            match is_rolled_back(id, &cluster.store) {
-                true => self.rolled_back.insert(id),
-                false => self.rolled_back.remove(&id),
-            };
-            let service = cluster.store.service(id);
-            let ports = service
-                .map(|s| cluster.specs.effective_ports(s, &cluster.store))
-                .unwrap_or_default();
-            let service = service.filter(|_| ports.iter().any(peer_routing::is_routed));
-            let tasks = service.into_iter().flat_map(|_| cluster.store.tasks_of(id));
-            let endpoints: Vec<Endpoint> = tasks
-                .filter_map(|task| self.endpoint(task, cluster, worker))
-                .collect();
-            let published = service.map(|s| ServicePorts {
-                created: s.created,
-                ports: &ports,
-                options: port_options(s, &ports, cluster),
-                canary: canary_traffic(id, &cluster.store),
-            });
-            changed |=
-                self.router
-                    .update(id, &published.unwrap_or_default(), endpoints.into_iter());
-        }
-        if services_changed {
+
+        if !self.dirty_services.is_empty() {
+            for service in std::mem::take(&mut self.dirty_services) {
+                changed |= self.update_service(service, cluster, worker);
+            }
             self.log_port_conflicts(&cluster.store, outbox);
         }
+
         for (service, id) in std::mem::take(&mut self.dirty_tasks) {
             let task = cluster
                 .store
@@ -381,69 +404,110 @@ impl Routes {
             let endpoint = task.and_then(|task| self.endpoint(task, cluster, worker));
             changed |= self.router.update_task(service, id, endpoint);
         }
+
         for task in std::mem::take(&mut self.changed_addresses) {
-            changed |= self
-                .router
-                .prune_draining_targets(task, worker.address(task));
+            let address = worker.address(task);
+            changed |= self.router.prune_draining_targets(task, address);
         }
+
         // The data plane needs the down nodes only if a port is published.
         if self.members_dirty && !self.router.table().ports.is_empty() {
             self.members_dirty = false;
             let down = cluster
                 .members
                 .others()
-                .filter(|member| member.liveness == Liveness::Down);
-            changed |= self
-                .router
-                .set_down_nodes(down.map(|member| member.node).collect());
+                .filter(|member| member.liveness == Liveness::Down)
+                .map(|member| member.node);
+            changed |= self.router.set_down_nodes(down.collect());
         }
+
         changed
     }
 
+    /// Recomputes the ports and the backends of a service. Returns true if the table has changed.
+    fn update_service(&mut self, id: ServiceId, cluster: &ClusterState, worker: &Worker) -> bool {
+        let store = &cluster.store;
+        if is_rolled_back(id, store) {
+            self.rolled_back.insert(id);
+        } else {
+            self.rolled_back.remove(&id);
+        }
+
+        let Some(service) = store.service(id) else {
+            return self.remove_routes(id);
+        };
+        let ports = cluster.specs.effective_ports(service, store);
+        if !ports.iter().any(peer_routing::is_routed) {
+            return self.remove_routes(id);
+        }
+
+        let endpoints: Vec<Endpoint> = store
+            .tasks_of(id)
+            .filter_map(|task| self.endpoint(task, cluster, worker))
+            .collect();
+        let published = ServicePorts {
+            created: service.created,
+            ports: &ports,
+            options: port_options(service, &ports, cluster),
+            canary: canary_traffic(id, store),
+        };
+        self.router.update(id, &published, endpoints.into_iter())
+    }
+
+    /// Removes all routes of a service. Returns true if the table has changed.
+    fn remove_routes(&mut self, service: ServiceId) -> bool {
+        self.router
+            .update(service, &ServicePorts::default(), std::iter::empty())
+    }
+
+    /// Returns a task as a possible backend, or `None` if it has no node with a known address.
     fn endpoint(&self, task: &Task, cluster: &ClusterState, worker: &Worker) -> Option<Endpoint> {
         let node = task.node?;
+        let node_addr = cluster.members.address(node)?;
+        let status = cluster.store.status_of(task);
         let liveness = liveness_of(node, &cluster.members, &self.unreachable);
+        let canary = canary_of(task.service, &cluster.store);
+        let is_in_canary_slot = canary.is_some_and(|canary| canary.has_slot(task.slot));
+
         Some(Endpoint {
             task: task.id,
             node,
-            node_addr: cluster.members.address(node)?,
-            routable: peer_routing::is_routable(task, cluster.store.status_of(task), liveness),
-            open_ports: peer_routing::open_ports(task, cluster.store.status_of(task), liveness),
+            node_addr,
+            routable: peer_routing::is_routable(task, status, liveness),
+            open_ports: peer_routing::open_ports(task, status, liveness),
             liveness,
             local_ip: worker.address(task.id),
             ingress_ip: self
                 .network
                 .as_ref()
                 .and_then(|network| network.ingress_ip(task)),
-            is_canary: canary_of(task.service, &cluster.store)
-                .is_some_and(|canary| canary.has_slot(task.slot))
-                && !is_injected(Bug::RoutesIgnoreCanaryShare),
+            is_canary: is_in_canary_slot && !is_injected(Bug::RoutesIgnoreCanaryShare),
         })
     }
 
     /// Logs new port conflicts. They occur when two nodes concurrently assign one port to different
     /// services, and make the later service unreachable on that port.
     fn log_port_conflicts(&mut self, store: &Store, outbox: &mut Outbox) {
-        let logged = std::mem::replace(&mut self.port_conflicts, self.router.conflicts().clone());
-        for (key, owner) in self
-            .port_conflicts
-            .iter()
-            .filter(|(key, owner)| logged.get(*key) != Some(*owner))
-        {
-            outbox.warn(port_conflict_message(*key, *owner, store));
+        let conflicts = self.router.conflicts();
+        for (&(port, later), &first) in conflicts {
+            let is_logged = self.port_conflicts.get(&(port, later)) == Some(&first);
+            if !is_logged {
+                outbox.warn(port_conflict_message(port, first, later, store));
+            }
         }
+
+        self.port_conflicts = conflicts.clone();
     }
 
     /// Returns the service's ports that route to another service, each with a warning.
     pub fn port_conflicts_of(&self, service: ServiceId, store: &Store) -> BTreeMap<Port, String> {
-        let port_conflicts = self
-            .router
-            .conflicts()
-            .iter()
-            .filter(|((_, later), _)| *later == service);
-        port_conflicts
-            .map(|(key, first)| (key.0, port_conflict_message(*key, *first, store)))
-            .collect()
+        let mut warnings = BTreeMap::new();
+        for (&(port, later), &first) in self.router.conflicts() {
+            if later == service {
+                warnings.insert(port, port_conflict_message(port, first, later, store));
+            }
+        }
+        warnings
     }
 
     /// Records that the address of a local task's container has changed.
@@ -452,65 +516,102 @@ impl Routes {
         self.mark_task(task, store);
     }
 
-    /// Returns true if a port or a virtual IP of this deregistered task has no backend left, so that
-    /// clients must wait for the replacement.
-    fn is_last_backend(&self, task: TaskId, cluster: &ClusterState) -> bool {
+    /// Returns true if a port or a virtual IP of this deregistered task has no backend left, so
+    /// that clients must wait for the replacement.
+    fn is_last_backend(&self, id: TaskId, cluster: &ClusterState) -> bool {
         let store = &cluster.store;
-        let service = store
-            .task(task)
-            .and_then(|task| store.service(task.service));
+        let Some(service) = store.task(id).and_then(|task| store.service(task.service)) else {
+            return false;
+        };
+
+        let ports = cluster.specs.effective_ports(service, store);
+        if ports.iter().any(|port| self.has_emptied(port, id, store)) {
+            return true;
+        }
+
+        let Some(virtual_ips) = store.virtual_ips(service.id) else {
+            return false;
+        };
+        virtual_ips
+            .addresses
+            .values()
+            .any(|ip| self.lacks_backends(*ip))
+    }
+
+    /// Returns true if the deregistration of `task` has left `port` without a backend.
+    fn has_emptied(&self, port: &PublishedPort, task: TaskId, store: &Store) -> bool {
         let table = self.router.table();
-        let was_closed = |p: &PublishedPort| {
-            p.protocol == Protocol::Tcp
-                && store
-                    .status(task)
-                    .is_some_and(|s| s.closed_ports.contains(&p.target))
+        let key = (port.protocol, port.published);
+
+        // A preview port is empty while the canary starts, which must not shorten a drain.
+        if table.options(key).preview {
+            return false;
+        }
+
+        // The task did not listen on the port, so it was no backend before either.
+        let status = store.status(task);
+        let was_closed = status.is_some_and(|status| status.closed_ports.contains(&port.target));
+        if port.protocol == Protocol::Tcp && was_closed {
+            return false;
+        }
+
+        table
+            .ports
+            .get(&key)
+            .is_some_and(|backends| backends.is_empty())
+    }
+
+    /// Returns true if `ip` is a virtual IP in the network table that has no backend.
+    fn lacks_backends(&self, ip: Ipv4Addr) -> bool {
+        let Some(address) = self.network_table().and_then(|table| table.address(ip)) else {
+            return false;
         };
-        let is_empty = |p: &PublishedPort| {
-            let port = (p.protocol, p.published);
-            // A preview port is empty while the canary starts, which must not shorten a drain.
-            let is_preview = table.options(port).preview;
-            table
-                .ports
-                .get(&port)
-                .is_some_and(|backends| backends.is_empty())
-                && !was_closed(p)
-                && !is_preview
-        };
-        let virtual_ips = service.and_then(|service| store.virtual_ips(service.id));
-        let virtual_ips = virtual_ips
-            .iter()
-            .flat_map(|record| record.addresses.values());
-        let mut targets =
-            virtual_ips.filter_map(|ip| Some(&self.network_table()?.address(*ip)?.target));
-        service.is_some_and(|service| {
-            cluster
-                .specs
-                .effective_ports(service, store)
-                .iter()
-                .any(is_empty)
-        }) || targets
-            .any(|target| matches!(target, Target::Virtual(backends) if backends.is_empty()))
+
+        matches!(&address.target, Target::Virtual(backends) if backends.is_empty())
     }
 }
 
-fn port_conflict_message(
-    ((protocol, port), later): (Port, ServiceId),
-    first: ServiceId,
-    store: &Store,
-) -> String {
-    let name = |id: ServiceId| {
-        store
-            .service(id)
-            .map_or_else(|| id.to_string(), |s| s.name.clone())
-    };
-    let (protocol, later, first) = (protocol.as_str(), name(later), name(first));
+/// Returns the subnets of the network table that the routing mesh needs.
+fn subnets_of(table: &NetworkTable) -> Subnets {
+    let internal = table.networks.values().filter(|subnet| subnet.internal);
+    Subnets {
+        ingress: table.ingress.map(|ingress| ingress.subnet),
+        internal: internal.map(|subnet| subnet.prefix).collect(),
+    }
+}
+
+fn direct_port_warning(hostname: &str, ports: &BTreeSet<u16>) -> String {
+    let ports: Vec<String> = ports.iter().map(|port| format!("{port}/tcp")).collect();
+    let ports = ports.join(", ");
     format!(
-        "port {port}/{protocol} routes to service {first}, which published it concurrently on another node: {later} is unreachable on that port; give it another port, or remove {first}"
+        "node {hostname} does not accept direct connections to {ports}, so this node reaches its \
+         replicas through the cluster network: allow the published ports between the nodes, or run \
+         `peer network settings --direct-ports off`"
     )
 }
 
-/// Returns the options of the ports that do not use the defaults, from the service's effective spec.
+/// Returns the warning that a port routes to the service `first`, and not to `later`.
+fn port_conflict_message(
+    (protocol, port): Port,
+    first: ServiceId,
+    later: ServiceId,
+    store: &Store,
+) -> String {
+    let name = |id: ServiceId| match store.service(id) {
+        Some(service) => service.name.clone(),
+        None => id.to_string(),
+    };
+    let protocol = protocol.as_str();
+    let first = name(first);
+    let later = name(later);
+
+    format!(
+        "port {port}/{protocol} routes to service {first}, which published it concurrently on \
+         another node: {later} is unreachable on that port; give it another port, or remove {first}"
+    )
+}
+
+/// Returns the options of the ports that do not use the defaults, from the effective spec.
 fn port_options(
     service: &Service,
     ports: &[PublishedPort],
@@ -519,10 +620,10 @@ fn port_options(
     let Some(spec) = cluster.specs.get(cluster.store.effective_revision(service)) else {
         return BTreeMap::new();
     };
-    let options = ports
+
+    ports
         .iter()
-        .map(|port| ((port.protocol, port.published), spec.port_options(port)));
-    options
+        .map(|port| ((port.protocol, port.published), spec.port_options(port)))
         .filter(|(_, options)| *options != PortOptions::default())
         .collect()
 }
@@ -534,6 +635,7 @@ fn is_rolled_back(service: ServiceId, store: &Store) -> bool {
         .is_some_and(|service| store.effective_revision(service) != service.current)
 }
 
+/// Returns the service's latest canary release, if its rollout has one.
 fn canary_of(service: ServiceId, store: &Store) -> Option<&Canary> {
     store.rollout(service)?.canary.as_ref()
 }
