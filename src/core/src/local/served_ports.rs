@@ -21,40 +21,52 @@ impl ServedPortsIndex {
     /// Records that a task's record or status was changed or deleted.
     pub fn task_changed(&mut self, id: TaskId, store: &Store) {
         if let Some(old) = self.by_task.remove(&id) {
-            self.by_service.update(old, false);
+            self.by_service.remove(old);
         }
-        let task = store.task(id).filter(|task| task.desired.is_live());
-        if let Some(new) =
-            task.and_then(|task| Some((task.service, ServedPorts::of(store.status_of(task)?)?)))
+
+        if let Some(task) = store.task(id)
+            && task.desired.is_live()
+            && let Some(served) = served_by(task, store)
         {
-            self.by_service.update(new.clone(), true);
-            self.by_task.insert(id, new);
+            let entry = (task.service, served);
+            self.by_service.insert(entry.clone());
+            self.by_task.insert(id, entry);
         }
     }
 
     /// Returns the ports that decide whether `task` is ready. `ports` are its service's ports.
     pub fn readiness(&self, task: &Task, ports: &[PublishedPort], store: &Store) -> ReadinessPorts {
-        if !task.desired.is_live()
-            || store
-                .status_of(task)
-                .is_some_and(|s| s.phase == TaskPhase::Running)
-        {
+        // Only a task that is still starting is compared with the others.
+        let status = store.status_of(task);
+        let is_running = status.is_some_and(|status| status.phase == TaskPhase::Running);
+        if is_running || !task.desired.is_live() {
             return ReadinessPorts::new(ports, std::iter::empty());
         }
-        let own = self.by_task.get(&task.id);
-        let all = self
-            .by_service
-            .counts_from((task.service, ServedPorts::All));
-        let all = all.take_while(|((service, _), _)| *service == task.service);
-        let others = all
-            .filter(|(entry, count)| *count > 1 || own != Some(*entry))
-            .map(|((_, served), _)| served);
+
         // A replaced task that is stopping needs no protection, so it counts only if it had no open
         // port.
         let replaced = task
             .replaces
-            .and_then(|id| ServedPorts::of(store.status_of(store.task(id)?)?));
-        let replaced = replaced.filter(|served| *served == ServedPorts::Open(BTreeSet::new()));
-        ReadinessPorts::new(ports, others.chain(&replaced))
+            .and_then(|id| served_by(store.task(id)?, store))
+            .filter(|served| *served == ServedPorts::Open(BTreeSet::new()));
+
+        ReadinessPorts::new(ports, self.served_by_others(task).chain(&replaced))
     }
+
+    /// Returns the distinct sets of ports that the other live tasks of the service serve.
+    fn served_by_others(&self, task: &Task) -> impl Iterator<Item = &ServedPorts> {
+        let own = self.by_task.get(&task.id);
+
+        // `ServedPorts::All` is the lowest value, so the range starts at the service's first entry.
+        self.by_service
+            .counts_from((task.service, ServedPorts::All))
+            .take_while(|((service, _), _)| *service == task.service)
+            .filter(move |(entry, count)| *count > 1 || own != Some(*entry))
+            .map(|((_, served), _)| served)
+    }
+}
+
+/// Returns the ports that a task serves, according to its status.
+fn served_by(task: &Task, store: &Store) -> Option<ServedPorts> {
+    ServedPorts::of(store.status_of(task)?)
 }

@@ -1,5 +1,14 @@
-//! Incremental maintenance of the network table. Only the tasks, services and nodes whose inputs
-//! have changed are recomputed.
+//! Incremental maintenance of the network table: the peers, addresses and DNS names that this
+//! node's router needs. A change marks the tasks, services and nodes that depend on it as *dirty*,
+//! and [`NetworkRoutes::update`] recomputes only those.
+//!
+//! # Invariants
+//!
+//! - The table has only the networks that a container on this node uses, and the ingress network.
+//!   Their subnets do not overlap.
+//! - A worker cannot attract another node's traffic. Its standalone containers count only with
+//!   addresses in its own blocks, and it is no peer while it claims another node's key or address.
+//! - The three multisets count exactly the entries of `tasks` and `named_networks`.
 
 use super::liveness_of;
 use crate::cluster::references::Resolver;
@@ -7,11 +16,11 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::multiset::Multiset;
 use peer_model::canary::Canary;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::network::{Attachments, NetworkSpec, NodeBlocks, Subnet, overlaps};
+use peer_model::network::{Attachments, Ipv4Net, NetworkSpec, NodeBlocks, Subnet, overlaps};
 use peer_model::record::{Hlc, Key, RevisionId};
 use peer_model::spec::ServiceSpec;
 use peer_model::spec::template::{self, TemplateContext};
-use peer_model::task::Task;
+use peer_model::task::{Task, TaskStatus};
 use peer_network::builder::{ServiceInput, TableBuilder, TaskInput};
 use peer_network::table::{DnsClient, Peer, Transport};
 use peer_network::{Change, NetworkTable};
@@ -25,11 +34,13 @@ const SHORT_ID_LEN: usize = 12;
 /// The network table of a node that takes part in the cluster network, and its inputs.
 pub struct NetworkRoutes {
     me: NodeId,
+    /// The id of the ingress network, which carries published ports between nodes.
     ingress: ObjectId,
     builder: TableBuilder,
     /// The nodes whose replicas this node can reach on the ingress network. Includes this node if
     /// its own replicas are reachable there.
     ingress_nodes: BTreeSet<NodeId>,
+
     /// The tasks that have addresses and have not finished.
     tasks: BTreeMap<TaskId, AddressedTask>,
     /// The networks of those tasks that are on this node.
@@ -40,8 +51,9 @@ pub struct NetworkRoutes {
     network_users: Multiset<(ObjectId, ServiceId)>,
     /// The networks on which each service had names when it was last computed.
     named_networks: BTreeMap<ServiceId, Vec<ObjectId>>,
-    /// The canary releases that split traffic, each with its share.
-    canaries: BTreeMap<ServiceId, (Canary, u8)>,
+    /// The canary releases that split traffic.
+    canaries: BTreeMap<ServiceId, TrafficSplit>,
+
     /// The services whose names and tasks must be recomputed.
     dirty_services: BTreeSet<ServiceId>,
     /// The services whose names and virtual IPs must be recomputed.
@@ -62,6 +74,13 @@ struct AddressedTask {
     is_local: bool,
     /// The task's revision, if the task is live.
     live_revision: Option<RevisionId>,
+}
+
+/// A canary release that splits a service's traffic.
+struct TrafficSplit {
+    canary: Canary,
+    /// The share of the traffic that goes to the canary slots.
+    percent: u8,
 }
 
 /// The result of [`NetworkRoutes::update`].
@@ -104,23 +123,29 @@ impl NetworkRoutes {
 
     /// Returns a task's ingress address, if this node can reach the task there.
     pub fn ingress_ip(&self, task: &Task) -> Option<Ipv4Addr> {
-        let (subnet, node) = (self.table().ingress?.subnet, task.node?);
-        let address = task.addresses.get(&self.ingress).copied();
-        address.filter(|ip| subnet.contains(ip) && self.ingress_nodes.contains(&node))
+        let subnet = self.table().ingress?.subnet;
+        let address = *task.addresses.get(&self.ingress)?;
+        let is_node_reachable = self.ingress_nodes.contains(&task.node?);
+
+        (subnet.contains(&address) && is_node_reachable).then_some(address)
     }
 
     /// Marks the entries that depend on a record for recomputation.
     pub fn record_changed(&mut self, key: &Key, store: &Store) {
         match *key {
             Key::Task(id) | Key::TaskStatus(id) => self.task_changed(id, store),
-            Key::Service(id) | Key::Revision(id, _) => _ = self.dirty_services.insert(id),
+            Key::Service(id) | Key::Revision(id, _) => {
+                self.dirty_services.insert(id);
+            }
             // An automatic rollback changes the service's aliases.
             Key::Rollout(id) => {
                 self.dirty_names.insert(id);
                 self.canary_changed(id, store);
             }
             Key::CanaryCommand(id) => self.canary_changed(id, store),
-            Key::VirtualIps(id) => _ = self.dirty_names.insert(id),
+            Key::VirtualIps(id) => {
+                self.dirty_names.insert(id);
+            }
             Key::NodeDescription(node) | Key::NodeBlocks(node) | Key::Attachments(node) => {
                 self.dirty_nodes.insert(node);
                 self.networks_dirty |= node == self.me;
@@ -134,58 +159,97 @@ impl NetworkRoutes {
 
     /// Marks a service's tasks for recomputation if its canary slots or their share have changed.
     fn canary_changed(&mut self, id: ServiceId, store: &Store) {
-        let canary = store
-            .rollout(id)
-            .and_then(|rollout| rollout.canary.as_ref());
-        let new = canary.and_then(|canary| {
-            Some((
-                canary.clone(),
-                canary.traffic_share(store.canary_command(id))?,
-            ))
-        });
         let old = self.canaries.remove(&id);
-        let [before, after] = [&old, &new].map(|entry| {
-            entry
-                .as_ref()
-                .map(|(canary, percent)| (&canary.slots, percent))
-        });
-        if before != after {
+        let new = traffic_split(id, store);
+
+        let is_unchanged = match (&old, &new) {
+            (Some(old), Some(new)) => {
+                old.canary.slots == new.canary.slots && old.percent == new.percent
+            }
+            (None, None) => true,
+            _ => false,
+        };
+        if !is_unchanged {
             self.dirty_services.insert(id);
         }
-        self.canaries.extend(new.map(|entry| (id, entry)));
+
+        if let Some(new) = new {
+            self.canaries.insert(id, new);
+        }
     }
 
+    /// Marks a task for recomputation, and updates its entries in the multisets.
     fn task_changed(&mut self, id: TaskId, store: &Store) {
-        let task = store
-            .task(id)
-            .filter(|task| !task.addresses.is_empty() && !task.is_finished(store.status_of(task)));
-        let new = task.map(|task| AddressedTask {
+        let old = self.tasks.remove(&id);
+        let new = self.addressed_task(id, store);
+        for task in [&old, &new].into_iter().flatten() {
+            self.dirty_tasks.insert((task.service, id));
+        }
+
+        // Adding comes first, so that no count drops to zero for an entry that both versions have.
+        if old != new {
+            if let Some(new) = &new {
+                self.add_counts(new);
+            }
+            if let Some(old) = &old {
+                self.remove_counts(old);
+            }
+        }
+
+        if let Some(new) = new {
+            self.tasks.insert(id, new);
+        }
+    }
+
+    /// Returns a task's entry in `tasks`, or `None` if the task has no address or has finished.
+    fn addressed_task(&self, id: TaskId, store: &Store) -> Option<AddressedTask> {
+        let task = store.task(id)?;
+        if task.addresses.is_empty() || task.is_finished(store.status_of(task)) {
+            return None;
+        }
+
+        Some(AddressedTask {
             service: task.service,
             networks: task.addresses.keys().copied().collect(),
             is_local: task.node == Some(self.me),
             live_revision: task.desired.is_live().then_some(task.revision),
-        });
-        let old = self.tasks.remove(&id);
-        self.dirty_tasks
-            .extend(old.iter().chain(&new).map(|task| (task.service, id)));
-        if old != new {
-            new.iter().for_each(|task| self.count(task, true));
-            old.iter().for_each(|task| self.count(task, false));
-        }
-        self.tasks.extend(new.map(|task| (id, task)));
+        })
     }
 
-    fn count(&mut self, task: &AddressedTask, is_added: bool) {
-        for network in &task.networks {
-            self.network_users
-                .update((*network, task.service), is_added);
-            self.networks_dirty |= task.is_local && self.local_networks.update(*network, is_added);
+    /// Adds a task to the multisets. The first local task on a network changes this node's
+    /// networks, and the first live task of a revision changes its service's names.
+    fn add_counts(&mut self, task: &AddressedTask) {
+        for &network in &task.networks {
+            self.network_users.insert((network, task.service));
+            if task.is_local {
+                let is_first = self.local_networks.insert(network);
+                self.networks_dirty |= is_first;
+            }
         }
-        if task.live_revision.is_some_and(|revision| {
-            self.live_revisions
-                .update((task.service, revision), is_added)
-        }) {
-            self.dirty_names.insert(task.service);
+
+        if let Some(revision) = task.live_revision {
+            let is_first = self.live_revisions.insert((task.service, revision));
+            if is_first {
+                self.dirty_names.insert(task.service);
+            }
+        }
+    }
+
+    /// Reverses [`NetworkRoutes::add_counts`].
+    fn remove_counts(&mut self, task: &AddressedTask) {
+        for &network in &task.networks {
+            self.network_users.remove((network, task.service));
+            if task.is_local {
+                let was_last = self.local_networks.remove(network);
+                self.networks_dirty |= was_last;
+            }
+        }
+
+        if let Some(revision) = task.live_revision {
+            let was_last = self.live_revisions.remove((task.service, revision));
+            if was_last {
+                self.dirty_names.insert(task.service);
+            }
         }
     }
 
@@ -196,109 +260,185 @@ impl NetworkRoutes {
         unreachable: &BTreeSet<NodeId>,
     ) -> NetworkUpdate {
         let peers_dirty = self.networks_dirty || !self.dirty_nodes.is_empty();
+
+        // The order matters, because a step can mark entries for the later steps.
         if std::mem::take(&mut self.networks_dirty) {
             self.update_networks(cluster);
         }
-        let mut ingress_changed = Vec::new();
-        let mut dirty_nodes = Vec::from_iter(std::mem::take(&mut self.dirty_nodes));
-        if !dirty_nodes.is_empty() {
-            dirty_nodes.extend(std::mem::take(&mut self.shadowed));
-        }
-        let mut dirty_nodes = VecDeque::from(dirty_nodes);
-        while let Some(node) = dirty_nodes.pop_front() {
-            let is_member = !cluster.members.is_removed(node);
-            let (blocks, attachments) = (
-                cluster.store.node_blocks(node),
-                cluster.store.attachments(node),
-            );
-            let confined = attachments
-                .filter(|_| cluster.is_worker(node))
-                .map(|all| within_blocks(all, blocks));
-            let attachments = confined.as_ref().or(attachments);
-            self.builder.update_node(
-                node,
-                blocks.filter(|_| is_member),
-                attachments.filter(|_| is_member),
-            );
-            let mut peer = self
-                .peer(node, cluster)
-                .filter(|_| is_member && node != self.me);
-            // A worker must not take over the tunnel of another node.
-            let rivals = peer
-                .as_ref()
-                .map(|peer| self.rivals(node, peer, cluster))
-                .unwrap_or_default();
-            if !cluster.is_worker(node) {
-                dirty_nodes.extend(
-                    rivals
-                        .into_iter()
-                        .filter(|rival| *rival != self.me && cluster.is_worker(*rival)),
-                );
-            } else if !rivals.is_empty() {
-                self.shadowed.insert(node);
-                peer = None;
-            }
-            self.builder.set_peer(node, peer);
-            let changed = match self.is_on_ingress(node, &cluster.store)
-                && (node == self.me || !unreachable.contains(&node))
-            {
-                true => self.ingress_nodes.insert(node),
-                false => self.ingress_nodes.remove(&node),
-            };
-            ingress_changed.extend(changed.then_some(node));
-        }
-        for service in std::mem::take(&mut self.dirty_services) {
-            let tasks = cluster
-                .store
-                .tasks_of(service)
-                .filter(|task| self.tasks.contains_key(&task.id));
-            self.dirty_tasks
-                .extend(tasks.map(|task| (service, task.id)));
-            self.dirty_names.insert(service);
-        }
-        for (service, id) in std::mem::take(&mut self.dirty_tasks) {
-            let task = cluster
-                .store
-                .task(id)
-                .filter(|task| task.service == service && self.tasks.contains_key(&id));
-            let input = task.and_then(|task| self.task_input(task, cluster, unreachable));
-            self.builder.update_task(service, id, input.as_ref());
-        }
+        let ingress_changed = self.update_nodes(cluster, unreachable);
+        self.expand_dirty_services(&cluster.store);
+        self.update_tasks(cluster, unreachable);
         for service in std::mem::take(&mut self.dirty_names) {
             self.update_names(service, cluster);
         }
-        let direct_peers = peers_dirty.then(|| self.direct_peers(cluster));
+
         NetworkUpdate {
+            direct_peers: peers_dirty.then(|| self.direct_peers(cluster)),
             changes: self.builder.take_changes(),
             ingress_changed,
-            direct_peers,
         }
     }
 
-    fn direct_peers(&self, cluster: &ClusterState) -> BTreeSet<Ipv4Addr> {
-        if !cluster.store.network_settings().direct_ports {
-            return BTreeSet::new();
+    /// Recomputes the transport and the networks that this node is connected to.
+    fn update_networks(&mut self, cluster: &ClusterState) {
+        let store = &cluster.store;
+        self.builder.set_transport(transport(store));
+
+        let networks = self.connected_networks(store);
+        let ingress = cluster
+            .ingress_of(self.me)
+            .filter(|ingress| !overlaps_any(ingress.subnet, &networks));
+        let changed = self.builder.set_networks(ingress, &networks);
+        if changed.is_empty() {
+            return;
         }
-        // A blocked port belongs to another program, which must not receive the service's traffic.
-        let owns_ports = |node: &NodeId| {
-            cluster
-                .store
-                .description(*node)
-                .is_some_and(|d| d.blocked_ports.is_empty())
+
+        // Everything that has an address or a name on a changed network must be recomputed.
+        for network in changed {
+            let users = self
+                .network_users
+                .counts_from((network, ServiceId::from_u128(0)))
+                .map(|(entry, _count)| *entry)
+                .take_while(|(other, _)| *other == network)
+                .map(|(_, service)| service);
+            self.dirty_services.extend(users);
+        }
+        self.dirty_nodes.extend(store.nodes());
+    }
+
+    /// Returns the networks that this node's tasks and standalone containers use, except for the
+    /// ingress network.
+    fn connected_networks(&self, store: &Store) -> BTreeMap<ObjectId, Subnet> {
+        let mut used: BTreeSet<ObjectId> = self.local_networks.values().copied().collect();
+        if let Some(attachments) = store.attachments(self.me) {
+            used.extend(&attachments.networks);
+        }
+        used.remove(&self.ingress);
+
+        // Until the leader repairs overlapping subnets, only the older network is connected.
+        let mut subnets: Vec<&Subnet> = used.iter().filter_map(|id| store.subnet(*id)).collect();
+        subnets.sort_by_key(|subnet| (subnet.network_created, subnet.network));
+
+        let mut networks = BTreeMap::new();
+        for subnet in subnets {
+            if !overlaps_any(subnet.prefix, &networks) {
+                networks.insert(subnet.network, subnet.clone());
+            }
+        }
+        networks
+    }
+
+    /// Recomputes the dirty nodes. Returns those whose replicas became reachable or unreachable on
+    /// the ingress network.
+    fn update_nodes(
+        &mut self,
+        cluster: &ClusterState,
+        unreachable: &BTreeSet<NodeId>,
+    ) -> Vec<NodeId> {
+        if self.dirty_nodes.is_empty() {
+            return Vec::new();
+        }
+
+        // A changed node may have given up the key or the address that shadowed a worker.
+        let mut queue = VecDeque::from_iter(std::mem::take(&mut self.dirty_nodes));
+        queue.extend(std::mem::take(&mut self.shadowed));
+
+        let mut ingress_changed = Vec::new();
+        while let Some(node) = queue.pop_front() {
+            self.update_node_addresses(node, cluster);
+            let displaced_workers = self.update_peer(node, cluster);
+            queue.extend(displaced_workers);
+
+            let is_reachable = node == self.me || !unreachable.contains(&node);
+            let has_changed = if is_reachable && self.is_on_ingress(node, &cluster.store) {
+                self.ingress_nodes.insert(node)
+            } else {
+                self.ingress_nodes.remove(&node)
+            };
+            if has_changed {
+                ingress_changed.push(node);
+            }
+        }
+        ingress_changed
+    }
+
+    /// Recomputes a node's address blocks and standalone containers.
+    fn update_node_addresses(&mut self, node: NodeId, cluster: &ClusterState) {
+        if cluster.members.is_removed(node) {
+            self.builder.update_node(node, None, None);
+            return;
+        }
+
+        let blocks = cluster.store.node_blocks(node);
+        match cluster.store.attachments(node) {
+            Some(attachments) if cluster.is_worker(node) => {
+                let confined = within_blocks(attachments, blocks);
+                self.builder.update_node(node, blocks, Some(&confined));
+            }
+            attachments => self.builder.update_node(node, blocks, attachments),
+        }
+    }
+
+    /// Recomputes the tunnel to a node. Returns the workers that use the key or the address of this
+    /// full node, and must therefore be recomputed too.
+    fn update_peer(&mut self, node: NodeId, cluster: &ClusterState) -> Vec<NodeId> {
+        let needs_tunnel = node != self.me && !cluster.members.is_removed(node);
+        let Some(peer) = self.peer(node, cluster).filter(|_| needs_tunnel) else {
+            self.builder.set_peer(node, None);
+            return Vec::new();
         };
-        let peers = self
-            .ingress_nodes
+
+        // A worker must not take over the tunnel of another node.
+        let mut rivals = self.rivals(node, &peer, cluster);
+        if cluster.is_worker(node) && !rivals.is_empty() {
+            self.shadowed.insert(node);
+            self.builder.set_peer(node, None);
+            return Vec::new();
+        }
+
+        self.builder.set_peer(node, Some(peer));
+        rivals.retain(|rival| *rival != self.me && cluster.is_worker(*rival));
+        rivals
+    }
+
+    /// Returns the tunnel to a node, or `None` if the node takes no part in the cluster network.
+    fn peer(&self, node: NodeId, cluster: &ClusterState) -> Option<Peer> {
+        let description = cluster.store.description(node)?;
+        let public_key = description.network.available()?.public_key;
+
+        // The node's ingress router is usable only if this node is on the ingress network too.
+        let ingress = self.table().ingress.and(cluster.ingress_of(node));
+
+        Some(Peer {
+            endpoint: cluster.members.address(node).unwrap_or(description.addr),
+            public_key,
+            router: ingress.map(|ingress| ingress.router),
+            is_down: !cluster.members.is_present(node),
+        })
+    }
+
+    /// Returns the other nodes that are not down and already use the key or the address of `peer`.
+    fn rivals(&self, node: NodeId, peer: &Peer, cluster: &ClusterState) -> Vec<NodeId> {
+        // Only workers are shadowed, so a cluster without them needs no search.
+        if !cluster.has_workers() || peer.is_down {
+            return Vec::new();
+        }
+
+        // The table does not list this node itself.
+        let own = self.peer(self.me, cluster);
+        let own_entry = own.as_ref().map(|own| (&self.me, own));
+
+        self.table()
+            .peers
             .iter()
-            .copied()
-            .filter(|node| *node != self.me)
-            .filter(owns_ports);
-        let address = |node| match cluster.members.address(node)? {
-            SocketAddr::V4(addr) => Some(*addr.ip()),
-            SocketAddr::V6(_) => None,
-        };
-        peers.filter_map(address).collect()
+            .chain(own_entry)
+            .filter(|(id, other)| **id != node && !other.is_down && is_same_tunnel(peer, other))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
+    /// Returns true if this node has a path to the node's replicas on the ingress network, and the
+    /// node accepts connections there.
     fn is_on_ingress(&self, node: NodeId, store: &Store) -> bool {
         let is_connected = match self.table().peers.get(&node) {
             Some(peer) => peer.router.is_some(),
@@ -307,243 +447,255 @@ impl NetworkRoutes {
         let network = store
             .description(node)
             .and_then(|description| description.network.available());
+
         is_connected && network.is_some_and(|network| network.accepts_ingress)
     }
 
-    fn update_networks(&mut self, cluster: &ClusterState) {
-        let store = &cluster.store;
-        // A joining node must not assume the default transport before it has the settings.
-        let has_settings = store.get(&Key::Cluster).is_some();
-        let transport = if store.network_settings().encrypted {
-            Transport::WireGuard
-        } else {
-            Transport::Vxlan
-        };
-        self.builder
-            .set_transport(has_settings.then_some(transport));
+    /// Returns the addresses of the nodes whose published ports this node may connect to directly,
+    /// instead of through the tunnel.
+    fn direct_peers(&self, cluster: &ClusterState) -> BTreeSet<Ipv4Addr> {
+        if !cluster.store.network_settings().direct_ports {
+            return BTreeSet::new();
+        }
 
-        let attached = store
-            .attachments(self.me)
-            .into_iter()
-            .flat_map(|attachments| &attachments.networks);
-        let used: BTreeSet<ObjectId> = self
-            .local_networks
-            .values()
-            .chain(attached)
-            .copied()
-            .collect();
-        let mut subnets: Vec<&Subnet> = used
+        self.ingress_nodes
             .iter()
-            .filter(|id| **id != self.ingress)
-            .filter_map(|id| store.subnet(*id))
-            .collect();
-        // Until the leader repairs overlapping subnets, only the older network is connected.
-        subnets.sort_by_key(|subnet| (subnet.network_created, subnet.network));
-        let mut networks: BTreeMap<ObjectId, Subnet> = BTreeMap::new();
-        for subnet in subnets {
-            if !networks
-                .values()
-                .any(|other| overlaps(other.prefix, subnet.prefix))
-            {
-                networks.insert(subnet.network, subnet.clone());
-            }
-        }
-        let is_free = |prefix| {
-            !networks
-                .values()
-                .any(|subnet| overlaps(subnet.prefix, prefix))
-        };
-        let ingress = cluster
-            .ingress_of(self.me)
-            .filter(|ingress| is_free(ingress.subnet));
-
-        let changed = self.builder.set_networks(ingress, &networks);
-        if !changed.is_empty() {
-            for network in changed {
-                let users = self
-                    .network_users
-                    .counts_from((network, ServiceId::from_u128(0)))
-                    .map(|(user, _)| *user);
-                self.dirty_services.extend(
-                    users
-                        .take_while(|user| user.0 == network)
-                        .map(|(_, service)| service),
-                );
-            }
-            self.dirty_nodes.extend(store.nodes());
-        }
-    }
-
-    fn peer(&self, node: NodeId, cluster: &ClusterState) -> Option<Peer> {
-        let description = cluster.store.description(node)?;
-        Some(Peer {
-            endpoint: cluster.members.address(node).unwrap_or(description.addr),
-            public_key: description.network.available()?.public_key,
-            router: self
-                .table()
-                .ingress
-                .and(cluster.ingress_of(node))
-                .map(|ingress| ingress.router),
-            is_down: !cluster.members.is_present(node),
-        })
-    }
-
-    /// Returns the other nodes that are not down and already use the key or the address of `peer`.
-    fn rivals(&self, node: NodeId, peer: &Peer, cluster: &ClusterState) -> Vec<NodeId> {
-        if !cluster.has_workers() || peer.is_down {
-            return Vec::new();
-        }
-        let canonical = |addr: SocketAddr| (addr.ip().to_canonical(), addr.port());
-        let clashes = |other: &Peer| {
-            !other.is_down
-                && (other.public_key == peer.public_key
-                    || canonical(other.endpoint) == canonical(peer.endpoint))
-        };
-        let own = self.peer(self.me, cluster);
-        let peers = self
-            .table()
-            .peers
-            .iter()
-            .chain(own.as_ref().map(|own| (&self.me, own)));
-        peers
-            .filter(|(id, other)| **id != node && clashes(other))
-            .map(|(id, _)| *id)
+            .filter(|node| **node != self.me)
+            .filter_map(|node| direct_address(*node, cluster))
             .collect()
     }
 
-    fn update_names(&mut self, id: ServiceId, cluster: &ClusterState) {
-        let store = &cluster.store;
-        // The names of an old revision resolve until its last task has been replaced.
-        let mut names: BTreeMap<ObjectId, Vec<&str>> = BTreeMap::new();
-        if let Some(service) = store.service(id) {
-            let oldest = RevisionId {
-                hlc: Hlc(0),
-                author: NodeId::from_u128(0),
-            };
-            let live = self
-                .live_revisions
-                .counts_from((id, oldest))
-                .map(|(entry, _)| *entry);
-            let live = live
-                .take_while(|entry| entry.0 == id)
-                .map(|(_, revision)| revision);
-            let revisions: BTreeSet<RevisionId> =
-                live.chain([store.effective_revision(service)]).collect();
-            let specs = revisions
-                .into_iter()
-                .filter_map(|revision| cluster.specs.get(revision));
-            for reference in specs.flat_map(|spec| &spec.task.container.networks) {
-                let network = Resolver::new(cluster.id, store).network_id(reference);
-                let names = names.entry(network).or_insert_with(|| vec![&service.name]);
-                names.extend(reference.aliases.iter().map(String::as_str));
+    /// Marks the tasks and the names of the dirty services.
+    fn expand_dirty_services(&mut self, store: &Store) {
+        for service in std::mem::take(&mut self.dirty_services) {
+            for task in store.tasks_of(service) {
+                if self.tasks.contains_key(&task.id) {
+                    self.dirty_tasks.insert((service, task.id));
+                }
             }
+            self.dirty_names.insert(service);
         }
-        for network in self.named_networks.remove(&id).unwrap_or_default() {
-            self.network_users.update((network, id), false);
-        }
-        for network in names.keys() {
-            self.network_users.update((*network, id), true);
-            self.named_networks.entry(id).or_default().push(*network);
-        }
-        let virtual_ips = store.virtual_ips(id).map(|record| &record.addresses);
-        self.builder
-            .update_service(id, &ServiceInput { names, virtual_ips });
     }
 
+    /// Recomputes the dirty tasks, and removes those that no longer have addresses.
+    fn update_tasks(&mut self, cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) {
+        for (service, id) in std::mem::take(&mut self.dirty_tasks) {
+            let task = cluster
+                .store
+                .task(id)
+                .filter(|task| task.service == service && self.tasks.contains_key(&id));
+            let input = task.and_then(|task| self.task_input(task, cluster, unreachable));
+            self.builder.update_task(service, id, input.as_ref());
+        }
+    }
+
+    /// Returns the table builder's view of a task, or `None` if the task has no node.
     fn task_input<'a>(
         &self,
         task: &'a Task,
         cluster: &ClusterState,
         unreachable: &BTreeSet<NodeId>,
     ) -> Option<TaskInput<'a>> {
-        let (node, spec, status) = (
-            task.node?,
-            cluster.specs.get(task.revision),
-            cluster.store.status_of(task),
-        );
+        let store = &cluster.store;
+        let node = task.node?;
+        let status = store.status_of(task);
         let liveness = liveness_of(node, &cluster.members, unreachable);
         let is_routable = peer_routing::is_routable(task, status, liveness);
         let awaits_ports =
             !is_routable && peer_routing::open_ports(task, status, liveness).is_some();
-        let (name, dns) = (
-            String::new(),
-            DnsClient {
-                networks: Vec::new(),
-                forwards: false,
-            },
-        );
-        let canary = self
-            .canaries
-            .get(&task.service)
-            .filter(|(canary, _)| canary.has_slot(task.slot));
-        let canary_percent = canary.map(|(_, percent)| *percent);
+
         let mut input = TaskInput {
             task,
             node,
-            name,
+            name: String::new(),
             hostname: None,
             is_routable,
             awaits_ports,
-            canary_percent,
+            canary_percent: self.canary_percent(task),
             liveness,
-            dns,
+            dns: DnsClient {
+                networks: Vec::new(),
+                forwards: false,
+            },
         };
+
         // Names are needed only on the networks that this node uses.
-        if !task
-            .addresses
-            .keys()
-            .any(|network| self.table().networks.contains_key(network))
-        {
+        let connected = &self.table().networks;
+        if !task.addresses.keys().any(|id| connected.contains_key(id)) {
             return Some(input);
         }
-        input.name = task.name(
-            cluster
-                .specs
-                .service_name(task.service, task.revision, &cluster.store)
-                .unwrap_or_default(),
-        );
-        let short_id = || {
-            Some(
-                status?
-                    .container_id
-                    .as_deref()?
-                    .get(..SHORT_ID_LEN)?
-                    .to_owned(),
-            )
-        };
+
+        let spec = cluster.specs.get(task.revision);
+        let service_name = cluster
+            .specs
+            .service_name(task.service, task.revision, store);
+        input.name = task.name(service_name.unwrap_or_default());
         input.hostname = spec
-            .and_then(|spec| hostname(task, node, spec, &cluster.store))
-            .or_else(short_id);
-        if let Some(spec) = spec.filter(|_| node == self.me) {
-            let resolver = Resolver::new(cluster.id, &cluster.store);
-            let networks = resolver.overlay_ids(spec);
-            let is_external = |id: &ObjectId| {
-                self.table()
-                    .networks
-                    .get(id)
-                    .is_some_and(|subnet| !subnet.internal)
-            };
-            let mut node_local = spec
-                .task
-                .container
-                .networks
-                .iter()
-                .filter_map(|n| resolver.node_local_network(n));
-            let reaches_outside = networks.iter().any(is_external)
-                || node_local.any(|network| {
-                    !NetworkSpec::parse(&network.spec_json).is_ok_and(|spec| spec.internal)
-                });
-            let forwards = spec.task.container.dns.servers.is_empty() && reaches_outside;
-            input.dns = DnsClient { networks, forwards };
+            .and_then(|spec| hostname(task, node, spec, store))
+            .or_else(|| default_hostname(status?));
+
+        // Only local tasks send their queries to this node's DNS server.
+        if node == self.me
+            && let Some(spec) = spec
+        {
+            input.dns = self.dns_client(spec, cluster);
         }
         Some(input)
     }
+
+    /// Returns the canary's share of the traffic, if the task is in a canary slot.
+    fn canary_percent(&self, task: &Task) -> Option<u8> {
+        let split = self.canaries.get(&task.service)?;
+        split.canary.has_slot(task.slot).then_some(split.percent)
+    }
+
+    /// Returns on which networks a local task may resolve names, and whether its other queries are
+    /// forwarded to the machine's DNS servers.
+    fn dns_client(&self, spec: &ServiceSpec, cluster: &ClusterState) -> DnsClient {
+        let resolver = Resolver::new(cluster.id, &cluster.store);
+        let container = &spec.task.container;
+        let networks = resolver.overlay_ids(spec);
+
+        // A task whose networks are all internal must not reach the outside, not even through DNS.
+        let has_external_overlay = networks
+            .iter()
+            .filter_map(|id| self.table().networks.get(id))
+            .any(|subnet| !subnet.internal);
+        let reaches_outside =
+            has_external_overlay || has_external_node_local_network(spec, resolver);
+
+        let has_own_servers = !container.dns.servers.is_empty();
+        DnsClient {
+            networks,
+            forwards: reaches_outside && !has_own_servers,
+        }
+    }
+
+    /// Recomputes a service's names and virtual IPs.
+    fn update_names(&mut self, id: ServiceId, cluster: &ClusterState) {
+        let names = self.names_by_network(id, cluster);
+
+        for network in self.named_networks.remove(&id).unwrap_or_default() {
+            self.network_users.remove((network, id));
+        }
+        for &network in names.keys() {
+            self.network_users.insert((network, id));
+            self.named_networks.entry(id).or_default().push(network);
+        }
+
+        let virtual_ips = cluster
+            .store
+            .virtual_ips(id)
+            .map(|record| &record.addresses);
+        self.builder
+            .update_service(id, &ServiceInput { names, virtual_ips });
+    }
+
+    /// Returns a service's name and aliases on each of its networks.
+    fn names_by_network<'a>(
+        &self,
+        id: ServiceId,
+        cluster: &'a ClusterState,
+    ) -> BTreeMap<ObjectId, Vec<&'a str>> {
+        let Some(service) = cluster.store.service(id) else {
+            return BTreeMap::new();
+        };
+
+        // The names of an old revision resolve until its last task has been replaced.
+        let mut revisions = self.live_revisions_of(id);
+        revisions.insert(cluster.store.effective_revision(service));
+        let specs = revisions
+            .into_iter()
+            .filter_map(|revision| cluster.specs.get(revision));
+
+        let resolver = Resolver::new(cluster.id, &cluster.store);
+        let mut by_network: BTreeMap<ObjectId, Vec<&str>> = BTreeMap::new();
+        for reference in specs.flat_map(|spec| &spec.task.container.networks) {
+            let network = resolver.network_id(reference);
+            let names = by_network
+                .entry(network)
+                .or_insert_with(|| vec![&service.name]);
+            names.extend(reference.aliases.iter().map(String::as_str));
+        }
+        by_network
+    }
+
+    /// Returns the revisions of a service's live tasks that have addresses.
+    fn live_revisions_of(&self, service: ServiceId) -> BTreeSet<RevisionId> {
+        let lowest = RevisionId {
+            hlc: Hlc(0),
+            author: NodeId::from_u128(0),
+        };
+        self.live_revisions
+            .counts_from((service, lowest))
+            .map(|(entry, _count)| *entry)
+            .take_while(|(other, _)| *other == service)
+            .map(|(_, revision)| revision)
+            .collect()
+    }
+}
+
+/// Returns the service's canary release, if it currently splits the traffic.
+fn traffic_split(service: ServiceId, store: &Store) -> Option<TrafficSplit> {
+    let canary = store.rollout(service)?.canary.as_ref()?;
+    let percent = canary.traffic_share(store.canary_command(service))?;
+    Some(TrafficSplit {
+        canary: canary.clone(),
+        percent,
+    })
+}
+
+/// Returns the kind of the tunnels. Returns `None` until the cluster's settings have arrived,
+/// because a joining node must not assume the default.
+fn transport(store: &Store) -> Option<Transport> {
+    store.get(&Key::Cluster)?;
+
+    if store.network_settings().encrypted {
+        Some(Transport::WireGuard)
+    } else {
+        Some(Transport::Vxlan)
+    }
+}
+
+fn overlaps_any(prefix: Ipv4Net, networks: &BTreeMap<ObjectId, Subnet>) -> bool {
+    networks
+        .values()
+        .any(|subnet| overlaps(subnet.prefix, prefix))
+}
+
+/// Returns true if two peers have the same key or the same address.
+fn is_same_tunnel(a: &Peer, b: &Peer) -> bool {
+    // An IPv4 address can also be written as an IPv6 address.
+    let canonical = |addr: SocketAddr| (addr.ip().to_canonical(), addr.port());
+    a.public_key == b.public_key || canonical(a.endpoint) == canonical(b.endpoint)
+}
+
+/// Returns the IPv4 address at which a node's published ports may be used directly.
+fn direct_address(node: NodeId, cluster: &ClusterState) -> Option<Ipv4Addr> {
+    // A blocked port belongs to another program, which must not receive the service's traffic.
+    if !cluster.store.description(node)?.blocked_ports.is_empty() {
+        return None;
+    }
+
+    match cluster.members.address(node)? {
+        SocketAddr::V4(addr) => Some(*addr.ip()),
+        SocketAddr::V6(_) => None,
+    }
+}
+
+/// Returns true if the spec uses a node-local network that is not known to be internal.
+fn has_external_node_local_network(spec: &ServiceSpec, resolver: Resolver) -> bool {
+    let references = spec.task.container.networks.iter();
+    references
+        .filter_map(|reference| resolver.node_local_network(reference))
+        .any(|network| !NetworkSpec::parse(&network.spec_json).is_ok_and(|spec| spec.internal))
 }
 
 /// Returns a worker's standalone containers with only the addresses that are in its own blocks. Any
 /// other address could belong to a container on another node.
 fn within_blocks(attachments: &Attachments, blocks: Option<&NodeBlocks>) -> Attachments {
     let block = |network: &ObjectId| *blocks?.blocks.get(network)?;
+
     let mut confined = attachments.clone();
     for container in &mut confined.containers {
         container
@@ -553,12 +705,19 @@ fn within_blocks(attachments: &Attachments, blocks: Option<&NodeBlocks>) -> Atta
     confined
 }
 
+/// Returns the hostname that the engine gives a container whose spec sets none.
+fn default_hostname(status: &TaskStatus) -> Option<String> {
+    let container_id = status.container_id.as_deref()?;
+    Some(container_id.get(..SHORT_ID_LEN)?.to_owned())
+}
+
 /// Returns the hostname that a task's spec sets, with its templates expanded.
 fn hostname(task: &Task, node: NodeId, spec: &ServiceSpec, store: &Store) -> Option<String> {
     let text = spec.task.container.hostname.as_ref()?;
     if !text.contains("{{") {
         return Some(text.clone());
     }
+
     let description = store.description(node)?;
     let context = TemplateContext {
         service_id: store.public_service_id(task),
