@@ -1,19 +1,26 @@
 //! The rules for messages and records from workers. Everything that is not listed here is dropped.
 //!
-//! Every node applies [`admit`] to each message from a worker. Records from full nodes are not
-//! checked again, so a record that one full node has accepted reaches all nodes.
+//! A worker is trusted only about itself. Every node applies [`admit`] to each message from a
+//! worker. Records from full nodes are not checked again, so a record that one full node has
+//! accepted reaches all nodes.
 //!
-//! A log is accepted only up to its first record that is not permitted. Such a record is never
-//! skipped, because the decision depends on the receiver's records: the task or the promotion that
-//! permits it may still arrive. Two nodes could otherwise cover the same position with different
-//! contents. A forged record therefore blocks only the later records of the forger's own log. A
-//! correct worker withdraws a record that stays blocked (see `replication::resync`).
+//! # Invariants
+//!
+//! - From a worker, a node accepts only records that the worker wrote and that [`permission`]
+//!   grants.
+//! - A log is accepted only up to its first record that is not permitted. Such a record is never
+//!   skipped, because the decision depends on the receiver's records: the task or the promotion
+//!   that permits it may still arrive. Two nodes could otherwise cover the same position with
+//!   different contents.
+//!
+//! A forged record therefore blocks only the later records of the forger's own log. A correct
+//! worker withdraws a record that stays blocked (see `replication::resync`).
 //!
 //! `peer-membership` filters gossip itself, because only that crate can decode it.
 
 use crate::cluster::ClusterState;
 use crate::routing::Deregistrations;
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
 use peer_model::node::NodeDescription;
 use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
@@ -40,7 +47,7 @@ const MAX_ROUTE_REQUESTS: usize = 256;
 pub struct Verdict {
     /// The permitted part of the message.
     pub message: Option<Message>,
-    /// The number of records that were not permitted. It excludes statuses that wait for their task.
+    /// The number of records that were not permitted, except for statuses that wait for their task.
     pub refused_records: u64,
 }
 
@@ -52,7 +59,9 @@ pub fn admit(
     deregistrations: &Deregistrations,
     now: Now,
 ) -> Verdict {
-    let (store, mut refused_records) = (&cluster.store, 0);
+    let store = &cluster.store;
+    let mut refused_records = 0;
+
     let is_allowed = match &mut message {
         Message::Gossip(_)
         | Message::Members { .. }
@@ -61,6 +70,7 @@ pub fn admit(
         | Message::Leaving => true,
 
         Message::Push { records } => {
+            // A push has no version vector to lower.
             refused_records = keep_permitted(from, records, &mut VersionVector::new(), store, now);
             !records.is_empty()
         }
@@ -72,21 +82,20 @@ pub fn admit(
             has_more,
             ..
         } => {
+            // A worker may report only about its own logs.
             base.retain(|log, _| log.author == from);
             up_to.retain(|log, _| log.author == from);
             refused_records = keep_permitted(from, records, up_to, store, now);
+
             // A paged delta would block the deltas of other nodes. The next round fetches the rest.
             *has_more = false;
+
             // A nonce identifies a catch-up or a snapshot, which needs all logs.
             *nonce == 0
         }
 
-        // A worker's acknowledgements allow tombstones to be collected. One beyond this node's own
-        // writes would look like a restored disk.
         Message::DeltaRequest { versions, .. } | Message::PushAck { versions } => {
-            for (log, number) in versions.iter_mut().filter(|(log, _)| log.author != from) {
-                *number = store.highest_known(*log).min(*number);
-            }
+            cap_acknowledgements(from, versions, store);
             true
         }
         Message::CompareHash { .. }
@@ -98,7 +107,8 @@ pub fn admit(
             deregistrations.requests_of(from) < MAX_ROUTE_REQUESTS
         }
 
-        // Workers carry traffic too. False counts can change a verdict, but nothing else.
+        // Workers carry traffic too. False counts can change the outcome of a canary analysis, but
+        // nothing else.
         Message::CanaryTraffic(_) => true,
 
         // The receiver checks that each task is assigned to the worker.
@@ -113,41 +123,60 @@ pub fn admit(
             true
         }
 
-        // A node that has demoted itself releases its lease, and waits for the outcome of that write.
+        // A leader that has demoted itself still releases its lease, but it can release no other.
         Message::Lease(LeaseMessage::Release { ballot }) => {
-            ballot.node == from
-                && cluster
-                    .lease
-                    .granted(now.mono)
-                    .is_some_and(|(granted, _)| granted == *ballot)
+            let granted = cluster.lease.granted(now.mono);
+            ballot.node == from && granted.is_some_and(|(granted, _)| granted == *ballot)
         }
-        Message::CommitRequest {
-            key: key @ (Key::Admission(_) | Key::NodeSpec(_) | Key::NodeName(_)),
-            after,
-        } => {
-            let is_own = [
-                Key::Admission(from),
-                Key::NodeSpec(from),
-                Key::NodeName(from),
-            ]
-            .contains(key);
-            let is_confirmed = store
-                .record(key)
-                .is_some_and(|record| record.is_confirmed() && record.stamp > *after);
-            // All requests for one key then take one entry in the leader's table.
+        // A node that has demoted itself still waits for the outcome of that write.
+        Message::CommitRequest { key, after } => {
+            let is_allowed = may_request_commit(from, key, *after, store);
+
+            // With a fixed stamp, all requests for one key take one entry in the leader's table.
             *after = Stamp {
                 term: Term::ZERO,
                 hlc: Hlc(0),
                 author: from,
             };
-            is_own && is_confirmed
+            is_allowed
         }
+
         _ => false,
     };
+
     Verdict {
         message: is_allowed.then_some(message),
         refused_records,
     }
+}
+
+/// Lowers a worker's acknowledgements of other authors' logs to what this node has seen itself.
+///
+/// The acknowledgements are needed to collect tombstones. One beyond this node's own writes would
+/// make this node conclude that its disk was restored from a snapshot.
+fn cap_acknowledgements(from: NodeId, versions: &mut VersionVector, store: &Store) {
+    for (log, number) in versions.iter_mut() {
+        if log.author != from {
+            *number = store.highest_known(*log).min(*number);
+        }
+    }
+}
+
+/// Returns true if `key` is one of the worker's own node records, and the leader has already
+/// confirmed a version above `after`.
+fn may_request_commit(from: NodeId, key: &Key, after: Stamp, store: &Store) -> bool {
+    let own_keys = [
+        Key::Admission(from),
+        Key::NodeSpec(from),
+        Key::NodeName(from),
+    ];
+    if !own_keys.contains(key) {
+        return false;
+    }
+
+    store
+        .record(key)
+        .is_some_and(|record| record.is_confirmed() && record.stamp > after)
 }
 
 /// Keeps the records of the worker's own logs, up to the first one in each log that is not
@@ -159,52 +188,74 @@ fn keep_permitted(
     store: &Store,
     now: Now,
 ) -> u64 {
-    let count = records.len();
-    // The store would keep a second record at one position, but never replicate it.
-    let mut seen = BTreeSet::new();
-    records.retain(|record| record.stamp.author == from && seen.insert(record.seq));
-    let mut refused = (count - records.len()) as u64;
-    let latest = Hlc::new(now.wall_at(now.mono + MAX_CLOCK_LEAD), 0).max(store.clock());
-    let is_new = |record: &Record| !store.has_writes(from, record.seq);
+    let mut refused = drop_foreign_and_duplicates(from, records);
+
+    let latest_allowed = Hlc::new(now.wall_at(now.mono + MAX_CLOCK_LEAD), 0).max(store.clock());
     let mut first_blocked = VersionVector::new();
-    for record in records.iter().filter(|record| is_new(record)) {
-        let permission = if record.stamp.hlc <= latest {
+    for record in records.iter() {
+        // This node has already accepted the record.
+        if store.has_writes(from, record.seq) {
+            continue;
+        }
+
+        let permission = if record.stamp.hlc <= latest_allowed {
             permission(record, store)
         } else {
             Permission::Denied
         };
-        if permission != Permission::Granted {
+        match permission {
+            Permission::Granted => continue,
+            Permission::AwaitsTask => {}
+            Permission::Denied => refused += 1,
+        }
+
+        let (log, number) = record.position();
+        let first = first_blocked.entry(log).or_insert(number);
+        *first = number.min(*first);
+    }
+
+    if !first_blocked.is_empty() {
+        records.retain(|record| {
             let (log, number) = record.position();
-            first_blocked
-                .entry(log)
-                .and_modify(|first| *first = number.min(*first))
-                .or_insert(number);
-            refused += u64::from(permission == Permission::Denied);
+            first_blocked.get(&log).is_none_or(|first| number < *first)
+        });
+        lower_to_consecutive(up_to, records, store);
+    }
+    refused
+}
+
+/// Drops the records that `from` did not write, and those that repeat a position. The store would
+/// keep a second record at one position, but never replicate it. Returns the number dropped.
+fn drop_foreign_and_duplicates(from: NodeId, records: &mut Vec<Record>) -> u64 {
+    let mut seen = BTreeSet::new();
+    let mut dropped = 0;
+    for record in std::mem::take(records) {
+        if record.stamp.author == from && !seen.contains(&record.seq) {
+            seen.insert(record.seq);
+            records.push(record);
+        } else {
+            dropped += 1;
         }
     }
-    if first_blocked.is_empty() {
-        return refused;
-    }
-    records.retain(|record| {
-        let (log, number) = record.position();
-        first_blocked.get(&log).is_none_or(|first| number < *first)
-    });
-    // A blocked record may have superseded a record of any log, which the delta then omits. Only
-    // consecutive numbers are therefore certain to be complete.
+    dropped
+}
+
+/// Lowers each entry of `up_to` to the number that the stored records and `records` reach without
+/// a gap.
+///
+/// A gap in a delta normally stands for a superseded record. Here, the record that superseded it
+/// may be a blocked one, of any log. Only consecutive numbers are therefore certain to be complete.
+fn lower_to_consecutive(up_to: &mut VersionVector, records: &[Record], store: &Store) {
     let positions: BTreeSet<_> = records.iter().map(Record::position).collect();
     for (log, last) in up_to {
-        let mut reached = store
-            .version_vector()
-            .get(log)
-            .copied()
-            .unwrap_or(0)
-            .min(*last);
+        let stored = store.version_vector().get(log).copied().unwrap_or(0);
+
+        let mut reached = stored.min(*last);
         while reached < *last && positions.contains(&(*log, reached + 1)) {
             reached += 1;
         }
         *last = reached;
     }
-    refused
 }
 
 /// Whether a worker may write a record.
@@ -218,46 +269,75 @@ pub enum Permission {
     Denied,
 }
 
+impl Permission {
+    fn granted_if(is_granted: bool) -> Self {
+        if is_granted {
+            Self::Granted
+        } else {
+            Self::Denied
+        }
+    }
+}
+
 /// Returns whether the record's author may write it as a worker.
 pub fn permission(record: &Record, store: &Store) -> Permission {
-    let author = record.stamp.author;
-    let extension_len = record
-        .extension
-        .as_ref()
-        .map_or(0, |extension| extension.bytes.len());
-    let size = record.value.as_ref().map_or(0, Value::encoded_len) + extension_len;
-    if record.stamp.term != Term::ZERO
-        || !record.lineage.is_empty()
-        || size > MAX_VALUE_BYTES
-        || record
-            .value
-            .as_ref()
-            .is_some_and(|value| !record.key.matches_value(value))
-    {
+    if !is_well_formed(record) {
         return Permission::Denied;
     }
+
+    let author = record.stamp.author;
     let is_granted = match (&record.key, &record.value) {
         (Key::NodeDescription(node), Some(Value::NodeDescription(description))) => {
             *node == author && has_printable_names(description)
         }
         (Key::Attachments(node), Some(Value::Attachments(_)) | None) => *node == author,
         (Key::DiskPressure(node), Some(Value::DiskPressure(_)) | None) => *node == author,
+        // A worker may remove itself, but not change its own labels or availability.
         (Key::NodeSpec(node), Some(Value::NodeSpec(spec))) => *node == author && spec.removed,
-        (Key::TaskStatus(id), Some(Value::TaskStatus(status))) if status.node == author => {
-            match store.record(&Key::Task(*id)).map(|task| &task.value) {
-                Some(Some(Value::Task(task))) if let Some(node) = task.node => node == author,
-                // The status crossed the deletion of its task. The leader deletes it again.
-                Some(None) => size <= MAX_ORPHANED_STATUS_BYTES,
-                _ => return Permission::AwaitsTask,
-            }
+        (Key::TaskStatus(task), Some(Value::TaskStatus(status))) if status.node == author => {
+            return status_permission(*task, record, store);
         }
         _ => false,
     };
-    if is_granted {
-        Permission::Granted
-    } else {
-        Permission::Denied
+    Permission::granted_if(is_granted)
+}
+
+/// Returns true if the record meets the rules for all kinds of records from workers.
+fn is_well_formed(record: &Record) -> bool {
+    // Only a leader writes under a term, and only the writes that it orders have a lineage.
+    if record.stamp.term != Term::ZERO || !record.lineage.is_empty() {
+        return false;
     }
+
+    if encoded_size(record) > MAX_VALUE_BYTES {
+        return false;
+    }
+
+    let value = record.value.as_ref();
+    value.is_none_or(|value| record.key.matches_value(value))
+}
+
+/// Returns whether the author of `status` may write it for `task`.
+fn status_permission(task: TaskId, status: &Record, store: &Store) -> Permission {
+    let Some(task_record) = store.record(&Key::Task(task)) else {
+        return Permission::AwaitsTask;
+    };
+
+    match &task_record.value {
+        Some(Value::Task(task)) if task.node.is_some() => {
+            Permission::granted_if(task.node == Some(status.stamp.author))
+        }
+        Some(_) => Permission::AwaitsTask,
+        // The task was deleted while the status was in transit. The leader deletes the status too.
+        None => Permission::granted_if(encoded_size(status) <= MAX_ORPHANED_STATUS_BYTES),
+    }
+}
+
+/// Returns the size of a record's value, including the fields that a later release has added.
+fn encoded_size(record: &Record) -> usize {
+    let value_len = record.value.as_ref().map_or(0, Value::encoded_len);
+    let extension = record.extension.as_ref();
+    value_len + extension.map_or(0, |extension| extension.bytes.len())
 }
 
 /// Returns true if the names that clients print in tables are short and have no control characters.
@@ -270,6 +350,7 @@ fn has_printable_names(description: &NodeDescription) -> bool {
         engine_version,
         ..
     } = description;
+
     let is_printable =
         |name: &&String| name.len() <= MAX_NAME_BYTES && !name.contains(char::is_control);
     [hostname, os, arch, agent_version, engine_version]
