@@ -13,6 +13,7 @@ const MAX_STEP_MS: u64 = 5_000;
 /// Compares the wall clock with the monotonic clock.
 #[derive(Debug)]
 pub struct ClockJumpDetector {
+    /// The clocks at the previous call.
     last: Now,
     stable_since: MonoTime,
 }
@@ -29,9 +30,12 @@ impl ClockJumpDetector {
     /// Returns how long the wall clock has run without a jump in either direction, at most since
     /// this generation started.
     pub fn stable_for(&mut self, now: Now) -> Duration {
-        if now.wall_at(self.last.mono).0.abs_diff(self.last.wall.0) > MAX_STEP_MS {
+        // Without a jump, going back by the elapsed monotonic time gives the previous reading.
+        let expected = now.wall_at(self.last.mono);
+        if expected.0.abs_diff(self.last.wall.0) > MAX_STEP_MS {
             self.stable_since = now.mono;
         }
+
         self.last = now;
         now.mono.since(self.stable_since)
     }

@@ -1,10 +1,13 @@
 //! Periodic housekeeping: persisting the member table, collecting tombstones and stopping orphaned
 //! containers.
+//!
+//! Invariant: tombstones are collected only while the wall clock has been stable, because their age
+//! is measured with it.
 
 mod clock_jump;
 mod orphans;
 
-use crate::cluster::ClusterState;
+use crate::cluster::{ClusterState, Members};
 use crate::disk;
 use crate::outbox::Outbox;
 use clock_jump::ClockJumpDetector;
@@ -59,41 +62,43 @@ impl Housekeeping {
         outbox: &mut Outbox,
         now: Now,
     ) {
-        let ClusterState {
-            store,
-            specs,
-            members,
-            lease,
-            ..
-        } = cluster;
-        specs.prune(store);
         self.next_run = now.mono + INTERVAL;
+
+        cluster.specs.prune(&cluster.store);
+        self.persist_members(&cluster.members, outbox);
+        let voters = cluster.lease.voter_set().voters.clone();
+        cluster.store.set_voters(voters);
+
+        let stable_for = self.clock_jumps.stable_for(now);
+        if stable_for >= MIN_CLOCK_STABILITY.min(self.tombstone_retention) {
+            self.collect_tombstones(cluster, rng, now);
+        }
+    }
+
+    /// Writes the member table to disk if it has changed, so that a restart finds the members.
+    fn persist_members(&mut self, members: &Members, outbox: &mut Outbox) {
         let table = codec::encode(&members.detector.snapshot());
         if table != self.members_persisted {
             self.members_persisted.clone_from(&table);
             outbox.persist(vec![(disk::MEMBERS.to_vec(), Some(table))]);
         }
-        store.set_voters(lease.voter_set().voters.clone());
-        if self.clock_jumps.stable_for(now) >= MIN_CLOCK_STABILITY.min(self.tombstone_retention) {
-            let nodes: Vec<NodeId> = store
-                .nodes()
-                .into_iter()
-                .filter(|n| !members.is_removed(*n))
-                .collect();
-            store.collect_tombstones(&nodes, self.tombstone_retention, now);
-            // An expired tombstone needs the acknowledgement of every member, but regular
-            // anti-entropy reaches only the neighbors.
-            let horizon = WallTime(
-                now.wall
-                    .0
-                    .saturating_sub(self.tombstone_retention.as_millis() as u64),
-            );
-            if let Some(node) = store
-                .members_delaying_collection(members.reachable(), horizon)
-                .choose(rng)
-            {
-                store.start_anti_entropy(*node);
-            }
+    }
+
+    /// Deletes the expired tombstones that every member has, and requests a missing
+    /// acknowledgement for the others.
+    fn collect_tombstones(&self, cluster: &mut ClusterState, rng: &mut ChaCha8Rng, now: Now) {
+        let ClusterState { store, members, .. } = cluster;
+        let mut nodes: Vec<NodeId> = store.nodes();
+        nodes.retain(|node| !members.is_removed(*node));
+        store.collect_tombstones(&nodes, self.tombstone_retention, now);
+
+        // An expired tombstone needs the acknowledgement of every member, but regular anti-entropy
+        // reaches only the neighbors.
+        let retention_ms = self.tombstone_retention.as_millis() as u64;
+        let expired_before = WallTime(now.wall.0.saturating_sub(retention_ms));
+        let delaying = store.members_delaying_collection(members.reachable(), expired_before);
+        if let Some(node) = delaying.choose(rng) {
+            store.start_anti_entropy(*node);
         }
     }
 }

@@ -1,9 +1,11 @@
 //! Cleanup of orphaned containers, which have no task record.
 //!
 //! A record can be lost when all disks that stored it are restored from snapshots. Only this node
-//! can stop such a container, and it must first be sure that the record is not merely late. It
-//! therefore waits for [`GRACE_PERIOD`], and then until it is in sync with another node while the
-//! cluster has a leader, or is itself a leader that has caught up.
+//! can stop such a container, and it must first be sure that the record is not merely late.
+//!
+//! Invariant: a container is stopped only if this node was in sync at least [`GRACE_PERIOD`] after
+//! it first saw the container without a record. It is *in sync* if it has the same records as a
+//! full node while the cluster has a leader, or if it is itself a leader that has caught up.
 
 use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
@@ -20,6 +22,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// The local containers that have no task record.
 #[derive(Debug, Default)]
 pub struct OrphanTracker {
+    /// When each task was first seen with a container but without a record.
     first_seen: BTreeMap<TaskId, MonoTime>,
     /// When this node was last known to be in sync while the cluster had a leader.
     last_in_sync: MonoTime,
@@ -36,6 +39,7 @@ impl OrphanTracker {
 
     /// Stops the containers that have lacked a record for the grace period.
     pub fn stop_expired(&mut self, worker: &mut Worker, outbox: &mut Outbox, now: Now) {
+        // The map is rebuilt, so that it forgets the tasks whose records have arrived.
         let first_seen = std::mem::take(&mut self.first_seen);
         for task in worker.orphaned_tasks() {
             let since = first_seen.get(&task).copied().unwrap_or(now.mono);
@@ -43,6 +47,7 @@ impl OrphanTracker {
                 self.first_seen.insert(task, since);
                 continue;
             }
+
             outbox.warn(format!(
                 "stopping the containers of task {task}: it has no task record"
             ));

@@ -1,6 +1,9 @@
-//! Scheduling of anti-entropy rounds.
+//! Scheduling of anti-entropy rounds. In a round, two nodes compare their records and repair what
+//! the pushes have missed.
 //!
 //! Rounds slow down while nothing changes, so that an idle cluster sends very little traffic.
+//!
+//! Invariant: a node is never idle while it waits for an acknowledgement.
 
 use crate::cluster::Members;
 use peer_model::ids::NodeId;
@@ -17,6 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(1_000);
 /// starts rounds itself, and each node runs about ten rounds after the last change before it
 /// becomes idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// How long nothing must have changed before a node is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The interval shortly after startup. When many nodes start at once, they have no peers
 /// to push to yet, so their records spread only by anti-entropy.
@@ -27,6 +31,7 @@ const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 /// Decides when this node starts anti-entropy, and with which member.
 pub struct AntiEntropy {
     next_round: MonoTime,
+    /// The end of [`STARTUP_PERIOD`].
     startup_until: MonoTime,
     /// The time of the last change to a record, a node's liveness or the lease.
     last_activity: MonoTime,
@@ -56,57 +61,44 @@ impl AntiEntropy {
         self.next_round = self.next_round.min(now + INTERVAL);
     }
 
-    /// Includes the dependents in the next round, because a delta has brought records. An idle
-    /// worker would otherwise receive them only in its own next round.
+    /// Includes the *dependents* in the next round, because a delta has brought records. These are
+    /// the workers that get their records from this node. An idle worker would otherwise receive
+    /// them only in its own next round.
     pub fn record_delta(&mut self) {
         self.has_unrelayed_records = true;
     }
 
-    /// Starts a round with one live node and schedules the next round.
-    ///
-    /// Prefers one of the voters in `awaited`, whose acknowledgements this node is waiting for.
-    /// Otherwise selects a random neighbor, unless a paged transfer is in progress. The node is not
-    /// idle while it has `pending_writes` or awaits a voter.
+    /// Starts a round with one live node and schedules the next round. `awaited` are the voters
+    /// whose acknowledgements this node is waiting for.
     pub fn start_round(
         &mut self,
         awaited: &[NodeId],
-        pending_writes: bool,
+        has_unreplicated_records: bool,
         store: &mut Store,
         members: &Members,
         rng: &mut ChaCha8Rng,
         now: MonoTime,
     ) {
-        let preferred = awaited
-            .iter()
-            .copied()
-            .filter(|node| members.is_reachable(*node))
-            .choose(rng);
-        let chosen = preferred.or_else(|| {
-            members
-                .detector
-                .preferred_neighbors()
-                .into_iter()
-                .choose(rng)
-                .filter(|_| !store.is_receiving_delta(now))
-        });
-        if let Some(node) = chosen {
+        if let Some(node) = choose_partner(awaited, store, members, rng, now) {
             store.start_anti_entropy(node);
         }
         if std::mem::take(&mut self.has_unrelayed_records) {
-            members
-                .detector
-                .dependents()
-                .iter()
-                .for_each(|node| store.start_anti_entropy(*node));
+            for node in members.detector.dependents() {
+                store.start_anti_entropy(*node);
+            }
         }
-        let interval = self.interval(pending_writes || !awaited.is_empty(), now);
+
+        // The jitter keeps the rounds of different nodes apart.
+        let interval = self.interval(has_unreplicated_records || !awaited.is_empty(), now);
         self.next_round = now + interval.mul_f64(rng.random_range(0.8..1.2));
     }
 
+    /// Returns the average time until the next round.
     fn interval(&self, awaits_acks: bool, now: MonoTime) -> Duration {
         if now < self.startup_until {
             return STARTUP_INTERVAL;
         }
+
         let is_idle = !awaits_acks && now.since(self.last_activity) >= IDLE_AFTER;
         if is_idle { IDLE_INTERVAL } else { INTERVAL }
     }
@@ -116,8 +108,28 @@ impl AntiEntropy {
         // The node may have restarted from an older disk, so its earlier acknowledgements are no
         // longer valid.
         store.forget_peer(node);
+
         if members.detector.is_neighbor(node) {
             store.start_anti_entropy(node);
         }
     }
+}
+
+/// Selects one of the `awaited` voters, or else a random neighbor.
+fn choose_partner(
+    awaited: &[NodeId],
+    store: &Store,
+    members: &Members,
+    rng: &mut ChaCha8Rng,
+    now: MonoTime,
+) -> Option<NodeId> {
+    let reachable_voters = awaited.iter().filter(|node| members.is_reachable(**node));
+    if let Some(voter) = reachable_voters.choose(rng) {
+        return Some(*voter);
+    }
+
+    // A routine round is skipped while a paged transfer is in progress.
+    let neighbors = members.detector.preferred_neighbors();
+    let neighbor = neighbors.into_iter().choose(rng)?;
+    (!store.is_receiving_delta(now)).then_some(neighbor)
 }

@@ -5,8 +5,13 @@
 //! Periodic anti-entropy with a random neighbor repairs any gaps. The store implements both
 //! exchanges. This module selects the peers and the times.
 //!
-//! Workers relay nothing. A full node therefore also sends to its dependents, and every node prefers
-//! a full node for anti-entropy.
+//! Workers relay nothing. A full node therefore also sends to its *dependents*, which are the
+//! workers that have selected it as a source. Every node prefers a full node for anti-entropy.
+//!
+//! # Invariants
+//!
+//! - A push may be lost. Correctness depends only on anti-entropy.
+//! - No other node can add to the log of this node's current generation.
 
 mod anti_entropy;
 mod push;
@@ -36,15 +41,26 @@ pub fn drop_forged_records(
     if is_injected(Bug::ReusesLogAfterRestart) {
         return;
     }
-    let (log, last) = LogId::from_seq(cluster.me(), cluster.store.own_seq());
+    let (own_log, last_number) = LogId::from_seq(cluster.me(), cluster.store.own_seq());
+    let is_forged = |(log, number): (LogId, u32)| log == own_log && number > last_number;
+
     let count = records.len();
-    records.retain(|record| record.position().0 != log || record.position().1 <= last);
-    let forged_vector = up_to.filter(|up_to| up_to.get(&log).is_some_and(|number| *number > last));
-    let has_forged_entry = forged_vector.is_some_and(|up_to| up_to.remove(&log).is_some());
-    if records.len() < count || has_forged_entry {
-        let text = format!(
-            "rejected data from node {from}: it contains writes in this node's name that this node never made"
-        );
-        outbox.warn(text);
+    records.retain(|record| !is_forged(record.position()));
+    let mut has_forgery = records.len() < count;
+
+    if let Some(up_to) = up_to
+        && up_to
+            .get(&own_log)
+            .is_some_and(|number| *number > last_number)
+    {
+        up_to.remove(&own_log);
+        has_forgery = true;
+    }
+
+    if has_forgery {
+        outbox.warn(format!(
+            "rejected data from node {from}: it contains writes in this node's name that this node \
+             never made"
+        ));
     }
 }

@@ -1,4 +1,6 @@
 //! Pushing of new records, and their relaying in a large cluster.
+//!
+//! Invariant: a node relays a record at most once, when the record is new to it.
 
 use crate::cluster::{ClusterState, Members};
 use crate::outbox::Outbox;
@@ -38,26 +40,29 @@ impl Pusher {
     /// Pushes new local records to the voters and the neighbors.
     pub fn push(&self, records: Vec<Record>, cluster: &ClusterState, outbox: &mut Outbox) {
         let mut targets = regular_targets(&cluster.members);
-        targets.extend(
-            cluster
-                .lease
-                .voter_set()
-                .voters
-                .iter()
-                .filter(|v| **v != cluster.me()),
-        );
+        let voters = &cluster.lease.voter_set().voters;
+        targets.extend(voters.iter().filter(|voter| **voter != cluster.me()));
+
         push_to(&targets, records, &cluster.members, outbox);
     }
 
     /// Queues newly received records to be relayed once, in a batch. Does nothing in a small
     /// cluster or on a worker.
     pub fn queue_relay(&mut self, records: Vec<Arc<Record>>, members: &Members, now: MonoTime) {
-        if records.is_empty()
-            || !members.detector.is_large_cluster()
-            || members.detector.is_worker(members.me())
-        {
+        if records.is_empty() {
             return;
         }
+
+        // In a small cluster, the author has pushed to every node.
+        if !members.detector.is_large_cluster() {
+            return;
+        }
+
+        // Other nodes would drop the records, because they accept only a worker's own.
+        if members.detector.is_worker(members.me()) {
+            return;
+        }
+
         self.relay_at.get_or_insert(now + RELAY_DELAY);
         self.relay_queue
             .extend(records.into_iter().map(Arc::unwrap_or_clone));
@@ -65,14 +70,13 @@ impl Pusher {
 
     /// Relays the queued records to the neighbors if they are due.
     pub fn relay(&mut self, members: &Members, outbox: &mut Outbox, now: MonoTime) {
-        if self.relay_at.take_if(|at| *at <= now).is_some() {
-            push_to(
-                &regular_targets(members),
-                std::mem::take(&mut self.relay_queue),
-                members,
-                outbox,
-            );
+        if self.relay_at.is_none_or(|at| now < at) {
+            return;
         }
+        self.relay_at = None;
+
+        let records = std::mem::take(&mut self.relay_queue);
+        push_to(&regular_targets(members), records, members, outbox);
     }
 }
 
@@ -86,6 +90,7 @@ fn regular_targets(members: &Members) -> BTreeSet<NodeId> {
         .collect()
 }
 
+/// Sends `records` to all `targets`, split into messages that fit the size limit.
 fn push_to(
     targets: &BTreeSet<NodeId>,
     records: Vec<Record>,
@@ -95,14 +100,16 @@ fn push_to(
     if targets.is_empty() {
         return;
     }
+
     let mut remaining = records.into_iter();
     while remaining.len() > 0 {
         let count = peer_store::records_per_message(remaining.as_slice());
-        let bytes = codec::encode(&Message::Push {
-            records: remaining.by_ref().take(count).collect(),
-        });
+        let records = remaining.by_ref().take(count).collect();
+        let bytes = codec::encode(&Message::Push { records });
+
+        let is_datagram = false;
         for node in targets {
-            members.send_bytes(*node, false, bytes.clone(), outbox);
+            members.send_bytes(*node, is_datagram, bytes.clone(), outbox);
         }
     }
 }

@@ -4,9 +4,14 @@
 //! lost, such as a task that no later leader knows. Its own log may also be blocked, by the status
 //! of such a task or by a write from before its demotion.
 //!
-//! If the full nodes lack a record for [`PATIENCE`], the worker fetches a snapshot from the leader.
-//! It reverts the records of other authors that the leader lacks, and withdraws its own records that
-//! the leader would not accept. The leader has every acknowledged write, so none is reverted.
+//! If the full nodes lack a record for [`PATIENCE`], the worker fetches a *snapshot*: all records
+//! of the leader. It reverts the records of other authors that the leader lacks, and withdraws its
+//! own records that the leader would not accept.
+//!
+//! # Invariants
+//!
+//! - Only a worker reverts records.
+//! - No acknowledged write is reverted, because the leader has all of them.
 
 use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
@@ -29,10 +34,26 @@ const MAX_BACKOFF_EXPONENT: u32 = 6;
 /// The records of this worker that the full nodes lack.
 #[derive(Default)]
 pub struct Resync {
-    /// For each log, the first number that they lack, and when this node noticed that.
-    missing: BTreeMap<LogId, (u32, MonoTime)>,
+    /// The logs in which the full nodes lack a record.
+    missing: BTreeMap<LogId, Gap>,
+    /// The earliest time of the next request for a snapshot.
     not_before: MonoTime,
+    /// The number of snapshots that were requested since a gap became overdue.
     attempts: u32,
+}
+
+/// The end of a log that this worker has and the full nodes lack.
+struct Gap {
+    /// The number of the first record that they lack.
+    first: u32,
+    /// When this node noticed that.
+    since: MonoTime,
+}
+
+impl Gap {
+    fn is_overdue(&self, now: MonoTime) -> bool {
+        now.since(self.since) >= PATIENCE
+    }
 }
 
 impl Resync {
@@ -51,36 +72,59 @@ impl Resync {
         rng: &mut ChaCha8Rng,
         now: MonoTime,
     ) {
-        let mut is_overdue = false;
-        self.missing
-            .retain(|log, _| cluster.store.version_vector().contains_key(log));
-        for (log, local) in cluster.store.versions_in(scope) {
-            let remote = versions.get(&log).copied().unwrap_or(0);
-            match self.missing.get(&log) {
-                _ if remote >= local => _ = self.missing.remove(&log),
-                Some((first, since)) if remote < *first => {
-                    is_overdue |= now.since(*since) >= PATIENCE
-                }
-                _ => _ = self.missing.insert(log, (remote + 1, now)),
-            }
-        }
-        if self
-            .missing
-            .values()
-            .all(|(_, since)| now.since(*since) < PATIENCE)
-        {
+        let has_overdue_gap = self.update_gaps(scope, versions, &cluster.store, now);
+
+        // The backoff ends only when no gap is overdue, not even one outside this scope.
+        if !self.missing.values().any(|gap| gap.is_overdue(now)) {
             self.attempts = 0;
         }
-        if let Some((leader, _)) = cluster
-            .leader(now)
-            .filter(|_| is_overdue && self.not_before <= now)
-        {
-            self.not_before = now + PATIENCE * (1 << self.attempts.min(MAX_BACKOFF_EXPONENT));
-            self.attempts += 1;
-            cluster
-                .store
-                .request_snapshot(leader, rng.random_range(1..u64::MAX));
+
+        if !has_overdue_gap || now < self.not_before {
+            return;
         }
+        let Some((leader, _)) = cluster.leader(now) else {
+            return;
+        };
+
+        self.not_before = now + PATIENCE * (1 << self.attempts.min(MAX_BACKOFF_EXPONENT));
+        self.attempts += 1;
+        let nonce = rng.random_range(1..u64::MAX);
+        cluster.store.request_snapshot(leader, nonce);
+    }
+
+    /// Updates the gaps of the logs in `scope`. Returns true if one of those is overdue.
+    fn update_gaps(
+        &mut self,
+        scope: &Scope,
+        versions: &VersionVector,
+        store: &Store,
+        now: MonoTime,
+    ) -> bool {
+        // A log is dropped when all of its records have been superseded.
+        self.missing
+            .retain(|log, _| store.version_vector().contains_key(log));
+
+        let mut has_overdue_gap = false;
+        for (log, local) in store.versions_in(scope) {
+            let remote = versions.get(&log).copied().unwrap_or(0);
+            if remote >= local {
+                self.missing.remove(&log);
+                continue;
+            }
+
+            match self.missing.get(&log) {
+                Some(gap) if remote < gap.first => has_overdue_gap |= gap.is_overdue(now),
+                // The gap is new, or the full nodes have made progress. The wait starts again.
+                _ => {
+                    let gap = Gap {
+                        first: remote + 1,
+                        since: now,
+                    };
+                    self.missing.insert(log, gap);
+                }
+            }
+        }
+        has_overdue_gap
     }
 
     /// Records that a full node has the same version vector.
@@ -101,40 +145,73 @@ impl Resync {
         let Some(snapshot) = cluster.store.handle_snapshot_page(from, page, now) else {
             return;
         };
+
         // This node may have been promoted since the request.
         if !cluster.is_worker(cluster.me()) {
             return;
         }
-        let refused_key = Some(Key::DiskPressure(cluster.me()))
-            .filter(|_| !cluster.can_report_disk_pressure(cluster.me()));
-        let (me, store) = (cluster.me(), &mut cluster.store);
-        let is_lost = |(log, (first, since)): (&LogId, &(u32, MonoTime))| {
-            let is_lost = log.author != me
-                && now.mono.since(*since) >= PATIENCE
-                && !snapshot.covers((*log, *first));
-            is_lost.then_some(*log)
-        };
-        let lost: BTreeSet<LogId> = self.missing.iter().filter_map(is_lost).collect();
-        self.missing.retain(|log, _| !lost.contains(log));
-        let is_stale = |record: &Record| {
-            snapshot.covers(record.position()) || lost.contains(&record.position().0)
-        };
-        let stale = differing_keys(store, &snapshot, is_stale);
-        let mut count = stale.len();
-        store.revert(stale, lost, &snapshot);
-        // Which statuses are permitted depends on the tasks that were just reverted.
-        let is_blocked = |record: &Record| {
-            record.stamp.author == me
-                && (permission(record, store) != Permission::Granted
-                    || refused_key.as_ref() == Some(&record.key))
-        };
-        let blocked = differing_keys(store, &snapshot, is_blocked);
-        count += blocked.len();
-        store.revert(blocked, BTreeSet::new(), &snapshot);
+
+        // The order matters: which statuses are permitted depends on the tasks that remain.
+        let refuses_disk_pressure = !cluster.can_report_disk_pressure(cluster.me());
+        let mut count = self.revert_lost(&snapshot, cluster, now.mono);
+        count += withdraw_blocked(&snapshot, refuses_disk_pressure, cluster);
+
         if count > 0 {
             outbox.warn(format!("discarded records that no full node has: {count}"));
         }
     }
+
+    /// Reverts the records that the leader has lost or replaced. Returns their number.
+    fn revert_lost(
+        &mut self,
+        snapshot: &Snapshot,
+        cluster: &mut ClusterState,
+        now: MonoTime,
+    ) -> usize {
+        // The end of another author's log is lost if it is overdue and the leader lacks it too.
+        let lost_logs: BTreeSet<LogId> = self
+            .missing
+            .iter()
+            .filter(|(log, _)| log.author != cluster.me())
+            .filter(|(log, gap)| gap.is_overdue(now) && !snapshot.covers((**log, gap.first)))
+            .map(|(log, _)| *log)
+            .collect();
+        self.missing.retain(|log, _| !lost_logs.contains(log));
+
+        // If the snapshot covers a record's position but lacks the record, the leader has replaced
+        // it. Any other record that the snapshot lacks may simply be newer.
+        let stale = differing_keys(&cluster.store, snapshot, |record| {
+            let (log, number) = record.position();
+            snapshot.covers((log, number)) || lost_logs.contains(&log)
+        });
+
+        let count = stale.len();
+        cluster.store.revert(stale, lost_logs, snapshot);
+        count
+    }
+}
+
+/// Withdraws this worker's own records that the full nodes refuse, because they block the rest of
+/// its log. Returns their number.
+fn withdraw_blocked(
+    snapshot: &Snapshot,
+    refuses_disk_pressure: bool,
+    cluster: &mut ClusterState,
+) -> usize {
+    let me = cluster.me();
+    let blocked = differing_keys(&cluster.store, snapshot, |record| {
+        if record.stamp.author != me {
+            return false;
+        }
+
+        // An older full node refuses the disk pressure record, although this release permits it.
+        let is_unsupported = refuses_disk_pressure && record.key == Key::DiskPressure(me);
+        is_unsupported || permission(record, &cluster.store) != Permission::Granted
+    });
+
+    let count = blocked.len();
+    cluster.store.revert(blocked, BTreeSet::new(), snapshot);
+    count
 }
 
 /// Returns the keys of the records that satisfy `select` and are not in the snapshot.
