@@ -1,7 +1,9 @@
 //! The keys that open the sealed values of this node's tasks.
 //!
-//! A full node uses its cluster keys. A worker requests the data keys of its tasks from a full node
-//! and keeps them only in memory, so its disk opens nothing.
+//! A full node uses its cluster keys. A worker has none. It requests *data keys* from a full node,
+//! each of which opens one sealed value.
+//!
+//! Invariant: data keys are kept only in memory, so a worker's disk opens nothing.
 
 use crate::cluster::sealing::{
     self, MAX_REQUESTED_TASKS, auth_context, env_context, object_context,
@@ -30,14 +32,25 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The keys for this node's tasks, and the tasks that wait for one.
 #[derive(Default)]
 pub struct TaskKeys {
+    /// The cluster keys. Empty on a worker.
     keyring: Keyring,
     data_keys: BTreeMap<DataKeyId, DataKey>,
     /// The specs with their environments. The tasks of one revision share a spec.
     opened_specs: BTreeMap<RevisionId, Weak<ServiceSpec>>,
+    /// The tasks whose sealed values this node cannot open.
     waiting: BTreeSet<TaskId>,
+    /// When their keys are next requested.
     request_at: MonoTime,
     /// The number of requests since a task last began to wait.
     attempts: u32,
+}
+
+/// The plaintext of a task's sealed values, except for its files.
+pub struct OpenedTask {
+    /// The spec with its environment.
+    pub spec: Arc<ServiceSpec>,
+    /// The registry credentials.
+    pub auth: Option<String>,
 }
 
 impl TaskKeys {
@@ -56,47 +69,54 @@ impl TaskKeys {
         self.keyring = keyring;
     }
 
-    /// Records whether a task waits for a key.
-    pub fn set_waiting(&mut self, task: TaskId, is_waiting: bool, now: MonoTime) {
-        if !is_waiting {
-            self.waiting.remove(&task);
-        } else if self.waiting.insert(task) {
-            (self.request_at, self.attempts) = (now, 0);
+    /// Records that a task waits for a key. If that is new, a request is due at once.
+    pub fn start_waiting(&mut self, task: TaskId, now: MonoTime) {
+        let is_new = self.waiting.insert(task);
+        if is_new {
+            self.request_at = now;
+            self.attempts = 0;
         }
     }
 
-    /// Opens a task's `files` in place. Returns its spec with the environment, and its registry
-    /// credentials. `spec` is the stored spec.
+    /// Records that a task does not wait for a key.
+    pub fn stop_waiting(&mut self, task: TaskId) {
+        self.waiting.remove(&task);
+    }
+
+    /// Opens a task's `files` in place, and returns its other values. `spec` is the stored spec.
     pub fn open_task(
         &mut self,
         task: &Task,
         spec: &Arc<ServiceSpec>,
         files: &mut [ResolvedFile],
         store: &Store,
-    ) -> Result<(Arc<ServiceSpec>, Option<String>), SealError> {
+    ) -> Result<OpenedTask, SealError> {
         for ResolvedFile { file, content, .. } in files {
             if let FileContent::Encrypted(sealed) = content {
-                *content = FileContent::Plain(
-                    self.open(&object_context(file.kind, file.id.object()), sealed)?,
-                );
+                let context = object_context(file.kind, file.id.object());
+                *content = FileContent::Plain(self.open(&context, sealed)?);
             }
         }
+
         let revision = store.revision(task.service, task.revision);
-        let auth = revision.and_then(|revision| revision.registry_auth.as_ref());
-        let auth = auth
-            .map(|auth| sealing::into_text(self.open(&auth_context(task.service), &auth.0)?))
-            .transpose()?;
-        let is_sealed = spec::has_env_placeholder(&spec.task.container.env);
-        Ok((
-            if is_sealed {
-                self.open_spec(task.revision, revision)?
-            } else {
-                spec.clone()
-            },
-            auth,
-        ))
+        let auth = match revision.and_then(|revision| revision.registry_auth.as_ref()) {
+            Some(sealed) => {
+                let plaintext = self.open(&auth_context(task.service), &sealed.0)?;
+                Some(sealing::into_text(plaintext)?)
+            }
+            None => None,
+        };
+
+        let spec = if spec::has_env_placeholder(&spec.task.container.env) {
+            self.open_spec(task.revision, revision)?
+        } else {
+            spec.clone()
+        };
+
+        Ok(OpenedTask { spec, auth })
     }
 
+    /// Returns the spec of the revision `id` with its environment. `revision` is its record.
     fn open_spec(
         &mut self,
         id: RevisionId,
@@ -105,19 +125,20 @@ impl TaskKeys {
         if let Some(spec) = self.opened_specs.get(&id).and_then(Weak::upgrade) {
             return Ok(spec);
         }
+
         let revision = revision.ok_or(SealError::NoKey)?;
-        let env = self.open(
-            &env_context(revision.service),
-            &revision.env.as_ref().ok_or(SealError::Damaged)?.0,
-        )?;
-        let spec = Arc::new(
-            spec::parse(&sealing::restore_env(revision, env)?).map_err(|_| SealError::Damaged)?,
-        );
+        let sealed_env = revision.env.as_ref().ok_or(SealError::Damaged)?;
+        let env = self.open(&env_context(revision.service), &sealed_env.0)?;
+        let spec_json = sealing::restore_env(revision, env)?;
+        let spec = Arc::new(spec::parse(&spec_json).map_err(|_| SealError::Damaged)?);
+
+        // Forget the specs that no task uses any more.
         self.opened_specs.retain(|_, spec| spec.strong_count() > 0);
         self.opened_specs.insert(id, Arc::downgrade(&spec));
         Ok(spec)
     }
 
+    /// Opens a value with its data key, or else with the cluster keys.
     fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         match self.data_keys.get(&data_key_id(sealed)?) {
             Some(key) => open_with(key, context, sealed),
@@ -133,60 +154,75 @@ impl TaskKeys {
         store: &Store,
         specs: &SpecCache,
     ) {
-        let live = store.tasks_on(me).filter(|task| task.desired.is_live());
-        let tasks: BTreeMap<RevisionId, &Task> = live.map(|task| (task.revision, task)).collect();
-        let values = tasks
-            .into_values()
-            .flat_map(|task| sealing::values_of_task(task, store, specs));
-        let needed: BTreeSet<DataKeyId> = values
-            .filter_map(|(_, sealed)| data_key_id(sealed).ok())
-            .collect();
-        self.data_keys
-            .extend(keys.into_iter().map(|key| (key.id, key)));
+        for key in keys {
+            self.data_keys.insert(key.id, key);
+        }
+
+        let needed = needed_data_keys(me, store, specs);
         self.data_keys.retain(|id, _| needed.contains(id));
     }
 
-    /// Requests the keys of the waiting tasks, if that is due. The first request goes to the leader,
-    /// which is certain to have the tasks' records. Later ones go to each full node in turn.
+    /// Requests the keys of the waiting tasks, if that is due.
     pub fn send_requests(&mut self, cluster: &ClusterState, outbox: &mut Outbox, now: MonoTime) {
         if self.deadline().is_none_or(|at| now < at) {
             return;
         }
-        let leader = cluster
-            .leader(now)
-            .map(|(leader, _)| leader)
-            .filter(|leader| *leader != cluster.me());
-        let next_full_node = || {
-            let nodes: Vec<NodeId> = cluster
-                .members
-                .reachable()
-                .filter(|node| cluster.is_full_member(*node))
-                .collect();
-            // Each node starts at another position, which spreads the load.
-            let position = usize::from(cluster.me().as_u128() as u16) + self.attempts as usize;
-            position.checked_rem(nodes.len()).map(|index| nodes[index])
-        };
-        if let Some(node) = leader
-            .filter(|_| self.attempts == 0)
-            .or_else(next_full_node)
-        {
+
+        if let Some(node) = self.key_source(cluster, now) {
             let waiting: Vec<TaskId> = self.waiting().collect();
             for tasks in waiting.chunks(MAX_REQUESTED_TASKS) {
-                cluster.members.send(
-                    node,
-                    &Message::DataKeyRequest {
-                        tasks: tasks.to_vec(),
-                    },
-                    outbox,
-                );
+                let request = Message::DataKeyRequest {
+                    tasks: tasks.to_vec(),
+                };
+                cluster.members.send(node, &request, outbox);
             }
         }
-        self.request_at = now
-            + FIRST_RETRY_DELAY
-                .saturating_mul(2u32.saturating_pow(self.attempts))
-                .min(MAX_RETRY_DELAY);
+
+        let backoff = FIRST_RETRY_DELAY.saturating_mul(2u32.saturating_pow(self.attempts));
+        self.request_at = now + backoff.min(MAX_RETRY_DELAY);
         self.attempts = self.attempts.wrapping_add(1);
     }
+
+    /// Returns the node that gets the next request.
+    fn key_source(&self, cluster: &ClusterState, now: MonoTime) -> Option<NodeId> {
+        // The first request goes to the leader, which is certain to have the tasks' records.
+        if self.attempts == 0
+            && let Some((leader, _)) = cluster.leader(now)
+            && leader != cluster.me()
+        {
+            return Some(leader);
+        }
+
+        // Later requests go to each full node in turn.
+        let nodes: Vec<NodeId> = cluster
+            .members
+            .reachable()
+            .filter(|node| cluster.is_full_member(*node))
+            .collect();
+        if nodes.is_empty() {
+            return None;
+        }
+
+        // Each node starts at another position, which spreads the load.
+        let start = usize::from(cluster.me().as_u128() as u16);
+        Some(nodes[(start + self.attempts as usize) % nodes.len()])
+    }
+}
+
+/// Returns the ids of the data keys that the live tasks of `me` need.
+fn needed_data_keys(me: NodeId, store: &Store, specs: &SpecCache) -> BTreeSet<DataKeyId> {
+    // The tasks of one revision need the same keys, so one task stands for all of them.
+    let task_by_revision: BTreeMap<RevisionId, &Task> = store
+        .tasks_on(me)
+        .filter(|task| task.desired.is_live())
+        .map(|task| (task.revision, task))
+        .collect();
+
+    task_by_revision
+        .into_values()
+        .flat_map(|task| sealing::values_of_task(task, store, specs))
+        .filter_map(|(_context, sealed)| data_key_id(sealed).ok())
+        .collect()
 }
 
 /// Returns the status message of a task whose values cannot be opened.

@@ -1,8 +1,15 @@
-//! The link between the store and the worker: task records become assignments, and the worker's
-//! statuses become records.
+//! The link between the store and the executor ([`Worker`]): task records become assignments, and
+//! the executor's statuses become records.
 //!
-//! An assignment is derived from several records. Each assignment is indexed by the keys of those
-//! records, so a changed record updates only the tasks that depend on it.
+//! An assignment is derived from several records, its *inputs*. Each assignment is indexed by the
+//! keys of those records, so a changed record updates only the tasks that depend on it.
+//!
+//! # Invariants
+//!
+//! - After a restart, no container starts until this node has current records, or until
+//!   [`SYNC_TIMEOUT`] has passed.
+//! - No container starts while one of its volumes is held, or is bound to another node.
+//! - The executor is the source of a local task's status. A stored status that differs is replaced.
 
 use super::served_ports::ServedPortsIndex;
 use super::task_keys::{TaskKeys, waiting_reason};
@@ -15,18 +22,22 @@ use peer_executor::{Assignment, Worker};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::object::{ResolvedFile, ResolvedNetwork};
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::sealed::DataKey;
-use peer_model::spec::PublishMode;
-use peer_model::task::TaskStatus;
+use peer_model::service::Service;
+use peer_model::spec::{PublishMode, ServiceSpec};
+use peer_model::task::{Task, TaskStatus};
 use peer_model::time::{MonoTime, Now};
+use peer_model::volume::VolumeBinding;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long after its start an agent waits for another node's records before it starts a container.
-/// The task may have been replaced in the meantime, and its volume or its addresses given to another
-/// task. The wait is limited, because a task must not depend on other nodes.
+/// The task may have been replaced in the meantime, and its volume or its addresses given to
+/// another task. The wait is limited, because a task must not depend on other nodes.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The tasks that are assigned to this node.
@@ -41,6 +52,7 @@ pub struct LocalTasks {
     unwritten_statuses: BTreeMap<TaskId, TaskStatus>,
     /// The end of [`SYNC_TIMEOUT`]. `None` once the records are current or the time has passed.
     sync_deadline: Option<MonoTime>,
+
     /// The tasks that [`LocalTasks::assign_changed`] must update, in the order of the changes.
     changed: Vec<TaskId>,
     /// The keys that each local task's assignment depends on, besides the task's own key.
@@ -50,6 +62,19 @@ pub struct LocalTasks {
     /// The effective revision of each service when its tasks were last marked.
     effective_revisions: BTreeMap<ServiceId, RevisionId>,
     served_ports: ServedPortsIndex,
+}
+
+/// The part of an assignment that describes the container, as far as it is available.
+#[derive(Default)]
+struct ContainerConfig {
+    /// `None` while the spec, or a record that it refers to, has not arrived.
+    spec: Option<Arc<ServiceSpec>>,
+    /// The registry credentials.
+    auth: Option<String>,
+    files: Vec<ResolvedFile>,
+    networks: Vec<ResolvedNetwork>,
+    /// Why the sealed values cannot be opened, so that no container can be created.
+    create_blocked: Option<String>,
 }
 
 impl LocalTasks {
@@ -79,12 +104,12 @@ impl LocalTasks {
     /// for them.
     pub fn end_sync_wait(&mut self, store: &Store, specs: &SpecCache, now: Now) {
         self.sync_deadline = None;
-        self.changed.extend(
-            store
-                .tasks_on(self.me)
-                .filter(|task| task.desired.is_live())
-                .map(|task| task.id),
-        );
+
+        for task in store.tasks_on(self.me) {
+            if task.desired.is_live() {
+                self.changed.push(task.id);
+            }
+        }
         self.assign_changed(store, specs, now);
     }
 
@@ -114,168 +139,236 @@ impl LocalTasks {
             Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _)
                 if let Some(service) = store.service(id) =>
             {
-                // The ports and the claimed volumes depend on the effective revision, which a rollback changes.
-                let effective = store.effective_revision(service);
-                if self.effective_revisions.insert(id, effective) != Some(effective)
-                    || *key != Key::Rollout(id)
-                {
-                    self.mark_dependents(&Key::Service(id));
-                    self.mark_dependents(key);
-                }
+                self.service_changed(service, key, store);
             }
-            // The tasks of a removed service keep their ports, so that they are deregistered.
-            Key::Service(id) => _ = self.effective_revisions.remove(&id),
+            // The tasks of a removed service are not marked. They keep their ports, so that they
+            // are deregistered before they stop.
+            Key::Service(id) => {
+                self.effective_revisions.remove(&id);
+            }
             _ => self.mark_dependents(key),
         }
     }
 
+    /// Marks the tasks of `service`, after a change of its record, its rollout or a revision.
+    fn service_changed(&mut self, service: &Service, key: &Key, store: &Store) {
+        let effective = store.effective_revision(service);
+        let previous = self.effective_revisions.insert(service.id, effective);
+
+        // A rollout changes often. It matters only if a rollback changes the effective revision,
+        // on which the ports and the claimed volumes depend.
+        if matches!(key, Key::Rollout(_)) && previous == Some(effective) {
+            return;
+        }
+
+        self.mark_dependents(&Key::Service(service.id));
+        self.mark_dependents(key);
+    }
+
+    /// Marks the tasks that have `key` among their inputs.
     fn mark_dependents(&mut self, key: &Key) {
-        let from_key = self.dependents.range((key.clone(), TaskId::from_u128(0))..);
-        self.changed.extend(
-            from_key
-                .take_while(|(input, _)| input == key)
-                .map(|(_, task)| task),
-        );
+        let dependents = self
+            .dependents
+            .range((key.clone(), TaskId::from_u128(0))..)
+            .take_while(|(input, _)| input == key)
+            .map(|(_, task)| task);
+        self.changed.extend(dependents);
     }
 
     /// Updates the marked tasks. Call it after [`LocalTasks::record_changed`] has seen all changes.
     pub fn assign_changed(&mut self, store: &Store, specs: &SpecCache, now: Now) {
-        let mut assigned = BTreeSet::new();
-        for id in std::mem::take(&mut self.changed)
-            .into_iter()
-            .filter(|id| assigned.insert(*id))
-        {
-            self.assign(id, store, specs, now);
+        let mut seen = BTreeSet::new();
+        for id in std::mem::take(&mut self.changed) {
+            let is_first_mark = seen.insert(id);
+            if !is_first_mark {
+                continue;
+            }
+
+            match store.task(id) {
+                Some(task) if task.node == Some(self.me) => self.assign(task, store, specs, now),
+                _ => self.unassign(id, store, now),
+            }
         }
     }
 
+    /// Removes a task that was deleted, or that is not assigned to this node.
+    fn unassign(&mut self, id: TaskId, store: &Store, now: Now) {
+        self.set_inputs(id, Vec::new());
+        self.keys.stop_waiting(id);
+
+        // A task of another node can still be running here: a later leader may have overridden an
+        // assignment to this node that it had not received.
+        let is_deleted = store.task(id).is_none();
+        if is_deleted || self.worker.status(id).is_some() {
+            self.worker.remove_task(id, now);
+        }
+    }
+
+    /// Derives the assignment of a local task from the records, and passes it to the executor.
+    fn assign(&mut self, task: &Task, store: &Store, specs: &SpecCache, now: Now) {
+        let spec = specs.get(task.revision);
+        let service_name = specs
+            .service_name(task.service, task.revision, store)
+            .unwrap_or_default();
+
+        // The task's record can arrive before the service's. Its own spec then supplies the ports.
+        let service = store.service(task.service);
+        let published = service.map(|service| specs.effective_ports(service, store));
+        let ports = match (&published, spec) {
+            (Some(published), _) => published.as_ref(),
+            (None, Some(spec)) => spec.ports.as_slice(),
+            (None, None) => &[],
+        };
+        let ingress =
+            service.is_some() && ports.iter().any(|port| port.mode == PublishMode::Ingress);
+
+        let config = self.container_config(task, spec, service_name, store);
+        if config.create_blocked.is_some() {
+            self.keys.start_waiting(task.id, now.mono);
+        } else {
+            self.keys.stop_waiting(task.id);
+        }
+
+        let claims = specs.claims(task, store);
+        let volumes: Vec<String> = claims.into_iter().map(|claim| claim.name).collect();
+        let inputs = self.inputs_of(task, spec, &config, &volumes, store);
+        self.set_inputs(task.id, inputs);
+
+        let stored_status = store
+            .status(task.id)
+            .filter(|status| status.node == self.me);
+        let assignment = Assignment {
+            service_id: store.public_service_id(task),
+            task: task.clone(),
+            service_name: service_name.to_owned(),
+            spec: config.spec,
+            auth: config.auth,
+            ingress,
+            readiness: self.served_ports.readiness(task, ports, store),
+            files: config.files,
+            networks: config.networks,
+            create_blocked: config.create_blocked,
+            start_blocked: self.start_blocker(&volumes, store),
+            volumes,
+            stored_status: stored_status.cloned(),
+        };
+        self.worker.assign(assignment, now);
+    }
+
+    /// Resolves the references of a task's stored `spec`, and opens its sealed values.
+    fn container_config(
+        &mut self,
+        task: &Task,
+        spec: Option<&Arc<ServiceSpec>>,
+        service_name: &str,
+        store: &Store,
+    ) -> ContainerConfig {
+        let Some(spec) = spec else {
+            return ContainerConfig::default();
+        };
+
+        // A stopping task no longer needs its secrets, configs and networks.
+        if !task.desired.is_live() {
+            return ContainerConfig {
+                spec: Some(spec.clone()),
+                ..ContainerConfig::default()
+            };
+        }
+
+        // Withhold the spec until all referenced records have arrived, so that the task waits.
+        let resolver = Resolver::new(self.cluster, store);
+        let Some((files, networks)) = resolver.resolve(task, spec, service_name) else {
+            return ContainerConfig::default();
+        };
+
+        let mut config = ContainerConfig {
+            files,
+            networks,
+            ..ContainerConfig::default()
+        };
+        match self.keys.open_task(task, spec, &mut config.files, store) {
+            Ok(opened) => {
+                config.spec = Some(opened.spec);
+                config.auth = opened.auth;
+            }
+            // Without its keys, the task keeps the stored spec. That is enough to adopt a container
+            // that already exists.
+            Err(error) => {
+                config.spec = Some(spec.clone());
+                config.create_blocked = Some(waiting_reason(error));
+            }
+        }
+        config
+    }
+
+    /// Returns the keys of the records whose change requires a new assignment of `task`.
+    fn inputs_of(
+        &self,
+        task: &Task,
+        spec: Option<&Arc<ServiceSpec>>,
+        config: &ContainerConfig,
+        volumes: &[String],
+        store: &Store,
+    ) -> Vec<Key> {
+        let mut inputs = Vec::new();
+
+        // A revision's spec never changes, so it is an input only until it has been opened.
+        if config.spec.is_none() || config.create_blocked.is_some() {
+            inputs.push(Key::Revision(task.service, task.revision));
+        }
+
+        if task.desired.is_live() {
+            if let Some(spec) = spec {
+                inputs.extend(Resolver::new(self.cluster, store).inputs(spec, self.me));
+            }
+            inputs.extend(volumes.iter().cloned().map(Key::Volume));
+            inputs.push(Key::Service(task.service));
+        }
+        inputs
+    }
+
+    /// Replaces a task's entries in `inputs` and `dependents`.
     fn set_inputs(&mut self, id: TaskId, keys: Vec<Key>) {
         for key in self.inputs.remove(&id).unwrap_or_default() {
             self.dependents.remove(&(key, id));
         }
-        self.dependents
-            .extend(keys.iter().map(|key| (key.clone(), id)));
+
+        for key in &keys {
+            self.dependents.insert((key.clone(), id));
+        }
         if !keys.is_empty() {
             self.inputs.insert(id, keys);
         }
     }
 
-    /// Returns why the task must not start a container now. The leader stops a task that may not use
-    /// its volume, but that decision can arrive after a copy of the volume has begun.
+    /// Returns why a task that uses `volumes` must not start a container now.
     fn start_blocker(&self, volumes: &[String], store: &Store) -> Option<String> {
         if self.sync_deadline.is_some() {
             return Some("waiting for current records from another node".to_owned());
         }
+
+        // The leader stops a task that may not use its volume, but that decision can arrive after
+        // a copy of the volume has begun. This node therefore checks the bindings itself.
         volumes
             .iter()
             .filter_map(|name| store.volume(name))
-            .find_map(|binding| {
-                let is_elsewhere =
-                    binding.node != self.me && !is_injected(Bug::IgnoresVolumeBinding);
-                match binding.hold {
-                    Some(hold) => Some(format!(
-                        "volume {} is being {}",
-                        binding.name,
-                        hold.purpose.participle()
-                    )),
-                    None => is_elsewhere.then(|| {
-                        format!(
-                            "volume {} is on {}",
-                            binding.name,
-                            store.hostname(binding.node)
-                        )
-                    }),
-                }
-            })
+            .find_map(|binding| self.volume_blocker(binding, store))
     }
 
-    /// Passes a task to the worker if it is assigned to this node. Otherwise removes it from the
-    /// worker.
-    fn assign(&mut self, id: TaskId, store: &Store, specs: &SpecCache, now: Now) {
-        let Some(task) = store.task(id).filter(|task| task.node == Some(self.me)) else {
-            self.set_inputs(id, Vec::new());
-            self.keys.set_waiting(id, false, now.mono);
-            // A later leader may have overridden an assignment to this node that it had not
-            // received.
-            if store.task(id).is_none() || self.worker.status(id).is_some() {
-                self.worker.remove_task(id, now);
-            }
-            return;
-        };
-        let task = task.clone();
-        let spec = specs.get(task.revision).cloned();
-        let service_name = specs
-            .service_name(task.service, task.revision, store)
-            .unwrap_or_default()
-            .to_owned();
-        let published = store
-            .service(task.service)
-            .map(|s| specs.effective_ports(s, store));
-        let published = published.as_deref();
-        let ingress = published
-            .unwrap_or_default()
-            .iter()
-            .any(|p| p.mode == PublishMode::Ingress);
-        // The task's record can arrive before the service's.
-        let ports = published
-            .or(spec.as_ref().map(|spec| spec.ports.as_slice()))
-            .unwrap_or_default();
-        let readiness = self.served_ports.readiness(&task, ports, store);
-        let stored_status = store.status(id).filter(|s| s.node == self.me).cloned();
-        // A stopping task no longer needs its secrets, configs and networks.
-        let live_spec = spec.as_ref().filter(|_| task.desired.is_live());
-        let resolver = Resolver::new(self.cluster, store);
-        let references = live_spec.map(|spec| resolver.resolve(&task, spec, &service_name));
-        let mut inputs = live_spec
-            .map(|spec| resolver.inputs(spec, self.me))
-            .unwrap_or_default();
-        // Withhold the spec until all referenced records have arrived, so that the task waits.
-        let spec = spec.filter(|_| references != Some(None));
-        let (mut files, networks) = references.flatten().unwrap_or_default();
-        // Without its keys, the task keeps the stored spec, which is enough to adopt a container.
-        let live_spec = spec.as_ref().filter(|_| task.desired.is_live());
-        let (spec, auth, create_blocked) =
-            match live_spec.map(|s| self.keys.open_task(&task, s, &mut files, store)) {
-                Some(Ok((opened, auth))) => (Some(opened), auth, None),
-                Some(Err(error)) => (spec, None, Some(waiting_reason(error))),
-                None => (spec, None, None),
-            };
-        self.keys
-            .set_waiting(id, create_blocked.is_some(), now.mono);
-        let volumes: Vec<String> = specs
-            .claims(&task, store)
-            .into_iter()
-            .map(|claim| claim.name)
-            .collect();
-        let start_blocked = self.start_blocker(&volumes, store);
-        let needs_revision = spec.is_none() || create_blocked.is_some();
-        inputs.extend(needs_revision.then_some(Key::Revision(task.service, task.revision)));
-        if task.desired.is_live() {
-            inputs.extend(
-                volumes
-                    .iter()
-                    .cloned()
-                    .map(Key::Volume)
-                    .chain([Key::Service(task.service)]),
-            );
+    /// Returns why a volume must not be used on this node now.
+    fn volume_blocker(&self, binding: &VolumeBinding, store: &Store) -> Option<String> {
+        let name = &binding.name;
+        if let Some(hold) = binding.hold {
+            let purpose = hold.purpose.participle();
+            return Some(format!("volume {name} is being {purpose}"));
         }
-        self.set_inputs(id, inputs);
-        let assignment = Assignment {
-            service_id: store.public_service_id(&task),
-            task,
-            service_name,
-            spec,
-            auth,
-            ingress,
-            readiness,
-            files,
-            networks,
-            volumes,
-            create_blocked,
-            start_blocked,
-            stored_status,
-        };
-        self.worker.assign(assignment, now);
+
+        if binding.node != self.me && !is_injected(Bug::IgnoresVolumeBinding) {
+            let hostname = store.hostname(binding.node);
+            return Some(format!("volume {name} is on {hostname}"));
+        }
+
+        None
     }
 
     /// Stops and removes all containers, including those without a task record.
@@ -286,22 +379,30 @@ impl LocalTasks {
         self.worker.remove_all_tasks(now);
     }
 
-    /// Queues a status from the worker for [`LocalTasks::write_statuses`].
+    /// Queues a status from the executor for [`LocalTasks::write_statuses`].
     pub fn queue_status(&mut self, status: TaskStatus) {
         self.unwritten_statuses.insert(status.task, status);
     }
 
-    /// Writes a local task's status again if it was deleted or overwritten. A leader deletes a
-    /// status that it receives before the task's record. Another node may also have written a
-    /// status for a task that is not assigned to that node. After a disk was restored, a status that
-    /// this node has forgotten can return from another node.
+    /// Writes a local task's status again if it was deleted or overwritten. That happens when:
+    ///
+    /// - a leader receives the status before the task's record, and deletes it as garbage;
+    /// - another node writes a status for a task that is not assigned to that node;
+    /// - this node's disk was restored, and a status that it has forgotten returns from a peer.
     fn restore_status(&mut self, id: TaskId, store: &Store) {
-        if !is_injected(Bug::DeletedStatusNotRewritten)
-            && store.task(id).is_some_and(|t| t.node == Some(self.me))
-            && let Some(status) = self
-                .worker
-                .status(id)
-                .filter(|status| store.status(id) != Some(status))
+        if is_injected(Bug::DeletedStatusNotRewritten) {
+            return;
+        }
+
+        let is_local = store
+            .task(id)
+            .is_some_and(|task| task.node == Some(self.me));
+        if !is_local {
+            return;
+        }
+
+        if let Some(status) = self.worker.status(id)
+            && store.status(id) != Some(status)
         {
             self.queue_status(status.clone());
         }
@@ -315,10 +416,8 @@ impl LocalTasks {
             if store.task(task).is_none() || before == Some(&status) {
                 continue;
             }
-            // Changes of other fields, such as timestamps, are not worth logging.
-            if before.is_none_or(|b| {
-                (b.attempt, b.phase, &b.error) != (status.attempt, status.phase, &status.error)
-            }) {
+
+            if before.is_none_or(|before| is_worth_logging(before, &status)) {
                 outbox.notice(Notice::TaskStatus {
                     task,
                     phase: status.phase.as_str(),
@@ -327,6 +426,13 @@ impl LocalTasks {
             }
             changes.push((Key::TaskStatus(task), Some(Value::TaskStatus(status))));
         }
+
         store.write(changes, Term::ZERO, now);
     }
+}
+
+/// Returns true if the attempt, the phase or the error has changed, and not just a timestamp or
+/// another detail.
+fn is_worth_logging(old: &TaskStatus, new: &TaskStatus) -> bool {
+    old.attempt != new.attempt || old.phase != new.phase || old.error != new.error
 }
