@@ -1,4 +1,7 @@
-//! This node's description and standalone containers, which it publishes as records.
+//! This node's description and standalone containers, which it publishes as records. A standalone
+//! container is one that is no task, but is attached to a cluster network.
+//!
+//! Invariant: the values in memory are authoritative. A stored record that differs is overwritten.
 
 use crate::cluster::{SpecCache, StoreExt};
 use crate::io::Boot;
@@ -8,7 +11,6 @@ use peer_model::limits::{MAX_NODE_ROUTES, MAX_STANDALONE_CONTAINERS};
 use peer_model::network::{Attachments, Ipv4Net, NetworkSupport};
 use peer_model::node::{EngineState, NodeDescription};
 use peer_model::record::{Key, Term, Value};
-use peer_model::service::Service;
 use peer_model::time::Now;
 use peer_model::trust::PublicKey;
 use peer_store::Store;
@@ -82,10 +84,12 @@ impl LocalDescription {
                 outbox.warn("the engine is reachable again");
             }
             (old, EngineState::Unreachable(reason)) if *old != state => outbox.warn(format!(
-                "the engine is unreachable: {reason}; if it stays unreachable, this node's tasks are replaced"
+                "the engine is unreachable: {reason}; if it stays unreachable, this node's tasks \
+                 are replaced"
             )),
             _ => {}
         }
+
         self.description.engine = state;
         if let Some(info) = info {
             self.description.engine_version = info.version;
@@ -95,6 +99,7 @@ impl LocalDescription {
             self.description.memory_bytes = info.memory_bytes;
             self.description.engine_labels = info.labels;
         }
+
         self.write(store, now);
     }
 
@@ -128,20 +133,16 @@ impl LocalDescription {
 
     /// Writes the node's standalone containers to the store if their record differs.
     pub fn write_attachments(&self, store: &mut Store, now: Now) {
-        let (me, Some(attachments)) = (self.description.id, &self.attachments) else {
+        let Some(attachments) = &self.attachments else {
             return;
         };
-        let attachments =
-            Some(attachments).filter(|attachments| **attachments != Attachments::default());
-        if store.attachments(me) != attachments {
-            store.write(
-                vec![(
-                    Key::Attachments(me),
-                    attachments.cloned().map(Value::Attachments),
-                )],
-                Term::ZERO,
-                now,
-            );
+
+        // A node without standalone containers has no record.
+        let me = self.description.id;
+        let wanted = (*attachments != Attachments::default()).then_some(attachments);
+        if store.attachments(me) != wanted {
+            let value = wanted.cloned().map(Value::Attachments);
+            store.write(vec![(Key::Attachments(me), value)], Term::ZERO, now);
         }
     }
 
@@ -159,6 +160,7 @@ impl LocalDescription {
         self.write(store, now);
     }
 
+    /// Logs how `ports`, with the reason for each, differ from the ports in the description.
     fn log_blocked_ports(
         &self,
         ports: &BTreeMap<u16, String>,
@@ -166,36 +168,32 @@ impl LocalDescription {
         specs: &SpecCache,
         outbox: &mut Outbox,
     ) {
-        let describe_published = |port: u16| {
-            let publishes = |s: &&Service| {
-                specs
-                    .effective_ports(s, store)
-                    .iter()
-                    .any(|p| p.published == port)
-            };
-            store
-                .services()
-                .find(publishes)
-                .map(|service| format!("port {port} of service {}", service.name))
-        };
-        let describe =
-            |port: u16| describe_published(port).unwrap_or_else(|| format!("port {port}"));
         let old = &self.description.blocked_ports;
-        let blocked = ports
-            .iter()
-            .filter(|(port, reason)| old.get(*port) != Some(*reason));
-        let blocked = blocked.map(|(port, reason)| {
-            format!(
-                "{} cannot be opened on this node: {reason}",
-                describe(*port)
-            )
-        });
+
+        for (&port, reason) in ports {
+            if old.get(&port) != Some(reason) {
+                let name = describe_published(port, store, specs)
+                    .unwrap_or_else(|| format!("port {port}"));
+                outbox.warn(format!("{name} cannot be opened on this node: {reason}"));
+            }
+        }
+
         // A port also leaves the list when it is no longer published. Do not report it as open.
-        let open = old
-            .keys()
-            .filter(|port| !ports.contains_key(*port))
-            .filter_map(|port| describe_published(*port));
-        let open = open.map(|port| format!("{port} is open now"));
-        blocked.chain(open).for_each(|text| outbox.warn(text));
+        for &port in old.keys() {
+            if !ports.contains_key(&port)
+                && let Some(name) = describe_published(port, store, specs)
+            {
+                outbox.warn(format!("{name} is open now"));
+            }
+        }
     }
+}
+
+/// Returns "port N of service S", or `None` if no service publishes the port.
+fn describe_published(number: u16, store: &Store, specs: &SpecCache) -> Option<String> {
+    let service = store.services().find(|service| {
+        let ports = specs.effective_ports(service, store);
+        ports.iter().any(|port| port.published == number)
+    })?;
+    Some(format!("port {number} of service {}", service.name))
 }

@@ -1,4 +1,8 @@
-//! This node's disk pressure record. It is written only when the pressure starts and ends.
+//! This node's disk pressure record. A node under disk pressure has little free space on its
+//! engine's file system. It keeps its tasks, but gets no new ones.
+//!
+//! The record is written only when the pressure starts or ends, or when its threshold changes, and
+//! not for every measurement.
 
 use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
@@ -36,12 +40,8 @@ impl DiskMonitor {
         } else {
             cluster.disk_pressure(cluster.me())
         };
-        let short = space.filter(|space| space.is_under_pressure(old.is_some()));
-        // A resized file system has another threshold.
-        let pressure = short.map(|new| {
-            old.filter(|old| old.required_bytes() == new.required_bytes())
-                .unwrap_or(new)
-        });
+        let pressure = pressure_after(old, space);
+
         match (old, pressure) {
             (None, Some(space)) => {
                 outbox.warn(format!("this node is {}", space.describe_pressure()))
@@ -49,6 +49,7 @@ impl DiskMonitor {
             (Some(_), None) => outbox.warn("this node no longer reports a shortage of disk space"),
             _ => {}
         }
+
         *self = Self {
             has_measured: true,
             latest: space,
@@ -59,15 +60,30 @@ impl DiskMonitor {
 
     /// Writes or deletes the record if it differs, and if all nodes accept that write.
     pub fn write(&self, cluster: &mut ClusterState, now: Now) {
-        let (key, value) = (
-            Key::DiskPressure(cluster.me()),
-            self.pressure.map(Value::DiskPressure),
-        );
-        if self.has_measured
-            && cluster.store.get(&key) != value.as_ref()
-            && cluster.can_report_disk_pressure(cluster.me())
-        {
+        if !self.has_measured {
+            return;
+        }
+
+        let key = Key::DiskPressure(cluster.me());
+        let value = self.pressure.map(Value::DiskPressure);
+        let is_current = cluster.store.get(&key) == value.as_ref();
+        if !is_current && cluster.can_report_disk_pressure(cluster.me()) {
             cluster.store.write(vec![(key, value)], Term::ZERO, now);
         }
+    }
+}
+
+/// Returns the value of the record after `measurement`, given the `old` value.
+fn pressure_after(old: Option<DiskSpace>, measurement: Option<DiskSpace>) -> Option<DiskSpace> {
+    let new = measurement?;
+    let was_under_pressure = old.is_some();
+    if !new.is_under_pressure(was_under_pressure) {
+        return None;
+    }
+
+    // Keeping the old value avoids a write. A resized file system has another threshold, though.
+    match old {
+        Some(old) if old.required_bytes() == new.required_bytes() => Some(old),
+        _ => Some(new),
     }
 }

@@ -1,7 +1,17 @@
 //! Requests for run permits, which fence at-most-once tasks.
 //!
-//! Every node requests permits for its own tasks from the leader. The worker stops a task whose
-//! permit expires. See [`crate::leader`] for the side that grants them.
+//! Every node requests permits for its own tasks from the leader. The executor stops a task whose
+//! permit expires. `leader::permits` is the side that grants them.
+//!
+//! Each request lists all local tasks that need a permit, and reports whether each may be running.
+//! The leader relies on that report to give a slot to another task.
+//!
+//! # Invariants
+//!
+//! - A permit's time runs from when its request was sent, so a delayed response cannot extend it.
+//! - Once a request has reported that a task is not running, no response to an earlier request
+//!   grants that task a permit.
+//! - Request numbers only increase, even across restarts.
 
 use crate::cluster::ClusterState;
 use crate::disk;
@@ -35,14 +45,21 @@ pub struct PermitClient {
     leadership_id: u64,
     /// The contents of the latest request.
     last_request: Vec<PermitRequest>,
-    /// The numbers and send times of recent requests.
-    sent: VecDeque<(u64, MonoTime)>,
+    /// The recent requests, oldest first.
+    sent: VecDeque<SentRequest>,
     /// For each task, the number of the latest request that reported no permit for it. A response
     /// to an earlier request grants the task nothing.
     floors: BTreeMap<TaskId, u64>,
     /// True if the leader has responded to the latest request.
     has_response: bool,
     next_request_at: Option<MonoTime>,
+}
+
+/// A request whose response may still arrive.
+#[derive(Debug)]
+struct SentRequest {
+    number: u64,
+    sent_at: MonoTime,
 }
 
 impl PermitClient {
@@ -63,64 +80,76 @@ impl PermitClient {
             self.next_request_at = None;
             return None;
         };
-        let leader = cluster.leader(now.mono).or(self.leader);
-        if leader != self.leader {
-            *self = Self {
-                leader,
-                number: self.number,
-                floors: std::mem::take(&mut self.floors),
-                sent: std::mem::take(&mut self.sent),
-                next_request_at: Some(now.mono),
-                ..Self::default()
-            };
+
+        // While no leader is known, the requests go to the previous one.
+        if let Some(leader) = cluster.leader(now.mono)
+            && Some(leader) != self.leader
+        {
+            self.switch_to(leader, now.mono);
         }
-        let Some((leader, _)) = leader else {
+        let Some((leader, _)) = self.leader else {
             self.next_request_at = None;
             return None;
         };
-        let due = self.next_request_at.is_some_and(|at| at <= now.mono);
-        if !due && !worker.permit_requests_may_have_changed() {
+
+        let is_due = self.next_request_at.is_some_and(|at| at <= now.mono);
+        if !is_due && !worker.permit_requests_may_have_changed() {
             return None;
         }
         let requests = worker.permit_requests(now.mono);
-        let summary = |requests: &[PermitRequest]| {
-            requests
-                .iter()
-                .map(|request| (request.task, request.may_be_running))
-                .collect::<Vec<_>>()
-        };
-        if !due && summary(&requests) == summary(&self.last_request) {
+        if !is_due && is_same_report(&requests, &self.last_request) {
             return None;
         }
-        self.number = (self.number + 1).max(cluster.members.detector.generation() << 32);
-        let number = self.number;
-        let old_floors = std::mem::take(&mut self.floors);
-        let floor = |request: &PermitRequest| {
-            let old_floor = old_floors
-                .get(&request.task)
-                .filter(|_| request.may_be_running);
-            (request.task, old_floor.copied().unwrap_or(number))
+
+        self.record_request(&requests, cluster.members.detector.generation(), now.mono);
+        let retry_interval = RETRY_INTERVAL.min(disconnect_timeout / REQUESTS_PER_TIMEOUT);
+        self.next_request_at = Some(now.mono + retry_interval);
+
+        let message = Message::RequestPermits {
+            number: self.number,
+            leadership_id: self.leadership_id,
+            requests,
         };
-        self.floors = requests.iter().map(floor).collect();
-        self.sent.push_back((number, now.mono));
+        Some((leader, message))
+    }
+
+    /// Makes a request to a new leader due. Responses from the previous leader stay valid.
+    fn switch_to(&mut self, leader: (NodeId, Term), now: MonoTime) {
+        self.leader = Some(leader);
+        self.leadership_id = 0;
+        self.last_request.clear();
+        self.has_response = false;
+        self.next_request_at = Some(now);
+    }
+
+    /// Gives a new request its number, and keeps what is needed to evaluate its response.
+    fn record_request(&mut self, requests: &[PermitRequest], generation: u64, now: MonoTime) {
+        // The upper half is the generation, so the number exceeds those from before a restart.
+        let number = (self.number + 1).max(generation << 32);
+        self.number = number;
+
+        let old_floors = std::mem::take(&mut self.floors);
+        for request in requests {
+            let floor = match old_floors.get(&request.task) {
+                Some(old_floor) if request.may_be_running => *old_floor,
+                _ => number,
+            };
+            self.floors.insert(request.task, floor);
+        }
+
+        self.sent.push_back(SentRequest {
+            number,
+            sent_at: now,
+        });
         if self.sent.len() > MAX_TRACKED_REQUESTS {
             self.sent.pop_front();
         }
-        self.last_request.clone_from(&requests);
+
+        self.last_request = requests.to_vec();
         self.has_response = false;
-        self.next_request_at =
-            Some(now.mono + RETRY_INTERVAL.min(disconnect_timeout / REQUESTS_PER_TIMEOUT));
-        Some((
-            leader,
-            Message::RequestPermits {
-                number,
-                leadership_id: self.leadership_id,
-                requests,
-            },
-        ))
     }
 
-    /// Passes the permits of a leader's response to the worker, and persists them.
+    /// Passes the permits of a leader's response to the executor, and persists them.
     pub fn handle_grant(
         &mut self,
         from: NodeId,
@@ -134,54 +163,72 @@ impl PermitClient {
             leadership_id,
             tasks,
         } = grant;
+
+        // The leader has reported its leadership id. Repeat the request with that id.
         let is_from_leader = self.leader.is_some_and(|(leader, _)| leader == from);
         if is_from_leader && self.leadership_id != leadership_id {
-            // The leader has reported its leadership id. Repeat the request with that id.
             self.leadership_id = leadership_id;
             self.next_request_at = Some(now.mono);
             return;
         }
-        let Some(sent_at) = self
-            .sent
-            .iter()
-            .find(|(sent_number, _)| *sent_number == number)
-            .map(|(_, at)| *at)
-        else {
+
+        let Some(request) = self.sent.iter().find(|request| request.number == number) else {
             return;
         };
-        let granted: Vec<TaskId> = tasks
-            .iter()
-            .copied()
-            .filter(|t| self.floors.get(t).is_some_and(|floor| number >= *floor))
-            .collect();
+        let sent_at = request.sent_at;
+
+        let mut granted = tasks;
+        granted.retain(|task| self.floors.get(task).is_some_and(|floor| number >= *floor));
         for task in &granted {
             worker.handle_permit(*task, sent_at, now);
         }
+
         if number == self.number && !self.has_response {
             self.has_response = true;
-            let all_granted = self
-                .last_request
-                .iter()
-                .all(|request| request.may_be_running || granted.contains(&request.task));
-            // A node that has reported an empty list sends nothing more until the list or the
-            // leader changes.
-            self.next_request_at = match worker.disconnect_timeout() {
-                Some(disconnect_timeout) if all_granted && !self.last_request.is_empty() => {
-                    Some(sent_at + disconnect_timeout / REQUESTS_PER_TIMEOUT)
-                }
-                Some(_) if !all_granted => self.next_request_at,
-                _ => None,
-            };
+            self.next_request_at = self.next_request_after(sent_at, &granted, worker);
         }
+
+        // After a restart of the agent, the tasks keep running until their permits expire.
         if !granted.is_empty() {
-            let permits: BTreeMap<TaskId, u64> = worker
+            let expiries: BTreeMap<TaskId, u64> = worker
                 .permit_expiries()
                 .into_iter()
-                .map(|(t, at)| (t, at.0))
+                .map(|(task, at)| (task, at.0))
                 .collect();
-            outbox.persist(vec![disk::put(disk::PERMITS, &permits)]);
+            outbox.persist(vec![disk::put(disk::PERMITS, &expiries)]);
         }
     }
+
+    /// Returns when the next request is due, after the first response to the latest one.
+    fn next_request_after(
+        &self,
+        sent_at: MonoTime,
+        granted: &[TaskId],
+        worker: &Worker,
+    ) -> Option<MonoTime> {
+        let disconnect_timeout = worker.disconnect_timeout()?;
+
+        // A node that has reported an empty list sends nothing more until the list or the leader
+        // changes.
+        if self.last_request.is_empty() {
+            return None;
+        }
+
+        // A task still waits for its permit, so the retry stays scheduled.
+        let is_waiting =
+            |request: &PermitRequest| !request.may_be_running && !granted.contains(&request.task);
+        if self.last_request.iter().any(is_waiting) {
+            return self.next_request_at;
+        }
+
+        Some(sent_at + disconnect_timeout / REQUESTS_PER_TIMEOUT)
+    }
+}
+
+/// Returns true if two requests list the same tasks, and report the same ones as possibly running.
+fn is_same_report(a: &[PermitRequest], b: &[PermitRequest]) -> bool {
+    let summary = |request: &PermitRequest| (request.task, request.may_be_running);
+    a.iter().map(summary).eq(b.iter().map(summary))
 }
 
 /// The contents of [`Message::GrantPermits`].
