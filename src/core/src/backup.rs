@@ -1,7 +1,13 @@
 //! Conversion between the records and a [`Backup`].
 //!
-//! A restored cluster has the same id, so every object keeps its id. Its nodes are new. Volumes stay
-//! bound to the former nodes, so their tasks wait until an operator has provided the data.
+//! A restored cluster has the same id, so every object keeps its id. Its nodes are new. Volumes
+//! stay bound to the former nodes, so their tasks wait until an operator has provided the data.
+//!
+//! # Invariants
+//!
+//! - A [`Backup`] holds plaintext, because the restored cluster has a new cluster key. The caller
+//!   must encrypt it.
+//! - A backup is untrusted input. It is restored only if every record in it is valid.
 
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::RequestError;
@@ -10,14 +16,15 @@ use peer_model::backup::{
 };
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId};
 use peer_model::limits;
+use peer_model::node::NodeDescription;
 use peer_model::object::{Object, ObjectKind, parse_object_meta};
-use peer_model::record::{Key, Value};
+use peer_model::record::{Key, RevisionId, Value};
 use peer_model::sealed::Sealed;
 use peer_model::service::{Revision, Service};
 use peer_model::spec;
 use peer_model::time::WallTime;
-use peer_model::trust::Role;
 use peer_model::volume::VolumeBinding;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The room in a record for the overhead of sealing.
@@ -31,43 +38,49 @@ pub struct InvalidBackup(String);
 /// Returns the backup of this node's records.
 pub fn capture(cluster: &ClusterState, now: WallTime) -> Result<Backup, RequestError> {
     let store = &cluster.store;
-    store
-        .cluster_settings()
-        .ok_or(RequestError::SettingsMissing)?;
+    if store.cluster_settings().is_none() {
+        return Err(RequestError::SettingsMissing);
+    }
+
+    let swarm_settings = match store.get(&Key::SwarmSettings) {
+        Some(Value::SwarmSettings(settings)) => Some(settings.clone()),
+        _ => None,
+    };
+    let ingress = match store.custom_ingress() {
+        Some(network) => BackupIngress::Custom(backup_object(network.clone())),
+        None if store.is_ingress_removed() => BackupIngress::Removed,
+        None => BackupIngress::BuiltIn,
+    };
     let objects = [ObjectKind::Secret, ObjectKind::Config, ObjectKind::Network]
-        .map(|kind| store.objects(kind));
+        .into_iter()
+        .flat_map(|kind| store.objects(kind))
+        .map(|object| capture_object(object, cluster))
+        .collect::<Result<_, _>>()?;
+    let services = store
+        .services()
+        .map(|service| capture_service(service, cluster))
+        .collect::<Result<_, _>>()?;
+    let volumes = store
+        .volumes()
+        .map(|binding| (binding.name.clone(), binding.node))
+        .collect();
+
     Ok(Backup {
         cluster: cluster.id,
         created: now,
         network_settings: store.network_settings(),
-        swarm_settings: match store.get(&Key::SwarmSettings) {
-            Some(Value::SwarmSettings(settings)) => Some(settings.clone()),
-            _ => None,
-        },
+        swarm_settings,
         task_history: store.task_history() as u32,
         rebalance_policy: store.rebalance_policy(),
-        ingress: match store.custom_ingress() {
-            Some(network) => BackupIngress::Custom(backup_object(network.clone())),
-            None if store.is_ingress_removed() => BackupIngress::Removed,
-            None => BackupIngress::BuiltIn,
-        },
-        objects: objects
-            .into_iter()
-            .flatten()
-            .map(|object| capture_object(object, cluster))
-            .collect::<Result<_, _>>()?,
-        services: store
-            .services()
-            .map(|service| capture_service(service, cluster))
-            .collect::<Result<_, _>>()?,
+        ingress,
+        objects,
+        services,
         nodes: capture_nodes(cluster),
-        volumes: store
-            .volumes()
-            .map(|binding| (binding.name.clone(), binding.node))
-            .collect(),
+        volumes,
     })
 }
 
+/// Returns the plaintext form of a value. The kind of the value stays the same.
 fn open(value: Value, cluster: &ClusterState) -> Result<Value, RequestError> {
     cluster
         .keys
@@ -82,120 +95,135 @@ fn capture_object(object: &Object, cluster: &ClusterState) -> Result<BackupObjec
     Ok(backup_object(object))
 }
 
-fn backup_object(
-    Object {
-        kind,
-        spec_json,
-        data,
-        created,
-        updated,
-        ..
-    }: Object,
-) -> BackupObject {
+fn backup_object(object: Object) -> BackupObject {
     BackupObject {
-        kind,
-        spec_json,
-        data,
-        created,
-        updated,
+        kind: object.kind,
+        spec_json: object.spec_json,
+        data: object.data,
+        created: object.created,
+        updated: object.updated,
     }
 }
 
+/// Returns a service and its history.
 fn capture_service(
     service: &Service,
     cluster: &ClusterState,
 ) -> Result<BackupService, RequestError> {
-    // A restored service would run the new revision of a canary release without the remaining steps.
-    let in_steps = cluster
-        .store
-        .rollout(service.id)
-        .filter(|r| r.to == service.current && r.active_canary().is_some());
-    let current = in_steps
-        .and_then(|r| r.from)
-        .unwrap_or_else(|| cluster.store.effective_revision(service));
+    let current = revision_to_restore(service, cluster);
+
     let mut revisions = Vec::new();
-    let is_own = |revision: &&Revision| {
-        revision.id == current || !service.is_revision_of_predecessor(revision.id)
-    };
-    for revision in cluster.store.revisions(service.id).filter(is_own) {
-        if let Value::Revision(revision) = open(Value::Revision(revision.clone()), cluster)? {
-            let Revision {
-                id,
-                spec_json,
-                registry_auth,
-                created,
-                author,
-                ..
-            } = revision;
-            let registry_auth =
-                registry_auth.map(|auth| String::from_utf8_lossy(&auth.0).into_owned());
-            revisions.push(BackupRevision {
-                id,
-                spec_json,
-                registry_auth,
-                created,
-                author,
-            });
+    for revision in cluster.store.revisions(service.id) {
+        // The revision belongs to a removed service of the same name.
+        if revision.id != current && service.is_revision_of_predecessor(revision.id) {
+            continue;
+        }
+        if let Value::Revision(opened) = open(Value::Revision(revision.clone()), cluster)? {
+            revisions.push(backup_revision(opened));
         }
     }
+
     // A large revision can arrive after its service.
     if !revisions.iter().any(|revision| revision.id == current) {
         return Err(RequestError::SettingsMissing);
     }
+
+    // The rollout's record is not restored, so the service's own record must name the revision to
+    // run. The revision that the rollout aimed for stays in the history.
     let mut service = service.clone();
     if current != service.current {
-        // The record of the rollout is not restored. Its revision stays in the history.
-        let ports = cluster.specs.ports_of(&service, current).into_owned();
-        service = Service {
-            current,
-            previous: None,
-            before_last_write: Some(service.current),
-            ports,
-            ..service
-        };
+        service.ports = cluster.specs.ports_of(&service, current).into_owned();
+        service.before_last_write = Some(service.current);
+        service.previous = None;
+        service.current = current;
     }
+
     Ok(BackupService { service, revisions })
 }
 
+/// Returns the revision that a service should run after a restore.
+fn revision_to_restore(service: &Service, cluster: &ClusterState) -> RevisionId {
+    // During a canary release, that is the stable revision. The restored service would otherwise
+    // run the new one without the remaining steps.
+    if let Some(rollout) = cluster.store.rollout(service.id)
+        && rollout.to == service.current
+        && rollout.active_canary().is_some()
+        && let Some(stable) = rollout.from
+    {
+        return stable;
+    }
+
+    cluster.store.effective_revision(service)
+}
+
+/// Converts a revision that is in plaintext form.
+fn backup_revision(revision: Revision) -> BackupRevision {
+    let registry_auth = revision
+        .registry_auth
+        .map(|auth| String::from_utf8_lossy(&auth.0).into_owned());
+    BackupRevision {
+        id: revision.id,
+        spec_json: revision.spec_json,
+        registry_auth,
+        created: revision.created,
+        author: revision.author,
+    }
+}
+
 /// Returns the members, and the removed or former nodes that the cluster still has records of.
+///
+/// After a restore, a new node inherits the settings of the node with its hostname, unless that
+/// node is marked as *settled*. Of the members with one hostname, only one is left unsettled.
 fn capture_nodes(cluster: &ClusterState) -> BTreeMap<NodeId, FormerNode> {
     let store = &cluster.store;
-    let mut nodes: BTreeMap<_, _> = store
-        .former_nodes()
-        .map(|(id, node)| (id, node.clone()))
-        .collect();
-    let mut members: Vec<_> = store
+    let mut nodes = BTreeMap::new();
+
+    let mut claimed_hostnames: BTreeSet<&str> = BTreeSet::new();
+    for description in descriptions_by_priority(cluster) {
+        let id = description.id;
+        let hostname = description.hostname.as_str();
+        let is_settled = cluster.members.is_removed(id) || claimed_hostnames.contains(hostname);
+        if !is_settled {
+            claimed_hostnames.insert(hostname);
+        }
+
+        let spec = store.node_spec(id);
+        let node = FormerNode {
+            hostname: hostname.to_owned(),
+            was_worker: cluster.is_worker(id),
+            name: store.node_name(id).to_owned(),
+            availability: spec.availability,
+            labels: spec.labels,
+            is_settled,
+        };
+        nodes.insert(id, node);
+    }
+
+    // The nodes from an earlier restore rank below all members.
+    for (id, former) in store.former_nodes() {
+        let mut former = former.clone();
+        former.is_settled |= claimed_hostnames.contains(former.hostname.as_str());
+        nodes.entry(id).or_insert(former);
+    }
+    nodes
+}
+
+/// Returns the descriptions of all nodes: full nodes first, and within each role the newest first.
+/// Workers come last, because a worker can claim any hostname and any age.
+fn descriptions_by_priority(cluster: &ClusterState) -> Vec<&NodeDescription> {
+    let store = &cluster.store;
+    let mut descriptions: Vec<_> = store
         .nodes()
         .into_iter()
         .filter_map(|node| store.description(node))
         .collect();
-    // If several nodes have a hostname, the newest one passes on its settings. A worker can claim any
-    // hostname and any age, so full nodes come first.
-    members.sort_by_key(|description| {
-        let joined = store
-            .admission(description.id)
-            .map_or(description.joined, |admission| admission.admitted);
-        (cluster.is_worker(description.id), std::cmp::Reverse(joined))
+
+    descriptions.sort_by_key(|description| {
+        let admission = store.admission(description.id);
+        let joined = admission.map_or(description.joined, |admission| admission.admitted);
+        (cluster.is_worker(description.id), Reverse(joined))
     });
-    let mut hostnames: BTreeSet<&str> = BTreeSet::new();
-    let mut current = Vec::new();
-    for description in members {
-        let (id, spec) = (description.id, store.node_spec(description.id));
-        let node = FormerNode {
-            hostname: description.hostname.clone(),
-            was_worker: cluster.role(id) == Role::Worker,
-            name: store.node_name(id).to_owned(),
-            availability: spec.availability,
-            labels: spec.labels,
-            is_settled: cluster.members.is_removed(id) || !hostnames.insert(&description.hostname),
-        };
-        current.push((id, node));
-    }
-    nodes
-        .values_mut()
-        .for_each(|former| former.is_settled |= hostnames.contains(former.hostname.as_str()));
-    nodes.extend(current);
-    nodes
+    descriptions
 }
 
 /// Returns the plaintext records for [`crate::io::FirstBoot::initial_values`].
@@ -217,11 +245,10 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
             Value::RebalancePolicy(backup.rebalance_policy),
         ),
     ];
-    values.extend(
-        backup
-            .swarm_settings
-            .map(|settings| (Key::SwarmSettings, Value::SwarmSettings(settings))),
-    );
+    if let Some(settings) = backup.swarm_settings {
+        values.push((Key::SwarmSettings, Value::SwarmSettings(settings)));
+    }
+
     match backup.ingress {
         BackupIngress::BuiltIn => {}
         BackupIngress::Removed => values.push((Key::IngressNetwork, Value::IngressNetwork(None))),
@@ -233,6 +260,7 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
             values.push((Key::IngressNetwork, Value::IngressNetwork(Some(network))));
         }
     }
+
     for object in backup.objects {
         let object = restore_object(object, cluster)?;
         values.push((Key::Object(object.kind, object.id), Value::Object(object)));
@@ -240,12 +268,9 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
     for service in backup.services {
         restore_service(service, cluster, &mut values)?;
     }
-    values.extend(
-        backup
-            .nodes
-            .into_iter()
-            .map(|(id, node)| (Key::FormerNode(id), Value::FormerNode(node))),
-    );
+    for (id, node) in backup.nodes {
+        values.push((Key::FormerNode(id), Value::FormerNode(node)));
+    }
     for (name, node) in backup.volumes {
         let binding = VolumeBinding {
             name: name.clone(),
@@ -255,77 +280,87 @@ pub fn restored_values(backup: Backup) -> Result<Vec<(Key, Value)>, InvalidBacku
         };
         values.push((Key::Volume(name), Value::Volume(binding)));
     }
-    let is_invalid = |(key, value): &&(Key, Value)| {
-        !key.matches_value(value)
-            || value.to_raw().bytes.len() + SEALING_MARGIN_BYTES > limits::MAX_RECORD_BYTES
-    };
-    match values.iter().find(is_invalid) {
-        Some((key, _)) => Err(InvalidBackup(format!("record ({key:?})"))),
-        None => Ok(values),
+
+    for (key, value) in &values {
+        if !is_storable(key, value) {
+            return Err(InvalidBackup(format!("record ({key:?})")));
+        }
     }
+    Ok(values)
 }
 
+/// Returns true if the value belongs to the key, and still fits into a record once it is sealed.
+fn is_storable(key: &Key, value: &Value) -> bool {
+    key.matches_value(value)
+        && value.to_raw().bytes.len() + SEALING_MARGIN_BYTES <= limits::MAX_RECORD_BYTES
+}
+
+/// Validates an object, and derives its id, name and labels from its spec.
 fn restore_object(object: BackupObject, cluster: ClusterId) -> Result<Object, InvalidBackup> {
-    let BackupObject {
-        kind,
-        spec_json,
-        data,
-        created,
-        updated,
-    } = object;
-    let meta = parse_object_meta(&spec_json)
-        .ok()
-        .filter(|_| data.len() <= kind.max_bytes());
-    let meta = meta.ok_or_else(|| InvalidBackup(kind.as_str().to_owned()))?;
-    let id = ObjectId::from_name(cluster, kind, &meta.name);
+    let kind = object.kind;
+    let invalid = || InvalidBackup(kind.as_str().to_owned());
+
+    let meta = parse_object_meta(&object.spec_json).map_err(|_| invalid())?;
+    if object.data.len() > kind.max_bytes() {
+        return Err(invalid());
+    }
+
     Ok(Object {
-        id,
+        id: ObjectId::from_name(cluster, kind, &meta.name),
         kind,
         name: meta.name,
         labels: meta.labels,
-        spec_json,
-        data,
-        created,
-        updated,
+        spec_json: object.spec_json,
+        data: object.data,
+        created: object.created,
+        updated: object.updated,
     })
 }
 
+/// Validates a service, and appends its revisions and its record to `values`.
 fn restore_service(
-    BackupService { service, revisions }: BackupService,
+    backup: BackupService,
     cluster: ClusterId,
     values: &mut Vec<(Key, Value)>,
 ) -> Result<(), InvalidBackup> {
-    let current = revisions
-        .iter()
-        .find(|revision| revision.id == service.current);
-    let name = current
-        .and_then(|revision| spec::parse(&revision.spec_json).ok())
-        .map(|spec| spec.name);
-    if name.as_ref() != Some(&service.name)
-        || service.id != ServiceId::from_name(cluster, &service.name)
-    {
-        return Err(InvalidBackup(format!("service {:?}", service.name)));
+    if !is_consistent(&backup, cluster) {
+        return Err(InvalidBackup(format!("service {:?}", backup.service.name)));
     }
-    for BackupRevision {
-        id,
-        spec_json,
-        registry_auth,
-        created,
-        author,
-    } in revisions
-    {
+
+    let BackupService { service, revisions } = backup;
+    for saved in revisions {
+        // These fields hold plaintext until the founder seals them.
         let revision = Revision {
             service: service.id,
             service_public_id: service.public_id(),
-            id,
-            spec_json,
+            id: saved.id,
+            spec_json: saved.spec_json,
             env: None,
-            registry_auth: registry_auth.map(|auth| Sealed(auth.into_bytes())),
-            created,
-            author,
+            registry_auth: saved.registry_auth.map(|auth| Sealed(auth.into_bytes())),
+            created: saved.created,
+            author: saved.author,
         };
-        values.push((Key::Revision(service.id, id), Value::Revision(revision)));
+        let key = Key::Revision(service.id, revision.id);
+        values.push((key, Value::Revision(revision)));
     }
+
     values.push((Key::Service(service.id), Value::Service(service)));
     Ok(())
+}
+
+/// Returns true if the service's current revision exists and is valid, and if the spec's name, the
+/// service's name and its id agree.
+fn is_consistent(backup: &BackupService, cluster: ClusterId) -> bool {
+    let BackupService { service, revisions } = backup;
+    let Some(current) = revisions
+        .iter()
+        .find(|revision| revision.id == service.current)
+    else {
+        return false;
+    };
+    let Ok(spec) = spec::parse(&current.spec_json) else {
+        return false;
+    };
+
+    spec.name == service.name && service.id == ServiceId::from_name(cluster, &service.name)
 }
