@@ -27,6 +27,7 @@ pub fn add_certificate(
         return Err(RequestError::TooManyCertificates { client: name });
     }
     certificates.push(certificate);
+
     let created = old.map_or(now.wall, |client| client.created);
     Ok(write(ApiClient {
         name,
@@ -50,11 +51,7 @@ pub fn revoke(name: &str, store: &Store, now: Now) -> Result<ValidatedWrite, Req
 
 fn write(client: ApiClient) -> ValidatedWrite {
     let key = Key::ApiClient(client.name.clone());
-    ValidatedWrite::new(
-        client.name.clone(),
-        key.clone(),
-        vec![(key, Some(Value::ApiClient(client)))],
-    )
+    ValidatedWrite::put(client.name.clone(), key, Value::ApiClient(client))
 }
 
 /// Seals and stores a CA, if the certificate of the current one is `replaces`.
@@ -63,23 +60,23 @@ pub fn set_ca(
     ca: UnsealedApiCa,
     cluster: &mut ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
-    if replaces
-        != cluster
-            .store
-            .api_ca()
-            .map(|current| current.cert_pem.as_str())
-    {
+    let current = cluster
+        .store
+        .api_ca()
+        .map(|current| current.cert_pem.as_str());
+    if replaces != current {
         return Err(RequestError::OutOfSequence);
     }
+
     let key = cluster.seal(ApiCa::SEAL_CONTEXT, ca.key_pem.as_bytes())?;
     let ca = ApiCa {
         cert_pem: ca.cert_pem,
         cross_signed_pem: ca.cross_signed_pem,
         key,
     };
-    Ok(ValidatedWrite::new(
+    Ok(ValidatedWrite::put(
         cluster.id,
         Key::ApiCa,
-        vec![(Key::ApiCa, Some(Value::ApiCa(ca)))],
+        Value::ApiCa(ca),
     ))
 }

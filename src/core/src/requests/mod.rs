@@ -1,8 +1,14 @@
 //! Handling of operator requests.
 //!
-//! A request is fully validated before anything is written, and its records are written atomically.
-//! The reply is sent once the leader has ordered the write and a majority of the voters has it on
-//! disk. If that does not happen soon, the reply carries a "pending" warning.
+//! [`validate`] turns a request into a write, and [`PendingWrites`] sends the reply once the
+//! outcome of that write is known.
+//!
+//! # Invariants
+//!
+//! - A request is fully validated before anything is written, and its records are written
+//!   atomically. A request that fails validation has no effect.
+//! - A write is acknowledged only when the leader has ordered it and a majority of the voters has
+//!   it on disk. If that does not happen soon, the reply carries a "pending" warning.
 
 mod access;
 pub mod admission;
@@ -31,7 +37,6 @@ pub use write::Action;
 use crate::cluster::ClusterState;
 use crate::io::{Request, RequestError};
 use crate::outbox::Outbox;
-use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Value};
 use peer_model::time::Now;
 use peer_model::trust::Role;
@@ -47,23 +52,54 @@ pub fn validate(
     outbox: &Outbox,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
+    check_node_accepts(&request, cluster, outbox)?;
+
+    let mut write = to_write(request, cluster, now)?;
+    write.check_size()?;
+    versions::require_features(&mut write.changes, write.feature, cluster)?;
+
+    // Only a limited number of unconfirmed proposals can follow each other on one key.
+    let store = &cluster.store;
+    if !write.changes.iter().all(|(key, _)| store.can_propose(key)) {
+        return Err(RequestError::OutOfSequence);
+    }
+
+    Ok(write)
+}
+
+/// Checks that this node can accept the request in its current state.
+fn check_node_accepts(
+    request: &Request,
+    cluster: &ClusterState,
+    outbox: &Outbox,
+) -> Result<(), RequestError> {
     if cluster.members.is_removed(cluster.me()) {
         return Err(RequestError::NodeRemoved);
     }
     if cluster.is_worker(cluster.me()) && !matches!(request, Request::Leave | Request::Stop) {
         return Err(RequestError::WorkerNode);
     }
+
     // Reject the request before writing. Otherwise it would take effect when the disk recovers,
     // although the client received an error.
-    if let Some(reason) = outbox
-        .disk_error()
-        .filter(|_| !matches!(request, Request::Recover | Request::Stop))
-    {
+    let needs_disk = !matches!(request, Request::Recover | Request::Stop);
+    if needs_disk && let Some(reason) = outbox.disk_error() {
         return Err(RequestError::DiskFailing {
             reason: reason.to_owned(),
         });
     }
-    let mut write = match request {
+
+    Ok(())
+}
+
+/// Passes a request to the function that validates its kind.
+fn to_write(
+    request: Request,
+    cluster: &mut ClusterState,
+    now: Now,
+) -> Result<ValidatedWrite, RequestError> {
+    let write = match request {
+        // Services.
         Request::CreateService { spec_json, auth } => {
             ServiceValidator::new(cluster).create(spec_json, auth, now)?
         }
@@ -86,19 +122,13 @@ pub fn validate(
             canary::abort(id, change.as_deref(), &cluster.store)?
         }
         Request::RemoveService { id } => ServiceValidator::new(cluster).remove(id)?,
+
+        // Secrets, configs and networks.
         Request::CreateObject {
             kind,
             spec_json,
             data,
-        } => {
-            let object = objects::new(kind, spec_json, data, cluster, now)?;
-            let warnings = if kind == ObjectKind::Network {
-                networks::check(&object, cluster)?
-            } else {
-                Vec::new()
-            };
-            objects::write(object).warn(warnings)
-        }
+        } => objects::create(kind, spec_json, data, cluster, now)?,
         Request::UpdateObject {
             kind,
             id,
@@ -110,22 +140,10 @@ pub fn validate(
             old,
             spec_json,
             data,
-        } => {
-            old.iter()
-                .try_for_each(|id| objects::find(kind, *id, &cluster.store).map(drop))?;
-            let object = objects::new(kind, spec_json, data, cluster, now)?;
-            let (changes, warnings) =
-                ServiceValidator::new(cluster).switch_to_object(&old, &object, now)?;
-            objects::write(object).with(changes, warnings)
-        }
-        Request::RemoveObject { kind, id } => {
-            let object = objects::find(kind, id, &cluster.store)?;
-            let users = ServiceValidator::new(cluster).services_using(&object);
-            if kind == ObjectKind::Network && users.is_empty() {
-                networks::check_unused(&object, cluster)?;
-            }
-            objects::remove(object, users)?
-        }
+        } => objects::rotate(kind, &old, spec_json, data, cluster, now)?,
+        Request::RemoveObject { kind, id } => objects::remove(kind, id, cluster)?,
+
+        // Nodes.
         Request::UpdateNode {
             id,
             version,
@@ -138,6 +156,8 @@ pub fn validate(
             .with(nodes::change_role(id, role, cluster)?, Vec::new()),
         Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,
         Request::Leave => nodes::removal(cluster.me(), cluster)?,
+
+        // Join tokens.
         Request::CreateToken {
             secret,
             role,
@@ -150,6 +170,8 @@ pub fn validate(
         }
         Request::UseToken { token, node } => admission::use_token(&token, node, cluster, now)?,
         Request::Admit(candidate) => admission::admit(*candidate, cluster, now)?,
+
+        // The cluster's keys and settings.
         Request::RotateNodeKeys => admission::rotate_node_keys(cluster)?,
         Request::RotateClusterKey => nodes::rotate_cluster_key(cluster),
         Request::RotateMetricsToken => nodes::rotate_metrics_token(cluster)?,
@@ -162,6 +184,8 @@ pub fn validate(
         Request::CreateIngress { spec_json } => networks::create_ingress(spec_json, cluster, now)?,
         Request::RemoveIngress => networks::remove_ingress(cluster)?,
         Request::SetNetworkSettings(settings) => networks::set_settings(settings, cluster)?,
+
+        // Placement and images.
         Request::UpdateVolumes { volumes, change } => {
             placement::update_volumes(volumes, change, cluster)?
         }
@@ -169,6 +193,8 @@ pub fn validate(
         Request::SetRebalancePolicy(policy) => placement::set_rebalance_policy(policy, cluster),
         Request::PushImage { name, version } => images::push(name, version, cluster),
         Request::RemoveImage(name) => images::remove(name, cluster)?,
+
+        // Access to the API and to the nodes' keys.
         Request::AddClientCertificate { name, certificate } => {
             access::add_certificate(name, certificate, &cluster.store, now)?
         }
@@ -176,24 +202,23 @@ pub fn validate(
         Request::SetApiCa { replaces, ca } => access::set_ca(replaces.as_deref(), ca, cluster)?,
         Request::SetUnlockKey(key) => {
             let value = crate::autolock::value(key.as_ref(), cluster)?;
-            ValidatedWrite::new(
-                cluster.id,
-                Key::UnlockKey,
-                vec![(Key::UnlockKey, Some(value))],
-            )
+            ValidatedWrite::put(cluster.id, Key::UnlockKey, value)
         }
+
+        // A record of a later release, for tests.
         Request::WriteUnknown { key, value } => {
             let key = Key::Unknown(Box::new(key));
-            ValidatedWrite::new(
-                key.kind(),
-                key.clone(),
-                vec![(key, value.map(Box::new).map(Value::Unknown))],
-            )
+            let value = value.map(|value| Value::Unknown(Box::new(value)));
+            ValidatedWrite::new(key.kind(), key.clone(), vec![(key, value)])
         }
+
+        // Requests that write only their entry in the audit log.
         Request::RecordContainerAccess { slot, .. } => {
             ValidatedWrite::new(slot, Key::Cluster, Vec::new())
         }
         Request::RecordBackup => ValidatedWrite::new(cluster.id, Key::Cluster, Vec::new()),
+
+        // Operations on this node.
         Request::Recover => nodes::recover(cluster)?,
         Request::Stop => ValidatedWrite::action(
             cluster.me(),
@@ -201,14 +226,5 @@ pub fn validate(
             Action::Stop,
         ),
     };
-    write.check_size()?;
-    versions::require_features(&mut write.changes, write.feature, cluster)?;
-    if !write
-        .changes
-        .iter()
-        .all(|(key, _)| cluster.store.can_propose(key))
-    {
-        return Err(RequestError::OutOfSequence);
-    }
     Ok(write)
 }

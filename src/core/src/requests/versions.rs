@@ -1,8 +1,10 @@
 //! The feature gate, which keeps a write from reaching an agent that cannot handle it.
 //!
 //! The first use of a feature also raises the cluster's minimum protocol version. From then on, an
-//! older agent is not admitted, does not start, and stops when it receives the record. Each version
-//! has its own immutable record, so concurrent writes cannot conflict or lower the minimum.
+//! older agent is not admitted, does not start, and stops when it receives the record.
+//!
+//! Invariant: the minimum only rises. Each version has its own immutable record, so concurrent
+//! writes cannot conflict or lower it.
 
 use super::write::Changes;
 use crate::cluster::{ClusterState, StoreExt};
@@ -20,56 +22,62 @@ pub fn require_features(
     extra: Feature,
     cluster: &ClusterState,
 ) -> Result<(), RequestError> {
-    // Removing a node needs no feature, because it is the remedy for a node that cannot be upgraded.
-    let gated = changes
+    // Removing a node needs no feature, because it is the remedy for a node that cannot be
+    // upgraded.
+    let features = changes
         .iter()
-        .filter(|(key, value)| !key.is_final(value.as_ref()));
-    let features = gated
+        .filter(|(key, value)| !key.is_final(value.as_ref()))
         .filter_map(|(_, value)| value.as_ref())
         .map(Value::feature);
-    let Some(feature) = features.chain([extra]).max_by_key(|feature| feature.since) else {
+    let Some(newest) = features.chain([extra]).max_by_key(|feature| feature.since) else {
         return Ok(());
     };
-    require(feature, cluster)?;
-    if feature.since > cluster.store.min_protocol() {
-        // It comes first in the log, so a node that receives the changes in order also has it.
-        changes.insert(
-            0,
-            (
-                Key::MinProtocol(feature.since),
-                Some(Value::MinProtocol(())),
-            ),
-        );
+    require(newest, cluster)?;
+
+    // The record comes first in the log, so a node that receives the changes in order also has it.
+    if is_first_use(newest, cluster) {
+        let minimum = (Key::MinProtocol(newest.since), Some(Value::MinProtocol(())));
+        changes.insert(0, minimum);
     }
     Ok(())
 }
 
 /// Checks that every member supports `feature`. This includes members that are down, because they
-/// may return. Before the feature's first use, it also includes members whose description has not
-/// arrived. Afterwards their admission has checked the version, so a join never blocks a request.
+/// may return.
 pub fn require(feature: Feature, cluster: &ClusterState) -> Result<(), RequestError> {
     if feature.since <= Feature::BASE.since || is_injected(Bug::IgnoresOutdatedMember) {
         return Ok(());
     }
+
     let others = cluster.members.others().map(|member| member.node);
     let members: BTreeSet<NodeId> = others.chain(cluster.store.nodes()).collect();
-    let is_first_use = feature.since > cluster.store.min_protocol();
-    let is_outdated = |node: &NodeId| {
-        !cluster.members.is_removed(*node)
-            && cluster
-                .store
-                .description(*node)
-                .map_or(is_first_use, |known| known.protocol.max < feature.since)
-    };
-    let mut nodes: Vec<String> = members
+    let mut outdated: Vec<String> = members
         .into_iter()
-        .filter(is_outdated)
-        .map(|n| cluster.store.hostname(n))
+        .filter(|node| !cluster.members.is_removed(*node) && may_lack(feature, *node, cluster))
+        .map(|node| cluster.store.hostname(node))
         .collect();
-    nodes.sort_unstable();
-    if nodes.is_empty() {
-        Ok(())
-    } else {
-        Err(RequestError::UpgradeRequired { feature, nodes })
+    if outdated.is_empty() {
+        return Ok(());
     }
+
+    outdated.sort_unstable();
+    Err(RequestError::UpgradeRequired {
+        feature,
+        nodes: outdated,
+    })
+}
+
+/// Returns true unless the member is known to support `feature`.
+fn may_lack(feature: Feature, node: NodeId, cluster: &ClusterState) -> bool {
+    match cluster.store.description(node) {
+        Some(description) => description.protocol.max < feature.since,
+        // After the feature's first use, the node's admission has checked its version. A join thus
+        // blocks only the first use.
+        None => is_first_use(feature, cluster),
+    }
+}
+
+/// Returns true if the cluster's minimum protocol version does not cover `feature` yet.
+fn is_first_use(feature: Feature, cluster: &ClusterState) -> bool {
+    feature.since > cluster.store.min_protocol()
 }

@@ -57,16 +57,25 @@ pub struct AppliedWrite {
 impl ValidatedWrite {
     /// Creates a write whose reply carries the id `object` and the new version of `key`.
     pub fn new(object: impl ToString, key: Key, changes: Changes) -> Self {
-        let (object, feature) = (object.to_string(), Feature::BASE);
         Self {
-            object,
+            object: object.to_string(),
             key,
             changes,
             warnings: Vec::new(),
             action: None,
             audit_entry: None,
-            feature,
+            feature: Feature::BASE,
         }
+    }
+
+    /// Creates a write that sets one record. The reply carries the id `object`.
+    pub fn put(object: impl ToString, key: Key, value: Value) -> Self {
+        Self::new(object, key.clone(), vec![(key, Some(value))])
+    }
+
+    /// Creates a write that deletes one record. The reply carries the id `object`.
+    pub fn delete(object: impl ToString, key: Key) -> Self {
+        Self::new(object, key.clone(), vec![(key, None)])
     }
 
     /// Creates a write without records.
@@ -120,19 +129,27 @@ impl ValidatedWrite {
             ..
         } = self;
         let has_records = !changes.is_empty();
-        let before: Vec<_> = changes
+
+        // If a proposal loses, its error depends on whether it created or removed an object.
+        let old_resources: Vec<_> = changes
             .iter()
             .map(|(key, _)| (key.clone(), store.get(key).and_then(resource_of)))
             .collect();
         store.propose_audited(changes, audit_entry, now);
-        let proposal = |(key, old)| {
-            Some(Proposal::new(
-                store.record(&key).filter(|r| r.is_proposal())?,
-                old,
-            ))
-        };
-        let proposals = before.into_iter().filter_map(proposal).collect();
-        let index = store.record(&key).map_or(Hlc(0), |r| r.write_id().hlc);
+
+        // Only some changes become proposals. The others need no decision by the leader.
+        let mut proposals = Vec::new();
+        for (changed_key, old) in old_resources {
+            if let Some(record) = store.record(&changed_key)
+                && record.is_proposal()
+            {
+                proposals.push(Proposal::new(record, old));
+            }
+        }
+
+        let index = store
+            .record(&key)
+            .map_or(Hlc(0), |record| record.write_id().hlc);
         AppliedWrite {
             request,
             receipt: WriteReceipt {
