@@ -1,4 +1,18 @@
 //! Validation of the requests that change services.
+//!
+//! A service's record names its `current` revision, which is the operator's latest choice, and the
+//! `previous` one, which is the target of a manual rollback. An automatic rollback does not rewrite
+//! that record. The *effective* revision, which the service should run, can therefore differ from
+//! `current`.
+//!
+//! A service's id is derived from its name. A removed service of the same name, its *predecessor*,
+//! thus had the same id. Its revisions are recognized by their age.
+//!
+//! # Invariants
+//!
+//! - A service's record is always written together with its current revision.
+//! - The spec of a revision never changes. Only its registry credentials can be replaced.
+//! - A service is newer than all revisions of its predecessor.
 
 use super::canary::{check_running_tasks, check_stable_ports, required_feature};
 use super::ports::{assign_ports, check_cluster_ports};
@@ -10,9 +24,9 @@ use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use peer_crypto::Keyring;
 use peer_model::ids::{ClusterId, ObjectId, PublicId, ServiceId};
 use peer_model::limits::MAX_SERVICE_FILE_BYTES;
-use peer_model::object::{Object, ObjectKind};
+use peer_model::object::{FileRef, NetworkRef, Object, ObjectKind};
 use peer_model::record::{Hlc, Key, RevisionId, Value};
-use peer_model::rollout::RolloutState;
+use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::sealed::Sealed;
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{self, PublishedPort, ServiceSpec, SpecError, SwarmError};
@@ -30,7 +44,17 @@ pub struct ServiceValidator<'a> {
     specs: &'a SpecCache,
     members: &'a Members,
     keyring: &'a Keyring,
+    /// The result of [`ClusterState::check_can_seal`]. It matters only if a new value is sealed.
     can_seal: Result<(), RequestError>,
+}
+
+/// A requested spec in the form in which it is stored, with a placeholder for the environment.
+/// Specs and credentials are compared in this form.
+struct StoredSpec {
+    parsed: ServiceSpec,
+    json: String,
+    env: Option<Sealed>,
+    registry_auth: Option<Sealed>,
 }
 
 impl<'a> ServiceValidator<'a> {
@@ -55,15 +79,6 @@ impl<'a> ServiceValidator<'a> {
         }
     }
 
-    fn sealer(&self, service: ServiceId) -> RevisionSealer<'_> {
-        RevisionSealer {
-            service,
-            store: self.store,
-            keyring: self.keyring,
-            can_seal: &self.can_seal,
-        }
-    }
-
     /// Validates a new service.
     pub fn create(
         &mut self,
@@ -72,8 +87,11 @@ impl<'a> ServiceValidator<'a> {
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
         let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
-        warnings.extend(self.warn_of_missing_workers(&spec));
+        if let Some(warning) = self.warn_of_missing_workers(&spec) {
+            warnings.push(warning);
+        }
         let feature = required_feature(&spec);
+
         let id = ServiceId::from_name(self.cluster, &spec.name);
         if self.store.service(id).is_some() {
             return Err(RequestError::already_exists(
@@ -83,41 +101,74 @@ impl<'a> ServiceValidator<'a> {
         }
         self.check_references(&spec, None, None)?;
         let ports = self.assign_ports(id, &spec, &[])?;
-        let (spec_json, env) = self
-            .sealer(id)
-            .seal_spec(spec_json, &spec.task.container.env)?;
-        let auth = self.sealer(id).seal_auth(auth)?;
-        if env.is_some() {
-            // The placeholder must not push the spec over a limit.
-            spec::parse(&spec_json)?;
-        }
-        // A removed service of the same name had the same id, and its last tasks may still need its
-        // revisions. These revisions are recognized by their timestamps, so the new service must be
-        // newer than all of them.
-        let last = self.store.revisions(id).map(|r| r.id.hlc.wall()).max();
-        let created = last.map_or(now.wall, |last| now.wall.max(WallTime(last.0 + 1)));
-        let revision = self.new_revision(
-            id,
-            Now {
-                wall: created,
-                ..now
-            },
-        );
+        let new = self.seal(id, spec, spec_json, auth)?;
+
+        let created = self.creation_time(id, now.wall);
         let service = Service {
             id,
-            name: spec.name,
+            name: new.parsed.name.clone(),
             created,
             updated: now.wall,
-            current: revision,
+            current: self.new_revision(
+                id,
+                Now {
+                    wall: created,
+                    ..now
+                },
+            ),
             previous: None,
             before_last_write: None,
             rolled_back: false,
             ports,
         };
-        let record = current_revision(&service, spec_json, env, auth);
-        Ok(write_service(service, Some(record))
+        let revision = current_revision(&service, new);
+        Ok(write_service(service, Some(revision))
             .warn(warnings)
             .requiring(feature))
+    }
+
+    /// Returns the creation time of a new service. The last tasks of its predecessor may still need
+    /// their revisions, so the time is later than all of those.
+    fn creation_time(&self, id: ServiceId, now: WallTime) -> WallTime {
+        let times = self
+            .store
+            .revisions(id)
+            .map(|revision| revision.id.hlc.wall());
+        match times.max() {
+            Some(latest) => now.max(WallTime(latest.0 + 1)),
+            None => now,
+        }
+    }
+
+    /// Seals the environment and the credentials of a requested spec.
+    fn seal(
+        &self,
+        service: ServiceId,
+        spec: ServiceSpec,
+        spec_json: String,
+        auth: Option<String>,
+    ) -> Result<StoredSpec, RequestError> {
+        let sealer = RevisionSealer {
+            service,
+            store: self.store,
+            keyring: self.keyring,
+            can_seal: &self.can_seal,
+        };
+        let (json, env) = sealer.seal_spec(spec_json, &spec.task.container.env)?;
+
+        // Parsing again also checks that the placeholder has not pushed the spec over a limit.
+        let parsed = if env.is_some() {
+            spec::parse(&json)?
+        } else {
+            spec
+        };
+
+        Ok(StoredSpec {
+            parsed,
+            json,
+            env,
+            registry_auth: sealer.seal_auth(auth)?,
+        })
     }
 
     /// Validates a service update. `new_object` is an object that the same write creates.
@@ -131,148 +182,185 @@ impl<'a> ServiceValidator<'a> {
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
         let mut service = self.find(id, version)?;
-        let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
-        if spec.name != service.name {
-            let reason = format!(
-                "expected {}, found {}: create a new service instead",
-                service.name, spec.name
-            );
-            return Err(immutable_field(
-                "Name",
-                "renaming services is not supported",
-                &reason,
-            ));
-        }
         let effective = self.store.effective_revision(&service);
-        let current_spec = self.specs.get(effective).map(Arc::as_ref);
-        if let Some(current) = current_spec
-            && std::mem::discriminant(&current.mode) != std::mem::discriminant(&spec.mode)
-        {
-            let reason = "the mode cannot be changed: remove the service and create it again";
-            return Err(immutable_field(
-                "Mode",
-                "service mode change is not allowed",
-                reason,
-            ));
-        }
-        let unbound = current_spec
-            .and_then(|old| self.warn_of_ignored_binding(service.public_id(), old, &spec));
-        self.check_references(&spec, current_spec, new_object)?;
+        let old_spec = self.specs.get(effective).map(Arc::as_ref);
+
+        let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
+        check_immutable_fields(&service, old_spec, &spec)?;
+        self.check_references(&spec, old_spec, new_object)?;
         let ports = self.assign_ports(id, &spec, &self.specs.ports_of(&service, effective))?;
-        // From here on, specs and credentials are compared in their stored form.
-        let (spec_json, env) = self
-            .sealer(id)
-            .seal_spec(spec_json, &spec.task.container.env)?;
-        let spec = if env.is_some() {
-            spec::parse(&spec_json)?
-        } else {
-            spec
-        };
-        let auth = self.sealer(id).seal_auth(auth)?;
-        check_running_tasks(&service, &spec, self.store, self.specs)?;
+        let binding_warning =
+            old_spec.and_then(|old| self.warn_of_ignored_binding(service.public_id(), old, &spec));
+
+        let new = self.seal(id, spec, spec_json, auth)?;
+        let stable = self.stable_revision(&service);
+        check_running_tasks(&service, &new.parsed, self.store, self.specs)?;
         check_stable_ports(
             &service,
-            self.stable_revision(&service),
-            &spec,
+            stable,
+            &new.parsed,
             &ports,
             self.store,
             self.specs,
         )?;
+
+        // Do not repeat the warnings that were already reported for the old spec.
+        self.drop_known_warnings(&mut warnings, id, effective);
+        let old_lacked_workers =
+            old_spec.is_some_and(|old| self.warn_of_missing_workers(old).is_some());
+        if !old_lacked_workers && let Some(warning) = self.warn_of_missing_workers(&new.parsed) {
+            warnings.push(warning);
+        }
+        if let Some(warning) = binding_warning {
+            warnings.push(warning);
+        }
+
         service.ports = ports;
         service.before_last_write = Some(effective);
         service.updated = now.wall;
-        let old = self.store.revision(id, effective);
-        // Do not repeat warnings that were already reported for the previous spec.
-        let old_json = old
-            .filter(|_| !warnings.is_empty())
-            .and_then(|r| open_spec(r, self.keyring).ok());
-        if let Some(Ok((_, known))) = old_json.map(|json| spec::parse_with_warnings(&json)) {
-            let known: BTreeSet<String> =
-                known.into_iter().map(|warning| warning.message).collect();
-            warnings.retain(|warning| !known.contains(&warning.message));
+        Ok(self
+            .write_update(service, effective, new, now)
+            .warn(warnings))
+    }
+
+    /// Returns the write of a valid update from the revision `effective`. It has a new revision
+    /// only if the update needs one.
+    fn write_update(
+        &mut self,
+        mut service: Service,
+        effective: RevisionId,
+        mut new: StoredSpec,
+        now: Now,
+    ) -> ValidatedWrite {
+        let old = self.store.revision(service.id, effective);
+        if new.registry_auth.is_none() {
+            new.registry_auth = old.and_then(|old| old.registry_auth.clone());
         }
-        if current_spec.is_none_or(|current| self.warn_of_missing_workers(current).is_none()) {
-            warnings.extend(self.warn_of_missing_workers(&spec));
+
+        // The parsed specs are compared, because the docker CLI re-encodes the JSON that it read.
+        let is_same_spec = self.specs.get(effective).map(Arc::as_ref) == Some(&new.parsed);
+
+        // A new revision retries a failed update. It also runs a job again, as every update does in
+        // Swarm. In all other cases, an update may get by with the existing revision.
+        let runs_again = self.has_failed_update(&service) || new.parsed.mode.is_job();
+        if !runs_again && let Some(old) = old {
+            // An update that changes nothing keeps the rollback target.
+            let is_same_auth = old.registry_auth == new.registry_auth;
+            if is_same_auth && old.spec_json == new.json {
+                return self.rewrite_with_revision(service);
+            }
+
+            // New credentials alone create no revision, because they affect only future pulls.
+            if !is_same_auth && is_same_spec && effective == service.current {
+                let revision = Revision {
+                    registry_auth: new.registry_auth,
+                    ..old.clone()
+                };
+                return write_service(service, Some(revision));
+            }
         }
-        warnings.extend(unbound);
-        let auth = auth.or_else(|| old.and_then(|r| r.registry_auth.clone()));
-        let rollout = self.store.rollout(id).filter(|r| r.to == service.current);
-        let paused_or_rolled_back =
-            rollout.is_some_and(|r| r.state.is_paused() || r.state.is_rollback());
-        // A paused update never completed, so the rollback target is the revision that ran before
-        // that update.
-        let paused = rollout.filter(|r| r.state == RolloutState::Paused);
-        let last_working = paused
-            .and_then(|r| r.from)
-            .or_else(|| self.stable_revision(&service));
-        let last_working = last_working.filter(|from| self.store.revision(id, *from).is_some());
-        // A new revision retries a failed update. It also runs a job again, as every update does in Swarm.
-        let runs_again = paused_or_rolled_back || spec.mode.is_job();
-        // An update that changes nothing keeps the rollback target.
-        if !runs_again && old.is_some_and(|r| r.spec_json == spec_json && r.registry_auth == auth) {
-            return Ok(self.rewrite_with_revision(service).warn(warnings));
-        }
-        // New credentials alone create no revision, because they affect only future pulls. Compare
-        // parsed specs, because the docker CLI re-encodes the JSON that it read.
-        let old = old.cloned();
-        if let Some(old) = old
-            .filter(|old| !runs_again && effective == service.current && old.registry_auth != auth)
-            && current_spec == Some(&spec)
-        {
-            let record = Revision {
-                registry_auth: auth,
-                ..old
-            };
-            return Ok(write_service(service, Some(record)).warn(warnings));
-        }
-        // Retrying a paused update with the same spec also keeps the rollback target, so a rollback
-        // skips both attempts.
-        let is_retry = current_spec == Some(&spec);
-        let revision = self.new_revision(id, now);
-        service.previous = last_working
-            .or(service.previous.filter(|_| is_retry))
-            .or(Some(effective));
-        service.current = revision;
+
+        service.previous = Some(self.rollback_target(&service, effective, is_same_spec));
+        service.current = self.new_revision(service.id, now);
         service.rolled_back = false;
-        let record = current_revision(&service, spec_json, env, auth);
-        Ok(write_service(service, Some(record))
-            .warn(warnings)
-            .requiring(required_feature(&spec)))
+
+        let feature = required_feature(&new.parsed);
+        let revision = current_revision(&service, new);
+        write_service(service, Some(revision)).requiring(feature)
+    }
+
+    /// Returns the rollout of the service's current revision, if it has started.
+    fn current_rollout(&self, service: &Service) -> Option<&Rollout> {
+        let rollout = self.store.rollout(service.id)?;
+        (rollout.to == service.current).then_some(rollout)
+    }
+
+    /// Returns true if the rollout of the current revision was paused or rolled back.
+    fn has_failed_update(&self, service: &Service) -> bool {
+        self.current_rollout(service)
+            .is_some_and(|rollout| rollout.state.is_paused() || rollout.state.is_rollback())
+    }
+
+    /// Returns the revision to which a rollback returns after an update from `effective`.
+    fn rollback_target(
+        &self,
+        service: &Service,
+        effective: RevisionId,
+        is_same_spec: bool,
+    ) -> RevisionId {
+        // A paused update or a canary release never completed, so the target is the revision that
+        // ran before it.
+        let before_pause = self
+            .current_rollout(service)
+            .filter(|rollout| rollout.state == RolloutState::Paused)
+            .and_then(|rollout| rollout.from);
+        if let Some(last_working) = before_pause.or_else(|| self.stable_revision(service))
+            && self.store.revision(service.id, last_working).is_some()
+        {
+            return last_working;
+        }
+
+        // A retry with the same spec keeps the target, so that a rollback skips both attempts.
+        if is_same_spec && let Some(previous) = service.previous {
+            return previous;
+        }
+
+        effective
     }
 
     /// Returns the stable revision of a canary release that is in its steps. It is the rollback
     /// target, even if the service was scaled or updated again since the release began.
     fn stable_revision(&self, service: &Service) -> Option<RevisionId> {
-        let rollout = self
-            .store
-            .rollout(service.id)
-            .filter(|r| r.active_canary().is_some() && !service.rolled_back)?;
+        let rollout = self.store.rollout(service.id)?;
+        if rollout.active_canary().is_none() || service.rolled_back {
+            return None;
+        }
+
         rollout
             .from
             .filter(|from| !service.is_revision_of_predecessor(*from))
     }
 
+    /// Removes those `warnings` that the spec of the revision `old` causes too.
+    fn drop_known_warnings(
+        &self,
+        warnings: &mut Vec<Warning>,
+        service: ServiceId,
+        old: RevisionId,
+    ) {
+        if warnings.is_empty() {
+            return;
+        }
+
+        if let Some(revision) = self.store.revision(service, old)
+            && let Ok(json) = open_spec(revision, self.keyring)
+            && let Ok((_, known)) = spec::parse_with_warnings(&json)
+        {
+            let known: BTreeSet<String> =
+                known.into_iter().map(|warning| warning.message).collect();
+            warnings.retain(|warning| !known.contains(&warning.message));
+        }
+    }
+
     /// Returns a warning if the spec requires a worker, but the cluster has none.
     fn warn_of_missing_workers(&self, spec: &ServiceSpec) -> Option<Warning> {
-        let requires_worker = |constraint: &&spec::Constraint| {
-            constraint.attribute == spec::NodeAttribute::Role
-                && constraint.value.eq_ignore_ascii_case("worker") == constraint.equal
-        };
-        let constraint = spec
-            .task
-            .placement
-            .constraints
+        if self.members.detector.worker_count() > 0 {
+            return None;
+        }
+
+        let constraints = &spec.task.placement.constraints;
+        let constraint = constraints
             .iter()
-            .find(requires_worker)?;
+            .find(|constraint| requires_worker(constraint))?;
         let reason = format!(
-            "the cluster has no workers, so {constraint} matches all nodes; the tasks move when the first worker joins"
+            "the cluster has no workers, so {constraint} matches all nodes; the tasks move when \
+             the first worker joins"
         );
-        let warning = Warning::for_field(
+        Some(Warning::for_field(
             WarningCode::NoEffect,
             "TaskTemplate.Placement.Constraints",
             &reason,
-        );
-        (self.members.detector.worker_count() == 0).then_some(warning)
+        ))
     }
 
     /// Returns a warning if the number of replicas in `new` makes the tasks ignore a binding.
@@ -282,17 +370,24 @@ impl<'a> ServiceValidator<'a> {
         old: &ServiceSpec,
         new: &ServiceSpec,
     ) -> Option<Warning> {
-        let claims = |current| new.volume_claims(current, id, Slot::Replica(1));
-        let kept = claims(new);
-        let mut dropped = claims(old)
+        if new.mode == old.mode {
+            return None;
+        }
+
+        // Compare the volumes that the first replica claims under the old and the new mode.
+        let old_claims = new.volume_claims(old, id, Slot::Replica(1));
+        let new_claims = new.volume_claims(new, id, Slot::Replica(1));
+        let binding = old_claims
             .into_iter()
-            .filter(|claim| !kept.contains(claim));
-        let binding = dropped
-            .find_map(|claim| self.store.volume(&claim.name))
-            .filter(|_| new.mode != old.mode)?;
-        let (name, node) = (&binding.name, self.store.hostname(binding.node));
+            .filter(|claim| !new_claims.contains(claim))
+            .find_map(|claim| self.store.volume(&claim.name))?;
+
+        let name = &binding.name;
+        let node = self.store.hostname(binding.node);
         let reason = format!(
-            "volume {name} is on {node}, but several replicas are not bound to it, so a task on another node uses other data: to give each replica its own bound volume, add {{{{.Task.Slot}}}} to the volume's name"
+            "volume {name} is on {node}, but several replicas are not bound to it, so a task on \
+             another node uses other data: to give each replica its own bound volume, add \
+             {{{{.Task.Slot}}}} to the volume's name"
         );
         Some(Warning::for_field(WarningCode::General, "Mode", &reason))
     }
@@ -307,46 +402,32 @@ impl<'a> ServiceValidator<'a> {
     ) -> Result<ValidatedWrite, RequestError> {
         let mut service = self.find(id, version)?;
         let effective = self.store.effective_revision(&service);
-        let target = match to {
-            Some(to) => to,
-            None => {
-                let previous = self.stable_revision(&service).or(service.previous);
-                previous
-                    .filter(|p| *p != effective)
-                    .ok_or_else(|| no_previous_spec(&service.name))?
-            }
-        };
-        // The spec may still be cached although its record was deleted.
-        let is_available = self.store.revision(id, target).is_some()
-            && !service.is_revision_of_predecessor(target);
-        let Some(spec) = self
-            .specs
-            .get(target)
-            .map(Arc::as_ref)
-            .filter(|_| is_available)
-        else {
+        let old_spec = self.specs.get(effective).map(Arc::as_ref);
+
+        let previous = self.stable_revision(&service).or(service.previous);
+        let Some(target) = to.or(previous.filter(|previous| *previous != effective)) else {
             return Err(no_previous_spec(&service.name));
         };
-        let current_spec = self.specs.get(effective).map(Arc::as_ref);
-        self.check_references(spec, current_spec, None)?;
+        let Some(spec) = self.restorable_spec(&service, target) else {
+            return Err(no_previous_spec(&service.name));
+        };
+        self.check_references(spec, old_spec, None)?;
+
         service.ports = self.assign_ports(id, spec, &self.specs.ports_of(&service, effective))?;
         service.before_last_write = Some(effective);
-        // Docker's rollback after an update that changed nothing also changes nothing.
-        if current_spec != Some(spec) {
-            service.previous = Some(effective);
-        }
         service.rolled_back = true;
         service.updated = now.wall;
-        // Two cases need a new revision. The first is a job, because each revision is one run. The
-        // second is a return to the revision that an automatic rollback rejected. That revision is
-        // still `current`, so it needs a new id to start a rollout with its own failure count.
-        let needs_new_revision =
-            spec.mode.is_job() || target == service.current && target != effective;
-        if let Some(old) = self
-            .store
-            .revision(id, target)
-            .filter(|_| needs_new_revision)
-            .cloned()
+
+        // Docker's rollback after an update that changed nothing also changes nothing.
+        if old_spec != Some(spec) {
+            service.previous = Some(effective);
+        }
+
+        // A revision that an automatic rollback has rejected is still `current`. It needs a new id
+        // to start a rollout with its own failure count. So does a job, whose revision is one run.
+        let was_rejected = target == service.current && target != effective;
+        if (was_rejected || spec.mode.is_job())
+            && let Some(old) = self.store.revision(id, target).cloned()
         {
             let revision = Revision {
                 id: self.new_revision(id, now),
@@ -356,17 +437,28 @@ impl<'a> ServiceValidator<'a> {
             service.current = revision.id;
             return Ok(write_service(service, Some(revision)));
         }
+
         service.current = target;
         Ok(self.rewrite_with_revision(service))
+    }
+
+    /// Returns the spec of `revision`, if the service can return to that revision.
+    fn restorable_spec(&self, service: &Service, revision: RevisionId) -> Option<&'a ServiceSpec> {
+        // The spec may still be cached although its record was deleted.
+        self.store.revision(service.id, revision)?;
+        if service.is_revision_of_predecessor(revision) {
+            return None;
+        }
+
+        self.specs.get(revision).map(Arc::as_ref)
     }
 
     /// Validates the removal of a service.
     pub fn remove(&self, id: ServiceId) -> Result<ValidatedWrite, RequestError> {
         let service = self.find(id, None)?;
-        Ok(ValidatedWrite::new(
+        Ok(ValidatedWrite::delete(
             service.public_id(),
             Key::Service(id),
-            vec![(Key::Service(id), None)],
         ))
     }
 
@@ -378,27 +470,18 @@ impl<'a> ServiceValidator<'a> {
         object: &Object,
         now: Now,
     ) -> Result<(Changes, Vec<Warning>), RequestError> {
-        let (mut changes, mut warnings) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut warnings = Vec::new();
+
         let services: Vec<Service> = self.store.services().cloned().collect();
-        let uses_old = |spec: &ServiceSpec| {
-            spec.task
-                .container
-                .files
-                .iter()
-                .any(|f| f.kind == object.kind && old.contains(&f.id.object()))
-        };
         for service in services {
-            if self
+            let stable_spec = self
                 .stable_revision(&service)
-                .and_then(|id| self.specs.get(id))
-                .is_some_and(|spec| uses_old(spec))
-            {
-                let message = format!(
-                    "service {} has a canary release in progress, and its stable revision does not use {}: if the release is aborted or rolled back, update the service to that version",
-                    service.name, object.name
-                );
-                warnings.push(Warning::new(WarningCode::General, message));
+                .and_then(|id| self.specs.get(id));
+            if stable_spec.is_some_and(|spec| uses_file(spec, object.kind, old)) {
+                warnings.push(stable_revision_warning(&service, object));
             }
+
             let effective = self.store.effective_revision(&service);
             let Some(spec) = self.specs.get(effective) else {
                 continue;
@@ -406,78 +489,85 @@ impl<'a> ServiceValidator<'a> {
             let Some(revision) = self.store.revision(service.id, effective) else {
                 continue;
             };
-            if !uses_old(spec) {
+            if !uses_file(spec, object.kind, old) {
                 continue;
             }
+
+            // A new revision would run the job again.
             if spec.mode.is_job() {
-                // A new revision would run the job again.
-                let (job, name) = (&service.name, &object.name);
-                let message =
-                    format!("job {job} was not changed: update it to run it again with {name}");
-                warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
+                warnings.push(job_warning(&service, object));
                 continue;
             }
+
             let spec_json = spec::with_replaced_file_refs(
                 &open_spec(revision, self.keyring)?,
                 object.kind,
                 old,
                 (object.public_id(), &object.name),
             );
-            let write = self.update(
-                service.id,
-                None,
-                spec_json,
-                None,
-                Some(object.public_id()),
-                now,
-            )?;
+            let new_object = Some(object.public_id());
+            let write = self.update(service.id, None, spec_json, None, new_object, now)?;
             changes.extend(write.changes);
             warnings.extend(write.warnings);
         }
+
         warnings.sort_by(|a, b| a.message.cmp(&b.message));
         warnings.dedup();
         Ok((changes, warnings))
     }
 
-    /// Returns the names of the services that use the object. As in Swarm, a secret or config is
-    /// free as soon as no spec refers to it, but a network is in use while a task may need it.
-    /// The stable revision of a canary release counts as a spec, because it still gets new tasks.
+    /// Returns the names of the services that use the object.
     pub fn services_using(&self, object: &Object) -> Vec<String> {
-        let uses_object = |service: &&Service| {
-            let mut revisions = BTreeSet::from([self.store.effective_revision(service)]);
-            revisions.extend(self.stable_revision(service));
-            if object.kind == ObjectKind::Network {
-                let live_tasks = self
-                    .store
-                    .tasks_of(service.id)
-                    .filter(|t| t.desired.is_live());
-                revisions.extend(live_tasks.map(|t| t.revision).chain([service.current]));
-                // A failing rollout would return to this revision.
-                let rollout = self
-                    .store
-                    .rollout(service.id)
-                    .filter(|r| r.to == service.current);
-                revisions.extend(
-                    rollout
-                        .filter(|r| r.state.is_active() || r.state.is_paused())
-                        .and_then(|r| r.from),
-                );
-            }
-            let (specs, resolver) = (
-                revisions.into_iter().filter_map(|id| self.specs.get(id)),
-                Resolver::new(self.cluster, self.store),
-            );
-            specs
-                .flat_map(|spec| resolver.objects(spec))
-                .any(|used| used == (object.kind, object.id))
-        };
         self.store
             .services()
-            .filter(uses_object)
+            .filter(|service| self.uses_object(service, object))
             .map(|service| service.name.clone())
             .collect()
     }
 
+    fn uses_object(&self, service: &Service, object: &Object) -> bool {
+        let resolver = Resolver::new(self.cluster, self.store);
+        self.revisions_in_use(service, object.kind)
+            .into_iter()
+            .filter_map(|id| self.specs.get(id))
+            .flat_map(|spec| resolver.objects(spec))
+            .any(|used| used == (object.kind, object.id))
+    }
+
+    /// Returns the revisions of a service whose objects of `kind` must not be removed.
+    fn revisions_in_use(&self, service: &Service, kind: ObjectKind) -> BTreeSet<RevisionId> {
+        let mut revisions = BTreeSet::from([self.store.effective_revision(service)]);
+
+        // The stable revision of a canary release still gets new tasks.
+        if let Some(stable) = self.stable_revision(service) {
+            revisions.insert(stable);
+        }
+
+        // As in Swarm, a secret or config is free as soon as no spec refers to it, but a network is
+        // in use while a task may need it.
+        if kind != ObjectKind::Network {
+            return revisions;
+        }
+
+        revisions.insert(service.current);
+        for task in self.store.tasks_of(service.id) {
+            if task.desired.is_live() {
+                revisions.insert(task.revision);
+            }
+        }
+
+        // An unfinished rollout may still return to the revision that it started from.
+        if let Some(rollout) = self.current_rollout(service)
+            && (rollout.state.is_active() || rollout.state.is_paused())
+            && let Some(from) = rollout.from
+        {
+            revisions.insert(from);
+        }
+        revisions
+    }
+
+    /// Validates the spec's ports, and returns them with their numbers. `previous` are the ports
+    /// that the service publishes now.
     fn assign_ports(
         &self,
         id: ServiceId,
@@ -499,22 +589,19 @@ impl<'a> ServiceValidator<'a> {
     /// Checks that every object in the spec exists, and that the files are not too large together.
     /// `new_object` is an object that the same write creates.
     ///
-    /// The id of a removed object does not refer to a new object of the same name, unless the
-    /// `current` spec already has that id. This happens if the object lost to a concurrent creation.
+    /// The id of a removed object does not refer to a new object of the same name. The exception is
+    /// an id that the `old` spec already has, because its object may have lost to a concurrent
+    /// creation.
     fn check_references(
         &self,
         spec: &ServiceSpec,
-        current: Option<&ServiceSpec>,
+        old: Option<&ServiceSpec>,
         new_object: Option<PublicId>,
     ) -> Result<(), RequestError> {
-        let current = current.map(|spec| &spec.task.container);
-        for file in &spec.task.container.files {
-            let is_known = current
-                .is_some_and(|current| current.files.iter().any(|known| known.id == file.id));
-            let object = self.store.object(file.kind, file.id.object());
-            if new_object != Some(file.id)
-                && !object.is_some_and(|object| is_known || object.public_id() == file.id)
-            {
+        let container = &spec.task.container;
+
+        for file in &container.files {
+            if new_object != Some(file.id) && !self.file_exists(file, old) {
                 return Err(RequestError::ReferenceNotFound {
                     kind: file.kind,
                     name: file.name.clone(),
@@ -522,34 +609,10 @@ impl<'a> ServiceValidator<'a> {
                 });
             }
         }
-        let files = spec
-            .task
-            .container
-            .files
-            .iter()
-            .filter_map(|file| self.store.object(file.kind, file.id.object()));
-        let bytes: usize = files.map(Object::content_len).sum();
-        if bytes > MAX_SERVICE_FILE_BYTES {
-            let reason = format!(
-                "the secrets and configs have {bytes} bytes, more than the {MAX_SERVICE_FILE_BYTES} allowed"
-            );
-            return Err(RequestError::invalid_field(
-                "TaskTemplate.ContainerSpec",
-                reason,
-            ));
-        }
-        for network in &spec.task.container.networks {
-            let target = &network.target;
-            let is_known = current.is_some_and(|current| {
-                current.networks.iter().any(|known| known.target == *target)
-            });
-            let is_meant = |object: &Object| {
-                object.name == *target || object.public_id().to_string() == *target
-            };
-            if !Resolver::new(self.cluster, self.store)
-                .network(network)
-                .is_some_and(|o| is_known || is_meant(o))
-            {
+        self.check_total_size(&container.files)?;
+
+        for network in &container.networks {
+            if !self.network_exists(network, old) {
                 return Err(RequestError::not_found(
                     ObjectKind::Network,
                     &network.target,
@@ -559,6 +622,50 @@ impl<'a> ServiceValidator<'a> {
         Ok(())
     }
 
+    fn file_exists(&self, file: &FileRef, old: Option<&ServiceSpec>) -> bool {
+        let Some(object) = self.store.object(file.kind, file.id.object()) else {
+            return false;
+        };
+
+        let mut old_files = old.into_iter().flat_map(|old| &old.task.container.files);
+        object.public_id() == file.id || old_files.any(|known| known.id == file.id)
+    }
+
+    fn network_exists(&self, network: &NetworkRef, old: Option<&ServiceSpec>) -> bool {
+        let resolver = Resolver::new(self.cluster, self.store);
+        let Some(object) = resolver.network(network) else {
+            return false;
+        };
+
+        let target = &network.target;
+        if object.name == *target || object.public_id().to_string() == *target {
+            return true;
+        }
+
+        let mut old_networks = old.into_iter().flat_map(|old| &old.task.container.networks);
+        old_networks.any(|known| known.target == *target)
+    }
+
+    fn check_total_size(&self, files: &[FileRef]) -> Result<(), RequestError> {
+        let bytes: usize = files
+            .iter()
+            .filter_map(|file| self.store.object(file.kind, file.id.object()))
+            .map(Object::content_len)
+            .sum();
+        if bytes <= MAX_SERVICE_FILE_BYTES {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "the secrets and configs have {bytes} bytes, more than the {MAX_SERVICE_FILE_BYTES} \
+             allowed"
+        );
+        Err(RequestError::invalid_field(
+            "TaskTemplate.ContainerSpec",
+            reason,
+        ))
+    }
+
     /// Returns a write of the service together with its existing revision. If this write overrides
     /// a concurrent removal of the service, the revision must survive too.
     fn rewrite_with_revision(&self, service: Service) -> ValidatedWrite {
@@ -566,43 +673,111 @@ impl<'a> ServiceValidator<'a> {
         write_service(service, revision)
     }
 
+    /// Returns an existing service. Fails if `version` is given and is not the stored version.
     fn find(&self, id: ServiceId, version: Option<Hlc>) -> Result<Service, RequestError> {
-        let service = self
-            .store
-            .service(id)
-            .ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
+        let Some(service) = self.store.service(id) else {
+            return Err(RequestError::not_found(ResourceKind::Service, id));
+        };
         if version.is_some() && version != self.store.index(&Key::Service(id)) {
             return Err(RequestError::OutOfSequence);
         }
+
         Ok(service.clone())
     }
 
+    /// Allocates the id of a new revision. The counter of its timestamp is the revision's number.
     fn new_revision(&mut self, service: ServiceId, now: Now) -> RevisionId {
-        // A new service does not continue the numbering of a removed service of the same name.
-        let is_own = |r: &&Revision| {
-            self.store
-                .service(service)
-                .is_some_and(|s| !s.is_revision_of_predecessor(r.id))
-        };
-        let used_numbers: Vec<u16> = self
-            .store
-            .revisions(service)
-            .filter(is_own)
-            .map(|r| r.id.number())
-            .collect();
-        let mut number = used_numbers
-            .last()
-            .copied()
-            .unwrap_or_default()
-            .wrapping_add(1);
+        let used_numbers = self.revision_numbers(service);
+
+        // The numbers wrap around, and start at 1.
+        let mut number = used_numbers.last().copied().unwrap_or(0).wrapping_add(1);
         while number == 0 || used_numbers.contains(&number) {
             number = number.wrapping_add(1);
         }
+
         RevisionId {
             hlc: self.store.next_timestamp_with_counter(number, now),
             author: self.members.me(),
         }
     }
+
+    /// Returns the numbers of a service's revisions, oldest first. A service does not continue the
+    /// numbering of its predecessor.
+    fn revision_numbers(&self, id: ServiceId) -> Vec<u16> {
+        let Some(service) = self.store.service(id) else {
+            return Vec::new();
+        };
+
+        self.store
+            .revisions(id)
+            .filter(|revision| !service.is_revision_of_predecessor(revision.id))
+            .map(|revision| revision.id.number())
+            .collect()
+    }
+}
+
+/// Checks that an update keeps the service's name and its kind of mode.
+fn check_immutable_fields(
+    service: &Service,
+    old: Option<&ServiceSpec>,
+    new: &ServiceSpec,
+) -> Result<(), RequestError> {
+    if new.name != service.name {
+        let reason = format!(
+            "expected {}, found {}: create a new service instead",
+            service.name, new.name
+        );
+        return Err(immutable_field(
+            "Name",
+            "renaming services is not supported",
+            &reason,
+        ));
+    }
+
+    // Only the variant is fixed. The number of replicas may change.
+    if let Some(old) = old
+        && std::mem::discriminant(&old.mode) != std::mem::discriminant(&new.mode)
+    {
+        let reason = "the mode cannot be changed: remove the service and create it again";
+        return Err(immutable_field(
+            "Mode",
+            "service mode change is not allowed",
+            reason,
+        ));
+    }
+
+    Ok(())
+}
+
+/// Returns true for `node.role == worker`, and for `node.role != ` any other role.
+fn requires_worker(constraint: &spec::Constraint) -> bool {
+    let names_worker = constraint.value.eq_ignore_ascii_case("worker");
+    constraint.attribute == spec::NodeAttribute::Role && names_worker == constraint.equal
+}
+
+/// Returns true if the spec mounts one of the secrets or configs `ids`.
+fn uses_file(spec: &ServiceSpec, kind: ObjectKind, ids: &BTreeSet<ObjectId>) -> bool {
+    let mut files = spec.task.container.files.iter();
+    files.any(|file| file.kind == kind && ids.contains(&file.id.object()))
+}
+
+/// Returns the warning that the stable revision of a canary release was not switched to `object`.
+fn stable_revision_warning(service: &Service, object: &Object) -> Warning {
+    let message = format!(
+        "service {} has a canary release in progress, and its stable revision does not use {}: if \
+         the release is aborted or rolled back, update the service to that version",
+        service.name, object.name
+    );
+    Warning::new(WarningCode::General, message)
+}
+
+/// Returns the warning that a job was not switched to `object`.
+fn job_warning(job: &Service, object: &Object) -> Warning {
+    let message = format!(
+        "job {} was not changed: update it to run it again with {}",
+        job.name, object.name
+    );
+    Warning::new(WarningCode::JobNotUpdated, message)
 }
 
 /// Returns the error for a change of a field that is fixed when the service is created.
@@ -619,30 +794,31 @@ fn no_previous_spec(name: &str) -> RequestError {
 }
 
 /// Returns the record of a revision that was just made the service's current one.
-fn current_revision(
-    service: &Service,
-    spec_json: String,
-    env: Option<Sealed>,
-    registry_auth: Option<Sealed>,
-) -> Revision {
-    let (id, service_public_id, created) = (service.current, service.public_id(), service.updated);
+fn current_revision(service: &Service, spec: StoredSpec) -> Revision {
     Revision {
         service: service.id,
-        service_public_id,
-        id,
-        spec_json,
-        env,
-        registry_auth,
-        created,
+        service_public_id: service.public_id(),
+        id: service.current,
+        spec_json: spec.json,
+        env: spec.env,
+        registry_auth: spec.registry_auth,
+        created: service.updated,
         author: None,
     }
 }
 
+/// Returns the write of a service. The revision comes first in the log, so a node that has the
+/// service also has its spec.
 fn write_service(service: Service, revision: Option<Revision>) -> ValidatedWrite {
-    let (id, key) = (service.public_id(), Key::Service(service.id));
-    let revision = revision.map(|r| (Key::Revision(r.service, r.id), Some(Value::Revision(r))));
-    let changes = revision
-        .into_iter()
-        .chain([(key.clone(), Some(Value::Service(service)))]);
-    ValidatedWrite::new(id, key, changes.collect())
+    let id = service.public_id();
+    let key = Key::Service(service.id);
+
+    let mut changes = Vec::new();
+    if let Some(revision) = revision {
+        let revision_key = Key::Revision(revision.service, revision.id);
+        changes.push((revision_key, Some(Value::Revision(revision))));
+    }
+    changes.push((key.clone(), Some(Value::Service(service))));
+
+    ValidatedWrite::new(id, key, changes)
 }
