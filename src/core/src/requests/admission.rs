@@ -1,11 +1,16 @@
 //! Validation of join tokens, and of the requests that admit nodes.
 //!
-//! Only a leader that has caught up admits nodes. It has every acknowledged revocation, so an
-//! outdated or partitioned node cannot be used to join with an invalid token.
-//!
 //! There are two kinds of token. An *issued* token has a record. A *standing* token, which Docker's
-//! API shows, is derived from the current cluster key. A removed full node knows that key, so
-//! standing tokens are refused from the removal until the key has been replaced.
+//! API shows, is derived from the current cluster key.
+//!
+//! # Invariants
+//!
+//! - Only a leader that has caught up admits nodes. It has every acknowledged revocation, so an
+//!   outdated or partitioned node cannot be used to join with an invalid token.
+//! - A token with a use limit admits a node only after that use was counted.
+//! - Standing tokens are refused while a key rotation is due, because a removed full node can
+//!   derive them from the current key.
+//! - The id of a removed node is never admitted again.
 
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
@@ -48,8 +53,10 @@ pub fn create_token(
     if max_uses.is_some_and(|uses| !(1..=MAX_TOKEN_USES).contains(&uses)) {
         return Err(AdmissionError::InvalidUseLimit.into());
     }
+
     let generation = settings(cluster)?.token_generations.of(role);
-    let (public_key, server_key) = (secret.public_key(cluster.id), secret.server_key(cluster.id));
+    let public_key = secret.public_key(cluster.id);
+    let server_key = secret.server_key(cluster.id);
     Ok(write_token(JoinToken {
         public_key,
         server_key: cluster.seal(&seal_context(&public_key), &server_key.0)?,
@@ -81,26 +88,21 @@ pub fn rotate_tokens(
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
     let old = settings(cluster)?;
-    Ok(write_settings(
-        ClusterSettings {
-            token_generations: old.token_generations.rotated(roles),
-            ..old.clone()
-        },
-        cluster,
-    ))
+    let new = ClusterSettings {
+        token_generations: old.token_generations.rotated(roles),
+        ..old.clone()
+    };
+    Ok(write_settings(new, cluster))
 }
 
 /// Returns the write that makes every node replace its signing key.
 pub fn rotate_node_keys(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     let old = settings(cluster)?;
-    let node_key_generation = old.node_key_generation.saturating_add(1);
-    Ok(write_settings(
-        ClusterSettings {
-            node_key_generation,
-            ..old.clone()
-        },
-        cluster,
-    ))
+    let new = ClusterSettings {
+        node_key_generation: old.node_key_generation.saturating_add(1),
+        ..old.clone()
+    };
+    Ok(write_settings(new, cluster))
 }
 
 /// Validates a use of a token that has a limit.
@@ -111,8 +113,11 @@ pub fn use_token(
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
     let valid = check_token(public_key, node, cluster, now.wall)?;
-    let token = issued_token(public_key, cluster).filter(|_| valid.is_limited);
-    let mut token = token.ok_or(AdmissionError::UnknownToken)?.clone();
+    let mut token = match issued_token(public_key, cluster) {
+        Some(token) if valid.is_limited => token.clone(),
+        _ => return Err(AdmissionError::UnknownToken.into()),
+    };
+
     token.used_by.insert(node);
     Ok(write_token(token))
 }
@@ -123,62 +128,69 @@ pub fn admit(
     cluster: &ClusterState,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
-    let Candidate {
-        node,
-        keys,
-        token,
-        hostname,
-        source,
-        protocol,
-        availability,
-    } = candidate;
-    let ValidToken {
-        role, is_limited, ..
-    } = check_token(&token, node, cluster, now.wall)?;
-    protocol.check_minimum(cluster.store.min_protocol())?;
-    if is_limited
-        && !issued_token(&token, cluster).is_some_and(|token| token.used_by.contains(&node))
-    {
+    let node = candidate.node;
+    let token = check_token(&candidate.token, node, cluster, now.wall)?;
+    candidate
+        .protocol
+        .check_minimum(cluster.store.min_protocol())?;
+    if token.is_limited && !is_use_counted(&candidate.token, node, cluster) {
         return Err(RequestError::OutOfSequence);
     }
-    let (store, token) = (&cluster.store, Some(TokenId::from_key(&token)));
-    let is_other_node = |old: &Admission| (old.keys, old.token, old.role) != (keys, token, role);
-    if cluster.members.is_removed(node)
-        || store.description(node).is_some()
-        || store.admission(node).is_some_and(is_other_node)
-    {
-        return Err(AdmissionError::NodeIdInUse(node).into());
-    }
-    if store
-        .admissions()
-        .filter(|other| !cluster.members.is_removed(other.node))
-        .count()
-        >= MAX_MEMBERS
-    {
-        return Err(AdmissionError::ClusterFull.into());
-    }
-    let (admitted_by, source) = (cluster.me(), Some(source));
+
     let admission = Admission {
         node,
-        role,
-        keys,
-        hostname,
-        admitted_by,
-        token,
-        source,
+        role: token.role,
+        keys: candidate.keys,
+        hostname: candidate.hostname,
+        admitted_by: cluster.me(),
+        token: Some(TokenId::from_key(&candidate.token)),
+        source: Some(candidate.source),
         admitted: now.wall,
     };
+    if is_id_in_use(&admission, cluster) {
+        return Err(AdmissionError::NodeIdInUse(node).into());
+    }
+    if member_count(cluster) >= MAX_MEMBERS {
+        return Err(AdmissionError::ClusterFull.into());
+    }
+
+    // A full node writes its own spec when it starts. A worker is not permitted to.
     let mut changes = vec![(Key::Admission(node), Some(Value::Admission(admission)))];
-    if role == Role::Worker {
-        changes.push((
-            Key::NodeSpec(node),
-            Some(Value::NodeSpec(NodeSpec {
-                availability,
-                ..NodeSpec::new(node)
-            })),
-        ));
+    if token.role == Role::Worker {
+        let spec = NodeSpec {
+            availability: candidate.availability,
+            ..NodeSpec::new(node)
+        };
+        changes.push((Key::NodeSpec(node), Some(Value::NodeSpec(spec))));
     }
     Ok(ValidatedWrite::new(node, Key::Admission(node), changes))
+}
+
+/// Returns true if the issued token's record lists `node` among its users.
+fn is_use_counted(public_key: &PublicKey, node: NodeId, cluster: &ClusterState) -> bool {
+    issued_token(public_key, cluster).is_some_and(|token| token.used_by.contains(&node))
+}
+
+/// Returns true if the id in a `new` admission belongs to a node that was removed, that has
+/// started, or that was admitted differently. Until it starts, a node may repeat its join.
+fn is_id_in_use(new: &Admission, cluster: &ClusterState) -> bool {
+    if cluster.members.is_removed(new.node) || cluster.store.description(new.node).is_some() {
+        return true;
+    }
+
+    let Some(old) = cluster.store.admission(new.node) else {
+        return false;
+    };
+    let is_repetition = old.keys == new.keys && old.token == new.token && old.role == new.role;
+    !is_repetition
+}
+
+/// Returns the number of admitted nodes that have not been removed.
+fn member_count(cluster: &ClusterState) -> usize {
+    let admissions = cluster.store.admissions();
+    admissions
+        .filter(|admission| !cluster.members.is_removed(admission.node))
+        .count()
 }
 
 /// Checks that the token with this public key can admit `node`.
@@ -188,26 +200,43 @@ pub fn check_token(
     cluster: &ClusterState,
     now: WallTime,
 ) -> Result<ValidToken, RequestError> {
-    if let Some(token) = issued_token(public_key, cluster) {
-        match token.state(settings(cluster)?.token_generations, now) {
-            TokenState::Valid => {}
-            TokenState::UsedUp if token.used_by.contains(&node) => {}
-            state => return Err(AdmissionError::InvalidToken(state).into()),
-        }
-        let opened = cluster
-            .keys
-            .keyring()
-            .open(&seal_context(public_key), &token.server_key);
-        let server_key = opened
-            .ok()
-            .and_then(|bytes| bytes.try_into().ok())
-            .ok_or(AdmissionError::KeyUnavailable)?;
-        return Ok(ValidToken {
-            role: token.role,
-            server_key: ServerKey(server_key),
-            is_limited: token.max_uses.is_some(),
-        });
+    match issued_token(public_key, cluster) {
+        Some(token) => check_issued_token(token, node, cluster, now),
+        None => check_standing_token(public_key, cluster),
     }
+}
+
+fn check_issued_token(
+    token: &JoinToken,
+    node: NodeId,
+    cluster: &ClusterState,
+    now: WallTime,
+) -> Result<ValidToken, RequestError> {
+    match token.state(settings(cluster)?.token_generations, now) {
+        TokenState::Valid => {}
+        // The node's own use is counted before its admission, and may have been the last one.
+        TokenState::UsedUp if token.used_by.contains(&node) => {}
+        state => return Err(AdmissionError::InvalidToken(state).into()),
+    }
+
+    let context = seal_context(&token.public_key);
+    let opened = cluster.keys.keyring().open(&context, &token.server_key);
+    let server_key = opened
+        .ok()
+        .and_then(|bytes| bytes.try_into().ok())
+        .ok_or(AdmissionError::KeyUnavailable)?;
+
+    Ok(ValidToken {
+        role: token.role,
+        server_key: ServerKey(server_key),
+        is_limited: token.max_uses.is_some(),
+    })
+}
+
+fn check_standing_token(
+    public_key: &PublicKey,
+    cluster: &ClusterState,
+) -> Result<ValidToken, RequestError> {
     for role in [Role::Full, Role::Worker] {
         let secret = standing_token(role, cluster)?;
         if secret.public_key(cluster.id) == *public_key {
@@ -218,28 +247,28 @@ pub fn check_token(
             });
         }
     }
+
     Err(AdmissionError::UnknownToken.into())
 }
 
 /// Returns the secret of a role's standing token.
 pub fn standing_token(role: Role, cluster: &ClusterState) -> Result<TokenSecret, RequestError> {
-    let purpose = format!(
-        "standing token: {} {}",
-        role.as_str(),
-        settings(cluster)?.token_generations.of(role)
-    );
-    let derived = cluster
-        .keys
-        .keyring()
-        .derive(purpose.as_bytes())
-        .ok()
-        .filter(|_| !cluster.is_key_rotation_due());
+    let generation = settings(cluster)?.token_generations.of(role);
+    if cluster.is_key_rotation_due() {
+        return Err(AdmissionError::KeyUnavailable.into());
+    }
+
+    // The generation is part of the input, so raising it invalidates the token.
+    let purpose = format!("standing token: {} {generation}", role.as_str());
+    let derived = cluster.keys.keyring().derive(purpose.as_bytes());
     let secret = derived
+        .ok()
         .and_then(|bytes| bytes.first_chunk().copied())
         .ok_or(AdmissionError::KeyUnavailable)?;
     Ok(TokenSecret(secret))
 }
 
+/// Finds an issued token. The id is only derived from the key, so the whole key is compared too.
 fn issued_token<'a>(public_key: &PublicKey, cluster: &'a ClusterState) -> Option<&'a JoinToken> {
     cluster
         .store
@@ -254,23 +283,16 @@ fn settings(cluster: &ClusterState) -> Result<&ClusterSettings, RequestError> {
         .ok_or(RequestError::SettingsMissing)
 }
 
+/// Returns the context to which a token's sealed server key is bound.
 fn seal_context(public_key: &PublicKey) -> Vec<u8> {
     [b"join token ".as_slice(), &public_key.0].concat()
 }
 
 fn write_token(token: JoinToken) -> ValidatedWrite {
-    let key = Key::JoinToken(token.id());
-    ValidatedWrite::new(
-        token.id(),
-        key.clone(),
-        vec![(key, Some(Value::JoinToken(token)))],
-    )
+    let id = token.id();
+    ValidatedWrite::put(id, Key::JoinToken(id), Value::JoinToken(token))
 }
 
 fn write_settings(settings: ClusterSettings, cluster: &ClusterState) -> ValidatedWrite {
-    ValidatedWrite::new(
-        cluster.id,
-        Key::Cluster,
-        vec![(Key::Cluster, Some(Value::Cluster(settings)))],
-    )
+    ValidatedWrite::put(cluster.id, Key::Cluster, Value::Cluster(settings))
 }

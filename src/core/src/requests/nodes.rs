@@ -1,4 +1,7 @@
 //! Validation of the requests that change nodes or the settings of the cluster.
+//!
+//! Invariant: a removal or a demotion is refused if, as far as this node can see, the remaining
+//! nodes could not elect a leader afterwards.
 
 use super::write::{Action, Changes, ValidatedWrite};
 use crate::cluster::{ClusterState, StoreExt};
@@ -23,26 +26,24 @@ pub fn update(
     if version.is_some() && version != Some(cluster.store.index(&key).unwrap_or_default()) {
         return Err(RequestError::OutOfSequence);
     }
+
     let old = cluster.store.node_spec(id);
     let node_spec = NodeSpec {
         availability: availability.unwrap_or(old.availability),
         labels: labels.unwrap_or_else(|| old.labels.clone()),
         ..old
     };
-    Ok(ValidatedWrite::new(
-        id,
-        key.clone(),
-        vec![(key, Some(Value::NodeSpec(node_spec)))],
-    ))
+    Ok(ValidatedWrite::put(id, key, Value::NodeSpec(node_spec)))
 }
 
 /// Returns the change of a node's name, if it differs from the current one.
 pub fn rename(id: NodeId, name: Option<String>, cluster: &ClusterState) -> Changes {
-    let changed = name.filter(|name| name != cluster.store.node_name(id));
-    changed
-        .map(|name| (Key::NodeName(id), Some(Value::NodeName(name))))
-        .into_iter()
-        .collect()
+    match name {
+        Some(name) if name != cluster.store.node_name(id) => {
+            vec![(Key::NodeName(id), Some(Value::NodeName(name)))]
+        }
+        _ => Changes::new(),
+    }
 }
 
 /// Validates a promotion or a demotion. Returns no change if the node already has the role.
@@ -54,32 +55,48 @@ pub fn change_role(
     let Some(role) = role.filter(|role| *role != cluster.role(id)) else {
         return Ok(Changes::new());
     };
-    let admission = cluster
-        .store
-        .admission(id)
-        .ok_or(RequestError::SettingsMissing)?;
+    let Some(old) = cluster.store.admission(id) else {
+        return Err(RequestError::SettingsMissing);
+    };
     if role == Role::Worker {
-        if cluster.full_nodes().iter().all(|node| *node == id) {
-            return Err(RequestError::DemotesLastFullNode);
-        }
-        if id != cluster.me() && cluster.lease.voter_set().voters.iter().eq([&id]) {
-            return Err(RequestError::DemotesSoleVoter {
-                hostname: cluster.store.hostname(id),
-            });
-        }
-        let has_successor =
-            id != cluster.me() || cluster.members.reachable_full_nodes().next().is_some();
-        if !has_successor || !cluster.has_quorum() || check_voter_removal(id, cluster).is_err() {
-            return Err(RequestError::DemotionLosesQuorum);
-        }
+        check_demotion(id, cluster)?;
     }
+
+    let admission = Admission {
+        role,
+        ..old.clone()
+    };
     Ok(vec![(
         Key::Admission(id),
-        Some(Value::Admission(Admission {
-            role,
-            ..admission.clone()
-        })),
+        Some(Value::Admission(admission)),
     )])
+}
+
+/// Checks that the cluster can still elect a leader once the node is a worker.
+fn check_demotion(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
+    if !has_other_full_node(id, cluster) {
+        return Err(RequestError::DemotesLastFullNode);
+    }
+
+    // Only the sole voter itself can end its lease and pass on all of its writes.
+    let is_me = id == cluster.me();
+    if !is_me && is_sole_voter(id, cluster) {
+        return Err(RequestError::DemotesSoleVoter {
+            hostname: cluster.store.hostname(id),
+        });
+    }
+
+    // No full node could take over from this node.
+    if is_me && !reaches_full_node(cluster) {
+        return Err(RequestError::DemotionLosesQuorum);
+    }
+
+    // A quorum is needed both now and without the node.
+    if !cluster.has_quorum() || check_voter_removal(id, cluster).is_err() {
+        return Err(RequestError::DemotionLosesQuorum);
+    }
+
+    Ok(())
 }
 
 /// Validates the removal of a node.
@@ -89,55 +106,81 @@ pub fn remove(
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
     check_node_exists(id, cluster)?;
-    let is_other_node = |node: NodeId| node != id && !cluster.members.is_removed(node);
+
     // A node that has just joined has members, but no records about them yet.
-    if !cluster
+    let mut nodes = cluster
         .store
         .nodes()
         .into_iter()
-        .chain(cluster.members.ids())
-        .any(is_other_node)
-    {
+        .chain(cluster.members.ids());
+    let has_other_node = nodes.any(|node| node != id && !cluster.members.is_removed(node));
+    if !has_other_node {
         return Err(RequestError::LastNode {
             hostname: cluster.store.hostname(id),
         });
     }
+
     if cluster.members.is_present(id) && !force {
         return Err(RequestError::NodeNotDown {
             hostname: cluster.store.hostname(id),
         });
     }
+
     removal(id, cluster)
 }
 
 /// Validates the removal of a node that may be the last node, as when it leaves.
 pub fn removal(id: NodeId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    let is_last = cluster.has_workers()
-        && !cluster.is_worker(id)
-        && cluster.full_nodes().iter().all(|node| *node == id);
-    // A node that leaves erases its keys. A full node that is down may have neither its promotion nor
-    // the cluster key.
-    let lacks_successor = cluster.lease.voter_set().voters.iter().eq([&id])
-        && id == cluster.me()
-        && (cluster.members.others().next().is_some()
-            || cluster.full_nodes().iter().any(|node| *node != id))
-        && cluster.members.reachable_full_nodes().next().is_none();
-    if is_last || lacks_successor {
+    if leaves_only_workers(id, cluster) || leaves_without_successor(id, cluster) {
         return Err(RequestError::RemovesLastFullNode {
             hostname: cluster.store.hostname(id),
         });
     }
     check_voter_removal(id, cluster)?;
+
     let node_spec = NodeSpec {
         removed: true,
         ..cluster.store.node_spec(id)
     };
-    let key = Key::NodeSpec(id);
-    Ok(ValidatedWrite::new(
+    Ok(ValidatedWrite::put(
         id,
-        key.clone(),
-        vec![(key, Some(Value::NodeSpec(node_spec)))],
+        Key::NodeSpec(id),
+        Value::NodeSpec(node_spec),
     ))
+}
+
+/// Returns true if the node is the last full node of a cluster that has workers.
+fn leaves_only_workers(id: NodeId, cluster: &ClusterState) -> bool {
+    cluster.has_workers() && !cluster.is_worker(id) && !has_other_full_node(id, cluster)
+}
+
+/// Returns true if this node would leave as the sole voter while no other full node is up.
+///
+/// A node that leaves erases its keys. A full node that is down may have neither its promotion nor
+/// the cluster key.
+fn leaves_without_successor(id: NodeId, cluster: &ClusterState) -> bool {
+    if id != cluster.me() || !is_sole_voter(id, cluster) {
+        return false;
+    }
+
+    // The last node needs no successor, because the cluster ends with it.
+    let has_other_node =
+        cluster.members.others().next().is_some() || has_other_full_node(id, cluster);
+    has_other_node && !reaches_full_node(cluster)
+}
+
+fn is_sole_voter(id: NodeId, cluster: &ClusterState) -> bool {
+    cluster.lease.voter_set().voters.iter().eq([&id])
+}
+
+/// Returns true if the cluster has a full node other than `id`, even one that is down.
+fn has_other_full_node(id: NodeId, cluster: &ClusterState) -> bool {
+    cluster.full_nodes().iter().any(|node| *node != id)
+}
+
+/// Returns true if this node can reach another full node.
+fn reaches_full_node(cluster: &ClusterState) -> bool {
+    cluster.members.reachable_full_nodes().next().is_some()
 }
 
 /// Checks that a live majority of the voters remains if the node is removed. `--force` does not
@@ -157,13 +200,18 @@ pub fn check_voter_removal(id: NodeId, cluster: &ClusterState) -> Result<(), Req
     if voters < 2 || !voter_set.voters.contains(&id) {
         return Ok(());
     }
-    let remains = |node: &NodeId| {
-        *node != id && cluster.members.is_reachable(*node) && !cluster.is_worker(*node)
-    };
-    let remaining: Vec<NodeId> = voter_set.voters.iter().copied().filter(remains).collect();
+
+    let can_vote = |node: NodeId| cluster.members.is_reachable(node) && !cluster.is_worker(node);
+    let remaining: Vec<NodeId> = voter_set
+        .voters
+        .iter()
+        .copied()
+        .filter(|voter| *voter != id && can_vote(*voter))
+        .collect();
     if voter_set.is_majority(&remaining) {
         return Ok(());
     }
+
     Err(RequestError::QuorumAtRisk {
         alive: remaining.len(),
         voters,
@@ -183,11 +231,7 @@ pub fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), Reque
 pub fn rotate_metrics_token(cluster: &mut ClusterState) -> Result<ValidatedWrite, RequestError> {
     cluster.check_can_seal()?;
     let token = Value::MetricsToken(cluster.keys.new_metrics_token()?);
-    Ok(ValidatedWrite::new(
-        cluster.id,
-        Key::MetricsToken,
-        vec![(Key::MetricsToken, Some(token))],
-    ))
+    Ok(ValidatedWrite::put(cluster.id, Key::MetricsToken, token))
 }
 
 /// Returns the write that requests a cluster key which is newer than all known ones.
@@ -199,11 +243,7 @@ pub fn rotate_cluster_key(cluster: &ClusterState) -> ValidatedWrite {
         .max()
         .unwrap_or(1);
     let generation = Value::KeyRotation(latest.saturating_add(1));
-    ValidatedWrite::new(
-        cluster.id,
-        Key::KeyRotation,
-        vec![(Key::KeyRotation, Some(generation))],
-    )
+    ValidatedWrite::put(cluster.id, Key::KeyRotation, generation)
 }
 
 /// Validates a change of the settings of Docker's `/swarm`.
@@ -217,17 +257,17 @@ pub fn update_swarm(
     if version.is_some_and(|version| version != cluster.store.swarm_index()) {
         return Err(RequestError::OutOfSequence);
     }
+
     let mut changes = vec![(Key::SwarmSettings, Some(Value::SwarmSettings(settings)))];
     let task_history = task_history.min(limits::MAX_TASK_HISTORY);
     if task_history != cluster.store.task_history() {
-        changes.push((
-            Key::TaskHistoryLimit,
-            Some(Value::TaskHistoryLimit(task_history as u32)),
-        ));
+        let limit = Value::TaskHistoryLimit(task_history as u32);
+        changes.push((Key::TaskHistoryLimit, Some(limit)));
     }
     if !rotate_tokens.is_empty() {
         changes.extend(super::admission::rotate_tokens(&rotate_tokens, cluster)?.changes);
     }
+
     Ok(ValidatedWrite::new(cluster.id, Key::SwarmSettings, changes))
 }
 
@@ -236,6 +276,7 @@ pub fn recover(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     if cluster.has_quorum() {
         return Err(RequestError::NothingToRecover);
     }
+
     // Use this node and enough other live nodes for a voter set of odd size.
     let size = match cluster.members.reachable_full_nodes().count() + 1 {
         0..=2 => 1,
@@ -244,6 +285,7 @@ pub fn recover(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     };
     let others = cluster.members.reachable_full_nodes().take(size - 1);
     let voters: BTreeSet<NodeId> = others.chain([cluster.me()]).collect();
+
     Ok(ValidatedWrite::action(
         cluster.id,
         Key::VoterSet,
