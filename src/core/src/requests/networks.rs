@@ -17,31 +17,35 @@ pub fn check(network: &Object, cluster: &ClusterState) -> Result<Vec<Warning>, R
     if is_node_local(&network.spec_json) {
         return Ok(Vec::new());
     }
+
+    // The chosen subnet is discarded, because only the leader allocates one.
     let spec = NetworkSpec::parse(&network.spec_json).map_err(SubnetError::from)?;
     SubnetPlan::new(&cluster.allocator_input()).choose(network.id, &spec)?;
+
     Ok(local_networks_warning(cluster).into_iter().collect())
 }
 
+/// Returns a warning if some members take no part in the cluster network. It names the first one.
 fn local_networks_warning(cluster: &ClusterState) -> Option<Warning> {
-    let members = cluster
-        .store
-        .nodes()
-        .into_iter()
-        .filter(|node| !cluster.members.is_removed(*node));
-    let mut unavailable = members
-        .filter_map(|node| cluster.store.description(node))
-        .filter_map(|d| match &d.network {
-            NetworkSupport::Unavailable(reason) => Some((&d.hostname, reason)),
-            NetworkSupport::Available(_) => None,
-        });
-    let (hostname, reason) = unavailable.next()?;
-    let others = match unavailable.count() {
+    let mut unavailable = Vec::new();
+    for node in cluster.store.nodes() {
+        if !cluster.members.is_removed(node)
+            && let Some(description) = cluster.store.description(node)
+            && let NetworkSupport::Unavailable(reason) = &description.network
+        {
+            unavailable.push((&description.hostname, reason));
+        }
+    }
+
+    let (hostname, reason) = unavailable.first()?;
+    let others = match unavailable.len() - 1 {
         0 => String::new(),
         1 => " and 1 other node".to_owned(),
         count => format!(" and {count} other nodes"),
     };
     let message = format!(
-        "the cluster network is unavailable on {hostname}{others} ({reason}): containers there reach only containers on the same node"
+        "the cluster network is unavailable on {hostname}{others} ({reason}): containers there \
+         reach only containers on the same node"
     );
     Some(Warning::new(WarningCode::NetworksAreLocal, message))
 }
@@ -49,26 +53,22 @@ fn local_networks_warning(cluster: &ClusterState) -> Option<Warning> {
 /// Checks that no standalone container uses the network. Containers on a node that is down do not
 /// count, because the operator cannot stop them.
 pub fn check_unused(network: &Object, cluster: &ClusterState) -> Result<(), RequestError> {
-    for node in cluster
-        .store
-        .nodes()
-        .into_iter()
-        .filter(|node| cluster.members.is_present(*node))
-    {
-        let mut containers = cluster
-            .store
-            .attachments(node)
-            .into_iter()
-            .flat_map(|record| &record.containers);
-        if let Some(container) =
-            containers.find(|container| container.networks.contains_key(&network.id))
-        {
-            let (network, container) = (network.name.clone(), container.name.clone());
-            return Err(RequestError::NetworkInUse {
-                network,
-                container,
-                hostname: cluster.store.hostname(node),
-            });
+    for node in cluster.store.nodes() {
+        if !cluster.members.is_present(node) {
+            continue;
+        }
+        let Some(attachments) = cluster.store.attachments(node) else {
+            continue;
+        };
+
+        for container in &attachments.containers {
+            if container.networks.contains_key(&network.id) {
+                return Err(RequestError::NetworkInUse {
+                    network: network.name.clone(),
+                    container: container.name.clone(),
+                    hostname: cluster.store.hostname(node),
+                });
+            }
         }
     }
     Ok(())
@@ -80,12 +80,8 @@ pub fn set_settings(
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
     settings.validate().map_err(SubnetError::from)?;
-    let changes = vec![(Key::NetworkSettings, Some(Value::NetworkSettings(settings)))];
-    Ok(ValidatedWrite::new(
-        cluster.id,
-        Key::NetworkSettings,
-        changes,
-    ))
+    let value = Value::NetworkSettings(settings);
+    Ok(ValidatedWrite::put(cluster.id, Key::NetworkSettings, value))
 }
 
 /// Validates a new ingress network.
@@ -94,52 +90,50 @@ pub fn create_ingress(
     cluster: &ClusterState,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
-    let (id, kind) = (ObjectId::ingress(cluster.id), ObjectKind::Network);
     if !cluster.store.is_ingress_removed() {
         return Err(RequestError::IngressExists);
     }
+
     let meta = parse_object_meta(&spec_json)?;
-    if let Some(subnet) = NetworkSpec::parse(&spec_json)
-        .map_err(SubnetError::from)?
-        .subnet
-    {
+    let spec = NetworkSpec::parse(&spec_json).map_err(SubnetError::from)?;
+    if let Some(subnet) = spec.subnet {
         SubnetPlan::new(&cluster.allocator_input()).check_for_ingress(subnet)?;
     }
-    let (name, labels, created) = (meta.name, meta.labels, now.wall);
+
     let network = Object {
-        id,
-        kind,
-        name,
-        labels,
+        id: ObjectId::ingress(cluster.id),
+        kind: ObjectKind::Network,
+        name: meta.name,
+        labels: meta.labels,
         spec_json,
         data: Vec::new(),
-        created,
-        updated: created,
+        created: now.wall,
+        updated: now.wall,
     };
     Ok(write_ingress(Some(network)))
 }
 
 /// Validates the removal of the ingress network. Its subnet stays allocated.
 pub fn remove_ingress(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    let ports_of = |service| cluster.specs.effective_ports(service, &cluster.store);
-    match cluster.store.services().find(|service| {
-        ports_of(*service)
-            .iter()
-            .any(|port| port.mode == PublishMode::Ingress)
-    }) {
-        Some(service) => Err(RequestError::IngressInUse {
-            service: service.name.clone(),
-            id: service.public_id(),
-        }),
-        None => Ok(write_ingress(None)),
+    for service in cluster.store.services() {
+        let ports = cluster.specs.effective_ports(service, &cluster.store);
+        if ports.iter().any(|port| port.mode == PublishMode::Ingress) {
+            return Err(RequestError::IngressInUse {
+                service: service.name.clone(),
+                id: service.public_id(),
+            });
+        }
     }
+
+    Ok(write_ingress(None))
 }
 
+/// Returns the write of the ingress network. A removal is stored as the value `None`, because a
+/// missing record stands for the built-in network.
 fn write_ingress(network: Option<Object>) -> ValidatedWrite {
     let id = network
         .as_ref()
         .map(|network| network.public_id().to_string())
         .unwrap_or_default();
-    let changes = vec![(Key::IngressNetwork, Some(Value::IngressNetwork(network)))];
-    ValidatedWrite::new(id, Key::IngressNetwork, changes)
+    ValidatedWrite::put(id, Key::IngressNetwork, Value::IngressNetwork(network))
 }

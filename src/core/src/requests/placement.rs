@@ -1,14 +1,24 @@
 //! Validation of the requests that change where tasks run: volume bindings and rebalancing.
+//!
+//! A *binding* names the node that has a volume's data. A *hold* keeps the volume's tasks stopped
+//! while that data is copied.
+//!
+//! # Invariants
+//!
+//! - Every change of a binding names the version that it is based on.
+//! - A binding moves to another node only out of a hold. Together with the version check, this
+//!   ensures that no task has written to the volume since the copy began.
+//! - A held volume is neither held again nor released.
 
 use super::nodes::check_node_exists;
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, ResourceKind, VolumeChange};
-use peer_model::ids::ServiceId;
+use peer_model::ids::{NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::record::{Hlc, Key, Value};
-use peer_model::volume::{VolumeBinding, VolumeHold, is_valid_volume_name};
+use peer_model::volume::{HoldPurpose, VolumeBinding, VolumeHold, is_valid_volume_name};
 
 /// Validates the same change of several bindings. It is applied to all of them or to none.
 pub fn update_volumes(
@@ -16,13 +26,19 @@ pub fn update_volumes(
     change: VolumeChange,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
-    let mut writes = volumes
-        .into_iter()
-        .map(|(name, version)| update_volume(name, version, change, cluster));
-    let first = writes.next().ok_or(RequestError::InvalidVolumeName)??;
-    writes.try_fold(first, |all, write| Ok(all.with(write?.changes, Vec::new())))
+    // The reply reports the version of the first volume.
+    let mut volumes = volumes.into_iter();
+    let (name, version) = volumes.next().ok_or(RequestError::InvalidVolumeName)?;
+    let mut write = update_volume(name, version, change, cluster)?;
+
+    for (name, version) in volumes {
+        let next = update_volume(name, version, change, cluster)?;
+        write.changes.extend(next.changes);
+    }
+    Ok(write)
 }
 
+/// Validates the change of one binding. `version` is `None` if the client expects no binding.
 fn update_volume(
     name: String,
     version: Option<Hlc>,
@@ -32,60 +48,79 @@ fn update_volume(
     if !is_valid_volume_name(&name) {
         return Err(RequestError::InvalidVolumeName);
     }
-    let (store, key) = (&cluster.store, Key::Volume(name.clone()));
-    let old = store.volume(&name);
-    if old.is_none() && !matches!(change, VolumeChange::Bind(_)) {
-        return Err(RequestError::not_found(ResourceKind::Volume, name));
+
+    if let VolumeChange::Bind(node) = change {
+        check_bind(&name, version, node, cluster)?;
+        return Ok(write_binding(name, node, None));
     }
-    let ignores_hold =
-        is_injected(Bug::MovesStaleVolumeCopy) && matches!(change, VolumeChange::Bind(_));
-    if version != store.index(&key) && !ignores_hold {
+
+    // All other changes need an existing binding.
+    let key = Key::Volume(name.clone());
+    let Some(old) = cluster.store.volume(&name) else {
+        return Err(RequestError::not_found(ResourceKind::Volume, name));
+    };
+    if version != cluster.store.index(&key) {
         return Err(RequestError::OutOfSequence);
     }
-    let location = match (change, old.map(|old| (old.node, old.hold))) {
-        (
-            VolumeChange::Hold(_) | VolumeChange::Release,
-            Some((_, Some(VolumeHold { node, purpose, .. }))),
-        ) => {
-            return Err(RequestError::VolumeHeld {
-                name,
-                purpose,
-                hostname: store.hostname(node),
-            });
-        }
-        (VolumeChange::Bind(_), Some((_, None))) if !ignores_hold => {
-            return Err(RequestError::OutOfSequence);
-        }
-        (VolumeChange::Bind(node), _) => {
-            check_node_exists(node, cluster).map(|()| Some((node, None)))?
-        }
-        (VolumeChange::Hold(purpose), Some((node, None))) => {
-            let boot_id = store
-                .description(cluster.me())
-                .map_or(0, |description| description.boot_id);
-            Some((
-                node,
-                Some(VolumeHold {
-                    node: cluster.me(),
-                    boot_id,
-                    purpose,
-                }),
-            ))
-        }
-        (VolumeChange::Resume, Some((node, _))) => Some((node, None)),
-        (VolumeChange::Release, _) | (_, None) => None,
-    };
-    let binding = location.map(|(node, hold)| VolumeBinding {
+    if change == VolumeChange::Resume {
+        return Ok(write_binding(name, old.node, None));
+    }
+
+    // Holding and releasing also need a volume that is not held.
+    if let Some(hold) = old.hold {
+        return Err(RequestError::VolumeHeld {
+            name,
+            purpose: hold.purpose,
+            hostname: cluster.store.hostname(hold.node),
+        });
+    }
+    if let VolumeChange::Hold(purpose) = change {
+        let hold = new_hold(purpose, cluster);
+        return Ok(write_binding(name, old.node, Some(hold)));
+    }
+
+    Ok(ValidatedWrite::delete(name, key))
+}
+
+/// Checks that a volume may be bound to `node`: it has no binding, or it is still under the hold
+/// with which the client has copied it.
+fn check_bind(
+    name: &str,
+    version: Option<Hlc>,
+    node: NodeId,
+    cluster: &ClusterState,
+) -> Result<(), RequestError> {
+    let is_stale = version != cluster.store.index(&Key::Volume(name.to_owned()));
+    let is_in_use = cluster
+        .store
+        .volume(name)
+        .is_some_and(|old| old.hold.is_none());
+    if (is_stale || is_in_use) && !is_injected(Bug::MovesStaleVolumeCopy) {
+        return Err(RequestError::OutOfSequence);
+    }
+
+    check_node_exists(node, cluster)
+}
+
+/// Returns a hold by this agent. The boot id lets the leader end the hold if the agent restarts.
+fn new_hold(purpose: HoldPurpose, cluster: &ClusterState) -> VolumeHold {
+    let description = cluster.store.description(cluster.me());
+    VolumeHold {
+        node: cluster.me(),
+        boot_id: description.map_or(0, |description| description.boot_id),
+        purpose,
+    }
+}
+
+fn write_binding(name: String, node: NodeId, hold: Option<VolumeHold>) -> ValidatedWrite {
+    let key = Key::Volume(name.clone());
+    let binding = VolumeBinding {
         name: name.clone(),
         node,
         hold,
         is_automatic: false,
-    });
-    Ok(ValidatedWrite::new(
-        name,
-        key.clone(),
-        vec![(key, binding.map(Value::Volume))],
-    ))
+    };
+    ValidatedWrite::put(name, key, Value::Volume(binding))
 }
 
 /// Validates the start of a rebalancing.
@@ -94,24 +129,20 @@ pub fn rebalance(
     moves: Moves,
     cluster: &ClusterState,
 ) -> Result<ValidatedWrite, RequestError> {
-    cluster
-        .store
-        .service(id)
-        .ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
+    if cluster.store.service(id).is_none() {
+        return Err(RequestError::not_found(ResourceKind::Service, id));
+    }
+
     let value = Value::Rebalance(Rebalance {
         service: id,
         moves,
         is_automatic: false,
     });
-    Ok(ValidatedWrite::new(
-        id,
-        Key::Rebalance(id),
-        vec![(Key::Rebalance(id), Some(value))],
-    ))
+    Ok(ValidatedWrite::put(id, Key::Rebalance(id), value))
 }
 
 /// Returns the write of a new rebalancing policy.
 pub fn set_rebalance_policy(policy: RebalancePolicy, cluster: &ClusterState) -> ValidatedWrite {
-    let change = (Key::RebalancePolicy, Some(Value::RebalancePolicy(policy)));
-    ValidatedWrite::new(cluster.id, Key::RebalancePolicy, vec![change])
+    let value = Value::RebalancePolicy(policy);
+    ValidatedWrite::put(cluster.id, Key::RebalancePolicy, value)
 }

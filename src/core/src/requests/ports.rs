@@ -1,4 +1,10 @@
 //! Validation and automatic assignment of published ports.
+//!
+//! An *ingress* port is open on every node, so it belongs to one service. A port in *host* mode is
+//! open only on the nodes of its tasks, so several services may share it.
+//!
+//! The checks use only this node's records. Two nodes can therefore assign one port concurrently;
+//! `routing` detects and reports that.
 
 use crate::cluster::{Members, SpecCache, StoreExt};
 use crate::io::RequestError;
@@ -18,48 +24,51 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 /// does not apply to services whose ports an automatic rollback has changed.
 struct PortUsers<'a> {
     store: &'a Store,
+    /// The services for which the store's index is wrong.
     rolled_back: BTreeSet<ServiceId>,
+    /// The ports that those services really publish.
     restored: BTreeMap<Port, Vec<(&'a Service, PublishMode)>>,
 }
 
 impl<'a> PortUsers<'a> {
     fn new(store: &'a Store, specs: &SpecCache) -> Self {
-        let mut users = Self {
-            store,
-            rolled_back: BTreeSet::new(),
-            restored: BTreeMap::new(),
-        };
+        let mut rolled_back = BTreeSet::new();
+        let mut restored: BTreeMap<Port, Vec<_>> = BTreeMap::new();
         for service in store.services() {
+            // Borrowed ports are those of the record.
             let Cow::Owned(ports) = specs.effective_ports(service, store) else {
                 continue;
             };
-            users.rolled_back.insert(service.id);
+
+            rolled_back.insert(service.id);
             for port in ports {
-                users
-                    .restored
-                    .entry((port.protocol, port.published))
-                    .or_default()
-                    .push((service, port.mode));
+                let users = restored.entry((port.protocol, port.published)).or_default();
+                users.push((service, port.mode));
             }
         }
-        users
+
+        Self {
+            store,
+            rolled_back,
+            restored,
+        }
     }
 
-    fn on_port(
+    /// Returns the services other than `own` that publish a port, each with its mode.
+    fn others_on(
         &self,
-        protocol: spec::Protocol,
-        number: u16,
+        (protocol, number): Port,
+        own: ServiceId,
     ) -> impl Iterator<Item = (&'a Service, PublishMode)> {
-        let indexed = self.store.services_on_port(protocol, number);
-        let restored = self
-            .restored
-            .get(&(protocol, number))
-            .into_iter()
-            .flatten()
-            .copied();
+        let indexed = self
+            .store
+            .services_on_port(protocol, number)
+            .filter(|(service, _)| !self.rolled_back.contains(&service.id));
+        let restored = self.restored.get(&(protocol, number)).into_iter().flatten();
+
         indexed
-            .filter(|(service, _)| !self.rolled_back.contains(&service.id))
-            .chain(restored)
+            .chain(restored.copied())
+            .filter(move |(service, _)| service.id != own)
     }
 }
 
@@ -73,70 +82,109 @@ pub fn assign_ports(
     specs: &SpecCache,
     members: &Members,
 ) -> Result<Vec<PublishedPort>, RequestError> {
-    let mut ports = requested.to_vec();
-    if ports.is_empty() {
-        return Ok(ports);
+    if requested.is_empty() {
+        return Ok(Vec::new());
     }
-    let users = PortUsers::new(store, specs);
-    let others_on = |protocol, number| {
-        users
-            .on_port(protocol, number)
-            .filter(|(other, _)| other.id != id)
-    };
-    if store.is_ingress_removed() && ports.iter().any(|port| port.mode == PublishMode::Ingress) {
+
+    let needs_ingress = requested
+        .iter()
+        .any(|port| port.mode == PublishMode::Ingress);
+    if needs_ingress && store.is_ingress_removed() {
         return Err(RequestError::NoIngress);
     }
-    let agent_addrs = members.ids().filter_map(|node| members.address(node));
-    let agent_ports: BTreeSet<u16> = agent_addrs.map(|addr| addr.port()).collect();
-    let is_agent_port = |port: &&PublishedPort| {
-        port.protocol == spec::Protocol::Udp && agent_ports.contains(&port.published)
-    };
-    if let Some(port) = ports.iter().find(is_agent_port) {
-        return Err(RequestError::invalid_port(format!(
-            "port {}/udp cannot be published: the agents use it for cluster traffic",
-            port.published
-        )));
-    }
-    // Skip ports that the service already has. If another node assigned the same port
-    // concurrently, the service must remain updatable.
+    check_agent_ports(requested, members)?;
+
+    // The ports that the service already has are not checked. If another node assigned the same
+    // port concurrently, the service must remain updatable.
+    let users = PortUsers::new(store, specs);
     let already_published: BTreeSet<_> = previous
         .iter()
-        .map(|p| (p.protocol, p.published, p.mode))
+        .map(|port| (port.protocol, port.published, port.mode))
         .collect();
-    for port in ports.iter().filter(|p| {
-        p.published != 0 && !already_published.contains(&(p.protocol, p.published, p.mode))
-    }) {
-        // Two services may both use a port in host mode. The scheduler keeps them on different
-        // nodes.
-        let users = others_on(port.protocol, port.published);
-        if let Some((other, mode)) = users.min_by_key(|(_, mode)| *mode != PublishMode::Ingress)
-            && (mode == PublishMode::Ingress || port.mode == PublishMode::Ingress)
-        {
-            return Err(RequestError::PortInUse {
-                port: port.published,
-                service: other.name.clone(),
-                id: other.public_id(),
-                mode,
-            });
+    for port in requested {
+        let is_new = !already_published.contains(&(port.protocol, port.published, port.mode));
+        if is_new && port.published != 0 {
+            check_port_is_free(port, id, &users)?;
         }
     }
-    let fixed: Vec<(spec::Protocol, u16)> =
-        ports.iter().map(|p| (p.protocol, p.published)).collect();
-    let mut chosen: BTreeSet<(spec::Protocol, u16)> = fixed.into_iter().collect();
-    for port in ports
-        .iter_mut()
-        .filter(|p| p.mode == PublishMode::Ingress && p.published == 0)
-    {
-        let same = |p: &&PublishedPort| {
-            p.mode == port.mode && p.protocol == port.protocol && p.target == port.target
-        };
-        let before = previous.iter().filter(same).map(|p| p.published);
-        let free = |n: &u16| {
-            others_on(port.protocol, *n).next().is_none() && !chosen.contains(&(port.protocol, *n))
-        };
-        let number = before.chain(DYNAMIC_PORTS).find(free);
-        port.published = number.ok_or(RequestError::NoFreePort)?;
-        chosen.insert((port.protocol, port.published));
+
+    assign_dynamic_ports(id, requested, previous, &users)
+}
+
+/// Rejects a UDP port on which any agent listens.
+fn check_agent_ports(ports: &[PublishedPort], members: &Members) -> Result<(), RequestError> {
+    let agent_addrs = members.ids().filter_map(|node| members.address(node));
+    let agent_ports: BTreeSet<u16> = agent_addrs.map(|addr| addr.port()).collect();
+
+    for port in ports {
+        if port.protocol == spec::Protocol::Udp && agent_ports.contains(&port.published) {
+            return Err(RequestError::invalid_port(format!(
+                "port {}/udp cannot be published: the agents use it for cluster traffic",
+                port.published
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a port that conflicts with that of a service other than `id`.
+fn check_port_is_free(
+    port: &PublishedPort,
+    id: ServiceId,
+    users: &PortUsers,
+) -> Result<(), RequestError> {
+    // An ingress user conflicts with every mode, so it is preferred.
+    let others = users.others_on((port.protocol, port.published), id);
+    let Some((other, mode)) = others.min_by_key(|(_, mode)| *mode != PublishMode::Ingress) else {
+        return Ok(());
+    };
+
+    // Two services may both use a port in host mode. The scheduler keeps them on different nodes.
+    if mode == PublishMode::Host && port.mode == PublishMode::Host {
+        return Ok(());
+    }
+
+    Err(RequestError::PortInUse {
+        port: port.published,
+        service: other.name.clone(),
+        id: other.public_id(),
+        mode,
+    })
+}
+
+/// Returns `requested` with a free number for each ingress port that has none.
+fn assign_dynamic_ports(
+    id: ServiceId,
+    requested: &[PublishedPort],
+    previous: &[PublishedPort],
+    users: &PortUsers,
+) -> Result<Vec<PublishedPort>, RequestError> {
+    let mut ports = requested.to_vec();
+    let mut taken: BTreeSet<Port> = ports
+        .iter()
+        .map(|port| (port.protocol, port.published))
+        .collect();
+
+    for port in &mut ports {
+        if port.mode != PublishMode::Ingress || port.published != 0 {
+            continue;
+        }
+
+        // A port keeps its number across updates, because clients depend on it.
+        let previous_numbers = previous
+            .iter()
+            .filter(|old| old.mode == port.mode && old.protocol == port.protocol)
+            .filter(|old| old.target == port.target)
+            .map(|old| old.published);
+        let is_free =
+            |key: Port| !taken.contains(&key) && users.others_on(key, id).next().is_none();
+        let number = previous_numbers
+            .chain(DYNAMIC_PORTS)
+            .find(|number| is_free((port.protocol, *number)))
+            .ok_or(RequestError::NoFreePort)?;
+
+        port.published = number;
+        taken.insert((port.protocol, number));
     }
     Ok(ports)
 }
@@ -150,37 +198,50 @@ pub fn check_cluster_ports(
     store: &Store,
     specs: &SpecCache,
 ) -> Result<(), RequestError> {
-    let count = |spec: &ServiceSpec, ports: &[PublishedPort]| {
-        spec.port_groups(ports)
-            .iter()
-            .filter(|group| peer_routing::is_routed(group.first))
-            .count()
-    };
-    let count_of = |service: &Service| {
-        let revision = store.effective_revision(service);
-        specs
-            .get(revision)
-            .map_or(0, |spec| count(spec, &specs.ports_of(service, revision)))
-    };
-    let own = count(spec, ports);
-    if own <= store.service(id).map_or(0, count_of) {
+    let new_count = count_ingress_ports(spec, ports);
+    let old_count = store
+        .service(id)
+        .map_or(0, |service| count_published(service, store, specs));
+    if new_count <= old_count {
         return Ok(());
     }
-    if own + store.published_port_count() + PortUsers::new(store, specs).restored.len()
-        <= MAX_CLUSTER_PORTS
-    {
+
+    // An upper bound is cheaper than the exact count, and is usually far below the limit.
+    let restored_count = PortUsers::new(store, specs).restored.len();
+    let upper_bound = new_count + store.published_port_count() + restored_count;
+    if upper_bound <= MAX_CLUSTER_PORTS {
         return Ok(());
     }
-    let total = own
-        + store
-            .services()
-            .filter(|service| service.id != id)
-            .map(count_of)
-            .sum::<usize>();
+
+    let others_count: usize = store
+        .services()
+        .filter(|service| service.id != id)
+        .map(|service| count_published(service, store, specs))
+        .sum();
+    let total = new_count + others_count;
     if total > MAX_CLUSTER_PORTS {
         return Err(RequestError::invalid_port(format!(
-            "the cluster would publish {total} separate ingress ports, more than the {MAX_CLUSTER_PORTS} allowed: remove ports, or use mode=host"
+            "the cluster would publish {total} separate ingress ports, more than the \
+             {MAX_CLUSTER_PORTS} allowed: remove ports, or use mode=host"
         )));
     }
     Ok(())
+}
+
+/// Returns the number of separate ingress ports. A group of [`ServiceSpec::port_groups`] counts as
+/// one.
+fn count_ingress_ports(spec: &ServiceSpec, ports: &[PublishedPort]) -> usize {
+    spec.port_groups(ports)
+        .iter()
+        .filter(|group| peer_routing::is_routed(group.first))
+        .count()
+}
+
+/// Returns the number of separate ingress ports that a service publishes now.
+fn count_published(service: &Service, store: &Store, specs: &SpecCache) -> usize {
+    let revision = store.effective_revision(service);
+    match specs.get(revision) {
+        Some(spec) => count_ingress_ports(spec, &specs.ports_of(service, revision)),
+        None => 0,
+    }
 }
