@@ -1,9 +1,11 @@
 //! The outcomes of this node's entries in the audit log.
 //!
-//! An entry is written before the leader has decided its proposals. At first, every node derives the
-//! outcome from the lineages of the changed records. A lineage is short, so the entry's author also
-//! stores the outcome once the leader has reported it as committed. It does so in periodic batches,
-//! which keeps that write out of the path of a request.
+//! An entry is written before the leader has decided its proposals. At first, every node derives
+//! the outcome from the *lineage* of each changed record, which lists the writes that led to it. A
+//! lineage is short, so the entry's author also stores the outcome once the leader has reported it
+//! as committed. It does so in periodic batches, which keeps that write out of a request's path.
+//!
+//! Invariant: only the author stores an entry's outcome, and only while the entry is pending.
 
 use super::proposal::{Outcome, Proposal};
 use crate::cluster::ClusterState;
@@ -12,7 +14,6 @@ use peer_model::ids::NodeId;
 use peer_model::lineage::WriteId;
 use peer_model::record::{Key, Term, Value};
 use peer_model::time::Now;
-use peer_model::trust::Role;
 use peer_model::wire::message::{CommittedVersion, Message};
 use peer_store::Store;
 use std::collections::BTreeMap;
@@ -23,13 +24,16 @@ const MAX_REQUESTS: usize = 256;
 /// This node's audit entries whose outcome is not stored yet.
 #[derive(Default)]
 pub struct AuditOutcomes {
+    /// The entries that still have a proposal without a decision.
     undecided: BTreeMap<WriteId, UndecidedEntry>,
+    /// The outcomes that the next batch stores.
     decided: Vec<(WriteId, AuditOutcome)>,
 }
 
 struct UndecidedEntry {
     proposals: Vec<Proposal>,
-    /// The outcome of the proposals that are no longer in `proposals`.
+    /// The combined outcome of the proposals that are no longer in `proposals`. Outcomes combine to
+    /// their maximum, so the entry counts as applied only if all of its proposals were.
     outcome: AuditOutcome,
 }
 
@@ -37,10 +41,11 @@ impl AuditOutcomes {
     /// Finds the entries that an earlier generation of the node `me` left pending.
     pub fn load(me: NodeId, store: &Store) -> Self {
         let mut outcomes = Self::default();
-        store
-            .audit_entries()
-            .filter(|entry| entry.id.author == me)
-            .for_each(|entry| outcomes.track(entry.id, store));
+        for entry in store.audit_entries() {
+            if entry.id.author == me {
+                outcomes.track(entry.id, store);
+            }
+        }
         outcomes
     }
 
@@ -49,6 +54,7 @@ impl AuditOutcomes {
         let Some(entry) = pending_entry(id, store) else {
             return;
         };
+
         let proposals = entry
             .proposals
             .iter()
@@ -78,31 +84,14 @@ impl AuditOutcomes {
         cluster: &mut ClusterState,
         now: Now,
     ) -> Vec<(NodeId, Message)> {
-        let me = cluster.me();
-        // The removal of this node must be its last write.
-        if cluster.members.is_removed(me) || cluster.role(me) == Role::Worker {
+        // The removal of this node must be its last write, and a worker may write no entry.
+        if !cluster.is_full_member(cluster.me()) {
             return Vec::new();
         }
-        let store = &cluster.store;
-        self.decide(|Proposal { key, write, .. }| {
-            let outcome = derive(key, *write, store);
-            let is_released = store.record(key).is_some_and(|record| record.is_release());
-            // The leader's response could not decide these proposals.
-            (outcome == AuditOutcome::Unknown || is_released).then_some(outcome)
-        });
-        let with_outcome = |(id, outcome)| {
-            let entry = AuditEntry {
-                outcome,
-                proposals: Vec::new(),
-                ..pending_entry(id, store)?.clone()
-            };
-            Some((Key::Audit(id), Some(Value::Audit(entry))))
-        };
-        let changes = std::mem::take(&mut self.decided)
-            .into_iter()
-            .filter_map(with_outcome)
-            .collect();
-        cluster.store.write(changes, Term::ZERO, now);
+
+        self.decide(|proposal| outcome_without_leader(proposal, &cluster.store));
+        self.write_decided(&mut cluster.store, now);
+
         let Some((leader, _)) = cluster.leader(now.mono) else {
             return Vec::new();
         };
@@ -113,21 +102,56 @@ impl AuditOutcomes {
             .collect()
     }
 
+    /// Rewrites the decided entries with their outcomes.
+    fn write_decided(&mut self, store: &mut Store, now: Now) {
+        let mut changes = Vec::new();
+        for (id, outcome) in std::mem::take(&mut self.decided) {
+            // The leader may have deleted the entry in the meantime.
+            let Some(pending) = pending_entry(id, store) else {
+                continue;
+            };
+
+            let entry = AuditEntry {
+                outcome,
+                proposals: Vec::new(),
+                ..pending.clone()
+            };
+            changes.push((Key::Audit(id), Some(Value::Audit(entry))));
+        }
+        store.write(changes, Term::ZERO, now);
+    }
+
+    /// Applies `outcome_of` to all open proposals. An entry without open proposals is decided.
     fn decide(&mut self, mut outcome_of: impl FnMut(&mut Proposal) -> Option<AuditOutcome>) {
+        for (id, entry) in &mut self.undecided {
+            for mut proposal in std::mem::take(&mut entry.proposals) {
+                match outcome_of(&mut proposal) {
+                    Some(outcome) => entry.outcome = entry.outcome.max(outcome),
+                    None => entry.proposals.push(proposal),
+                }
+            }
+
+            if entry.proposals.is_empty() {
+                self.decided.push((*id, entry.outcome));
+            }
+        }
+
         self.undecided
-            .retain(|id, UndecidedEntry { proposals, outcome }| {
-                proposals.retain_mut(|proposal| {
-                    let decided = outcome_of(proposal);
-                    *outcome = decided.unwrap_or(*outcome).max(*outcome);
-                    decided.is_none()
-                });
-                self.decided
-                    .extend(proposals.is_empty().then_some((*id, *outcome)));
-                !proposals.is_empty()
-            });
+            .retain(|_, entry| !entry.proposals.is_empty());
     }
 }
 
+/// Returns the outcome of a proposal that no response of the leader could decide any more: the
+/// record's lineage no longer shows it, or the record was deleted and its tombstone released.
+fn outcome_without_leader(proposal: &Proposal, store: &Store) -> Option<AuditOutcome> {
+    let outcome = derive(&proposal.key, proposal.write, store);
+    let is_released = store
+        .record(&proposal.key)
+        .is_some_and(|record| record.is_release());
+    (outcome == AuditOutcome::Unknown || is_released).then_some(outcome)
+}
+
+/// Returns the audit entry `id`, if it exists and its stored outcome is still pending.
 fn pending_entry(id: WriteId, store: &Store) -> Option<&AuditEntry> {
     let Value::Audit(entry) = store.get(&Key::Audit(id))? else {
         return None;
@@ -145,6 +169,7 @@ pub fn outcome_of(entry: &AuditEntry, store: &Store) -> AuditOutcome {
         .unwrap_or(entry.outcome)
 }
 
+/// Returns the outcome of `write` as the current record of `key` shows it.
 fn derive(key: &Key, write: WriteId, store: &Store) -> AuditOutcome {
     match store.record(key) {
         Some(record) if record.is_proposal() => AuditOutcome::Pending,

@@ -1,7 +1,15 @@
 //! Validation of the requests that start, promote and abort canary releases.
 //!
-//! A promotion stores the number of steps that have ended, not an increment. Two promotions of the
-//! same step therefore advance the release once.
+//! In a canary release, a new revision runs beside the *stable* one and gets a growing share of the
+//! traffic, step by step. An operator's request is stored as a [`CanaryCommand`], which the leader
+//! carries out.
+//!
+//! # Invariants
+//!
+//! - A command stores the number of steps that have ended, not an increment. Two promotions of the
+//!   same step therefore advance the release once.
+//! - A command names its release, so it never affects a later one.
+//! - An abort is final: the release cannot be promoted afterwards.
 
 use super::write::ValidatedWrite;
 use crate::cluster::{SpecCache, StoreExt};
@@ -36,21 +44,24 @@ pub fn check_running_tasks(
     if new.canary.is_none() {
         return Ok(());
     }
-    let replaced = replaced_specs(service, new, store, specs);
-    // The mode, the endpoint mode and most labels have changed without replacing the tasks.
-    let as_running = |old: &ServiceSpec| ServiceSpec {
-        task: old.task.clone(),
-        ports: old.ports.clone(),
-        ..new.clone()
-    };
-    let Some(obstacle) = replaced
-        .map(as_running)
-        .find_map(|old| old.canary_obstacle())
-    else {
+
+    // The mode, the endpoint mode and most labels change without replacing the tasks, so the old
+    // tasks run with the new values of those.
+    let obstacle = replaced_specs(service, new, store, specs).find_map(|old| {
+        let running = ServiceSpec {
+            task: old.task.clone(),
+            ports: old.ports.clone(),
+            ..new.clone()
+        };
+        running.canary_obstacle()
+    });
+    let Some(obstacle) = obstacle else {
         return Ok(());
     };
+
     let reason = format!(
-        "a canary release runs two revisions side by side, but the running revision {obstacle}: make this update without the label, and add it afterwards"
+        "a canary release runs two revisions side by side, but the running revision {obstacle}: \
+         make this update without the label, and add it afterwards"
     );
     Err(RequestError::invalid_field(
         &format!("Labels.{CANARY_LABEL}"),
@@ -70,40 +81,64 @@ pub fn check_stable_ports(
     store: &Store,
     specs: &SpecCache,
 ) -> Result<(), RequestError> {
-    let stable = in_steps.unwrap_or_else(|| store.effective_revision(service));
-    let Some(old) = specs.get(stable).filter(|_| new.canary.is_some()) else {
-        return Ok(());
-    };
-    // A rollout that is already replacing the tasks continues without steps.
-    let is_in_progress = store
-        .rollout(service.id)
-        .is_some_and(|r| r.to == service.current && r.state.is_active());
-    let starts_release = (!is_in_progress || new.needs_replacement(old))
-        && replaced_specs(service, new, store, specs).next().is_some();
-    if in_steps.is_none() && !starts_release {
+    if new.canary.is_none() {
         return Ok(());
     }
+    let stable = in_steps.unwrap_or_else(|| store.effective_revision(service));
+    let Some(stable_spec) = specs.get(stable) else {
+        return Ok(());
+    };
+    if in_steps.is_none() && !starts_release(service, stable_spec, new, store, specs) {
+        return Ok(());
+    }
+
     let kept: BTreeSet<_> = ports
         .iter()
         .map(|port| (port.protocol, port.published, port.target))
         .collect();
-    let is_lost = |port: &&PublishedPort| {
-        !kept.contains(&(port.protocol, port.published, port.target))
-            && !old.port_options(port).preview
-    };
-    let stable_ports = specs.ports_of(service, stable);
-    let Some(lost) = stable_ports.iter().find(is_lost) else {
-        return Ok(());
-    };
+    for port in specs.ports_of(service, stable).iter() {
+        // A preview port leads to the canary tasks, so the stable revision does not need it.
+        let is_kept = kept.contains(&(port.protocol, port.published, port.target));
+        if !is_kept && !stable_spec.port_options(port).preview {
+            return Err(lost_port_error(port, ports));
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if an update from `old` to `new`, which has a canary policy, starts a release.
+fn starts_release(
+    service: &Service,
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+    store: &Store,
+    specs: &SpecCache,
+) -> bool {
+    // A rollout that is already replacing the tasks continues without steps.
+    let is_rolling_out = store
+        .rollout(service.id)
+        .is_some_and(|rollout| rollout.to == service.current && rollout.state.is_active());
+    if is_rolling_out && !new.needs_replacement(old) {
+        return false;
+    }
+
+    replaced_specs(service, new, store, specs).next().is_some()
+}
+
+/// Returns the error for a port of the stable revision that is not among the new `ports`.
+fn lost_port_error(lost: &PublishedPort, ports: &[PublishedPort]) -> RequestError {
     let is_published = ports
         .iter()
-        .any(|port| (port.protocol, port.published) == (lost.protocol, lost.published));
+        .any(|port| port.protocol == lost.protocol && port.published == lost.published);
     let verb = if is_published { "retargets" } else { "removes" };
-    Err(RequestError::invalid_port(format!(
-        "the update {verb} port {}/{}, which the stable revision serves during the canary release: change the port in a separate update before or after the release, or remove the label {CANARY_LABEL} (--canary off)",
+
+    RequestError::invalid_port(format!(
+        "the update {verb} port {}/{}, which the stable revision serves during the canary release: \
+         change the port in a separate update before or after the release, or remove the label \
+         {CANARY_LABEL} (--canary off)",
         lost.published,
         lost.protocol.as_str()
-    )))
+    ))
 }
 
 /// Iterates over the specs of the live tasks that `new` replaces.
@@ -117,6 +152,7 @@ fn replaced_specs<'a>(
         .tasks_of(service.id)
         .filter(|task| task.desired.is_live());
     let revisions: BTreeSet<RevisionId> = live.map(|task| task.revision).collect();
+
     let running = revisions
         .into_iter()
         .filter(|id| !service.is_revision_of_predecessor(*id));
@@ -126,7 +162,7 @@ fn replaced_specs<'a>(
 }
 
 /// Validates the end of the step with the index `step`, or of the current step. With `full`, all
-/// steps end.
+/// steps end. `change` names the release, and `None` selects the one in progress.
 pub fn promote(
     id: ServiceId,
     change: Option<&str>,
@@ -141,9 +177,14 @@ pub fn promote(
     } = Release::find(id, change, store)?;
     let name = service.name.clone();
     let step = step.unwrap_or(canary.step);
+
+    if command.abort {
+        return Err(CanaryError::AlreadyAborted(name).into());
+    }
     match canary.phase {
-        _ if command.abort => return Err(CanaryError::AlreadyAborted(name).into()),
         CanaryPhase::Aborted => return Err(CanaryError::AlreadyAborted(name).into()),
+        // With the release's id, the request may be a repetition, and succeeds. Without it, the
+        // client expects a release that is in progress.
         CanaryPhase::Promoted if change.is_none() => {
             return Err(CanaryError::NotInProgress(name).into());
         }
@@ -152,6 +193,7 @@ pub fn promote(
         }
         _ => {}
     }
+
     command.promoted_steps = if full {
         u8::MAX
     } else {
@@ -160,7 +202,7 @@ pub fn promote(
     Ok(write_command(service, command))
 }
 
-/// Validates an abort.
+/// Validates an abort. `change` names the release, and `None` selects the one in progress.
 pub fn abort(
     id: ServiceId,
     change: Option<&str>,
@@ -169,22 +211,20 @@ pub fn abort(
     let Release {
         service,
         canary,
-        command,
+        mut command,
     } = Release::find(id, change, store)?;
     let name = service.name.clone();
+
     match canary.phase {
-        CanaryPhase::Promoted => Err(CanaryError::AlreadyPromoted(name).into()),
-        CanaryPhase::Aborted if change.is_none() => Err(CanaryError::NotInProgress(name).into()),
+        CanaryPhase::Promoted => return Err(CanaryError::AlreadyPromoted(name).into()),
+        CanaryPhase::Aborted if change.is_none() => {
+            return Err(CanaryError::NotInProgress(name).into());
+        }
         // The recorded reason of the rollback must not change.
-        CanaryPhase::Aborted => Ok(write_command(service, command)),
-        CanaryPhase::Starting | CanaryPhase::Running => Ok(write_command(
-            service,
-            CanaryCommand {
-                abort: true,
-                ..command
-            },
-        )),
+        CanaryPhase::Aborted => {}
+        CanaryPhase::Starting | CanaryPhase::Running => command.abort = true,
     }
+    Ok(write_command(service, command))
 }
 
 /// A service's latest canary release, and what operators have requested for it.
@@ -203,12 +243,14 @@ impl<'a> Release<'a> {
             .ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
         let canary = store
             .rollout(id)
-            .and_then(|rollout| rollout.canary.as_ref());
-        let canary = canary.filter(|canary| !service.is_revision_of_predecessor(canary.id));
-        let canary = canary.ok_or_else(|| CanaryError::NotInProgress(service.name.clone()))?;
+            .and_then(|rollout| rollout.canary.as_ref())
+            .filter(|canary| !service.is_revision_of_predecessor(canary.id))
+            .ok_or_else(|| CanaryError::NotInProgress(service.name.clone()))?;
         if change.is_some_and(|change| change != change_id(canary.id)) {
             return Err(CanaryError::OtherRelease(service.name.clone()).into());
         }
+
+        // The stored command may belong to an earlier release.
         let command = match store.get(&Key::CanaryCommand(id)) {
             Some(Value::CanaryCommand(command)) if command.canary == canary.id => command.clone(),
             _ => CanaryCommand {
@@ -226,13 +268,9 @@ impl<'a> Release<'a> {
     }
 }
 
-/// Returns the write of a command. An unchanged command is written again, because the stored one may
-/// still be pending, and the reply must report whether it is committed.
+/// Returns the write of a command. An unchanged command is written again, because the stored one
+/// may still be pending, and the reply must report whether it is committed.
 fn write_command(service: &Service, command: CanaryCommand) -> ValidatedWrite {
     let key = Key::CanaryCommand(service.id);
-    ValidatedWrite::new(
-        service.public_id(),
-        key.clone(),
-        vec![(key, Some(Value::CanaryCommand(command)))],
-    )
+    ValidatedWrite::put(service.public_id(), key, Value::CanaryCommand(command))
 }

@@ -1,4 +1,7 @@
 //! The description of a request in the audit log.
+//!
+//! Invariant: every text that a client can choose is shortened and stripped of control characters
+//! before it is stored.
 
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
@@ -24,6 +27,7 @@ pub struct Description {
 impl Description {
     /// Describes a request. Returns `None` if the request gets no entry.
     pub fn new(request: &Request, mut actor: Actor, cluster: &ClusterState) -> Option<Self> {
+        // A joining node is no API client. Its token and its address identify it.
         if let Request::Admit(candidate) = request {
             let client = format!("token {}", TokenId::from_key(&candidate.token));
             actor = Actor {
@@ -31,6 +35,7 @@ impl Description {
                 source: candidate.source.to_string(),
             };
         }
+
         let actor = Actor {
             client: printable(&actor.client),
             source: printable(&actor.source),
@@ -44,10 +49,12 @@ impl Description {
     /// Adds the audit entry to `write`, and names the client as the author of its new revisions. A
     /// worker cannot write an entry, so it leaves `write` unchanged.
     pub fn attach(self, write: &mut ValidatedWrite, cluster: &mut ClusterState, now: Now) {
-        let (Self { actor, action }, me) = (self, cluster.me());
-        if cluster.role(me) == Role::Worker {
+        let Self { actor, action } = self;
+        let me = cluster.me();
+        if cluster.is_worker(me) {
             return;
         }
+
         let mut revision = None;
         for (key, value) in &mut write.changes {
             match value {
@@ -60,6 +67,7 @@ impl Description {
                 _ => {}
             }
         }
+
         write.audit_entry = Some(AuditEntry {
             id: WriteId {
                 hlc: cluster.store.next_timestamp(now),
@@ -77,11 +85,12 @@ impl Description {
     }
 }
 
-/// Returns the type of a request's object and the operation. The match has no default, so that every
-/// new request must be listed here.
+/// Returns the type of a request's object and the operation. The match has no default, so that
+/// every new request must be listed here.
 fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
     let on_object =
         |kind: &ObjectKind, operation: &str| Some(format!("{}.{operation}", kind.as_str()));
+
     let action = match request {
         Request::CreateService { .. } => "service.create",
         Request::UpdateService { .. } => "service.update",
@@ -145,12 +154,16 @@ fn action(request: &Request, cluster: &ClusterState) -> Option<String> {
 
 /// Returns the name of the object that `write` changes.
 fn object_name(write: &ValidatedWrite, cluster: &ClusterState) -> String {
-    let (key, store) = (&write.key, &cluster.store);
+    let key = &write.key;
+    let store = &cluster.store;
+
+    // A removal has no new value, so the name comes from the stored one.
     let new = write
         .changes
         .iter()
         .find(|(changed, _)| changed == key)
         .and_then(|(_, value)| value.as_ref());
+
     match (key, new.or_else(|| store.get(key))) {
         (_, Some(Value::Service(service))) => service.name.clone(),
         (_, Some(Value::Object(object) | Value::IngressNetwork(Some(object)))) => {
@@ -162,6 +175,7 @@ fn object_name(write: &ValidatedWrite, cluster: &ClusterState) -> String {
         (Key::Rebalance(id) | Key::CanaryCommand(id), _) => store
             .service(*id)
             .map_or_else(|| id.to_string(), |service| service.name.clone()),
+        // A change of the cluster itself has no object.
         _ if write.object == cluster.id.to_string() => String::new(),
         _ => write.object.clone(),
     }

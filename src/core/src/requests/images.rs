@@ -1,4 +1,5 @@
-//! Validation of the requests that change pushed images.
+//! Validation of the requests that change pushed images. Such an image is stored on the cluster's
+//! nodes instead of in a registry, and its record maps its name to its versions.
 
 use super::versions;
 use super::write::ValidatedWrite;
@@ -18,25 +19,37 @@ pub fn check_supported(cluster: &ClusterState) -> Result<(), RequestError> {
 /// Makes `current` the latest version of a name. Keeps the earlier versions that a rollback may
 /// need.
 pub fn push(name: String, current: ImageVersion, cluster: &ClusterState) -> ValidatedWrite {
-    let images = cluster
-        .specs
-        .all()
-        .values()
-        .map(|spec| ImageRef::parse(&spec.task.container.image));
-    let pinned: BTreeSet<&str> = images.filter_map(|image| image.digest).collect();
-    let old = cluster.store.pushed_image(&name).into_iter();
-    let versions = old.flat_map(|old| old.previous.iter().chain([&old.current]));
-    let previous = versions
-        .filter(|old| old.id != current.id && pinned.contains(old.id.as_str()))
-        .cloned()
-        .collect();
+    let previous = match cluster.store.pushed_image(&name) {
+        Some(old) => versions_to_keep(old, &current, cluster),
+        None => Vec::new(),
+    };
+
     let key = Key::PushedImage(name.clone());
-    let value = Value::PushedImage(PushedImage {
+    let image = PushedImage {
         name: name.clone(),
         current,
         previous,
-    });
-    ValidatedWrite::new(name, key.clone(), vec![(key, Some(value))])
+    };
+    ValidatedWrite::put(name, key, Value::PushedImage(image))
+}
+
+/// Returns the versions of `old`, other than `new`, that a stored revision names by their digest.
+fn versions_to_keep(
+    old: &PushedImage,
+    new: &ImageVersion,
+    cluster: &ClusterState,
+) -> Vec<ImageVersion> {
+    let specs = cluster.specs.all().values();
+    let pinned: BTreeSet<&str> = specs
+        .filter_map(|spec| ImageRef::parse(&spec.task.container.image).digest)
+        .collect();
+
+    old.previous
+        .iter()
+        .chain([&old.current])
+        .filter(|version| version.id != new.id && pinned.contains(version.id.as_str()))
+        .cloned()
+        .collect()
 }
 
 /// Removes a name, unless a service needs it.
@@ -49,29 +62,35 @@ pub fn remove(name: String, cluster: &ClusterState) -> Result<ValidatedWrite, Re
     if !services.is_empty() {
         return Err(RequestError::ImageInUse { name, services });
     }
-    let key = Key::PushedImage(name.clone());
-    Ok(ValidatedWrite::new(name, key.clone(), vec![(key, None)]))
+
+    Ok(ValidatedWrite::delete(
+        &name,
+        Key::PushedImage(name.clone()),
+    ))
 }
 
 /// Returns the sorted names of the services that should run a version of `image`.
 pub fn services_using(image: &PushedImage, cluster: &ClusterState) -> Vec<String> {
-    let uses_image = |service: &&Service| {
-        let Some(spec) = cluster.specs.get(cluster.store.effective_revision(service)) else {
-            return false;
-        };
-        let used = ImageRef::parse(&spec.task.container.image);
-        // Another tag of the same image does not depend on this name.
-        image.version_of(used).is_some()
-            && used
-                .tag
-                .is_none_or(|tag| ImageRef::parse(&image.name).version() == tag)
-    };
     let mut names: Vec<String> = cluster
         .store
         .services()
-        .filter(uses_image)
-        .map(|s| s.name.clone())
+        .filter(|service| uses_image(service, image, cluster))
+        .map(|service| service.name.clone())
         .collect();
     names.sort_unstable();
     names
+}
+
+fn uses_image(service: &Service, image: &PushedImage, cluster: &ClusterState) -> bool {
+    let Some(spec) = cluster.specs.get(cluster.store.effective_revision(service)) else {
+        return false;
+    };
+    let used = ImageRef::parse(&spec.task.container.image);
+    if image.version_of(used).is_none() {
+        return false;
+    }
+
+    // Another tag of the same image does not depend on this name.
+    used.tag
+        .is_none_or(|tag| ImageRef::parse(&image.name).version() == tag)
 }
