@@ -1,9 +1,14 @@
 //! The measurements of canary releases, from the data plane's counts to the leader's verdict.
 //!
-//! On every node, `reporter` adds up the counts and sends them to the leader. The counts are
-//! cumulative, so a lost or repeated message and a change of leader lose nothing. On the leader,
-//! `monitor` sums the counts of all nodes, runs the analysis and writes the reports, whose samples
-//! `samples` maintains.
+//! In a canary release, a new revision (the *canary*) runs beside the *stable* one. Each step of
+//! the release sends a given *share* of the traffic to the canary.
+//!
+//! - On every node, `reporter` adds up the counts of both revisions and sends them to the leader.
+//! - On the leader, `monitor` sums the counts of all nodes, runs the analysis, and writes the
+//!   release's *report*. `samples` maintains the time series in that report.
+//!
+//! Invariant: the counts in a message are cumulative, so a lost or repeated message and a change of
+//! leader lose nothing.
 
 mod monitor;
 mod reporter;
@@ -22,8 +27,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the service's release while it is in its steps.
 fn active_canary(service: ServiceId, store: &Store) -> Option<&Canary> {
-    store
-        .service(service)
-        .and(store.rollout(service))?
-        .active_canary()
+    store.service(service)?;
+    store.rollout(service)?.active_canary()
 }

@@ -1,10 +1,11 @@
 //! The leader's analysis of canary releases, and the reports that it writes.
 //!
-//! Invariants:
+//! # Invariants
 //!
 //! - A bad verdict is written before the orchestrator receives it. A node that has the rollback
 //!   therefore also has its reason, and a new leader acts on a verdict that it finds in a report.
 //! - A report gets its outcome from the rollout record, so any leader can complete it.
+//! - A bad verdict is final for its release, as long as the policy has an analysis.
 
 use super::samples::Sampler;
 use super::{INTERVAL, active_canary};
@@ -16,10 +17,11 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::spec::CanaryPolicy;
 use peer_model::time::{MonoTime, Now};
-use peer_model::traffic::SplitCounts;
+use peer_model::traffic::{SplitCounts, TrafficCounts};
 use peer_model::wire::message::TrafficReport;
 use peer_orchestrator::Assessment;
 use peer_orchestrator::analysis::{Finding, StepAnalysis};
+use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -38,8 +40,13 @@ pub struct StepAssessment {
 impl StepAssessment {
     /// Returns the assessment, unless the release has moved on.
     pub fn of(&self, canary: &Canary) -> Option<Assessment> {
+        if self.canary != canary.id {
+            return None;
+        }
+
+        // A bad verdict applies to the whole release. Anything else applies only to its step.
         let is_current = self.percent == canary.percent || self.assessment.verdict.is_worse();
-        (self.canary == canary.id && is_current).then(|| self.assessment.clone())
+        is_current.then(|| self.assessment.clone())
     }
 }
 
@@ -49,6 +56,7 @@ pub struct CanaryMonitor {
     releases: BTreeMap<ServiceId, Release>,
     /// The services whose records have changed since the last step. `None` stands for all.
     changed: Option<BTreeSet<ServiceId>>,
+    /// When the releases are next analyzed. `None` while there is none.
     assess_at: Option<MonoTime>,
 }
 
@@ -62,8 +70,10 @@ struct Release {
     /// The traffic of all nodes, by the share that applied. It keeps the counts of nodes that have
     /// failed or restarted.
     totals: BTreeMap<u8, SplitCounts>,
+    /// The statistical tests of the current step.
     analysis: StepAnalysis,
     sampler: Sampler,
+    /// The latest result of the analysis.
     finding: Finding,
     /// What the orchestrator received last.
     published: Option<StepAssessment>,
@@ -77,49 +87,20 @@ impl CanaryMonitor {
 
     /// Notes that a record has changed.
     pub fn record_changed(&mut self, key: &Key) {
-        if let (
-            Key::Service(service) | Key::Rollout(service) | Key::CanaryReport(service, _),
-            Some(changed),
-        ) = (key, &mut self.changed)
+        if let Key::Service(service) | Key::Rollout(service) | Key::CanaryReport(service, _) = key
+            && let Some(changed) = &mut self.changed
         {
             changed.insert(*service);
         }
     }
 
-    /// Adds the part of a node's cumulative counts that is new.
-    pub fn handle_traffic(&mut self, from: NodeId, mut traffic: TrafficReport) {
-        let Some(release) = self
-            .releases
-            .get_mut(&traffic.service)
-            .filter(|r| r.id == traffic.canary)
-        else {
-            return;
-        };
-        let previous = release.latest.get(&from);
-        if previous.is_some_and(|old| {
-            (old.generation, old.sent_us) >= (traffic.generation, traffic.sent_us)
-        }) {
-            return;
+    /// Adds a node's counts to their release, if that release is still active.
+    pub fn handle_traffic(&mut self, from: NodeId, traffic: TrafficReport) {
+        if let Some(release) = self.releases.get_mut(&traffic.service)
+            && release.id == traffic.canary
+        {
+            release.add_traffic(from, traffic);
         }
-        let previous = previous.filter(|old| {
-            (old.generation, old.started_us) == (traffic.generation, traffic.started_us)
-        });
-        let since = MonoTime(previous.map_or(traffic.started_us, |old| old.sent_us));
-        let is_recent = MonoTime(traffic.sent_us).since(since) <= MAX_RECENT;
-        traffic.counts.retain(|percent, _| *percent <= 100);
-        for (percent, counts) in &traffic.counts {
-            let increment = previous
-                .and_then(|old| old.counts.get(percent))
-                .map_or(*counts, |old| counts.since(old));
-            release.totals.entry(*percent).or_default().add(&increment);
-            if is_recent {
-                release.sampler.record(&increment);
-            }
-            if is_recent && *percent == release.percent {
-                release.analysis.record(&increment);
-            }
-        }
-        release.latest.insert(from, traffic);
     }
 
     /// Follows the rollouts, runs the analysis if it is due, and writes the reports. Returns the
@@ -133,82 +114,62 @@ impl CanaryMonitor {
         outbox: &mut Outbox,
         now: Now,
     ) -> Vec<(ServiceId, Option<StepAssessment>)> {
-        let all = || {
-            let with_canary = cluster
-                .store
-                .rollouts()
-                .filter(|rollout| rollout.canary.is_some())
-                .map(|r| r.service);
-            with_canary
-                .chain(
-                    cluster
-                        .store
-                        .all_canary_reports()
-                        .map(|report| report.service),
-                )
-                .collect()
+        let mut services = match self.changed.replace(BTreeSet::new()) {
+            Some(changed) => changed,
+            None => services_with_canaries(&cluster.store),
         };
-        let mut services = self.changed.replace(BTreeSet::new()).unwrap_or_else(all);
-        let is_due = self.assess_at.take_if(|at| *at <= now.mono).is_some();
+        let is_due = self.assess_at.is_some_and(|at| at <= now.mono);
         if is_due {
             services.extend(self.releases.keys());
         }
+
         let mut assessments = Vec::new();
         for service in services {
-            let active = active_canary(service, &cluster.store);
-            let is_active =
-                |release: &Release| active.is_some_and(|canary| canary.id == release.id);
-            let ended = self
-                .releases
-                .get(&service)
-                .is_some_and(|release| !is_active(release));
-            let ended = ended.then(|| self.releases.remove(&service)).flatten();
-            assessments.extend(ended.is_some().then_some((service, None)));
-            let mut reports = final_reports(service, ended, cluster, now);
-            if let Some(canary) = active {
-                let mut report = stored_or_new_report(service, canary, cluster);
+            let ended = self.take_ended_release(service, &cluster.store);
+            if ended.is_some() {
+                assessments.push((service, None));
+            }
+            let mut reports = final_reports(service, ended, &cluster.store, now);
+
+            if let Some(canary) = active_canary(service, &cluster.store) {
+                let policy = policy_of(service, cluster);
+                let mut report = stored_or_new_report(service, canary, &cluster.store);
                 let release = self
                     .releases
                     .entry(service)
                     .or_insert_with(|| Release::new(canary, &report, now.mono));
-                let policy = cluster
-                    .store
-                    .rollout(service)
-                    .and_then(|r| cluster.specs.get(r.to)?.canary.as_ref());
+
                 release.advance(canary, policy, is_due, &mut report, now);
-                assessments.extend(
-                    release
-                        .publish(policy)
-                        .map(|assessment| (service, Some(assessment))),
-                );
+                if let Some(assessment) = release.publish(policy) {
+                    assessments.push((service, Some(assessment)));
+                }
                 reports.push(report);
             }
-            reports.retain(|report| {
-                cluster.store.canary_report(service, report.canary) != Some(report)
-            });
-            for report in reports {
-                if let Some(outcome) = report.outcome {
-                    outbox.notice(Notice::RolloutState {
-                        service,
-                        state: outcome.action(),
-                        message: report.summary.clone(),
-                    });
-                }
-                let key = Key::CanaryReport(service, report.canary);
-                cluster.store.write(
-                    vec![(key, Some(Value::CanaryReport(Box::new(report))))],
-                    term,
-                    now,
-                );
-            }
+
+            write_reports(service, reports, term, &mut cluster.store, outbox, now);
         }
-        self.assess_at =
-            (!self.releases.is_empty()).then(|| self.assess_at.unwrap_or(now.mono + INTERVAL));
+
+        if self.releases.is_empty() {
+            self.assess_at = None;
+        } else if is_due || self.assess_at.is_none() {
+            self.assess_at = Some(now.mono + INTERVAL);
+        }
         assessments
+    }
+
+    /// Removes and returns the service's measurements, if their release is no longer active.
+    fn take_ended_release(&mut self, service: ServiceId, store: &Store) -> Option<Release> {
+        let release = self.releases.get(&service)?;
+        if active_canary(service, store).is_some_and(|canary| canary.id == release.id) {
+            return None;
+        }
+
+        self.releases.remove(&service)
     }
 }
 
 impl Release {
+    /// Starts measuring a release. The finding continues from the `report` of an earlier leader.
     fn new(canary: &Canary, report: &CanaryReport, now: MonoTime) -> Self {
         let counts = SplitCounts {
             stable: report.stable_counts,
@@ -230,6 +191,44 @@ impl Release {
         }
     }
 
+    /// Adds the part of a node's cumulative counts that is new.
+    fn add_traffic(&mut self, from: NodeId, mut traffic: TrafficReport) {
+        // The message may be late or repeated.
+        let latest = self.latest.get(&from);
+        if latest.is_some_and(|old| {
+            (old.generation, old.sent_us) >= (traffic.generation, traffic.sent_us)
+        }) {
+            return;
+        }
+
+        // If the node has started to count again, as after a restart, all of its counts are new.
+        let previous = latest.filter(|old| {
+            old.generation == traffic.generation && old.started_us == traffic.started_us
+        });
+        let since = MonoTime(previous.map_or(traffic.started_us, |old| old.sent_us));
+        let is_recent = MonoTime(traffic.sent_us).since(since) <= MAX_RECENT;
+
+        // The sender may be a worker, whose input must be bounded.
+        traffic.counts.retain(|percent, _| *percent <= 100);
+
+        for (percent, counts) in &traffic.counts {
+            let increment = match previous.and_then(|old| old.counts.get(percent)) {
+                Some(old_counts) => counts.since(old_counts),
+                None => *counts,
+            };
+
+            self.totals.entry(*percent).or_default().add(&increment);
+            if is_recent {
+                self.sampler.record(&increment);
+            }
+            if is_recent && *percent == self.percent {
+                self.analysis.record(&increment);
+            }
+        }
+
+        self.latest.insert(from, traffic);
+    }
+
     /// Follows the release's progress, and assesses it if that is due. Changes `report` only if it
     /// must be written.
     fn advance(
@@ -240,113 +239,170 @@ impl Release {
         report: &mut CanaryReport,
         now: Now,
     ) {
+        // Each share is analyzed by itself.
         if self.percent != canary.percent {
             self.sampler
                 .finish_step(self.percent, &mut report.samples, now);
-            (self.percent, self.analysis) = (canary.percent, StepAnalysis::default());
+            self.percent = canary.percent;
+            self.analysis = StepAnalysis::default();
         }
-        (report.step, report.outcome) = (canary.step, None);
+        report.step = canary.step;
+        report.outcome = None;
+
         if !is_due {
             return;
         }
         self.assess(policy);
+
+        // A new bad verdict is written at once. Any other finding waits for the next sample.
         let is_rejection =
             self.finding.verdict.is_worse() && self.finding.verdict != report.verdict;
-        if is_rejection || self.sampler.is_due(now.wall.since(canary.since), now.mono) {
+        let step_age = now.wall.since(canary.since);
+        if is_rejection || self.sampler.is_due(step_age, now.mono) {
             self.sampler.finish(self.percent, &mut report.samples, now);
             self.copy_finding(report);
         }
     }
 
+    /// Returns the traffic of all nodes under the current share.
     fn total(&self) -> SplitCounts {
         self.totals.get(&self.percent).copied().unwrap_or_default()
     }
 
+    /// Runs the analysis, and updates the finding.
     fn assess(&mut self, policy: Option<&CanaryPolicy>) {
         let thresholds = policy.and_then(|policy| policy.analysis.as_ref());
         if self.finding.verdict.is_worse() && thresholds.is_some() {
             return;
         }
+
         let total = self.total();
-        let baseline = (self.percent == 100).then(|| {
-            let mut baseline = total.stable;
-            self.totals
-                .range(..100)
-                .next_back()
-                .into_iter()
-                .for_each(|(_, previous)| baseline.add(&previous.stable));
-            baseline
-        });
+        let baseline = self.baseline();
         let mut finding = self.analysis.assess(&total, baseline.as_ref(), thresholds);
+
         // The share is also 0 while the tasks of a first step with traffic are starting.
         let first_step = policy.and_then(|policy| policy.steps.first());
-        if self.percent == 0
-            && first_step.is_some_and(|step| step.percent == 0)
-            && finding.lacks_traffic()
-        {
-            finding.summary =
-                "a step of 0% has no traffic to analyze, and preview traffic is not analyzed"
-                    .to_owned();
+        let is_zero_step = self.percent == 0 && first_step.is_some_and(|step| step.percent == 0);
+        if is_zero_step && finding.lacks_traffic() {
+            let summary =
+                "a step of 0% has no traffic to analyze, and preview traffic is not analyzed";
+            finding.summary = summary.to_owned();
         }
+
         // The first seconds of a step or of a term have too little traffic to replace a verdict.
-        if self.finding.verdict != Verdict::Acceptable || !finding.lacks_traffic() {
-            self.finding = finding;
+        if self.finding.verdict == Verdict::Acceptable && finding.lacks_traffic() {
+            return;
         }
+        self.finding = finding;
+    }
+
+    /// Returns the stable revision's traffic with which a step of 100% is compared. Such a step has
+    /// almost none of its own, so the traffic of the previous step is included.
+    fn baseline(&self) -> Option<TrafficCounts> {
+        if self.percent != 100 {
+            return None;
+        }
+
+        let mut baseline = self.total().stable;
+        if let Some((_, previous)) = self.totals.range(..100).next_back() {
+            baseline.add(&previous.stable);
+        }
+        Some(baseline)
     }
 
     /// Returns a new assessment if it can change a decision of the orchestrator.
     fn publish(&mut self, policy: Option<&CanaryPolicy>) -> Option<StepAssessment> {
-        let Finding {
-            verdict, summary, ..
-        } = &self.finding;
-        let (verdict, summary) = if verdict.is_worse() {
-            (*verdict, summary.clone())
-        } else {
-            Default::default()
-        };
-        let required = policy.map_or(0, |policy| policy.min_requests);
-        let canary_requests = if self.total().canary.total() >= required {
-            required
-        } else {
-            0
-        };
-        let assessment = Assessment {
-            verdict,
-            summary,
-            canary_requests,
-        };
+        let assessment = self.assessment(policy);
+
+        // Without an assessment, the orchestrator already assumes the default one.
         if self.published.is_none() && assessment == Assessment::default() {
             return None;
         }
+
         let new = StepAssessment {
             canary: self.id,
             percent: self.percent,
             assessment,
         };
-        (self.published.replace(new.clone()).as_ref() != Some(&new)).then_some(new)
+        if self.published.as_ref() == Some(&new) {
+            return None;
+        }
+
+        self.published = Some(new.clone());
+        Some(new)
+    }
+
+    /// Returns only what the orchestrator acts on, because every change of it causes a plan: a bad
+    /// verdict, and whether the canary has served the required number of requests.
+    fn assessment(&self, policy: Option<&CanaryPolicy>) -> Assessment {
+        let mut assessment = Assessment::default();
+        if self.finding.verdict.is_worse() {
+            assessment.verdict = self.finding.verdict;
+            assessment.summary = self.finding.summary.clone();
+        }
+
+        let required = policy.map_or(0, |policy| policy.min_requests);
+        if self.total().canary.total() >= required {
+            assessment.canary_requests = required;
+        }
+        assessment
     }
 
     fn copy_finding(&self, report: &mut CanaryReport) {
-        let Finding {
-            verdict,
-            summary,
-            counts,
-        } = self.finding.clone();
-        (report.verdict, report.summary) = (verdict, summary);
-        (report.stable_counts, report.canary_counts) = (counts.stable, counts.canary);
+        report.verdict = self.finding.verdict;
+        report.summary = self.finding.summary.clone();
+        report.stable_counts = self.finding.counts.stable;
+        report.canary_counts = self.finding.counts.canary;
     }
 }
 
-fn stored_or_new_report(
+/// Returns the services that have a canary release or a report of one.
+fn services_with_canaries(store: &Store) -> BTreeSet<ServiceId> {
+    let of_rollouts = store
+        .rollouts()
+        .filter(|rollout| rollout.canary.is_some())
+        .map(|rollout| rollout.service);
+    let of_reports = store.all_canary_reports().map(|report| report.service);
+    of_rollouts.chain(of_reports).collect()
+}
+
+/// Returns the canary policy of the revision that the service is rolling out.
+fn policy_of(service: ServiceId, cluster: &ClusterState) -> Option<&CanaryPolicy> {
+    let rollout = cluster.store.rollout(service)?;
+    cluster.specs.get(rollout.to)?.canary.as_ref()
+}
+
+fn stored_or_new_report(service: ServiceId, canary: &Canary, store: &Store) -> CanaryReport {
+    match store.canary_report(service, canary.id) {
+        Some(report) => report.clone(),
+        None => CanaryReport::new(service, canary),
+    }
+}
+
+/// Writes those `reports` that differ from the stored ones, and logs their outcomes.
+fn write_reports(
     service: ServiceId,
-    canary: &Canary,
-    cluster: &ClusterState,
-) -> CanaryReport {
-    cluster
-        .store
-        .canary_report(service, canary.id)
-        .cloned()
-        .unwrap_or_else(|| CanaryReport::new(service, canary))
+    mut reports: Vec<CanaryReport>,
+    term: Term,
+    store: &mut Store,
+    outbox: &mut Outbox,
+    now: Now,
+) {
+    reports.retain(|report| store.canary_report(service, report.canary) != Some(report));
+
+    for report in reports {
+        if let Some(outcome) = report.outcome {
+            outbox.notice(Notice::RolloutState {
+                service,
+                state: outcome.action(),
+                message: report.summary.clone(),
+            });
+        }
+
+        let key = Key::CanaryReport(service, report.canary);
+        let value = Value::CanaryReport(Box::new(report));
+        store.write(vec![(key, Some(value))], term, now);
+    }
 }
 
 /// Returns the completed reports of the service's releases that have ended but lack their outcome.
@@ -354,52 +410,67 @@ fn stored_or_new_report(
 fn final_reports(
     service: ServiceId,
     mut ended: Option<Release>,
-    cluster: &ClusterState,
+    store: &Store,
     now: Now,
 ) -> Vec<CanaryReport> {
-    let store = &cluster.store;
     let Some(current) = store.service(service) else {
         return Vec::new();
     };
+    let mut reports = reports_with_new_outcome(service, store);
+    reports.retain(|report| !current.is_revision_of_predecessor(report.canary));
+
+    for report in &mut reports {
+        if let Some(release) = &mut ended
+            && release.id == report.canary
+        {
+            release
+                .sampler
+                .finish_step(release.percent, &mut report.samples, now);
+            release.copy_finding(report);
+        }
+
+        // If a task has failed, the traffic does not explain the rollback.
+        if report.outcome == Some(CanaryOutcome::RolledBack)
+            && !report.verdict.is_worse()
+            && let Some(rollout) = store.rollout(service)
+            && let Some(reason) = rollout.rejection_reason()
+        {
+            report.verdict = Verdict::Inconclusive;
+            report.summary = reason.to_owned();
+        }
+    }
+    reports
+}
+
+/// Returns the reports whose stored version lacks the outcome that the rollout record shows, each
+/// with that outcome.
+fn reports_with_new_outcome(service: ServiceId, store: &Store) -> Vec<CanaryReport> {
     let latest = store
         .rollout(service)
-        .and_then(|rollout| Some((rollout, rollout.canary.as_ref()?)));
-    let is_abandoned = |report: &&CanaryReport| {
-        report.outcome.is_none() && latest.is_none_or(|(_, canary)| canary.id != report.canary)
-    };
-    let superseded = |report: &CanaryReport| CanaryReport {
-        outcome: Some(CanaryOutcome::Superseded),
-        ..report.clone()
-    };
-    let mut reports: Vec<_> = store
-        .canary_reports(service)
-        .filter(is_abandoned)
-        .map(superseded)
-        .collect();
-    if let Some((_, canary)) = latest.filter(|(_, canary)| canary.outcome.is_some()) {
-        let report = stored_or_new_report(service, canary, cluster);
+        .and_then(|rollout| rollout.canary.as_ref());
+    let mut reports = Vec::new();
+
+    // A release that the rollout no longer names was replaced by a later update.
+    for report in store.canary_reports(service) {
+        let is_latest = latest.is_some_and(|canary| canary.id == report.canary);
+        if report.outcome.is_none() && !is_latest {
+            reports.push(CanaryReport {
+                outcome: Some(CanaryOutcome::Superseded),
+                ..report.clone()
+            });
+        }
+    }
+
+    if let Some(canary) = latest
+        && canary.outcome.is_some()
+    {
+        let report = stored_or_new_report(service, canary, store);
         if report.outcome != canary.outcome {
             reports.push(CanaryReport {
                 step: canary.step,
                 outcome: canary.outcome,
                 ..report
             });
-        }
-    }
-    reports.retain(|report| !current.is_revision_of_predecessor(report.canary));
-    for report in &mut reports {
-        if let Some(mut release) = ended.take_if(|release| release.id == report.canary) {
-            release
-                .sampler
-                .finish_step(release.percent, &mut report.samples, now);
-            release.copy_finding(report);
-        }
-        // If a task has failed, the traffic does not explain the rollback.
-        if let (Some(CanaryOutcome::RolledBack), false, Some((rollout, _))) =
-            (report.outcome, report.verdict.is_worse(), latest)
-            && let Some(reason) = rollout.rejection_reason()
-        {
-            (report.verdict, report.summary) = (Verdict::Inconclusive, reason.to_owned());
         }
     }
     reports

@@ -2,8 +2,10 @@
 
 use super::{INTERVAL, active_canary};
 use crate::cluster::ClusterState;
+use peer_model::canary::Canary;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::node::Liveness;
+use peer_model::task::Task;
 use peer_model::time::MonoTime;
 use peer_model::traffic::TrafficCounts;
 use peer_model::wire::message::{Message, TrafficReport};
@@ -13,6 +15,7 @@ use std::collections::BTreeMap;
 /// no state and no timer on a node that carries no traffic of a release.
 #[derive(Default)]
 pub struct TrafficReporter {
+    /// The sums for each service's active release.
     releases: BTreeMap<ServiceId, TrafficReport>,
     send_at: Option<MonoTime>,
 }
@@ -37,39 +40,45 @@ impl TrafficReporter {
             let Some(canary) = active_canary(task.service, &cluster.store) else {
                 continue;
             };
-            // The failure of a node says nothing about the revision that ran on it.
-            if task
-                .node
-                .is_none_or(|node| cluster.members.liveness(node) != Liveness::Alive)
-            {
+            if !is_representative(task, canary, cluster) {
                 continue;
             }
-            let is_canary = canary.has_slot(task.slot);
-            // Without a share, these are the last requests of a release that was superseded.
-            if is_canary && canary.percent == 0 {
-                continue;
+
+            let report = self.report_for(task.service, canary, cluster, now);
+            let counts = report.counts.entry(canary.percent).or_default();
+            if canary.has_slot(task.slot) {
+                counts.canary.add(increment);
+            } else {
+                counts.stable.add(increment);
             }
-            let new = || TrafficReport {
-                service: task.service,
+
+            self.send_at.get_or_insert(now);
+        }
+    }
+
+    /// Returns the sums for a release. They start at zero, and replace those of an earlier release.
+    fn report_for(
+        &mut self,
+        service: ServiceId,
+        canary: &Canary,
+        cluster: &ClusterState,
+        now: MonoTime,
+    ) -> &mut TrafficReport {
+        let stored = self.releases.get(&service);
+        if stored.is_some_and(|report| report.canary != canary.id) {
+            self.releases.remove(&service);
+        }
+
+        self.releases
+            .entry(service)
+            .or_insert_with(|| TrafficReport {
+                service,
                 canary: canary.id,
                 generation: cluster.members.detector.generation(),
                 started_us: now.0,
                 sent_us: now.0,
                 counts: BTreeMap::new(),
-            };
-            let release = self.releases.entry(task.service).or_insert_with(new);
-            if release.canary != canary.id {
-                *release = new();
-            }
-            let counts = release.counts.entry(canary.percent).or_default();
-            if is_canary {
-                &mut counts.canary
-            } else {
-                &mut counts.stable
-            }
-            .add(increment);
-            self.send_at.get_or_insert(now);
-        }
+            })
     }
 
     /// Returns the messages that are due, each with its recipient.
@@ -81,23 +90,39 @@ impl TrafficReporter {
         if self.send_at.is_none_or(|at| now < at) {
             return Vec::new();
         }
-        self.releases.retain(|service, release| {
-            active_canary(*service, &cluster.store)
-                .is_some_and(|canary| canary.id == release.canary)
+
+        // Forget the releases that have ended. The timer stops with the last one.
+        self.releases.retain(|service, report| {
+            active_canary(*service, &cluster.store).is_some_and(|canary| canary.id == report.canary)
         });
         self.send_at = (!self.releases.is_empty()).then_some(now + INTERVAL);
+
         let Some((leader, _)) = cluster.leader(now) else {
             return Vec::new();
         };
-        let message = |release: &TrafficReport| {
-            Message::CanaryTraffic(TrafficReport {
+        let mut messages = Vec::new();
+        for report in self.releases.values() {
+            let report = TrafficReport {
                 sent_us: now.0,
-                ..release.clone()
-            })
-        };
-        self.releases
-            .values()
-            .map(|release| (leader, message(release)))
-            .collect()
+                ..report.clone()
+            };
+            messages.push((leader, Message::CanaryTraffic(report)));
+        }
+        messages
     }
+}
+
+/// Returns true if the task's current traffic shows how its revision performs in this release.
+fn is_representative(task: &Task, canary: &Canary, cluster: &ClusterState) -> bool {
+    // Errors that a failing node causes are not the fault of the revision that runs on it.
+    let is_node_alive = task
+        .node
+        .is_some_and(|node| cluster.members.liveness(node) == Liveness::Alive);
+    if !is_node_alive {
+        return false;
+    }
+
+    // Without a share, a canary task serves only the last requests of a superseded release.
+    let is_leftover = canary.has_slot(task.slot) && canary.percent == 0;
+    !is_leftover
 }

@@ -1,4 +1,6 @@
 //! The samples of a canary report, which the dashboard draws.
+//!
+//! Invariant: a report has at most [`MAX_SAMPLES`] samples, in the order of their times.
 
 use peer_model::canary::{MAX_SAMPLES, Sample, TrafficSummary};
 use peer_model::time::{MonoTime, Now};
@@ -13,6 +15,7 @@ const AGE_PER_INTERVAL: u32 = 60;
 
 /// Collects the traffic of the next sample.
 pub struct Sampler {
+    /// The start of the current interval.
     since: MonoTime,
     counts: SplitCounts,
 }
@@ -40,23 +43,20 @@ impl Sampler {
     /// sample, so that its report is not rewritten.
     pub fn finish(&mut self, percent: u8, samples: &mut Vec<Sample>, now: Now) {
         let Self { since, counts } = std::mem::replace(self, Self::new(now.mono));
-        let (stable, canary) = (summarize(&counts.stable), summarize(&counts.canary));
-        let is_empty = |sample: &Sample| sample.stable.total == 0 && sample.canary.total == 0;
-        let interval_ms = u32::try_from(now.mono.since(since).as_millis()).unwrap_or(u32::MAX);
+
         // The clock of the previous leader may have been ahead.
-        let at = samples
-            .last()
-            .map_or(now.wall, |last| now.wall.max(last.at));
+        let last = samples.last();
         let sample = Sample {
-            at,
-            interval_ms,
+            at: last.map_or(now.wall, |last| now.wall.max(last.at)),
+            interval_ms: u32::try_from(now.mono.since(since).as_millis()).unwrap_or(u32::MAX),
             percent,
-            stable,
-            canary,
+            stable: summarize(&counts.stable),
+            canary: summarize(&counts.canary),
         };
-        if !is_empty(&sample) || samples.last().is_some_and(|last| !is_empty(last)) {
+        if has_traffic(&sample) || last.is_some_and(has_traffic) {
             samples.push(sample);
         }
+
         while samples.len() > MAX_SAMPLES {
             merge_shortest_pair(samples);
         }
@@ -71,6 +71,10 @@ impl Sampler {
     }
 }
 
+fn has_traffic(sample: &Sample) -> bool {
+    sample.stable.total > 0 || sample.canary.total > 0
+}
+
 fn summarize(counts: &TrafficCounts) -> TrafficSummary {
     let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
     let quantile_us = |quantile| {
@@ -79,6 +83,7 @@ fn summarize(counts: &TrafficCounts) -> TrafficSummary {
             .quantile_ms(quantile)
             .map(|ms| (ms * 1_000.0) as u32)
     };
+
     TrafficSummary {
         total: narrow(counts.total()),
         failed: narrow(counts.failed()),
@@ -89,38 +94,45 @@ fn summarize(counts: &TrafficCounts) -> TrafficSummary {
 
 /// Merges two neighbors in the older half, if possible of the same step.
 fn merge_shortest_pair(samples: &mut Vec<Sample>) {
-    let cost = |index: &usize| {
-        let (first, second) = (&samples[*index], &samples[index + 1]);
-        (
-            first.percent != second.percent,
-            first.interval_ms.saturating_add(second.interval_ms),
-        )
-    };
-    let index = (0..samples.len() / 2).min_by_key(cost).unwrap_or(0);
-    let (first, second) = (samples.remove(index), &mut samples[index]);
+    let index = (0..samples.len() / 2)
+        .min_by_key(|index| merge_cost(&samples[*index], &samples[index + 1]))
+        .unwrap_or(0);
+
+    let first = samples.remove(index);
+    let second = &mut samples[index];
     second.interval_ms = second.interval_ms.saturating_add(first.interval_ms);
-    (second.stable, second.canary) = (
-        merge(first.stable, second.stable),
-        merge(first.canary, second.canary),
-    );
+    second.stable = merge(first.stable, second.stable);
+    second.canary = merge(first.canary, second.canary);
+}
+
+/// Ranks a pair of samples for merging: pairs of one step come first, and then shorter ones.
+fn merge_cost(first: &Sample, second: &Sample) -> (bool, u32) {
+    let crosses_steps = first.percent != second.percent;
+    let merged_ms = first.interval_ms.saturating_add(second.interval_ms);
+    (crosses_steps, merged_ms)
 }
 
 /// Merges two summaries. A quantile becomes the weighted mean of both, which is an approximation.
 fn merge(first: TrafficSummary, second: TrafficSummary) -> TrafficSummary {
-    let weight =
-        f64::from(first.total) / (f64::from(first.total) + f64::from(second.total)).max(1.0);
-    let mean = |first: Option<u32>, second: Option<u32>| match (first, second) {
-        (Some(first), Some(second)) => {
-            Some((f64::from(first) * weight + f64::from(second) * (1.0 - weight)).round() as u32)
-        }
-        _ => first.or(second),
-    };
+    let total = f64::from(first.total) + f64::from(second.total);
+    let first_weight = f64::from(first.total) / total.max(1.0);
+
     TrafficSummary {
         total: first.total.saturating_add(second.total),
         failed: first.failed.saturating_add(second.failed),
-        median_us: mean(first.median_us, second.median_us),
-        p95_us: mean(first.p95_us, second.p95_us),
+        median_us: weighted_mean(first.median_us, second.median_us, first_weight),
+        p95_us: weighted_mean(first.p95_us, second.p95_us, first_weight),
     }
+}
+
+/// Returns the weighted mean of two values, or the one that exists.
+fn weighted_mean(first: Option<u32>, second: Option<u32>, first_weight: f64) -> Option<u32> {
+    let (Some(first), Some(second)) = (first, second) else {
+        return first.or(second);
+    };
+
+    let mean = f64::from(first) * first_weight + f64::from(second) * (1.0 - first_weight);
+    Some(mean.round() as u32)
 }
 
 #[cfg(test)]
