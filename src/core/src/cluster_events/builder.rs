@@ -34,35 +34,33 @@ impl EventBuilder {
 
     /// Adds the old and the new value as attributes if they differ. Omits a value that is `None`.
     pub fn with_change<T: ToString + PartialEq>(
-        self,
+        mut self,
         names: [&'static str; 2],
         old: Option<T>,
         new: Option<T>,
     ) -> Self {
-        let [old_name, new_name] = names;
-        match (old, new) {
-            (old, new) if old == new => self,
-            (Some(old), Some(new)) => self.with(old_name, old).with(new_name, new),
-            (None, Some(new)) => self.with(new_name, new),
-            (Some(old), None) => self.with(old_name, old),
-            (None, None) => self,
+        if old == new {
+            return self;
         }
+
+        let [old_name, new_name] = names;
+        if let Some(old) = old {
+            self = self.with(old_name, old);
+        }
+        if let Some(new) = new {
+            self = self.with(new_name, new);
+        }
+        self
     }
 
     /// Completes the event with the time at which it was observed.
     pub fn build(self, at: WallTime) -> ClusterEvent {
-        let Self {
-            kind,
-            action,
-            id,
-            attributes,
-        } = self;
         ClusterEvent {
             at,
-            kind,
-            action,
-            id,
-            attributes,
+            kind: self.kind,
+            action: self.action,
+            id: self.id,
+            attributes: self.attributes,
         }
     }
 }

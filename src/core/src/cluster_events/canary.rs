@@ -10,9 +10,32 @@ use peer_model::rollout::Rollout;
 use peer_model::traffic::TrafficCounts;
 use std::collections::BTreeSet;
 
+/// The names of the attributes that describe one revision's traffic.
+struct TrafficAttributes {
+    total: &'static str,
+    failed: &'static str,
+    median_ms: &'static str,
+    p95_ms: &'static str,
+}
+
+const STABLE: TrafficAttributes = TrafficAttributes {
+    total: "stable.total",
+    failed: "stable.failed",
+    median_ms: "stable.median_ms",
+    p95_ms: "stable.p95_ms",
+};
+const CANARY: TrafficAttributes = TrafficAttributes {
+    total: "canary.total",
+    failed: "canary.failed",
+    median_ms: "canary.median_ms",
+    p95_ms: "canary.p95_ms",
+};
+
 /// The releases whose outcome was already reported.
 #[derive(Default)]
-pub struct ReportedOutcomes(BTreeSet<(ServiceId, RevisionId)>);
+pub struct ReportedOutcomes {
+    releases: BTreeSet<(ServiceId, RevisionId)>,
+}
 
 impl ReportedOutcomes {
     /// Returns the event for a release's outcome, if its report has one for the first time.
@@ -25,38 +48,27 @@ impl ReportedOutcomes {
         let report = cluster.store.canary_report(service, id);
         let Some((report, outcome)) = report.and_then(|report| Some((report, report.outcome?)))
         else {
-            self.0.remove(&(service, id));
+            // The report was deleted, or its release is still in progress.
+            self.releases.remove(&(service, id));
             return Vec::new();
         };
-        let Some(event) =
-            event(cluster, outcome.action(), service, id).filter(|_| self.0.insert((service, id)))
-        else {
+        let Some(event) = event(cluster, outcome.action(), service, id) else {
             return Vec::new();
         };
+
+        let is_new = self.releases.insert((service, id));
+        if !is_new {
+            return Vec::new();
+        }
+
         let event = event
             .with("step", u32::from(report.step) + 1)
-            .with("verdict", report.verdict.as_str());
-        let event = with_traffic(
-            event.with("message", &report.summary),
-            STABLE,
-            &report.stable_counts,
-        );
+            .with("verdict", report.verdict.as_str())
+            .with("message", &report.summary);
+        let event = with_traffic(event, STABLE, &report.stable_counts);
         vec![with_traffic(event, CANARY, &report.canary_counts)]
     }
 }
-
-const STABLE: [&str; 4] = [
-    "stable.total",
-    "stable.failed",
-    "stable.median_ms",
-    "stable.p95_ms",
-];
-const CANARY: [&str; 4] = [
-    "canary.total",
-    "canary.failed",
-    "canary.median_ms",
-    "canary.p95_ms",
-];
 
 /// Returns the event for a step whose share has started to apply.
 pub fn step_event(
@@ -74,6 +86,7 @@ pub fn step_event(
     )
 }
 
+/// Starts an event about the release `id`. Returns `None` if the service was removed.
 fn event(
     cluster: &ClusterState,
     action: &'static str,
@@ -91,20 +104,17 @@ fn event(
 
 fn with_traffic(
     event: EventBuilder,
-    names: [&'static str; 4],
+    names: TrafficAttributes,
     counts: &TrafficCounts,
 ) -> EventBuilder {
-    let [total, failed, median, p95] = names;
-    let quantile = |quantile| {
-        counts
-            .latency
-            .quantile_ms(quantile)
-            .map(|ms| format!("{ms:.1}"))
-            .unwrap_or_default()
+    let quantile_ms = |quantile| match counts.latency.quantile_ms(quantile) {
+        Some(ms) => format!("{ms:.1}"),
+        None => String::new(),
     };
+
     event
-        .with(total, counts.total())
-        .with(failed, counts.failed())
-        .with(median, quantile(0.5))
-        .with(p95, quantile(0.95))
+        .with(names.total, counts.total())
+        .with(names.failed, counts.failed())
+        .with(names.median_ms, quantile_ms(0.5))
+        .with(names.p95_ms, quantile_ms(0.95))
 }

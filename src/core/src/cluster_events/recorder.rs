@@ -1,9 +1,14 @@
 //! Event recorder: turns changes of records, membership and the lease into cluster events for
 //! operators.
 //!
-//! Each event describes how an object differs from its state in the previous event. Records written
-//! before this generation started update that state but produce no event, so a node that joins or
-//! restarts does not replay history.
+//! The recorder keeps a *snapshot* of each object. An event describes how the object differs from
+//! that snapshot.
+//!
+//! # Invariants
+//!
+//! - Records from before this generation update the snapshots but produce no event, so a node that
+//!   joins or restarts does not replay history.
+//! - A change that leaves the snapshot equal produces no event.
 
 use super::builder::EventBuilder;
 use super::canary::{self, ReportedOutcomes};
@@ -14,8 +19,9 @@ use peer_model::node::{Availability, EngineState, Liveness, NodeDescription};
 use peer_model::object::ObjectKind;
 use peer_model::record::{Hlc, Key, RevisionId, Term};
 use peer_model::rollout::Rollout;
+use peer_model::service::Service;
 use peer_model::spec::Mode;
-use peer_model::task::{DesiredState, Slot, TaskPhase};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::Now;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,17 +46,20 @@ pub struct EventRecorder {
     changed_keys: BTreeSet<Key>,
     /// Nodes whose liveness changed since events were last taken.
     changed_nodes: BTreeSet<NodeId>,
+
     nodes: BTreeMap<NodeId, NodeSnapshot>,
     services: BTreeMap<ServiceId, ServiceSnapshot>,
     rollouts: BTreeMap<ServiceId, Rollout>,
     canary_outcomes: ReportedOutcomes,
     tasks: BTreeMap<TaskId, TaskSnapshot>,
-    objects: BTreeMap<(ObjectKind, ObjectId), (PublicId, String, Hlc)>,
+    objects: BTreeMap<(ObjectKind, ObjectId), ObjectSnapshot>,
+
     /// The term of the voter set record that the previous generation persisted.
     boot_term: Term,
     /// True once another node has been seen as the leader in a term other than `boot_term`. Every
     /// later change of leader produces an event.
     leader_known: bool,
+    /// The leader that was last reported.
     leader: Option<(NodeId, Term)>,
     /// Since when `leader` has held the lease.
     leader_since: StartTime,
@@ -90,20 +99,25 @@ struct TaskSnapshot {
     attempt: u32,
 }
 
+#[derive(Clone, PartialEq, Eq)]
+struct ObjectSnapshot {
+    id: PublicId,
+    name: String,
+    version: Hlc,
+}
+
 impl EventRecorder {
     /// Creates a recorder that treats all existing records as changed.
     pub fn new(cluster: &ClusterState, now: Now) -> Self {
-        let started_at = cluster
-            .store
-            .record(&Key::NodeDescription(cluster.me()))
-            .map_or(Hlc(u64::MAX), |record| record.stamp.hlc);
+        let store = &cluster.store;
+
+        // Every generation starts by writing its description.
+        let description = store.record(&Key::NodeDescription(cluster.me()));
+        let voter_set = store.record(&Key::VoterSet);
+
         Self {
-            started_at,
-            changed_keys: cluster
-                .store
-                .records()
-                .map(|record| record.key.clone())
-                .collect(),
+            started_at: description.map_or(Hlc(u64::MAX), |record| record.stamp.hlc),
+            changed_keys: store.records().map(|record| record.key.clone()).collect(),
             changed_nodes: BTreeSet::new(),
             nodes: BTreeMap::new(),
             services: BTreeMap::new(),
@@ -111,10 +125,7 @@ impl EventRecorder {
             canary_outcomes: ReportedOutcomes::default(),
             tasks: BTreeMap::new(),
             objects: BTreeMap::new(),
-            boot_term: cluster
-                .store
-                .record(&Key::VoterSet)
-                .map_or(Term::ZERO, |record| record.stamp.term),
+            boot_term: voter_set.map_or(Term::ZERO, |record| record.stamp.term),
             leader_known: false,
             leader: None,
             leader_since: StartTime {
@@ -149,68 +160,28 @@ impl EventRecorder {
         leader: Option<(NodeId, Term)>,
         now: Now,
     ) -> Vec<ClusterEvent> {
-        let changed_keys = std::mem::take(&mut self.changed_keys);
-        // Key order puts nodes before services and services before tasks, so an event refers only
-        // to objects that were already reported. A rollout advances, pauses or ends because of its
-        // tasks, so rollout events come last.
-        let is_reported_first = |key: &Key| match key {
-            Key::Rollout(id) => cluster.store.rollout(*id).is_some_and(|rollout| {
-                self.rollouts
-                    .get(id)
-                    .is_none_or(|old| old.started != rollout.started)
-            }),
-            _ => true,
-        };
-        let (first, later): (Vec<Key>, Vec<Key>) =
-            changed_keys.into_iter().partition(is_reported_first);
         let mut events = Vec::new();
-        for key in first.into_iter().chain(later) {
-            let is_new = cluster
-                .store
-                .record(&key)
-                .is_none_or(|record| record.latest_timestamp() > self.started_at);
-            let mut of_key = match key {
-                Key::NodeDescription(id) | Key::NodeSpec(id) | Key::Admission(id) => {
-                    self.node_events(cluster, id)
-                }
-                Key::DiskPressure(id) => self.node_events(cluster, id),
-                Key::Service(id) | Key::Revision(id, _) => self.service_events(cluster, id),
-                Key::Rollout(id) => self.rollout_events(cluster, id),
-                Key::Task(id) | Key::TaskStatus(id) => self.task_events(cluster, id),
-                Key::Object(kind, id) => self.object_events(cluster, kind, id),
-                Key::CanaryReport(service, id) => self.canary_outcomes.events(cluster, service, id),
-                Key::PushedImage(_) | Key::CanaryCommand(_) => Vec::new(),
-                Key::ApiClient(name) => client_events(cluster, &name),
-                Key::KeyRotation | Key::CurrentKey | Key::ClusterKey(_) | Key::KeyGrant(..) => {
-                    Vec::new()
-                }
-                Key::ApiCa | Key::JoinToken(_) => Vec::new(),
-                Key::VoterSet
-                | Key::Cluster
-                | Key::TaskHistoryLimit
-                | Key::NetworkSettings
-                | Key::MetricsToken => Vec::new(),
-                Key::Subnet(_) | Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => {
-                    Vec::new()
-                }
-                Key::Audit(_) | Key::FormerNode(_) => Vec::new(),
-                Key::UnlockKey | Key::MinProtocol(_) => Vec::new(),
-                Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy | Key::Unknown(_) => {
-                    Vec::new()
-                }
-                Key::SwarmSettings
-                | Key::NodeName(_)
-                | Key::IngressNetwork
-                | Key::RemovedNodes(_) => Vec::new(),
-            };
-            if is_new {
-                events.append(&mut of_key);
+        for key in self.take_changed_keys(cluster) {
+            // This also updates the snapshot, so it is needed for old records too.
+            let key_events = self.record_events(cluster, &key);
+
+            let record = cluster.store.record(&key);
+            let is_history =
+                record.is_some_and(|record| record.latest_timestamp() <= self.started_at);
+            if !is_history {
+                events.extend(key_events);
             }
         }
         for node in std::mem::take(&mut self.changed_nodes) {
-            events.append(&mut self.node_events(cluster, node));
+            events.extend(self.node_events(cluster, node));
         }
-        events.append(&mut self.lease_events(cluster, leader, now));
+        if let Some(event) = self.voter_set_event(cluster) {
+            events.push(event);
+        }
+        if let Some(event) = self.leader_event(cluster, leader, now) {
+            events.push(event);
+        }
+
         let excess = events.len().saturating_sub(MAX_EVENTS);
         events
             .into_iter()
@@ -219,120 +190,166 @@ impl EventRecorder {
             .collect()
     }
 
+    /// Returns the changed keys in the order in which their events are reported.
+    ///
+    /// Key order puts nodes before services and services before tasks, so an event refers only to
+    /// objects that were already reported. A rollout advances, pauses or ends because of its tasks,
+    /// so such changes come last.
+    fn take_changed_keys(&mut self, cluster: &ClusterState) -> Vec<Key> {
+        let mut keys = Vec::new();
+        let mut rollout_progress = Vec::new();
+        for key in std::mem::take(&mut self.changed_keys) {
+            match key {
+                Key::Rollout(id) if !self.is_new_rollout(cluster, id) => rollout_progress.push(key),
+                _ => keys.push(key),
+            }
+        }
+
+        keys.append(&mut rollout_progress);
+        keys
+    }
+
+    /// Returns true if the service has a rollout whose start was not reported yet.
+    fn is_new_rollout(&self, cluster: &ClusterState, id: ServiceId) -> bool {
+        let Some(rollout) = cluster.store.rollout(id) else {
+            return false;
+        };
+
+        self.rollouts
+            .get(&id)
+            .is_none_or(|old| old.started != rollout.started)
+    }
+
+    /// Updates the snapshot that depends on a record, and returns the resulting events.
+    fn record_events(&mut self, cluster: &ClusterState, key: &Key) -> Vec<EventBuilder> {
+        match *key {
+            Key::NodeDescription(id)
+            | Key::NodeSpec(id)
+            | Key::Admission(id)
+            | Key::DiskPressure(id) => self.node_events(cluster, id),
+            Key::Service(id) | Key::Revision(id, _) => self.service_events(cluster, id),
+            Key::Rollout(id) => self.rollout_events(cluster, id),
+            Key::Task(id) | Key::TaskStatus(id) => self.task_events(cluster, id),
+            Key::Object(kind, id) => self.object_events(cluster, kind, id),
+            Key::CanaryReport(service, id) => self.canary_outcomes.events(cluster, service, id),
+            Key::ApiClient(ref name) => client_events(cluster, name),
+
+            // These have no events. They are listed so that a new kind must be classified.
+            Key::PushedImage(_)
+            | Key::CanaryCommand(_)
+            | Key::KeyRotation
+            | Key::CurrentKey
+            | Key::ClusterKey(_)
+            | Key::KeyGrant(..)
+            | Key::ApiCa
+            | Key::JoinToken(_)
+            | Key::VoterSet
+            | Key::Cluster
+            | Key::TaskHistoryLimit
+            | Key::NetworkSettings
+            | Key::MetricsToken
+            | Key::Subnet(_)
+            | Key::VirtualIps(_)
+            | Key::NodeBlocks(_)
+            | Key::Attachments(_)
+            | Key::Audit(_)
+            | Key::FormerNode(_)
+            | Key::UnlockKey
+            | Key::MinProtocol(_)
+            | Key::Volume(_)
+            | Key::Rebalance(_)
+            | Key::RebalancePolicy
+            | Key::Unknown(_)
+            | Key::SwarmSettings
+            | Key::NodeName(_)
+            | Key::IngressNetwork
+            | Key::RemovedNodes(_) => Vec::new(),
+        }
+    }
+
     fn node_events(&mut self, cluster: &ClusterState, id: NodeId) -> Vec<EventBuilder> {
-        let node_spec = cluster.store.node_spec(id);
-        let is_removed = cluster.members.is_removed(id) || node_spec.removed;
-        let Some(description) = cluster.store.description(id).filter(|_| !is_removed) else {
-            let removal = |old: NodeSnapshot| {
-                EventBuilder::new(ClusterEventKind::Node, "remove", id).with("name", old.name)
+        let event = |action, name: &str| {
+            EventBuilder::new(ClusterEventKind::Node, action, id).with("name", name)
+        };
+
+        let old = self.nodes.remove(&id);
+        let old_state = old.as_ref().and_then(|old| old.state);
+        let Some(current) = NodeSnapshot::of(cluster, id, old_state) else {
+            return match old {
+                Some(old) => vec![event("remove", &old.name)],
+                None => Vec::new(),
             };
-            return self.nodes.remove(&id).map(removal).into_iter().collect();
         };
-        let state = Some(node_state(cluster, description));
-        let current = |state| NodeSnapshot {
-            name: description.hostname.clone(),
-            availability: node_spec.availability,
-            role: if cluster.is_worker(id) {
-                "worker"
-            } else {
-                "manager"
-            },
-            state,
-            has_disk_pressure: cluster.disk_pressure(id).is_some(),
-            labels: node_spec.labels.clone(),
+        self.nodes.insert(id, current.clone());
+
+        let Some(mut old) = old else {
+            return vec![event("create", &current.name)];
         };
-        // After this agent starts, existing nodes first appear as down or unknown. Their first
-        // change to a known state is not an event.
-        let known_state = |state: Option<&'static str>| {
-            state.filter(|state| !matches!(*state, "down" | "unknown"))
-        };
-        // A restarted agent that has not yet queried its engine produces no event either.
-        let engine_unknown = description.engine == EngineState::Unknown;
-        let state = match self.nodes.get(&id).and_then(|old| old.state) {
-            Some(before) if engine_unknown && state == Some("unknown") => Some(before),
-            _ => state,
-        };
-        let Some(old) = self.nodes.get(&id).cloned() else {
-            self.nodes.insert(id, current(known_state(state)));
-            return vec![
-                EventBuilder::new(ClusterEventKind::Node, "create", id)
-                    .with("name", &description.hostname),
-            ];
-        };
-        let current = current(if old.state.is_none() {
-            known_state(state)
-        } else {
-            state
-        });
-        let old = NodeSnapshot {
-            state: old.state.or(current.state),
-            ..old
-        };
-        let event = (current != old).then(|| {
-            EventBuilder::new(ClusterEventKind::Node, "update", id)
-                .with("name", &description.hostname)
-                .with_change(
-                    AVAILABILITY,
-                    Some(old.availability.as_str()),
-                    Some(current.availability.as_str()),
-                )
-                .with_change(ROLE, Some(old.role), Some(current.role))
-                .with_change(STATE, old.state, current.state)
-                .with_change(
-                    DISK_PRESSURE,
-                    Some(old.has_disk_pressure),
-                    Some(current.has_disk_pressure),
-                )
-        });
-        self.nodes.insert(id, current);
-        event.into_iter().collect()
+
+        // The first known state of a node is no change.
+        old.state = old.state.or(current.state);
+        if current == old {
+            return Vec::new();
+        }
+
+        let update = event("update", &current.name)
+            .with_change(
+                AVAILABILITY,
+                Some(old.availability.as_str()),
+                Some(current.availability.as_str()),
+            )
+            .with_change(ROLE, Some(old.role), Some(current.role))
+            .with_change(STATE, old.state, current.state)
+            .with_change(
+                DISK_PRESSURE,
+                Some(old.has_disk_pressure),
+                Some(current.has_disk_pressure),
+            );
+        vec![update]
     }
 
     fn service_events(&mut self, cluster: &ClusterState, id: ServiceId) -> Vec<EventBuilder> {
-        let removal = |old: ServiceSnapshot| {
-            EventBuilder::new(ClusterEventKind::Service, "remove", old.id).with("name", old.name)
-        };
         let Some(service) = cluster.store.service(id) else {
             self.rollouts.remove(&id);
-            return self.services.remove(&id).map(removal).into_iter().collect();
+            return match self.services.remove(&id) {
+                Some(old) => vec![service_removal(&old)],
+                None => Vec::new(),
+            };
         };
+
         // If the revision has not arrived yet, its arrival triggers this function again.
         let Some(spec) = cluster.specs.get(service.current) else {
             return Vec::new();
         };
-        let replicas = match spec.mode {
-            Mode::Replicated(count) => Some(count),
-            Mode::ReplicatedJob { total, .. } => Some(total),
-            Mode::Global | Mode::GlobalJob => None,
-        };
-        let image = spec.task.container.image.clone();
         let current = ServiceSnapshot {
             id: service.public_id(),
             name: service.name.clone(),
             current: service.current,
-            replicas,
-            image,
+            replicas: match spec.mode {
+                Mode::Replicated(count) => Some(count),
+                Mode::ReplicatedJob { total, .. } => Some(total),
+                Mode::Global | Mode::GlobalJob => None,
+            },
+            image: spec.task.container.image.clone(),
         };
-        let old = self.services.insert(id, current.clone());
-        if old.as_ref() == Some(&current) {
-            return Vec::new();
+
+        match self.services.insert(id, current.clone()) {
+            None => vec![service_event(cluster, "create", &current)],
+            Some(old) if old == current => Vec::new(),
+            // This node has not seen the removal that came before a new creation.
+            Some(old) if old.id != current.id => {
+                vec![
+                    service_removal(&old),
+                    service_event(cluster, "create", &current),
+                ]
+            }
+            Some(old) => {
+                let update = service_event(cluster, "update", &current)
+                    .with_change(REPLICAS, old.replicas, current.replicas)
+                    .with_change(IMAGE, Some(old.image), Some(current.image));
+                vec![update]
+            }
         }
-        // This node may not have seen the removal that came before a new creation.
-        let is_update = old.as_ref().is_some_and(|old| old.id == current.id);
-        let action = if is_update { "update" } else { "create" };
-        let event = EventBuilder::new(ClusterEventKind::Service, action, current.id)
-            .with("name", &current.name)
-            .with("change", change_id(current.current))
-            .with("by", hostname_or_empty(cluster, current.current.author));
-        let old = match old {
-            Some(old) if is_update => old,
-            removed => return removed.map(removal).into_iter().chain([event]).collect(),
-        };
-        vec![
-            event
-                .with_change(REPLICAS, old.replicas, current.replicas)
-                .with_change(IMAGE, Some(old.image), Some(current.image)),
-        ]
     }
 
     /// Returns Docker's service `update` event and the more detailed `rollout` events.
@@ -342,124 +359,67 @@ impl EventRecorder {
             return Vec::new();
         };
         let old = self.rollouts.insert(id, rollout.clone());
+        let old = old.as_ref();
         let Some(service) = cluster.store.service(id) else {
             return Vec::new();
         };
-        let (id, name) = (service.public_id(), &service.name);
-        // Only a finished rollout has a duration.
-        let seconds = rollout
-            .completed
-            .map(|end| end.since(rollout.started).as_secs_f64());
-        let rollout_event = |action| {
-            EventBuilder::new(ClusterEventKind::Rollout, action, id)
-                .with(
-                    "seconds",
-                    seconds
-                        .map(|seconds| format!("{seconds:.3}"))
-                        .unwrap_or_default(),
-                )
-                .with("name", name)
-                .with("change", change_id(rollout.to))
-                .with("message", &rollout.message)
-                .with("total", rollout.total)
-                .with("failed", rollout.failed.len())
-        };
-        // The failure that triggers a rollback is not in the rollback's own failure set, so the
-        // change of state must count as a failure.
-        let has_new_failure = old.as_ref().filter(|old| old.to == rollout.to).map_or(
-            !rollout.failed.is_empty(),
-            |old| {
-                let rollback_started = rollout.state.is_rollback() && !old.state.is_rollback();
-                // A verdict or an abort rolls a canary release back although no task has failed.
-                let is_due_to_task =
-                    old.active_canary().is_none() || rollout.failed_task().is_some();
-                (rollback_started && is_due_to_task) || old.failed.len() < rollout.failed.len()
-            },
-        );
-        let failures: Vec<EventBuilder> = has_new_failure
-            .then(|| rollout_event("failure"))
-            .into_iter()
-            .collect();
-        let step = canary::step_event(cluster, old.as_ref(), rollout);
-        let mut events = match old {
-            Some(old) if old.to == rollout.to && old.state == rollout.state => failures,
-            old => {
-                let update = EventBuilder::new(ClusterEventKind::Service, "update", id)
-                    .with("name", name)
-                    .with_change(
-                        UPDATE,
-                        old.map(|old| old.state.as_str()),
-                        Some(rollout.state.as_str()),
-                    );
-                failures
-                    .into_iter()
-                    .chain([update, rollout_event(rollout.state.as_str())])
-                    .collect()
-            }
-        };
-        events.extend(step);
+
+        let mut events = Vec::new();
+        if has_new_failure(old, rollout) {
+            events.push(rollout_event("failure", service, rollout));
+        }
+
+        let has_same_state =
+            old.is_some_and(|old| old.to == rollout.to && old.state == rollout.state);
+        if !has_same_state {
+            let state = rollout.state.as_str();
+            let update =
+                EventBuilder::new(ClusterEventKind::Service, "update", service.public_id())
+                    .with("name", &service.name)
+                    .with_change(UPDATE, old.map(|old| old.state.as_str()), Some(state));
+            events.push(update);
+            events.push(rollout_event(state, service, rollout));
+        }
+
+        if let Some(step) = canary::step_event(cluster, old, rollout) {
+            events.push(step);
+        }
         events
     }
 
     fn task_events(&mut self, cluster: &ClusterState, id: TaskId) -> Vec<EventBuilder> {
+        let old = self.tasks.remove(&id);
+        let old = old.as_ref();
         let Some(task) = cluster.store.task(id) else {
-            let removed = self.tasks.remove(&id);
-            return removed
-                .map(|old| task_event(cluster, "remove", id, &old))
-                .into_iter()
-                .collect();
+            return match old {
+                Some(old) => vec![task_event(cluster, "remove", id, old)],
+                None => Vec::new(),
+            };
         };
-        let status = cluster.store.status(id);
-        let current = TaskSnapshot {
-            service: task.service,
-            // The id must not change when the revision of a removed service is deleted.
-            service_public_id: self
-                .tasks
-                .get(&id)
-                .filter(|_| {
-                    cluster
-                        .store
-                        .revision(task.service, task.revision)
-                        .is_none()
-                })
-                .map_or_else(
-                    || cluster.store.public_service_id(task),
-                    |old| old.service_public_id,
-                ),
-            revision: task.revision,
-            slot: task.slot,
-            node: task.node,
-            desired: task.desired,
-            phase: status.map_or(TaskPhase::Pending, |status| status.phase),
-            attempt: status.map_or(0, |status| status.attempt),
-        };
-        let old = self.tasks.insert(id, current.clone());
-        if old.as_ref() == Some(&current) {
+
+        let current = TaskSnapshot::of(cluster, task, old);
+        self.tasks.insert(id, current.clone());
+        if old == Some(&current) {
             return Vec::new();
         }
-        let event = task_event(
-            cluster,
-            if old.is_some() { "update" } else { "create" },
-            id,
-            &current,
-        );
-        let mut event = event
+
+        let action = if old.is_some() { "update" } else { "create" };
+        let mut event = task_event(cluster, action, id, &current)
             .with_change(
                 DESIRED,
-                old.as_ref().map(|old| old.desired.as_str()),
+                old.map(|old| old.desired.as_str()),
                 Some(current.desired.as_str()),
             )
             .with_change(
                 STATE,
-                old.as_ref().map(|old| old.phase.as_str()),
+                old.map(|old| old.phase.as_str()),
                 Some(current.phase.as_str()),
             )
             .with("message", &task.message);
-        if let Some(status) = status {
+        if let Some(status) = cluster.store.status(id) {
             event = event.with("error", &status.error);
-            if let Some(code) = status
-                .exit_code
-                .filter(|_| status.phase >= TaskPhase::Complete)
+            if status.phase >= TaskPhase::Complete
+                && let Some(code) = status.exit_code
             {
                 event = event.with("exitCode", code);
             }
@@ -473,96 +433,225 @@ impl EventRecorder {
         kind: ObjectKind,
         id: ObjectId,
     ) -> Vec<EventBuilder> {
-        let event = |action, (id, name, _): &(PublicId, String, Hlc)| {
-            EventBuilder::new(kind.into(), action, id).with("name", name)
+        let event = |action, object: &ObjectSnapshot| {
+            EventBuilder::new(kind.into(), action, object.id).with("name", &object.name)
         };
+
         let Some(object) = cluster.store.object(kind, id) else {
-            return self
-                .objects
-                .remove(&(kind, id))
-                .map(|old| event("remove", &old))
-                .into_iter()
-                .collect();
+            return match self.objects.remove(&(kind, id)) {
+                Some(old) => vec![event("remove", &old)],
+                None => Vec::new(),
+            };
         };
-        let index = cluster
-            .store
-            .index(&Key::Object(kind, id))
-            .unwrap_or_default();
-        let current = (object.public_id(), object.name.clone(), index);
+        let current = ObjectSnapshot {
+            id: object.public_id(),
+            name: object.name.clone(),
+            version: cluster
+                .store
+                .index(&Key::Object(kind, id))
+                .unwrap_or_default(),
+        };
+
         match self.objects.insert((kind, id), current.clone()) {
             None => vec![event("create", &current)],
-            Some(old) if old.0 != current.0 => {
+            Some(old) if old == current => Vec::new(),
+            // This node has not seen the removal that came before a new creation.
+            Some(old) if old.id != current.id => {
                 vec![event("remove", &old), event("create", &current)]
             }
-            Some(old) if old != current => vec![event("update", &current)],
-            Some(_) => Vec::new(),
+            Some(_) => vec![event("update", &current)],
         }
     }
 
-    fn lease_events(
+    /// Returns the event for a change of the voters.
+    fn voter_set_event(&mut self, cluster: &ClusterState) -> Option<EventBuilder> {
+        let voter_set = cluster.lease.voter_set();
+        if voter_set.voters == self.voters {
+            return None;
+        }
+        self.voters.clone_from(&voter_set.voters);
+
+        let names: Vec<String> = voter_set
+            .voters
+            .iter()
+            .map(|voter| hostname_or_empty(cluster, *voter))
+            .collect();
+        let event = EventBuilder::new(ClusterEventKind::Lease, "reconfigure", cluster.id)
+            .with("voters", names.join(" "))
+            .with("epoch", voter_set.id.epoch);
+        Some(event)
+    }
+
+    /// Returns the event for a new leader, or for the loss of the leader.
+    fn leader_event(
         &mut self,
         cluster: &ClusterState,
         leader: Option<(NodeId, Term)>,
         now: Now,
-    ) -> Vec<EventBuilder> {
-        let mut events = Vec::new();
-        let voter_set = cluster.lease.voter_set();
-        if voter_set.voters != self.voters {
-            let names: Vec<String> = voter_set
-                .voters
-                .iter()
-                .map(|voter| hostname_or_empty(cluster, *voter))
-                .collect();
-            self.voters.clone_from(&voter_set.voters);
-            events.push(
-                EventBuilder::new(ClusterEventKind::Lease, "reconfigure", cluster.id)
-                    .with("voters", names.join(" "))
-                    .with("epoch", voter_set.id.epoch),
-            );
-        }
+    ) -> Option<EventBuilder> {
         if leader == self.leader {
-            return events;
+            return None;
         }
+
+        // The first leader that this generation sees may have been elected long ago.
         let mut is_new = true;
-        if let Some((_, term)) =
-            leader.filter(|(node, _)| !self.leader_known && *node != cluster.me())
+        if let Some((node, term)) = leader
+            && !self.leader_known
+            && node != cluster.me()
         {
-            // The voter set record shows whether the lease was acquired after this generation
-            // started. Report nothing until that record arrives.
-            let Some(record) = cluster
-                .store
-                .record(&Key::VoterSet)
-                .filter(|record| record.stamp.term == term)
-            else {
-                return events;
-            };
-            is_new = cluster.store.lease_acquired_at(term).is_some()
-                && record.stamp.hlc > self.started_at;
+            is_new = self.was_elected_since_start(cluster, term)?;
             self.leader_known = term != self.boot_term;
         }
-        match (self.leader.take(), leader) {
-            (_, Some(_)) if !is_new => {}
-            (_, Some((node, term))) => events.push(
-                EventBuilder::new(ClusterEventKind::Lease, "acquire", node)
-                    .with("name", hostname_or_empty(cluster, node))
-                    .with("term", term.round),
-            ),
-            (Some((node, term)), None) => events.push(
-                EventBuilder::new(ClusterEventKind::Lease, "lose", node)
-                    .with("name", hostname_or_empty(cluster, node))
-                    .with("term", term.round),
-            ),
-            (None, None) => {}
+
+        let old = std::mem::replace(&mut self.leader, leader);
+        self.leader_since = StartTime {
+            at: now.wall,
+            is_exact: is_new,
+        };
+
+        match leader {
+            Some(leader) if is_new => Some(lease_event(cluster, "acquire", leader)),
+            Some(_) => None,
+            None => Some(lease_event(cluster, "lose", old?)),
         }
-        (self.leader, self.leader_since) = (
-            leader,
-            StartTime {
-                at: now.wall,
-                is_exact: is_new,
-            },
-        );
-        events
     }
+
+    /// Returns whether `term` is known to have begun after this generation started. The voter set
+    /// record of that term shows this, so the result is `None` until that record has arrived.
+    fn was_elected_since_start(&self, cluster: &ClusterState, term: Term) -> Option<bool> {
+        let record = cluster.store.record(&Key::VoterSet)?;
+        if record.stamp.term != term {
+            return None;
+        }
+
+        let is_first_of_term = cluster.store.lease_acquired_at(term).is_some();
+        Some(is_first_of_term && record.stamp.hlc > self.started_at)
+    }
+}
+
+impl NodeSnapshot {
+    /// Returns a node's snapshot, or `None` if the node was removed or has no description.
+    fn of(cluster: &ClusterState, id: NodeId, old_state: Option<&'static str>) -> Option<Self> {
+        let spec = cluster.store.node_spec(id);
+        if cluster.members.is_removed(id) || spec.removed {
+            return None;
+        }
+
+        let description = cluster.store.description(id)?;
+        Some(Self {
+            name: description.hostname.clone(),
+            availability: spec.availability,
+            role: if cluster.is_worker(id) {
+                "worker"
+            } else {
+                "manager"
+            },
+            state: reported_state(cluster, description, old_state),
+            has_disk_pressure: cluster.disk_pressure(id).is_some(),
+            labels: spec.labels,
+        })
+    }
+}
+
+impl TaskSnapshot {
+    fn of(cluster: &ClusterState, task: &Task, old: Option<&Self>) -> Self {
+        let store = &cluster.store;
+
+        // The id must not change when the revision of a removed service is deleted.
+        let service_public_id = match old {
+            Some(old) if store.revision(task.service, task.revision).is_none() => {
+                old.service_public_id
+            }
+            _ => store.public_service_id(task),
+        };
+
+        let status = store.status(task.id);
+        Self {
+            service: task.service,
+            service_public_id,
+            revision: task.revision,
+            slot: task.slot,
+            node: task.node,
+            desired: task.desired,
+            phase: status.map_or(TaskPhase::Pending, |status| status.phase),
+            attempt: status.map_or(0, |status| status.attempt),
+        }
+    }
+}
+
+/// Returns the state for a node's snapshot. It hides the states that only a restart causes.
+fn reported_state(
+    cluster: &ClusterState,
+    description: &NodeDescription,
+    old: Option<&'static str>,
+) -> Option<&'static str> {
+    let state = node_state(cluster, description);
+    match (old, state) {
+        // After this agent starts, existing nodes first appear as down or unknown.
+        (None, "down" | "unknown") => None,
+        // The node's agent has restarted, and has not queried its engine yet.
+        (Some(old), "unknown") if description.engine == EngineState::Unknown => Some(old),
+        _ => Some(state),
+    }
+}
+
+/// Returns true if a task of the rollout has failed since its `old` version.
+fn has_new_failure(old: Option<&Rollout>, rollout: &Rollout) -> bool {
+    let Some(old) = old.filter(|old| old.to == rollout.to) else {
+        return !rollout.failed.is_empty();
+    };
+    if old.failed.len() < rollout.failed.len() {
+        return true;
+    }
+
+    // The failure that triggers a rollback is not in the rollback's own failure set, so the change
+    // of state must count as a failure.
+    let has_started_rollback = rollout.state.is_rollback() && !old.state.is_rollback();
+
+    // A verdict or an abort rolls a canary release back although no task has failed.
+    let is_due_to_task = old.active_canary().is_none() || rollout.failed_task().is_some();
+    has_started_rollback && is_due_to_task
+}
+
+fn service_event(
+    cluster: &ClusterState,
+    action: &'static str,
+    service: &ServiceSnapshot,
+) -> EventBuilder {
+    EventBuilder::new(ClusterEventKind::Service, action, service.id)
+        .with("name", &service.name)
+        .with("change", change_id(service.current))
+        .with("by", hostname_or_empty(cluster, service.current.author))
+}
+
+fn service_removal(service: &ServiceSnapshot) -> EventBuilder {
+    EventBuilder::new(ClusterEventKind::Service, "remove", service.id).with("name", &service.name)
+}
+
+fn rollout_event(action: &'static str, service: &Service, rollout: &Rollout) -> EventBuilder {
+    // Only a finished rollout has a duration.
+    let seconds = match rollout.completed {
+        Some(end) => format!("{:.3}", end.since(rollout.started).as_secs_f64()),
+        None => String::new(),
+    };
+
+    EventBuilder::new(ClusterEventKind::Rollout, action, service.public_id())
+        .with("seconds", seconds)
+        .with("name", &service.name)
+        .with("change", change_id(rollout.to))
+        .with("message", &rollout.message)
+        .with("total", rollout.total)
+        .with("failed", rollout.failed.len())
+}
+
+fn lease_event(
+    cluster: &ClusterState,
+    action: &'static str,
+    (leader, term): (NodeId, Term),
+) -> EventBuilder {
+    EventBuilder::new(ClusterEventKind::Lease, action, leader)
+        .with("name", hostname_or_empty(cluster, leader))
+        .with("term", term.round)
 }
 
 fn hostname_or_empty(cluster: &ClusterState, id: NodeId) -> String {
@@ -575,17 +664,13 @@ fn hostname_or_empty(cluster: &ClusterState, id: NodeId) -> String {
 
 /// Returns the node's state as Docker's API names it.
 fn node_state(cluster: &ClusterState, description: &NodeDescription) -> &'static str {
-    match (
-        cluster.members.liveness(description.id),
-        &description.engine,
-    ) {
-        (Liveness::Down, _) => "down",
-        (Liveness::Away, _) => "disconnected",
-        (Liveness::Alive | Liveness::Suspect, EngineState::Ready) => "ready",
-        (
-            Liveness::Alive | Liveness::Suspect,
-            EngineState::Unknown | EngineState::Unreachable(_),
-        ) => "unknown",
+    match cluster.members.liveness(description.id) {
+        Liveness::Down => "down",
+        Liveness::Away => "disconnected",
+        Liveness::Alive | Liveness::Suspect => match description.engine {
+            EngineState::Ready => "ready",
+            EngineState::Unknown | EngineState::Unreachable(_) => "unknown",
+        },
     }
 }
 
@@ -596,6 +681,8 @@ fn task_event(
     task: &TaskSnapshot,
 ) -> EventBuilder {
     let spec = cluster.specs.get(task.revision);
+    let image = spec.map_or("", |spec| &spec.task.container.image);
+    let node_id = task.node.map(|node| node.to_string()).unwrap_or_default();
     let service = cluster
         .specs
         .service_name(task.service, task.revision, &cluster.store)
@@ -608,20 +695,14 @@ fn task_event(
         Slot::Replica(slot) => format!("{service}.{slot}"),
         Slot::Node(_) => format!("{service}.{node}"),
     };
+
     EventBuilder::new(ClusterEventKind::Task, action, id)
         .with("name", name)
         .with("com.docker.swarm.service.id", task.service_public_id)
         .with("com.docker.swarm.service.name", service)
-        .with(
-            "com.docker.swarm.node.id",
-            task.node.map(|node| node.to_string()).unwrap_or_default(),
-        )
+        .with("com.docker.swarm.node.id", node_id)
         .with("node.name", node)
-        .with(
-            "image",
-            spec.map(|spec| spec.task.container.image.clone())
-                .unwrap_or_default(),
-        )
+        .with("image", image)
         .with("attempt", task.attempt)
         .with("change", change_id(task.revision))
 }
@@ -629,13 +710,14 @@ fn task_event(
 /// Returns the event for the latest change of an API client's certificates.
 fn client_events(cluster: &ClusterState, name: &str) -> Vec<EventBuilder> {
     // The leader's confirmation changes the record again. Only that version is reported.
-    let is_confirmed = cluster
-        .store
-        .record(&Key::ApiClient(name.to_owned()))
-        .is_some_and(|r| r.is_confirmed());
-    let Some(client) = cluster.store.api_client(name).filter(|_| is_confirmed) else {
+    let record = cluster.store.record(&Key::ApiClient(name.to_owned()));
+    if !record.is_some_and(|record| record.is_confirmed()) {
+        return Vec::new();
+    }
+    let Some(client) = cluster.store.api_client(name) else {
         return Vec::new();
     };
+
     let action = if client.certificates.is_empty() {
         "revoke"
     } else {

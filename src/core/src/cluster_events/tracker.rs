@@ -1,4 +1,7 @@
 //! Counter of changes, which also feeds the event recorder if it is enabled.
+//!
+//! Invariant: `recent_tasks` has one entry for each of the latest changes, without a gap. Any
+//! change that is not about a task therefore empties it.
 
 use super::recorder::EventRecorder;
 use super::{ClusterEvent, StartTime};
@@ -50,8 +53,10 @@ impl ChangeTracker {
             return;
         };
         recorder.mark_key_changed(key);
+
         let (Key::Task(task) | Key::TaskStatus(task)) = key else {
-            return self.recent_tasks.clear();
+            self.recent_tasks.clear();
+            return;
         };
         if self.recent_tasks.len() == MAX_RECENT_TASKS {
             self.recent_tasks.pop_front();
@@ -62,12 +67,10 @@ impl ChangeTracker {
     /// Returns the tasks that have changed since the count was `count`, if nothing else has.
     pub fn tasks_changed_since(&self, count: u64) -> Option<BTreeSet<TaskId>> {
         let changes = usize::try_from(self.count.checked_sub(count)?).ok()?;
-        Some(
-            self.recent_tasks
-                .range(self.recent_tasks.len().checked_sub(changes)?..)
-                .copied()
-                .collect(),
-        )
+
+        // If the list is shorter, it has overflowed or another kind of change has emptied it.
+        let first = self.recent_tasks.len().checked_sub(changes)?;
+        Some(self.recent_tasks.range(first..).copied().collect())
     }
 
     /// Counts a change of a node's liveness.
@@ -88,6 +91,7 @@ impl ChangeTracker {
     /// Starts recording events. `cluster` is the state as of `observed_at`.
     pub fn enable_events(&mut self, cluster: &ClusterState, observed_at: MonoTime, now: Now) {
         self.recorder = Some(EventRecorder::new(cluster, now));
+
         // Record the existing state as the baseline and discard the resulting events.
         drop(self.take_events(cluster, observed_at, now));
     }
