@@ -1,4 +1,7 @@
 //! Read-only queries that the API uses. Their result types are in [`view`].
+//!
+//! A query shows this node's own records, which may lag behind those of the leader. It runs on the
+//! event loop, so it only copies data, and the API renders the response elsewhere.
 
 mod access;
 mod audit;
@@ -20,10 +23,9 @@ use crate::cluster_events::ChangeTracker;
 use crate::outbox::Outbox;
 use crate::routing::Routes;
 use peer_executor::Worker;
-use peer_model::ids::{ID_TEXT_LEN, NodeId};
+use peer_model::ids::ID_TEXT_LEN;
 use peer_model::object::{Object, ObjectKind};
-use peer_model::record::{Key, Term, Value};
-use peer_model::task::Task;
+use peer_model::record::{Hlc, Key, Term, Value};
 use peer_model::time::{Now, WallTime};
 use view::{ClusterView, ObjectView, StartTime};
 
@@ -45,96 +47,111 @@ pub struct Query<'a> {
 impl Query<'_> {
     /// Returns the cluster-wide settings and state.
     pub fn cluster(&self) -> ClusterView {
-        let settings = self.cluster.store.cluster_settings();
-        let voter_set = self.cluster.lease.voter_set();
-        let leader = self.cluster.leader(self.now.mono);
+        let cluster = self.cluster;
+        let store = &cluster.store;
+        let voter_set = cluster.lease.voter_set();
+        let leader = cluster.leader(self.now.mono);
+        let swarm_settings = match store.get(&Key::SwarmSettings) {
+            Some(Value::SwarmSettings(settings)) => Some(settings.clone()),
+            _ => None,
+        };
+
         ClusterView {
-            id: self.cluster.id,
-            node: self.cluster.me(),
-            created: settings.map_or(WallTime(0), |settings| settings.created),
+            id: cluster.id,
+            node: cluster.me(),
+            created: self.cluster_created(),
             key_generation: self.key_generation(),
-            index: self.cluster.store.swarm_index(),
-            trust_root: self
-                .cluster
-                .store
+            index: store.swarm_index(),
+            trust_root: store
                 .api_ca()
                 .map(|ca| ca.cert_pem.clone())
                 .unwrap_or_default(),
             autolock: self.autolock(),
-            swarm_settings: match self.cluster.store.get(&Key::SwarmSettings) {
-                Some(Value::SwarmSettings(settings)) => Some(settings.clone()),
-                _ => None,
-            },
-            role: self.cluster.role(self.cluster.me()),
+            swarm_settings,
+            role: cluster.role(cluster.me()),
             role_warning: self.role_warning(),
             voters: voter_set.voters.iter().copied().collect(),
             voter_set_epoch: voter_set.id.epoch,
             leader,
             leader_since: leader.and_then(|(_, term)| self.leader_since(term)),
-            has_quorum: self.cluster.has_quorum(),
-            task_history: self.cluster.store.task_history(),
-            rebalance_policy: self.cluster.store.rebalance_policy(),
-            records: self.cluster.store.len() - self.cluster.store.tombstone_count(),
-            tombstones: self.cluster.store.tombstone_count(),
-            unknown_records: self.cluster.store.unknown_count(),
+            has_quorum: cluster.has_quorum(),
+            task_history: store.task_history(),
+            rebalance_policy: store.rebalance_policy(),
+            records: store.len() - store.tombstone_count(),
+            tombstones: store.tombstone_count(),
+            unknown_records: store.unknown_count(),
             disk_error: self.outbox.disk_error().map(str::to_owned),
-            conflicts: self.cluster.conflicts.messages(self.now.mono),
-            rejected_records: self.cluster.store.rejected_count(),
+            conflicts: cluster.conflicts.messages(self.now.mono),
+            rejected_records: store.rejected_count(),
         }
+    }
+
+    /// Returns when the cluster was created, or zero until its settings have arrived.
+    fn cluster_created(&self) -> WallTime {
+        let settings = self.cluster.store.cluster_settings();
+        settings.map_or(WallTime(0), |settings| settings.created)
     }
 
     /// Returns when `term` began, according to the leader's first voter set record. Falls back to
     /// when this node first saw the leader.
     fn leader_since(&self, term: Term) -> Option<StartTime> {
-        let observed = || self.changes.leader_since(term);
-        self.cluster
-            .store
-            .lease_acquired_at(term)
-            .map(|at| StartTime { at, is_exact: true })
-            .or_else(observed)
+        match self.cluster.store.lease_acquired_at(term) {
+            Some(at) => Some(StartTime { at, is_exact: true }),
+            None => self.changes.leader_since(term),
+        }
     }
 
     /// Returns the ids and names of all nodes and services, and of this node's tasks.
     pub fn names(&self) -> Vec<(String, String)> {
         let store = &self.cluster.store;
-        let hostname =
-            |node: NodeId| Some((node.to_string(), store.description(node)?.hostname.clone()));
-        let services = store.services().flat_map(|service| {
-            [service.id.to_string(), service.public_id().to_string()]
-                .map(|id| (id, service.name.clone()))
-        });
-        let task_name = |task: &Task| Some((task.id.to_string(), self.task_name(task.id)?));
-        let tasks = store.tasks_on(self.cluster.me()).filter_map(task_name);
-        store
-            .nodes()
-            .into_iter()
-            .filter_map(hostname)
-            .chain(services)
-            .chain(tasks)
-            .collect()
+        let mut names = Vec::new();
+
+        for node in store.nodes() {
+            if let Some(description) = store.description(node) {
+                names.push((node.to_string(), description.hostname.clone()));
+            }
+        }
+
+        // A service has an internal id and the id that clients see.
+        for service in store.services() {
+            names.push((service.id.to_string(), service.name.clone()));
+            names.push((service.public_id().to_string(), service.name.clone()));
+        }
+
+        for task in store.tasks_on(self.cluster.me()) {
+            if let Some(name) = self.task_name(task.id) {
+                names.push((task.id.to_string(), name));
+            }
+        }
+        names
     }
 
     /// Returns all objects of one kind.
     pub fn objects(&self, kind: ObjectKind) -> Vec<ObjectView> {
-        let store = &self.cluster.store;
-        let view = |object: &Object| ObjectView {
+        let objects = self.cluster.store.objects(kind);
+        objects.map(|object| self.object_view(object)).collect()
+    }
+
+    fn object_view(&self, object: &Object) -> ObjectView {
+        // Without the cluster key, the content stays empty.
+        let data = sealing::open_content(object, self.cluster.keys.keyring()).unwrap_or_default();
+        ObjectView {
             object: Object {
-                data: sealing::open_content(object, self.cluster.keys.keyring())
-                    .unwrap_or_default(),
+                data,
                 ..object.clone()
             },
-            index: store
-                .index(&Key::Object(object.kind, object.id))
-                .unwrap_or_default(),
-        };
-        store.objects(kind).map(view).collect()
+            index: self.index(&Key::Object(object.kind, object.id)),
+        }
+    }
+
+    /// Returns Docker's `Version.Index` of a record, or zero if there is none.
+    fn index(&self, key: &Key) -> Hlc {
+        self.cluster.store.index(key).unwrap_or_default()
     }
 }
 
 /// Returns true if `text` can be the start of an id, but is not a whole id.
 fn is_id_prefix(text: &str) -> bool {
-    (1..ID_TEXT_LEN).contains(&text.len())
-        && text
-            .bytes()
-            .all(|c| c.is_ascii_digit() || c.is_ascii_lowercase())
+    let is_id_char = |byte: u8| byte.is_ascii_digit() || byte.is_ascii_lowercase();
+    (1..ID_TEXT_LEN).contains(&text.len()) && text.bytes().all(is_id_char)
 }

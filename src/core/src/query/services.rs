@@ -1,14 +1,14 @@
 //! Queries for services, their history and their pending changes.
 
-use super::Query;
-use super::is_id_prefix;
 use super::view::{PendingNote, RebalanceError, RevisionView, ServiceView};
+use super::{Query, is_id_prefix};
 use crate::cluster::{ClusterState, StoreExt, describe};
 use crate::cluster_events;
 use crate::planning::{node_infos, reconcile_input};
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::rebalance::Moves;
 use peer_model::record::{Key, Record, RevisionId};
+use peer_model::rollout::Rollout;
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
@@ -17,15 +17,18 @@ use std::collections::BTreeSet;
 /// Task counts of one service.
 #[derive(Default)]
 struct TaskCounts {
+    /// The number of desired tasks that are running.
     running: u32,
     /// The number of desired tasks that have not ended permanently.
     unfinished: u32,
+    /// The slots that have completed successfully. For a job, each revision is one run.
     completed: BTreeSet<(RevisionId, Slot)>,
     /// The reason why a task is still unscheduled, or an empty string.
     unscheduled_reason: String,
 }
 
 impl TaskCounts {
+    /// Returns the number of slots that have completed one run of a job.
     fn completed_of(&self, run: RevisionId) -> u32 {
         let of_run = self
             .completed
@@ -49,10 +52,9 @@ impl Query<'_> {
     pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
         let service = self.cluster.store.service(id)?;
         let mut counts = TaskCounts::default();
-        self.cluster
-            .store
-            .tasks_of(id)
-            .for_each(|task| self.count_task(&mut counts, task));
+        for task in self.cluster.store.tasks_of(id) {
+            self.count_task(&mut counts, task);
+        }
         self.service_view(service, &counts)
     }
 
@@ -62,165 +64,177 @@ impl Query<'_> {
         matches: impl Fn(&Service, &ServiceSpec) -> bool,
     ) -> Vec<ServiceId> {
         let ClusterState { store, specs, .. } = self.cluster;
-        let is_match = |s: &&Service| {
-            specs
-                .get(store.effective_revision(s))
-                .is_some_and(|spec| matches(s, spec))
-        };
-        store
-            .services()
-            .filter(is_match)
-            .map(|service| service.id)
-            .collect()
+        let mut ids = Vec::new();
+        for service in store.services() {
+            if let Some(spec) = specs.get(store.effective_revision(service))
+                && matches(service, spec)
+            {
+                ids.push(service.id);
+            }
+        }
+        ids
     }
 
     /// Returns the ids of the services that an id, a name or an id prefix can refer to. The result
     /// can include the id of a removed service, whose tasks may still exist.
     pub fn find_services(&self, reference: &str) -> Vec<ServiceId> {
-        let (store, by_name) = (
-            &self.cluster.store,
-            ServiceId::from_name(self.cluster.id, reference),
-        );
-        let mut ids: Vec<ServiceId> = reference.parse().into_iter().chain([by_name]).collect();
+        let store = &self.cluster.store;
+        let by_name = ServiceId::from_name(self.cluster.id, reference);
+
+        let mut ids = Vec::new();
+        if let Ok(id) = reference.parse() {
+            ids.push(id);
+        }
+        ids.push(by_name);
+
+        // A name takes precedence over a prefix.
         if store.service(by_name).is_none() && is_id_prefix(reference) {
-            let has_prefix =
-                |service: &&Service| service.public_id().to_string().starts_with(reference);
-            ids.extend(
-                store
-                    .services()
-                    .filter(has_prefix)
-                    .map(|service| service.id),
-            );
+            for service in store.services() {
+                if service.public_id().to_string().starts_with(reference) {
+                    ids.push(service.id);
+                }
+            }
         }
         ids
     }
 
+    /// Adds one task to its service's counts.
     fn count_task(&self, counts: &mut TaskCounts, task: &Task) {
         let status = self.cluster.store.status_of(task);
-        let live = task.desired.is_live();
-        counts.running += u32::from(live && self.is_task_running(task));
-        if live && counts.unscheduled_reason.is_empty() {
-            counts.unscheduled_reason = if task.node.is_none() {
-                task.message.clone()
-            } else {
-                self.data_wait_reason(task).unwrap_or_default()
-            };
-        }
-        counts.unfinished +=
-            u32::from(live && !status.is_some_and(|s| s.has_ended() && s.will_not_restart));
-        if task.desired < DesiredState::Remove
-            && status.is_some_and(|s| s.phase == TaskPhase::Complete)
-        {
+
+        let is_complete = status.is_some_and(|status| status.phase == TaskPhase::Complete);
+        if is_complete && task.desired < DesiredState::Remove {
             counts.completed.insert((task.revision, task.slot));
+        }
+
+        if !task.desired.is_live() {
+            return;
+        }
+
+        if self.is_task_running(task) {
+            counts.running += 1;
+        }
+        if !status.is_some_and(|status| status.has_ended() && status.will_not_restart) {
+            counts.unfinished += 1;
+        }
+        if counts.unscheduled_reason.is_empty() {
+            counts.unscheduled_reason = match task.node {
+                None => task.message.clone(),
+                Some(_) => self.data_wait_reason(task).unwrap_or_default(),
+            };
         }
     }
 
     /// Returns the moves that would even out each of `services`, if they are rebalanced in this
     /// order. For a service that is being rebalanced, returns the remaining moves.
     pub fn rebalance_plan(&self, services: &[ServiceId]) -> Vec<Result<Moves, RebalanceError>> {
-        peer_orchestrator::plan_rebalance(
-            &reconcile_input(self.cluster, &node_infos(self.cluster)),
-            services,
-        )
+        let nodes = node_infos(self.cluster);
+        peer_orchestrator::plan_rebalance(&reconcile_input(self.cluster, &nodes), services)
     }
 
     /// Builds a service's view. Returns `None` until the revision's record has arrived.
     fn service_view(&self, service: &Service, counts: &TaskCounts) -> Option<ServiceView> {
-        let effective = self.cluster.store.effective_revision(service);
-        let revision = self.cluster.store.revision(service.id, effective)?;
-        let spec = self.cluster.specs.get(effective)?.clone();
-        let record = self.cluster.store.record(&Key::Service(service.id))?;
-        let mut rollout = self
-            .cluster
-            .store
-            .rollout(service.id)
-            .filter(|r| r.to == service.current)
-            .cloned();
-        if let Some(rollout) = rollout
-            .as_mut()
-            .filter(|r| r.state.is_active() && !counts.unscheduled_reason.is_empty())
-        {
-            rollout.message = format!(
-                "{}; waiting: {}",
-                rollout.message, counts.unscheduled_reason
-            );
-        }
-        let spec_of = |id| Some(self.spec_json(self.cluster.store.revision(service.id, id)?));
+        let ClusterState { store, specs, .. } = self.cluster;
+        let effective = store.effective_revision(service);
+        let revision = store.revision(service.id, effective)?;
+        let spec = specs.get(effective)?.clone();
+        let record = store.record(&Key::Service(service.id))?;
+
+        // As in Swarm, there is no previous spec after an automatic rollback.
         let previous = service
             .before_last_write
             .filter(|_| effective == service.current);
+        let rollback_target = service.previous.filter(|id| Some(*id) != previous);
+        let spec_json_of = |id| Some(self.spec_json(store.revision(service.id, id)?));
+
+        let desired = match spec.mode {
+            Mode::Replicated(replicas) => replicas,
+            Mode::ReplicatedJob { concurrent, .. } => concurrent,
+            Mode::Global | Mode::GlobalJob => counts.unfinished,
+        };
+        let completed = if spec.mode.is_job() {
+            counts.completed_of(effective)
+        } else {
+            0
+        };
+
         let pending = self.pending_note(record);
+        let virtual_ips = store.virtual_ips(service.id);
+        let latest_canary = self.latest_canary(service);
+
         Some(ServiceView {
+            service: Service {
+                ports: specs.ports_of(service, effective).into_owned(),
+                ..service.clone()
+            },
             index: record.write_id().hlc,
             effective,
             spec_json: self.spec_json(revision),
-            previous: previous.and_then(|id| Some((id, spec_of(id)?))),
-            rollback_json: service
-                .previous
-                .filter(|id| Some(*id) != previous)
-                .and_then(spec_of),
-            rollout,
-            running: counts.running,
-            desired: match spec.mode {
-                Mode::Replicated(replicas) => replicas,
-                Mode::ReplicatedJob { concurrent, .. } => concurrent,
-                Mode::Global | Mode::GlobalJob => counts.unfinished,
-            },
-            completed: if spec.mode.is_job() {
-                counts.completed_of(effective)
-            } else {
-                0
-            },
             spec,
-            awaits_quorum: pending.is_some() && !self.cluster.has_quorum(),
+            previous: previous.and_then(|id| Some((id, spec_json_of(id)?))),
+            rollback_json: rollback_target.and_then(spec_json_of),
+            rollout: self.rollout_view(service, &counts.unscheduled_reason),
+            running: counts.running,
+            desired,
+            completed,
             pending,
-            port_conflicts: self
-                .routes
-                .port_conflicts_of(service.id, &self.cluster.store),
-            virtual_ips: self
-                .cluster
-                .store
-                .virtual_ips(service.id)
-                .map(|v| v.addresses.clone())
+            awaits_quorum: pending.is_some() && !self.cluster.has_quorum(),
+            port_conflicts: self.routes.port_conflicts_of(service.id, store),
+            virtual_ips: virtual_ips
+                .map(|record| record.addresses.clone())
                 .unwrap_or_default(),
-            remaining_moves: self.cluster.store.moves(service.id).map_or(0, Moves::len),
-            canary: self
-                .latest_canary(service)
-                .and_then(|id| self.canary_status(service, id)),
-            service: Service {
-                ports: self.cluster.specs.ports_of(service, effective).into_owned(),
-                ..service.clone()
-            },
+            remaining_moves: store.moves(service.id).map_or(0, Moves::len),
+            canary: latest_canary.and_then(|id| self.canary_status(service, id)),
         })
     }
 
-    /// Returns the "pending" note for a record, unless it is confirmed and a majority of the voters
-    /// is known to have it. Returns `None` for confirmed writes from before this agent started,
-    /// because their acknowledgements are unknown.
-    fn pending_note(&self, record: &Record) -> Option<PendingNote> {
-        let (author, seq) = (record.stamp.author, record.seq);
-        if !record.is_proposal() && record.stamp.hlc.wall() < self.changes.started() {
-            return None;
+    /// Returns the rollout of the service's current revision, if it has started.
+    fn current_rollout(&self, service: &Service) -> Option<&Rollout> {
+        let rollout = self.cluster.store.rollout(service.id)?;
+        (rollout.to == service.current).then_some(rollout)
+    }
+
+    /// Returns the current rollout. While it is active, its message includes why a task waits.
+    fn rollout_view(&self, service: &Service, unscheduled_reason: &str) -> Option<Rollout> {
+        let mut rollout = self.current_rollout(service)?.clone();
+        if rollout.state.is_active() && !unscheduled_reason.is_empty() {
+            rollout.message = format!("{}; waiting: {unscheduled_reason}", rollout.message);
         }
+        Some(rollout)
+    }
+
+    /// Returns the "pending" note for a record, unless it is confirmed and a majority of the voters
+    /// is known to have it.
+    fn pending_note(&self, record: &Record) -> Option<PendingNote> {
+        let author = record.stamp.author;
         let has_record = |node: &NodeId| {
-            *node == author || self.cluster.store.peer_has_writes(*node, author, seq)
+            *node == author
+                || self
+                    .cluster
+                    .store
+                    .peer_has_writes(*node, author, record.seq)
         };
-        let voter_set = self.cluster.lease.voter_set();
-        let stored_on: Vec<NodeId> = voter_set
-            .voters
-            .iter()
-            .copied()
-            .filter(has_record)
-            .collect();
+
+        if !record.is_proposal() {
+            // The acknowledgements of a write from before this agent started are unknown.
+            if record.stamp.hlc.wall() < self.changes.started() {
+                return None;
+            }
+
+            let voter_set = self.cluster.lease.voter_set();
+            if voter_set.is_majority(voter_set.voters.iter().filter(|voter| has_record(voter))) {
+                return None;
+            }
+        }
+
         // Acknowledgements of another node's write may simply not have arrived here yet. Report
         // such a write only if there is no quorum.
-        let is_reportable = author == self.cluster.me() || !self.cluster.has_quorum();
-        if (voter_set.is_majority(&stored_on) && !record.is_proposal()) || !is_reportable {
+        if author != self.cluster.me() && self.cluster.has_quorum() {
             return None;
         }
-        let stored_count = self.cluster.members.ids().filter(has_record).count();
+
         Some(PendingNote {
-            stored_on: stored_count,
+            stored_on: self.cluster.members.ids().filter(has_record).count(),
             nodes: self.cluster.members.ids().count(),
         })
     }
@@ -231,51 +245,58 @@ impl Query<'_> {
         if self.cluster.has_quorum() {
             return Vec::new();
         }
-        let describe = |record: &Record| match (&record.key, &record.value) {
-            (Key::Service(_), Some(_)) => None,
-            (key, _) if !key.is_ordered() || record.is_automatic() => None,
-            (_, None) if record.is_final() || record.is_release() => None,
-            (Key::NodeSpec(node), _) => Some(format!(
-                "availability and labels of {}",
-                self.cluster.store.hostname(*node)
-            )),
-            (Key::Volume(name), None) => Some(format!("release of volume {name}")),
-            (_, None) => Some(format!(
-                "removal of {}",
-                describe(record, &self.cluster.store)
-            )),
-            (_, Some(_)) => Some(describe(record, &self.cluster.store)),
-        };
-        let pending = |record: &Record| Some((describe(record)?, self.pending_note(record)?));
-        self.cluster.store.records().filter_map(pending).collect()
+
+        let mut changes = Vec::new();
+        for record in self.cluster.store.records() {
+            if is_listed_change(record)
+                && let Some(note) = self.pending_note(record)
+            {
+                changes.push((self.describe_change(record), note));
+            }
+        }
+        changes
+    }
+
+    fn describe_change(&self, record: &Record) -> String {
+        let store = &self.cluster.store;
+        match (&record.key, &record.value) {
+            (Key::NodeSpec(node), _) => {
+                format!("availability and labels of {}", store.hostname(*node))
+            }
+            (Key::Volume(name), None) => format!("release of volume {name}"),
+            (_, None) => format!("removal of {}", describe(record, store)),
+            (_, Some(_)) => describe(record, store),
+        }
     }
 
     /// Returns a service's history, oldest first. Empty if the service does not exist.
     pub fn revisions(&self, id: ServiceId) -> Vec<RevisionView> {
-        let Some(service) = self.cluster.store.service(id) else {
+        let store = &self.cluster.store;
+        let Some(service) = store.service(id) else {
             return Vec::new();
         };
-        let effective = self.cluster.store.effective_revision(service);
-        let (rolled_back_from, fallback) = (self.rolled_back_from(service), self.fallback(service));
-        let replaced = service
-            .previous
-            .filter(|_| !service.rolled_back && service.current == effective);
-        let view = |r: &Revision| RevisionView {
-            revision: Revision {
-                spec_json: self.spec_json(r),
-                ..r.clone()
-            },
-            current: r.id == effective,
-            rolled_back_from: rolled_back_from == Some(r.id) && r.id != effective,
-            fallback: fallback == Some(r.id) && r.id != effective,
-            replaced: replaced == Some(r.id),
-            canary: self.canary_status(service, r.id),
-        };
-        self.cluster
-            .store
+        let effective = store.effective_revision(service);
+        let rolled_back_from = self.rolled_back_from(service).filter(|id| *id != effective);
+        let fallback = self.fallback(service).filter(|id| *id != effective);
+
+        // Only an update replaces a revision. A manual or automatic rollback does not.
+        let was_updated = !service.rolled_back && service.current == effective;
+        let replaced = service.previous.filter(|_| was_updated);
+
+        store
             .revisions(id)
-            .filter(|r| !service.is_revision_of_predecessor(r.id))
-            .map(view)
+            .filter(|revision| !service.is_revision_of_predecessor(revision.id))
+            .map(|revision| RevisionView {
+                revision: Revision {
+                    spec_json: self.spec_json(revision),
+                    ..revision.clone()
+                },
+                current: revision.id == effective,
+                rolled_back_from: rolled_back_from == Some(revision.id),
+                fallback: fallback == Some(revision.id),
+                replaced: replaced == Some(revision.id),
+                canary: self.canary_status(service, revision.id),
+            })
             .collect()
     }
 
@@ -285,48 +306,56 @@ impl Query<'_> {
         if service.rolled_back {
             return service.previous;
         }
-        let rollout = self
-            .cluster
-            .store
-            .rollout(service.id)
-            .filter(|r| r.to == service.current);
-        rollout.filter(|r| r.state.is_rollback()).map(|r| r.to)
+
+        let rollout = self.current_rollout(service)?;
+        rollout.state.is_rollback().then_some(rollout.to)
     }
 
     /// Returns the revision that an unfinished rollout started from, if its tasks still run. Uses
     /// the rollout's `from`, because the preceding revision may never have run.
     fn fallback(&self, service: &Service) -> Option<RevisionId> {
-        let rollout = self
-            .cluster
-            .store
-            .rollout(service.id)
-            .filter(|r| r.to == service.current)?;
-        let from = rollout
-            .from
-            .filter(|_| rollout.state.is_active() || rollout.state.is_paused())?;
-        let from_spec = self.cluster.specs.get(from)?;
-        let same = |task: &Task| {
-            let task_spec = self.cluster.specs.get(task.revision);
-            task.revision == from
-                || task_spec.is_some_and(|task_spec| !from_spec.needs_replacement(task_spec))
-        };
-        let mut live_tasks = self
-            .cluster
-            .store
-            .tasks_of(service.id)
-            .filter(|t| t.desired.is_live());
-        live_tasks
-            .any(|task| self.is_task_running(task) && same(task))
-            .then_some(from)
+        let ClusterState { store, specs, .. } = self.cluster;
+        let rollout = self.current_rollout(service)?;
+        if !rollout.state.is_active() && !rollout.state.is_paused() {
+            return None;
+        }
+
+        let from = rollout.from?;
+        let from_spec = specs.get(from)?;
+        for task in store.tasks_of(service.id) {
+            if !task.desired.is_live() || !self.is_task_running(task) {
+                continue;
+            }
+
+            // An update that needed no replacement has left the task with an older revision.
+            let task_spec = specs.get(task.revision);
+            let is_equivalent = task_spec.is_some_and(|spec| !from_spec.needs_replacement(spec));
+            if task.revision == from || is_equivalent {
+                return Some(from);
+            }
+        }
+        None
     }
 
     /// Returns a service's name and the change id of its current revision.
     pub fn change_of_service(&self, id: ServiceId) -> Option<(String, String)> {
-        self.cluster.store.service(id).map(|service| {
-            (
-                service.name.clone(),
-                cluster_events::change_id(service.current),
-            )
-        })
+        let service = self.cluster.store.service(id)?;
+        let change = cluster_events::change_id(service.current);
+        Some((service.name.clone(), change))
+    }
+}
+
+/// Returns true for the records that [`Query::pending_changes`] may list.
+fn is_listed_change(record: &Record) -> bool {
+    // Only the changes of operators are listed.
+    if !record.key.is_ordered() || record.is_automatic() {
+        return false;
+    }
+
+    match record.value {
+        // An existing service shows its pending change in its own view.
+        Some(_) => !matches!(record.key, Key::Service(_)),
+        // These tombstones come from the leader's garbage collection.
+        None => !record.is_final() && !record.is_release(),
     }
 }

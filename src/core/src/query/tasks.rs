@@ -2,15 +2,22 @@
 
 use super::Query;
 use super::view::TaskView;
-use crate::cluster::StoreExt;
+use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events;
 use peer_model::engine::OpId;
 use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
 use peer_model::record::{Key, RevisionId};
-use peer_model::spec::ServiceSpec;
 use peer_model::task::{Slot, Task, TaskPhase, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// The part of a [`TaskView`] that all tasks of one revision share.
+#[derive(Clone)]
+struct SharedByRevision {
+    /// The effective revision of the tasks' service, unless the service was removed.
+    effective: Option<RevisionId>,
+    spec_json: Option<Arc<str>>,
+}
 
 impl<'a> Query<'a> {
     /// Returns all tasks in the cluster, including finished ones.
@@ -33,21 +40,21 @@ impl<'a> Query<'a> {
         self.cluster.store.tasks_on(node).map(|task| task.id)
     }
 
-    /// Returns the service, the container id and the main process of each task that has a process on
-    /// a node.
+    /// Returns the service, the container id and the main process of each task that has a process
+    /// on a node.
     pub fn running_containers(&self, node: NodeId) -> Vec<(PublicId, String, i64)> {
         let store = &self.cluster.store;
-        let container = |task| {
-            let status = store
-                .status_of(task)
-                .filter(|status| status.exit_code.is_none())?;
-            Some((
-                store.public_service_id(task),
-                status.container_id.clone()?,
-                status.pid?,
-            ))
-        };
-        store.tasks_on(node).filter_map(container).collect()
+        let mut containers = Vec::new();
+        for task in store.tasks_on(node) {
+            if let Some(status) = store.status_of(task)
+                && status.exit_code.is_none()
+                && let Some(container_id) = &status.container_id
+                && let Some(pid) = status.pid
+            {
+                containers.push((store.public_service_id(task), container_id.clone(), pid));
+            }
+        }
+        containers
     }
 
     /// Returns the ids of the tasks that satisfy `matches`. Visits all tasks, but copies none.
@@ -70,99 +77,105 @@ impl<'a> Query<'a> {
     }
 
     fn task_views(&self, tasks: impl Iterator<Item = &'a Task>) -> Vec<TaskView> {
-        let store = &self.cluster.store;
         // A spec can be large, so copy it once for each revision and not for each task.
-        let mut revisions = BTreeMap::new();
-        let view = |task: &Task| {
-            let (effective, spec_json) = revisions
+        let mut by_revision = BTreeMap::new();
+        let mut views = Vec::new();
+        for task in tasks {
+            let shared = by_revision
                 .entry((task.service, task.revision))
-                .or_insert_with(|| {
-                    let text = store
-                        .revision(task.service, task.revision)
-                        .map(|r| Arc::<str>::from(self.spec_json(r)));
-                    (
-                        store
-                            .service(task.service)
-                            .map(|service| store.effective_revision(service)),
-                        text,
-                    )
-                });
-            self.task_view(task, *effective, spec_json.clone())
-        };
-        tasks.map(view).collect()
+                .or_insert_with(|| self.shared_by_revision(task));
+            views.push(self.task_view(task, shared.clone()));
+        }
+        views
     }
 
-    fn task_view(
-        &self,
-        task: &Task,
-        effective: Option<RevisionId>,
-        spec_json: Option<Arc<str>>,
-    ) -> TaskView {
-        let spec = self.cluster.specs.get(task.revision).cloned();
-        let desired_spec = effective.and_then(|id| self.cluster.specs.get(id));
-        // A job's task from an earlier run is outdated even if the spec is equal. Only the leader
-        // evaluates placement, so a task with different placement rules counts as outdated until
-        // the rollout ends.
-        let is_rolling_out = self
-            .cluster
-            .store
-            .rollout(task.service)
-            .is_some_and(|r| r.state.is_active());
-        let is_same = |desired_spec: &ServiceSpec, spec: &ServiceSpec| {
-            let placement_matches =
-                !is_rolling_out || desired_spec.task.placement == spec.task.placement;
-            !spec.mode.is_job() && !desired_spec.needs_replacement(spec) && placement_matches
-        };
-        let up_to_date = Some(task.revision) == effective
-            || matches!((desired_spec, &spec), (Some(desired_spec), Some(spec)) if is_same(desired_spec, spec));
-        let name =
-            self.cluster
-                .specs
-                .service_name(task.service, task.revision, &self.cluster.store);
-        TaskView {
-            index: self
-                .cluster
-                .store
-                .index(&Key::Task(task.id))
-                .unwrap_or_default(),
-            status: self.cluster.store.status_of(task).cloned(),
-            service_id: self.cluster.store.public_service_id(task),
-            service_name: name.unwrap_or_default().to_owned(),
-            spec_json,
-            spec,
-            up_to_date,
-            stale_reason: self.stale_reason(task),
-            task: task.clone(),
+    fn shared_by_revision(&self, task: &Task) -> SharedByRevision {
+        let store = &self.cluster.store;
+        let service = store.service(task.service);
+        let revision = store.revision(task.service, task.revision);
+
+        SharedByRevision {
+            effective: service.map(|service| store.effective_revision(service)),
+            spec_json: revision.map(|revision| self.spec_json(revision).into()),
         }
+    }
+
+    fn task_view(&self, task: &Task, shared: SharedByRevision) -> TaskView {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let service_name = specs.service_name(task.service, task.revision, store);
+
+        TaskView {
+            task: task.clone(),
+            index: self.index(&Key::Task(task.id)),
+            status: store.status_of(task).cloned(),
+            service_id: store.public_service_id(task),
+            service_name: service_name.unwrap_or_default().to_owned(),
+            spec_json: shared.spec_json,
+            spec: specs.get(task.revision).cloned(),
+            up_to_date: shared
+                .effective
+                .is_some_and(|effective| self.is_up_to_date(task, effective)),
+            stale_reason: self.stale_reason(task),
+        }
+    }
+
+    /// Returns true if the task need not be replaced to run its service's `effective` revision.
+    fn is_up_to_date(&self, task: &Task, effective: RevisionId) -> bool {
+        if task.revision == effective {
+            return true;
+        }
+
+        let ClusterState { store, specs, .. } = self.cluster;
+        let Some(desired) = specs.get(effective) else {
+            return false;
+        };
+        let Some(spec) = specs.get(task.revision) else {
+            return false;
+        };
+
+        // A job's task from an earlier run is outdated even if the spec is equal.
+        if spec.mode.is_job() || desired.needs_replacement(spec) {
+            return false;
+        }
+
+        // Only the leader evaluates placement, so a task with different placement rules counts as
+        // outdated until the rollout ends.
+        let rollout = store.rollout(task.service);
+        let is_rolling_out = rollout.is_some_and(|rollout| rollout.state.is_active());
+        !is_rolling_out || desired.task.placement == spec.task.placement
     }
 
     /// Returns true if the task is running on a node that is not down. Swarm also counts tasks on
     /// nodes that are down.
     pub(super) fn is_task_running(&self, task: &Task) -> bool {
-        task.node
-            .is_some_and(|node| self.cluster.members.is_present(node))
-            && self
-                .cluster
-                .store
-                .status_of(task)
-                .is_some_and(|s| s.phase == TaskPhase::Running)
+        let ClusterState { store, members, .. } = self.cluster;
+        if !task.node.is_some_and(|node| members.is_present(node)) {
+            return false;
+        }
+
+        store
+            .status_of(task)
+            .is_some_and(|status| status.phase == TaskPhase::Running)
     }
 
-    /// Returns why a task's status may be stale. The status of a finished task is final, so it is
-    /// never stale.
+    /// Returns why a task's status may be stale.
     fn stale_reason(&self, task: &Task) -> Option<String> {
         if let Some(reason) = self.data_wait_reason(task) {
             return Some(reason);
         }
-        let node = task
-            .node
-            .filter(|node| !self.cluster.members.is_present(*node))?;
-        let has_ended = self
-            .cluster
-            .store
-            .status_of(task)
-            .is_some_and(TaskStatus::has_ended);
-        (!has_ended).then(|| format!("node {} is down", self.cluster.store.hostname(node)))
+
+        let ClusterState { store, members, .. } = self.cluster;
+        let node = task.node?;
+        if members.is_present(node) {
+            return None;
+        }
+
+        // The status of a finished task is final, so it is never stale.
+        if store.status_of(task).is_some_and(TaskStatus::has_ended) {
+            return None;
+        }
+
+        Some(format!("node {} is down", store.hostname(node)))
     }
 
     /// Returns the id of the change that created a task.
@@ -175,11 +188,10 @@ impl<'a> Query<'a> {
 
     /// Returns a task's short name, such as `web.1`.
     pub fn task_name(&self, id: TaskId) -> Option<String> {
-        let (store, task) = (&self.cluster.store, self.cluster.store.task(id)?);
-        let service = self
-            .cluster
-            .specs
-            .service_name(task.service, task.revision, store)?;
+        let ClusterState { store, specs, .. } = self.cluster;
+        let task = store.task(id)?;
+        let service = specs.service_name(task.service, task.revision, store)?;
+
         Some(match task.slot {
             Slot::Replica(slot) => format!("{service}.{slot}"),
             Slot::Node(node) => format!("{service}.{}", store.hostname(node)),

@@ -234,8 +234,8 @@ pub struct HealthView {
     /// The factor by which this node slows its probes because its own health is poor (Lifeguard's
     /// local health multiplier).
     pub local_health_multiplier: u32,
-    /// For each of [`crate::Query::regular_peers`] that is not down, the number of this generation's
-    /// writes that the node has not acknowledged.
+    /// For each of [`crate::Query::regular_peers`] that is not down, the number of this
+    /// generation's writes that the node has not acknowledged.
     pub replication_lags: Vec<(NodeId, u32)>,
 }
 
