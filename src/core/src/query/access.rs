@@ -17,17 +17,13 @@ impl<'a> Query<'a> {
     /// Returns the API's CA with its key. Returns `None` on a worker, and until the CA and the
     /// cluster key have arrived.
     pub fn api_ca(&self) -> Option<UnsealedApiCa> {
-        let ApiCa {
-            cert_pem,
-            cross_signed_pem,
-            key,
-        } = self.cluster.store.api_ca()?.clone();
-        let key_pem =
-            String::from_utf8(self.keyring().open(ApiCa::SEAL_CONTEXT, &key).ok()?).ok()?;
+        let ca = self.cluster.store.api_ca()?;
+        let key = self.keyring().open(ApiCa::SEAL_CONTEXT, &ca.key).ok()?;
+
         Some(UnsealedApiCa {
-            cert_pem,
-            cross_signed_pem,
-            key_pem,
+            cert_pem: ca.cert_pem.clone(),
+            cross_signed_pem: ca.cross_signed_pem.clone(),
+            key_pem: String::from_utf8(key).ok()?,
         })
     }
 }

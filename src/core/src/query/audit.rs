@@ -8,7 +8,8 @@ use peer_model::backup::Backup;
 use peer_model::time::WallTime;
 
 impl Query<'_> {
-    /// Returns the audit entries from the time `since` on, oldest first, with their current outcomes.
+    /// Returns the audit entries from the time `since` on, oldest first, with their current
+    /// outcomes.
     pub fn audit_log(&self, since: WallTime) -> Vec<AuditEntry> {
         let store = &self.cluster.store;
         let recent = store.audit_entries().filter(|entry| entry.time >= since);

@@ -11,87 +11,79 @@ use peer_model::record::{Key, RevisionId};
 use peer_model::service::Service;
 use peer_model::spec;
 use peer_model::traffic::TrafficCounts;
+use std::borrow::Cow;
 
 impl Query<'_> {
     /// Returns a service's latest canary release with its samples.
     pub fn canary(&self, service: ServiceId) -> Option<CanaryStatus> {
         let service = self.cluster.store.service(service)?;
         let id = self.latest_canary(service)?;
-        let samples = self
-            .cluster
-            .store
-            .canary_report(service.id, id)
-            .into_iter()
-            .flat_map(|report| &report.samples);
-        Some(CanaryStatus {
-            samples: samples.map(sample).collect(),
-            ..self.canary_status(service, id)?
-        })
+
+        let mut status = self.canary_status(service, id)?;
+        if let Some(report) = self.cluster.store.canary_report(service.id, id) {
+            status.samples = report.samples.iter().map(sample).collect();
+        }
+        Some(status)
     }
 
     /// Returns the id of a service's latest canary release.
     pub(super) fn latest_canary(&self, service: &Service) -> Option<RevisionId> {
         let store = &self.cluster.store;
-        let of_rollout = store
-            .rollout(service.id)
-            .and_then(|rollout| Some(rollout.canary.as_ref()?.id));
-        let id = of_rollout.or_else(|| Some(store.canary_reports(service.id).last()?.canary))?;
+
+        // After an update without a canary, only the reports show the earlier releases.
+        let rollout = store.rollout(service.id);
+        let id = match rollout.and_then(|rollout| rollout.canary.as_ref()) {
+            Some(canary) => canary.id,
+            None => store.canary_reports(service.id).last()?.canary,
+        };
+
         (!service.is_revision_of_predecessor(id)).then_some(id)
     }
 
     /// Returns the release that the revision `id` has started, without its samples. The rollout
-    /// record has its current state, and the report has everything else.
+    /// record has the current state of the latest release, and the report has everything else.
     pub(super) fn canary_status(&self, service: &Service, id: RevisionId) -> Option<CanaryStatus> {
         let store = &self.cluster.store;
-        let rollout = store
-            .rollout(service.id)
-            .filter(|r| r.canary.as_ref().is_some_and(|canary| canary.id == id));
-        let canary = rollout.and_then(|rollout| rollout.canary.as_ref());
-        let empty;
+        let rollout = store.rollout(service.id);
+        let canary = rollout
+            .and_then(|rollout| rollout.canary.as_ref())
+            .filter(|canary| canary.id == id);
+
+        // The leader may not have written the report of a new release yet.
         let report = match store.canary_report(service.id, id) {
-            Some(report) => report,
+            Some(report) => Cow::Borrowed(report),
+            None => Cow::Owned(CanaryReport::new(service.id, canary?)),
+        };
+
+        // Scaling during a long release can push its first revision out of the history. The
+        // revision that is being rolled out has the same steps.
+        let mut steps = self.canary_steps(id);
+        if steps.is_none() && canary.is_some() {
+            steps = rollout.and_then(|rollout| self.canary_steps(rollout.to));
+        }
+        let steps = steps.unwrap_or_default();
+
+        let (state, percent) = match canary {
+            Some(canary) if canary.phase.is_active() => {
+                self.active_state(service.id, canary, steps)
+            }
+            Some(canary) => ended_state(canary.outcome),
+            None => ended_state(report.outcome),
+        };
+        let since = match canary {
+            Some(canary) => canary.since,
             None => {
-                empty = CanaryReport::new(service.id, canary?);
-                &empty
+                let record = store.record(&Key::CanaryReport(service.id, id))?;
+                record.stamp.hlc.wall()
             }
         };
-        let policy = |revision| self.cluster.specs.get(revision)?.canary.as_ref();
-        // Scaling during a long release can push its first revision out of the history.
-        let policy = policy(id).or_else(|| policy(rollout?.to));
-        let steps = policy.map_or(&[][..], |policy| &policy.steps);
-        let active = canary.filter(|canary| canary.phase.is_active());
-        let outcome = canary
-            .map_or(report.outcome, |canary| canary.outcome)
-            .unwrap_or(CanaryOutcome::Superseded);
-        let (state, percent) = match active {
-            Some(canary) => self.active_state(service.id, canary, steps),
-            None => (
-                outcome.as_str(),
-                if outcome == CanaryOutcome::Promoted {
-                    100
-                } else {
-                    0
-                },
-            ),
-        };
-        let written = || {
-            Some(
-                store
-                    .record(&Key::CanaryReport(service.id, id))?
-                    .stamp
-                    .hlc
-                    .wall(),
-            )
-        };
+
         Some(CanaryStatus {
             change: change_id(id),
             state: state.to_owned(),
             steps: steps.iter().map(step).collect(),
             step: canary.map_or(report.step, |canary| canary.step).into(),
-            since: canary
-                .map(|canary| canary.since)
-                .or_else(written)?
-                .rfc3339(),
+            since: since.rfc3339(),
             percent,
             slots: canary
                 .map(|canary| canary.slots.iter().copied().collect())
@@ -102,6 +94,12 @@ impl Query<'_> {
             canary: traffic(&report.canary_counts),
             samples: Vec::new(),
         })
+    }
+
+    /// Returns the steps of a revision's canary policy, if its spec is available and has one.
+    fn canary_steps(&self, revision: RevisionId) -> Option<&[spec::CanaryStep]> {
+        let policy = self.cluster.specs.get(revision)?.canary.as_ref()?;
+        Some(&policy.steps)
     }
 
     /// Returns the state and the share of a release that is in its steps.
@@ -116,6 +114,8 @@ impl Query<'_> {
             .store
             .canary_command(service)
             .filter(|command| command.canary == canary.id);
+
+        // A step without a duration waits until an operator promotes or aborts the release.
         let is_manual = steps
             .get(usize::from(canary.step))
             .is_some_and(|step| step.duration.is_none());
@@ -126,8 +126,21 @@ impl Query<'_> {
             _ if is_manual && !has_command => "waiting",
             _ => "running",
         };
+
         (state, canary.traffic_share(command).unwrap_or(0))
     }
+}
+
+/// Returns the state and the share of a release that has ended.
+fn ended_state(outcome: Option<CanaryOutcome>) -> (&'static str, u8) {
+    // Without an outcome, a later update has replaced the release.
+    let outcome = outcome.unwrap_or(CanaryOutcome::Superseded);
+    let percent = if outcome == CanaryOutcome::Promoted {
+        100
+    } else {
+        0
+    };
+    (outcome.as_str(), percent)
 }
 
 fn step(step: &spec::CanaryStep) -> CanaryStep {
@@ -142,36 +155,35 @@ fn step(step: &spec::CanaryStep) -> CanaryStep {
 
 fn traffic(counts: &TrafficCounts) -> RevisionTraffic {
     // Microseconds are precise enough, and keep the JSON short.
-    let [median_ms, p95_ms] = [0.5, 0.95].map(|q| {
-        counts
-            .latency
-            .quantile_ms(q)
-            .map(|ms| (ms * 1e3).round() / 1e3)
-    });
+    let quantile_ms = |quantile| {
+        let ms = counts.latency.quantile_ms(quantile)?;
+        Some((ms * 1e3).round() / 1e3)
+    };
+
     RevisionTraffic {
         total: counts.total(),
         failed: counts.failed().min(counts.total()),
-        median_ms,
-        p95_ms,
+        median_ms: quantile_ms(0.5),
+        p95_ms: quantile_ms(0.95),
     }
 }
 
 fn sample(sample: &Sample) -> CanarySample {
-    let traffic = |summary: TrafficSummary| {
-        let [median_ms, p95_ms] =
-            [summary.median_us, summary.p95_us].map(|us| us.map(|us| f64::from(us) / 1e3));
-        RevisionTraffic {
-            total: summary.total.into(),
-            failed: summary.failed.min(summary.total).into(),
-            median_ms,
-            p95_ms,
-        }
-    };
     CanarySample {
         at: sample.at.0,
         interval_ms: sample.interval_ms,
         percent: sample.percent,
-        stable: traffic(sample.stable),
-        canary: traffic(sample.canary),
+        stable: sample_traffic(sample.stable),
+        canary: sample_traffic(sample.canary),
+    }
+}
+
+fn sample_traffic(summary: TrafficSummary) -> RevisionTraffic {
+    let to_ms = |us: u32| f64::from(us) / 1e3;
+    RevisionTraffic {
+        total: summary.total.into(),
+        failed: summary.failed.min(summary.total).into(),
+        median_ms: summary.median_us.map(to_ms),
+        p95_ms: summary.p95_us.map(to_ms),
     }
 }

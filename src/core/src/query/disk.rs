@@ -3,8 +3,6 @@
 use super::Query;
 use crate::cluster::ClusterState;
 use peer_model::disk::DiskSpace;
-use peer_model::ids::ServiceId;
-use peer_model::record::RevisionId;
 use std::collections::BTreeSet;
 
 impl Query<'_> {
@@ -18,19 +16,19 @@ impl Query<'_> {
     /// stay in the store for a while, but do not count.
     pub fn images_in_use(&self) -> BTreeSet<String> {
         let ClusterState { store, specs, .. } = self.cluster;
-        let is_kept = |(service, revision): &(ServiceId, RevisionId)| {
-            store
-                .service(*service)
-                .is_some_and(|service| !service.is_revision_of_predecessor(*revision))
-        };
-        let of_revisions = store
-            .all_revisions()
-            .filter(is_kept)
-            .filter_map(|(_, revision)| specs.get(revision));
-        let pushed = store.pushed_images().map(|image| image.current_reference());
-        of_revisions
-            .map(|spec| spec.task.container.image.clone())
-            .chain(pushed)
-            .collect()
+        let mut images: BTreeSet<String> = store
+            .pushed_images()
+            .map(|image| image.current_reference())
+            .collect();
+
+        for (service, revision) in store.all_revisions() {
+            if let Some(service) = store.service(service)
+                && !service.is_revision_of_predecessor(revision)
+                && let Some(spec) = specs.get(revision)
+            {
+                images.insert(spec.task.container.image.clone());
+            }
+        }
+        images
     }
 }

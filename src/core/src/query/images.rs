@@ -17,12 +17,12 @@ impl Query<'_> {
 
     /// Returns the pushed version that an image reference refers to.
     pub fn pushed_version(&self, image: &str) -> Option<ImageVersion> {
-        let image = ImageRef::parse(image);
-        self.cluster
-            .store
-            .pushed_images()
-            .find_map(|pushed| pushed.version_of(image))
-            .cloned()
+        self.find_pushed_version(ImageRef::parse(image)).cloned()
+    }
+
+    fn find_pushed_version(&self, image: ImageRef) -> Option<&ImageVersion> {
+        let mut pushed_images = self.cluster.store.pushed_images();
+        pushed_images.find_map(|pushed| pushed.version_of(image))
     }
 
     /// Returns the sorted names of the services that should run a version of `image`.
@@ -35,51 +35,46 @@ impl Query<'_> {
         images::check_supported(self.cluster)
     }
 
-    /// Returns whether a live task on `node` needs the pinned image.
+    /// Returns whether a live task on `node` needs `image`, which is a reference with a digest.
     pub fn node_needs_image(&self, node: NodeId, image: &str) -> bool {
         let mut tasks = self.cluster.store.tasks_on(node);
         tasks.any(|task| task.desired.is_live() && self.task_uses_image(task, image))
     }
 
-    /// Returns the nodes on which a task with the pinned image has got past its pull.
+    /// Returns the nodes on which a task has finished pulling `image`, which is a reference with a
+    /// digest.
     pub fn nodes_that_ran_image(&self, image: &str) -> BTreeSet<NodeId> {
-        let store = &self.cluster.store;
-        let has_pulled = |task: &&Task| {
-            store
-                .status_of(task)
-                .is_some_and(|s| s.phase > TaskPhase::Preparing && s.phase != TaskPhase::Rejected)
-        };
-        let tasks = store
+        self.cluster
+            .store
             .tasks()
-            .filter(|task| self.task_uses_image(task, image));
-        tasks
-            .filter(has_pulled)
+            .filter(|task| self.task_uses_image(task, image) && self.has_pulled(task))
             .filter_map(|task| task.node)
             .collect()
     }
 
+    fn has_pulled(&self, task: &Task) -> bool {
+        let Some(status) = self.cluster.store.status_of(task) else {
+            return false;
+        };
+
+        status.phase > TaskPhase::Preparing && status.phase != TaskPhase::Rejected
+    }
+
+    /// Returns true if the task's image has the name and the digest of `image`.
     fn task_uses_image(&self, task: &Task, image: &str) -> bool {
         let Some(spec) = self.cluster.specs.get(task.revision) else {
             return false;
         };
-        let (used, pinned) = (
-            ImageRef::parse(&spec.task.container.image),
-            ImageRef::parse(image),
-        );
-        let pushed_id = || {
-            Some(
-                self.cluster
-                    .store
-                    .pushed_images()
-                    .find_map(|p| p.version_of(used))?
-                    .id
-                    .as_str(),
-            )
-        };
-        used.name == pinned.name
-            && used
-                .digest
-                .or_else(pushed_id)
-                .is_some_and(|digest| Some(digest) == pinned.digest)
+        let used = ImageRef::parse(&spec.task.container.image);
+        let pinned = ImageRef::parse(image);
+        if used.name != pinned.name {
+            return false;
+        }
+
+        // A spec without a digest can still name a pushed image, whose id serves as the digest.
+        let digest = used
+            .digest
+            .or_else(|| Some(self.find_pushed_version(used)?.id.as_str()));
+        digest.is_some() && digest == pinned.digest
     }
 }

@@ -7,7 +7,7 @@ use crate::cluster::sealing;
 use crate::io::RequestError;
 use peer_crypto::{Keyring, UnlockKey};
 use peer_model::record::{Key, Value};
-use peer_model::sealed::MetricsToken;
+use peer_model::sealed::{MetricsToken, Sealed};
 use peer_model::service::Revision;
 
 impl Query<'_> {
@@ -30,20 +30,17 @@ impl Query<'_> {
     /// Returns the autolock setting.
     pub fn autolock(&self) -> Autolock {
         match self.cluster.store.get(&Key::UnlockKey) {
-            Some(Value::UnlockKey(Some(sealed))) => {
-                let bytes = self
-                    .keyring()
-                    .open(sealing::UNLOCK_KEY_CONTEXT, sealed)
-                    .ok();
-                Autolock::On(
-                    bytes
-                        .and_then(|bytes| bytes.try_into().ok())
-                        .map(UnlockKey::from_bytes),
-                )
-            }
+            Some(Value::UnlockKey(Some(sealed))) => Autolock::On(self.open_unlock_key(sealed)),
             Some(Value::UnlockKey(None)) => Autolock::Off,
             _ => Autolock::Unset,
         }
+    }
+
+    /// Returns the unlock key, or `None` if this node lacks the cluster key.
+    fn open_unlock_key(&self, sealed: &Sealed) -> Option<UnlockKey> {
+        let keyring = self.cluster.keys.keyring();
+        let bytes = keyring.open(sealing::UNLOCK_KEY_CONTEXT, sealed).ok()?;
+        Some(UnlockKey::from_bytes(bytes.try_into().ok()?))
     }
 
     /// Returns the record of the metrics token, if it has arrived.
@@ -64,17 +61,16 @@ impl Query<'_> {
     /// Returns the metrics token.
     ///
     /// # Errors
+    ///
     /// Fails on a worker, and on a node that has just joined.
     pub fn metrics_token(&self) -> Result<String, RequestError> {
         let record = self
             .metrics_token_record()
             .ok_or(RequestError::SettingsMissing)?;
-        Ok(sealing::into_text(
-            self.cluster
-                .keys
-                .keyring()
-                .open(MetricsToken::SEAL_CONTEXT, &record.token)?,
-        )?)
+
+        let keyring = self.cluster.keys.keyring();
+        let plaintext = keyring.open(MetricsToken::SEAL_CONTEXT, &record.token)?;
+        Ok(sealing::into_text(plaintext)?)
     }
 
     /// Returns a revision's spec with its environment. Without the key, the spec keeps its

@@ -2,7 +2,7 @@
 
 use super::view::{HealthView, MemberHealth, NodeView};
 use super::{Query, is_id_prefix};
-use crate::cluster::StoreExt;
+use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::NodeId;
 use peer_model::record::Key;
 use peer_model::time::WallTime;
@@ -16,70 +16,82 @@ const START_GRACE: Duration = Duration::from_secs(5);
 impl Query<'_> {
     /// Returns all nodes that have not been removed.
     pub fn nodes(&self) -> Vec<NodeView> {
-        let store = &self.cluster.store;
-        // Scripts wait for a node to be listed, and then use its hostname.
-        let is_starting = |node: &NodeId| {
-            let age =
-                |admitted: WallTime| Duration::from_millis(self.now.wall.0.abs_diff(admitted.0));
-            store.description(*node).is_none()
-                && store
-                    .admission(*node)
-                    .is_some_and(|a| age(a.admitted) < START_GRACE)
-        };
-        self.nodes_by_id(store.nodes().into_iter().filter(|node| !is_starting(node)))
+        // Scripts wait for a node to be listed and then use its hostname, so a node that is still
+        // starting is left out.
+        let nodes = self.cluster.store.nodes().into_iter();
+        self.nodes_by_id(nodes.filter(|node| !self.is_starting(*node)))
     }
 
-    /// Returns the ids of the nodes that an id, a hostname, an id prefix or `self` can refer to. The
-    /// result can include the id of a removed node, whose tasks may still exist.
-    pub fn find_nodes(&self, reference: &str) -> Vec<NodeId> {
+    /// Returns true if the node was just admitted, and its description has not arrived.
+    fn is_starting(&self, node: NodeId) -> bool {
         let store = &self.cluster.store;
-        let is_match = |node: &NodeId| {
-            (reference == "self" && *node == self.cluster.me())
-                || store
-                    .description(*node)
-                    .is_some_and(|description| description.hostname == reference)
-                || (is_id_prefix(reference) && node.to_string().starts_with(reference))
+        if store.description(node).is_some() {
+            return false;
+        }
+        let Some(admission) = store.admission(node) else {
+            return false;
         };
-        store
-            .nodes()
-            .into_iter()
-            .filter(is_match)
-            .chain(reference.parse())
-            .collect()
+
+        // The time is from the leader's clock, which may be ahead.
+        let age = Duration::from_millis(self.now.wall.0.abs_diff(admission.admitted.0));
+        age < START_GRACE
+    }
+
+    /// Returns the ids of the nodes that an id, a hostname, an id prefix or `self` can refer to.
+    /// The result can include the id of a removed node, whose tasks may still exist.
+    pub fn find_nodes(&self, reference: &str) -> Vec<NodeId> {
+        let mut nodes = self.cluster.store.nodes();
+        nodes.retain(|node| self.refers_to(reference, *node));
+
+        if let Ok(id) = reference.parse() {
+            nodes.push(id);
+        }
+        nodes
+    }
+
+    /// Returns true if `reference` is the node's hostname, a prefix of its id, or `self` for this
+    /// node.
+    fn refers_to(&self, reference: &str, node: NodeId) -> bool {
+        if reference == "self" && node == self.cluster.me() {
+            return true;
+        }
+
+        let description = self.cluster.store.description(node);
+        if description.is_some_and(|description| description.hostname == reference) {
+            return true;
+        }
+
+        is_id_prefix(reference) && node.to_string().starts_with(reference)
     }
 
     /// Returns those of the nodes that exist and have not been removed.
     pub fn nodes_by_id(&self, ids: impl IntoIterator<Item = NodeId>) -> Vec<NodeView> {
-        let leader = self.cluster.leader(self.now.mono).map(|(node, _)| node);
-        let last_seen: BTreeMap<NodeId, WallTime> = self
-            .cluster
-            .members
+        let cluster = self.cluster;
+        let ClusterState { store, members, .. } = cluster;
+        let leader = cluster.leader(self.now.mono).map(|(node, _)| node);
+        let last_seen: BTreeMap<NodeId, WallTime> = members
             .detector
             .member_health()
             .filter_map(|member| Some((member.node, self.wall_ago(member.last_seen_ago?))))
             .collect();
-        let view = |id: NodeId| NodeView {
-            id,
-            role: self.cluster.role(id),
-            description: self.cluster.store.description(id).cloned(),
-            spec: self.cluster.store.node_spec(id),
-            admission: self.admission(id),
-            name: self.cluster.store.node_name(id).to_owned(),
-            index: self
-                .cluster
-                .store
-                .index(&Key::NodeSpec(id))
-                .unwrap_or_default(),
-            liveness: self.cluster.members.liveness(id),
-            last_seen: last_seen.get(&id).copied(),
-            is_self: id == self.cluster.me(),
-            is_leader: leader == Some(id),
-            disk_pressure: self.cluster.disk_pressure(id),
-            is_voter: self.cluster.lease.voter_set().voters.contains(&id),
-        };
+
         ids.into_iter()
-            .filter(|node| self.cluster.is_member(*node))
-            .map(view)
+            .filter(|id| cluster.is_member(*id))
+            .map(|id| NodeView {
+                id,
+                role: cluster.role(id),
+                description: store.description(id).cloned(),
+                spec: store.node_spec(id),
+                admission: self.admission(id),
+                name: store.node_name(id).to_owned(),
+                index: self.index(&Key::NodeSpec(id)),
+                liveness: members.liveness(id),
+                last_seen: last_seen.get(&id).copied(),
+                is_self: id == cluster.me(),
+                is_leader: leader == Some(id),
+                disk_pressure: cluster.disk_pressure(id),
+                is_voter: cluster.lease.voter_set().voters.contains(&id),
+            })
             .collect()
     }
 
@@ -106,18 +118,14 @@ impl Query<'_> {
     /// Returns the nodes to which the driver should keep its links open: the neighbors and, on a
     /// voter, the other voters, so that an election needs no handshake.
     pub fn regular_peers(&self) -> BTreeSet<NodeId> {
-        let (me, voters) = (self.cluster.me(), &self.cluster.lease.voter_set().voters);
-        let other_voters = voters
-            .iter()
-            .copied()
-            .filter(|voter| *voter != me && voters.contains(&me));
-        self.cluster
-            .members
-            .detector
-            .neighbors()
-            .into_iter()
-            .chain(other_voters)
-            .collect()
+        let mut peers = BTreeSet::from_iter(self.cluster.members.detector.neighbors());
+
+        let me = self.cluster.me();
+        let voters = &self.cluster.lease.voter_set().voters;
+        if voters.contains(&me) {
+            peers.extend(voters.iter().filter(|voter| **voter != me));
+        }
+        peers
     }
 
     /// Returns statistics on failure detection and replication.
@@ -127,6 +135,7 @@ impl Query<'_> {
             .regular_peers()
             .into_iter()
             .filter(|node| self.cluster.members.is_present(*node));
+
         HealthView {
             suspicions: self.cluster.members.suspicions(),
             refuted: self.cluster.members.refuted(),
@@ -142,13 +151,10 @@ impl Query<'_> {
         self.cluster.members.detector.member_health().collect()
     }
 
+    /// Returns the wall-clock time that was `ago` before now.
     fn wall_ago(&self, ago: Duration) -> WallTime {
-        WallTime(
-            self.now
-                .wall
-                .0
-                .saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
-        )
+        let ago_ms = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
+        WallTime(self.now.wall.0.saturating_sub(ago_ms))
     }
 
     /// Returns the member table that is sent to a joining node.
@@ -162,16 +168,14 @@ impl Query<'_> {
     }
 
     /// Returns true if this node has neighbors and all of them have stored its latest description.
-    /// In a small cluster, all other live members are neighbors. Workers count only if no neighbor is
-    /// a full node.
+    /// In a small cluster, all other live members are neighbors. Workers count only if no neighbor
+    /// is a full node.
     pub fn is_description_replicated(&self) -> bool {
-        let Some(description) = self
-            .cluster
-            .store
-            .record(&Key::NodeDescription(self.cluster.me()))
-        else {
+        let key = Key::NodeDescription(self.cluster.me());
+        let Some(description) = self.cluster.store.record(&key) else {
             return false;
         };
+
         let neighbors = self.cluster.members.detector.preferred_neighbors();
         !neighbors.is_empty()
             && neighbors

@@ -16,19 +16,21 @@ impl Query<'_> {
         self.cluster.role(node)
     }
 
-    /// Returns a warning while the cluster has workers, but too few full nodes to tolerate a failure.
+    /// Returns a warning while the cluster has workers, but too few full nodes to tolerate a
+    /// failure.
     pub fn role_warning(&self) -> Option<String> {
-        let full_nodes = match self
-            .cluster
-            .has_workers()
-            .then(|| self.cluster.full_nodes().len())?
-        {
+        if !self.cluster.has_workers() {
+            return None;
+        }
+
+        let full_nodes = match self.cluster.full_nodes().len() {
             1 => "1 full node",
             2 => "2 full nodes",
             _ => return None,
         };
         Some(format!(
-            "the cluster has only {full_nodes}, and workers cannot lead: to tolerate the failure of any node, it needs 3; on a full node, run `peer node promote NODE`"
+            "the cluster has only {full_nodes}, and workers cannot lead: to tolerate the failure \
+             of any node, it needs 3; on a full node, run `peer node promote NODE`"
         ))
     }
 
@@ -62,9 +64,11 @@ impl Query<'_> {
             .cluster_settings()
             .map(|settings| settings.token_generations)
             .unwrap_or_default();
-        let with_state =
-            |token: &JoinToken| (token.clone(), token.state(generations, self.now.wall));
-        let mut tokens: Vec<_> = store.join_tokens().map(with_state).collect();
+
+        let mut tokens: Vec<_> = store
+            .join_tokens()
+            .map(|token| (token.clone(), token.state(generations, self.now.wall)))
+            .collect();
         tokens.sort_by_key(|(token, _)| token.created);
         tokens
     }
@@ -72,6 +76,7 @@ impl Query<'_> {
     /// Returns the secret of the token that Docker's API shows for a role.
     ///
     /// # Errors
+    ///
     /// Fails on a worker, on a node that has just joined, and from the removal of a full node until
     /// the leader has replaced the cluster key.
     pub fn standing_token(&self, role: Role) -> Result<TokenSecret, RequestError> {
@@ -81,6 +86,7 @@ impl Query<'_> {
     /// Checks that the token with this public key can admit `node`.
     ///
     /// # Errors
+    ///
     /// Fails with [`AdmissionError::NotLeader`] unless this node is the leader and has caught up.
     pub fn check_token(&self, token: &PublicKey, node: NodeId) -> Result<ValidToken, RequestError> {
         if !self.is_leading {
@@ -89,12 +95,13 @@ impl Query<'_> {
         admission::check_token(token, node, self.cluster, self.now.wall)
     }
 
-    /// Returns the leader's address, unless this node is the leader or knows of none.
+    /// Returns the leader's address, unless this node is the leader or no leader is known.
     pub fn other_leader_address(&self) -> Option<SocketAddr> {
-        let (leader, _) = self
-            .cluster
-            .leader(self.now.mono)
-            .filter(|(leader, _)| *leader != self.cluster.me())?;
+        let (leader, _) = self.cluster.leader(self.now.mono)?;
+        if leader == self.cluster.me() {
+            return None;
+        }
+
         self.cluster.members.address(leader)
     }
 

@@ -2,7 +2,7 @@
 
 use super::Query;
 use super::view::VolumeView;
-use crate::cluster::StoreExt;
+use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::NodeId;
 use peer_model::node::EngineState;
 use peer_model::record::Key;
@@ -13,78 +13,99 @@ use std::collections::{BTreeMap, BTreeSet};
 impl Query<'_> {
     /// Returns all bound volumes, sorted by name.
     pub fn volumes(&self) -> Vec<VolumeView> {
-        let (store, specs) = (&self.cluster.store, &self.cluster.specs);
-        let view = |binding: &VolumeBinding| VolumeView {
+        let mut views: BTreeMap<&str, VolumeView> = self
+            .cluster
+            .store
+            .volumes()
+            .map(|binding| (binding.name.as_str(), self.volume_view(binding)))
+            .collect();
+
+        // Finding the users visits all tasks, which a cluster without bindings can skip.
+        if !views.is_empty() {
+            self.add_claims_of_tasks(&mut views);
+            self.add_claims_of_services(&mut views);
+        }
+        views.into_values().collect()
+    }
+
+    /// Returns a volume's view without its users.
+    fn volume_view(&self, binding: &VolumeBinding) -> VolumeView {
+        VolumeView {
             binding: binding.clone(),
-            index: store
-                .index(&Key::Volume(binding.name.clone()))
-                .unwrap_or_default(),
-            hostname: store.hostname(binding.node),
+            index: self.index(&Key::Volume(binding.name.clone())),
+            hostname: self.cluster.store.hostname(binding.node),
             is_available: self.unavailability(binding.node).is_none(),
             services: BTreeSet::new(),
             tasks: Vec::new(),
-        };
-        let mut views: BTreeMap<&str, VolumeView> = store
-            .volumes()
-            .map(|b| (b.name.as_str(), view(b)))
-            .collect();
-        if views.is_empty() {
-            return Vec::new();
         }
-        for task in store
-            .tasks()
-            .filter(|task| !task.is_finished(store.status_of(task)))
-        {
+    }
+
+    /// Adds the unfinished tasks, and their services, to the volumes that they claim.
+    fn add_claims_of_tasks(&self, views: &mut BTreeMap<&str, VolumeView>) {
+        let ClusterState { store, specs, .. } = self.cluster;
+        for task in store.tasks() {
+            if task.is_finished(store.status_of(task)) {
+                continue;
+            }
+
             for claim in specs.claims(task, store) {
                 let Some(view) = views.get_mut(claim.name.as_str()) else {
                     continue;
                 };
-                view.tasks.extend(
-                    task.node
-                        .filter(|node| *node == view.binding.node)
-                        .map(|_| task.id),
-                );
-                view.services.extend(
-                    store
-                        .service(task.service)
-                        .map(|service| service.name.clone()),
-                );
+
+                // Only a task on the volume's own node can write to the data.
+                if task.node == Some(view.binding.node) {
+                    view.tasks.push(task.id);
+                }
+                if let Some(service) = store.service(task.service) {
+                    view.services.insert(service.name.clone());
+                }
             }
         }
+    }
+
+    /// Adds each service to the volumes that its first replica claims, even if it has no task.
+    fn add_claims_of_services(&self, views: &mut BTreeMap<&str, VolumeView>) {
+        let ClusterState { store, specs, .. } = self.cluster;
         for service in store.services() {
             let Some(spec) = specs.get(store.effective_revision(service)) else {
                 continue;
             };
+
             for claim in spec.volume_claims(spec, service.public_id(), Slot::Replica(1)) {
                 if let Some(view) = views.get_mut(claim.name.as_str()) {
                     view.services.insert(service.name.clone());
                 }
             }
         }
-        views.into_values().collect()
     }
 
-    /// Returns why a task is not replaced although its node cannot run it.
+    /// Returns why a task is not replaced although its node cannot run it: the task stays with the
+    /// data of its volume.
     pub(super) fn data_wait_reason(&self, task: &Task) -> Option<String> {
         let store = &self.cluster.store;
+        if !task.desired.is_live() || task.is_finished(store.status_of(task)) {
+            return None;
+        }
+
         let claims = self.cluster.specs.claims(task, store);
         let binding = claims.iter().find_map(|claim| store.volume(&claim.name))?;
-        let is_waiting = task.node == Some(binding.node)
-            && task.desired.is_live()
-            && !task.is_finished(store.status_of(task));
-        let problem = self.unavailability(binding.node).filter(|_| is_waiting)?;
-        Some(waiting_reason(
-            &binding.name,
-            &store.hostname(binding.node),
-            problem,
-            false,
-        ))
+        if task.node != Some(binding.node) {
+            return None;
+        }
+
+        let problem = self.unavailability(binding.node)?;
+        let hostname = store.hostname(binding.node);
+        let can_move = false;
+        Some(waiting_reason(&binding.name, &hostname, problem, can_move))
     }
 
+    /// Returns why a node cannot run tasks, if there is a reason.
     fn unavailability(&self, node: NodeId) -> Option<&'static str> {
         if !self.cluster.members.is_present(node) {
             return Some("node down");
         }
+
         let engine = &self.cluster.store.description(node)?.engine;
         matches!(engine, EngineState::Unreachable(_)).then_some("engine unreachable")
     }
