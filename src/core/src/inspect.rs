@@ -1,4 +1,5 @@
 //! Read-only access to the core for invariant checkers, and decoders for its messages and its disk.
+//! Only the simulator and the tests use this module.
 
 use crate::routing::MAX_PENDING_CONFIRMATIONS;
 use crate::{Core, disk};
@@ -14,8 +15,12 @@ use peer_model::time::{MonoTime, Now};
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, Message, VersionVector, traffic_category};
 use peer_store::Store;
+use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock};
+
+/// The position of the variant's tag in an encoded message, after the format and version bytes.
+const TAG_OFFSET: usize = 2;
 
 /// A read-only view of a core's internal state, returned by [`Core::inspect`]. The simulator uses
 /// this view to check each core after every step.
@@ -68,6 +73,7 @@ impl<'a> Inspector<'a> {
     /// Opens the sealed fields of a stored value with this node's cluster keys.
     ///
     /// # Errors
+    ///
     /// Fails if this node lacks the key, or if a field is damaged.
     pub fn open_value(self, value: Value) -> Result<Value, peer_crypto::SealError> {
         self.core.cluster.keys.open_value(value)
@@ -79,7 +85,7 @@ impl<'a> Inspector<'a> {
         self.is_active_leader(now) && !self.core.leader.has_pending_plan(now)
     }
 
-    /// Returns the container of a local task's current attempt, as the worker last observed it.
+    /// Returns the container of a local task's current attempt, as the executor last observed it.
     pub fn current_container(
         self,
         task: peer_model::ids::TaskId,
@@ -134,32 +140,24 @@ pub fn key_on_disk(disk_key: &[u8]) -> Option<Key> {
 /// Returns the version vector that an outgoing message reports as durable, if the message
 /// acknowledges a push.
 pub fn acknowledged_in(bytes: &[u8]) -> Option<VersionVector> {
-    static TAG: OnceLock<u8> = OnceLock::new();
-    if bytes.get(2)
-        != Some(TAG.get_or_init(|| {
-            tag_of(&Message::PushAck {
-                versions: VersionVector::new(),
-            })
-        }))
-    {
-        return None;
-    }
-    match codec::decode(bytes, limits::MAX_MESSAGE_BYTES) {
-        Ok(Message::PushAck {
-            versions: version_vector,
-        }) => Some(version_vector),
+    static TAG: LazyLock<u8> = LazyLock::new(|| {
+        tag_of(&Message::PushAck {
+            versions: VersionVector::new(),
+        })
+    });
+
+    match decode_if_tagged(bytes, *TAG) {
+        Some(Message::PushAck { versions }) => Some(versions),
         _ => None,
     }
 }
 
 /// Returns the ids of the data keys in an outgoing message.
 pub fn data_keys_in(bytes: &[u8]) -> Vec<DataKeyId> {
-    static TAG: OnceLock<u8> = OnceLock::new();
-    if bytes.get(2) != Some(TAG.get_or_init(|| tag_of(&Message::DataKeys { keys: Vec::new() }))) {
-        return Vec::new();
-    }
-    match codec::decode(bytes, limits::MAX_MESSAGE_BYTES) {
-        Ok(Message::DataKeys { keys }) => keys.iter().map(|key| key.id).collect(),
+    static TAG: LazyLock<u8> = LazyLock::new(|| tag_of(&Message::DataKeys { keys: Vec::new() }));
+
+    match decode_if_tagged(bytes, *TAG) {
+        Some(Message::DataKeys { keys }) => keys.iter().map(|key| key.id).collect(),
         _ => Vec::new(),
     }
 }
@@ -170,11 +168,14 @@ pub fn promise_in(to: NodeId, bytes: &[u8]) -> Option<Term> {
     if traffic_category(bytes) != "lease" {
         return None;
     }
-    match codec::decode(bytes, limits::MAX_MESSAGE_BYTES) {
-        Ok(Message::Lease(
-            LeaseMessage::Promise { ballot } | LeaseMessage::Accepted { ballot, .. },
-        )) => Some(ballot),
-        Ok(Message::Lease(LeaseMessage::Renewed { round, .. })) => Some(Term { round, node: to }),
+    let Message::Lease(message) = decode(bytes)? else {
+        return None;
+    };
+
+    match message {
+        LeaseMessage::Promise { ballot } | LeaseMessage::Accepted { ballot, .. } => Some(ballot),
+        // A renewal omits the ballot's node, which is always the recipient.
+        LeaseMessage::Renewed { round, .. } => Some(Term { round, node: to }),
         _ => None,
     }
 }
@@ -187,25 +188,17 @@ pub trait PersistedState {
 
     /// Returns the persisted record for a key.
     fn record(&self, key: &Key) -> Option<Record> {
-        codec::decode(
-            self.raw_value(&peer_store::disk_record_key(key))?,
-            limits::MAX_MESSAGE_BYTES,
-        )
-        .ok()
+        decode(self.raw_value(&peer_store::disk_record_key(key))?)
     }
 
     /// Returns the number of the last persisted write of a log.
     fn log(&self, log: LogId) -> Option<u32> {
-        codec::decode(
-            self.raw_value(&peer_store::disk_log_key(log))?,
-            limits::MAX_MESSAGE_BYTES,
-        )
-        .ok()
+        decode(self.raw_value(&peer_store::disk_log_key(log))?)
     }
 
     /// Returns the persisted lease state, including the node's promises.
     fn lease(&self) -> Option<peer_lease::DurableState> {
-        codec::decode(self.raw_value(disk::LEASE)?, limits::MAX_MESSAGE_BYTES).ok()
+        decode(self.raw_value(disk::LEASE)?)
     }
 }
 
@@ -215,7 +208,24 @@ impl PersistedState for BTreeMap<Vec<u8>, Vec<u8>> {
     }
 }
 
-/// Returns a message's variant tag, which follows the format and version bytes.
+/// Returns a message's variant tag.
 fn tag_of(message: &Message) -> u8 {
-    codec::encode(message).get(2).copied().unwrap_or_default()
+    codec::encode(message)
+        .get(TAG_OFFSET)
+        .copied()
+        .unwrap_or_default()
+}
+
+/// Decodes a message only if it has the variant `tag`. The simulator inspects every message, and
+/// decoding all of them would be slow.
+fn decode_if_tagged(bytes: &[u8], tag: u8) -> Option<Message> {
+    if bytes.get(TAG_OFFSET) != Some(&tag) {
+        return None;
+    }
+
+    decode(bytes)
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    codec::decode(bytes, limits::MAX_MESSAGE_BYTES).ok()
 }

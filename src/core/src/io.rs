@@ -74,7 +74,8 @@ pub struct Boot {
 pub struct FirstBoot {
     /// The member table from the join response, or `None` to create a new cluster.
     pub members: Option<Vec<MemberEntry>>,
-    /// Further values that the founder writes with the new cluster's settings. Ignored when joining.
+    /// Further values that the founder writes with the new cluster's settings. Ignored when
+    /// joining.
     pub initial_values: Vec<(Key, Value)>,
     /// The network settings of the new cluster, which must be valid. Ignored when joining.
     pub network_settings: NetworkSettings,
@@ -384,7 +385,8 @@ pub enum Request {
     PromoteCanary {
         /// The service.
         id: ServiceId,
-        /// The release, as its [`crate::cluster_events::change_id`]. `None` selects the one in progress.
+        /// The release, as its [`crate::cluster_events::change_id`]. `None` selects the one in
+        /// progress.
         change: Option<String>,
         /// The index of the step to end. `None` selects the current step.
         step: Option<u8>,
@@ -395,7 +397,8 @@ pub enum Request {
     AbortCanary {
         /// The service.
         id: ServiceId,
-        /// The release, as its [`crate::cluster_events::change_id`]. `None` selects the one in progress.
+        /// The release, as its [`crate::cluster_events::change_id`]. `None` selects the one in
+        /// progress.
         change: Option<String>,
     },
     /// Removes a service and its tasks.
@@ -527,8 +530,8 @@ pub enum Request {
     SetNetworkSettings(NetworkSettings),
     /// Changes the bindings of volumes in one write.
     UpdateVolumes {
-        /// The names of the volumes, and the expected `Version.Index` of their bindings. `None` means
-        /// that there is no binding. The receipt is for the first volume.
+        /// The names of the volumes, and the expected `Version.Index` of their bindings. `None`
+        /// means that there is no binding. The receipt is for the first volume.
         volumes: Vec<(String, Option<Hlc>)>,
         /// The change.
         change: VolumeChange,
@@ -580,11 +583,11 @@ pub enum Request {
         /// The value, or `None` to delete the record.
         value: Option<RawValue>,
     },
-    /// Records in the audit log that the client makes a backup. The reply is pending if the cluster has
-    /// no quorum.
+    /// Records in the audit log that the client makes a backup. The reply is pending if the cluster
+    /// has no quorum.
     RecordBackup,
-    /// Records in the audit log that the client accesses a task's container. The reply is pending if
-    /// the cluster has no quorum.
+    /// Records in the audit log that the client accesses a task's container. The reply is pending
+    /// if the cluster has no quorum.
     RecordContainerAccess {
         /// The kind of access.
         access: ContainerAccess,
@@ -662,9 +665,9 @@ impl ContainerAccess {
 
 /// A change of a volume's binding.
 ///
-/// A move is `Hold`, a copy, and `Bind` with the version of the hold. Each end of the copy must check
-/// that its own [`crate::view::VolumeView::index`] is that version before it touches the volume. The
-/// source must also wait until its view lists no task.
+/// A move is `Hold`, a copy, and `Bind` with the version of the hold. Each end of the copy must
+/// check that its own [`crate::view::VolumeView::index`] is that version before it touches the
+/// volume. The source must also wait until its view lists no task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VolumeChange {
     /// Stops the volume's tasks until the hold ends. The leader ends it if this agent stops, is

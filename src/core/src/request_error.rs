@@ -52,7 +52,10 @@ pub enum RequestError {
         id: PublicId,
     },
     /// Another service publishes the port.
-    #[error("{PORTS_FIELD}: port '{port}' is already in use by service '{service}' ({id}) as {}", port_kind(*.mode))]
+    #[error(
+        "{PORTS_FIELD}: port '{port}' is already in use by service '{service}' ({id}) as {}",
+        port_kind(*.mode)
+    )]
     PortInUse {
         /// The published port.
         port: u16,
@@ -94,7 +97,10 @@ pub enum RequestError {
         services: Vec<String>,
     },
     /// The pushed image cannot be removed because services use it.
-    #[error("image {name} is in use: update or remove these services first: {}", .services.join(", "))]
+    #[error(
+        "image {name} is in use: update or remove these services first: {}",
+        .services.join(", ")
+    )]
     ImageInUse {
         /// The name of the image.
         name: String,
@@ -103,7 +109,8 @@ pub enum RequestError {
     },
     /// The network cannot be removed because a standalone container uses it.
     #[error(
-        "network '{network}' is in use by container {container} on node {hostname}: stop or disconnect the container first"
+        "network '{network}' is in use by container {container} on node {hostname}: stop or \
+         disconnect the container first"
     )]
     NetworkInUse {
         /// The name of the network.
@@ -118,7 +125,8 @@ pub enum RequestError {
     DataTooLarge(ObjectKind),
     /// A client has the maximum number of valid certificates.
     #[error(
-        "client {client} already has {} valid certificates: use another name, or run `peer cert revoke {client}`",
+        "client {client} already has {} valid certificates: use another name, or run `peer cert \
+         revoke {client}`",
         peer_model::access::MAX_CLIENT_CERTIFICATES
     )]
     TooManyCertificates {
@@ -144,7 +152,8 @@ pub enum RequestError {
     },
     /// Removing a node that is not down requires `force`.
     #[error(
-        "node {hostname} is not down and can't be removed: run `peer leave` on it, stop its agent first, or use --force"
+        "node {hostname} is not down and can't be removed: run `peer leave` on it, stop its agent \
+         first, or use --force"
     )]
     NodeNotDown {
         /// The node's hostname.
@@ -152,7 +161,8 @@ pub enum RequestError {
     },
     /// The cluster's only node can leave, but cannot be removed.
     #[error(
-        "node {hostname} is the last node and can't be removed: to delete the cluster with all its services and secrets, run `peer leave --force` on it"
+        "node {hostname} is the last node and can't be removed: to delete the cluster with all its \
+         services and secrets, run `peer leave --force` on it"
     )]
     LastNode {
         /// The node's hostname.
@@ -160,7 +170,9 @@ pub enum RequestError {
     },
     /// The remaining nodes could not run the cluster, because no full node among them is up.
     #[error(
-        "node {hostname} is the last full node that is up, and can't be removed while the cluster has other nodes: start another full node, promote a worker with `peer node promote NODE`, or remove the other nodes first"
+        "node {hostname} is the last full node that is up, and can't be removed while the cluster \
+         has other nodes: start another full node, promote a worker with `peer node promote NODE`, \
+         or remove the other nodes first"
     )]
     RemovesLastFullNode {
         /// The node's hostname.
@@ -174,7 +186,8 @@ pub enum RequestError {
     DemotionLosesQuorum,
     /// Only the sole voter itself can end its lease and pass on all of its writes.
     #[error(
-        "node {hostname} is the only voter, so only it can hand over the cluster: run this command on {hostname}"
+        "node {hostname} is the only voter, so only it can hand over the cluster: run this command \
+         on {hostname}"
     )]
     DemotesSoleVoter {
         /// The voter's hostname.
@@ -188,7 +201,8 @@ pub enum RequestError {
     IngressExists,
     /// The ingress network cannot be removed because a service publishes a port through it.
     #[error(
-        "ingress network cannot be removed because service {id} depends on it: remove the ports of {service} first"
+        "ingress network cannot be removed because service {id} depends on it: remove the ports of \
+         {service} first"
     )]
     IngressInUse {
         /// The name of one of the services.
@@ -198,7 +212,8 @@ pub enum RequestError {
     },
     /// A service publishes an ingress port, but the ingress network was removed.
     #[error(
-        "service needs ingress network, but no ingress network is present: run `docker network create -d overlay --ingress ingress`"
+        "service needs ingress network, but no ingress network is present: run `docker network \
+         create -d overlay --ingress ingress`"
     )]
     NoIngress,
     /// Docker does not accept this name for a volume.
@@ -207,7 +222,10 @@ pub enum RequestError {
     )]
     InvalidVolumeName,
     /// Another operation holds the volume.
-    #[error("volume {name} is being {} through node {hostname}: wait for that to finish", .purpose.participle())]
+    #[error(
+        "volume {name} is being {} through node {hostname}: wait for that to finish",
+        .purpose.participle()
+    )]
     VolumeHeld {
         /// The volume's name.
         name: String,
@@ -218,7 +236,8 @@ pub enum RequestError {
     },
     /// Some members do not support a feature that the request needs.
     #[error(
-        "{} needs protocol version {} on every node: upgrade peer on {}, or remove the nodes that will not return",
+        "{} needs protocol version {} on every node: upgrade peer on {}, or remove the nodes that \
+         will not return",
         .feature.name, .feature.since, .nodes.join(", ")
     )]
     UpgradeRequired {
@@ -236,7 +255,9 @@ pub enum RequestError {
 
     /// Removing the voter would leave the cluster without a quorum.
     #[error(
-        "removing this node would leave only {alive} of {voters} voters alive, which is not a majority: restart the voters that are down, or remove them first; if a majority is permanently lost, run `peer cluster recover` first"
+        "removing this node would leave only {alive} of {voters} voters alive, which is not a \
+         majority: restart the voters that are down, or remove them first; if a majority is \
+         permanently lost, run `peer cluster recover` first"
     )]
     QuorumAtRisk {
         /// The number of live voters that would remain.
@@ -249,7 +270,10 @@ pub enum RequestError {
     NodeRemoved,
     /// The cluster has refused this agent, because an older agent runs with the same identity.
     #[error(
-        "the cluster has refused this agent, so it runs no tasks: its data directory is a copy of that of the node at {active}, which is still running; to add this machine as a new node, stop this agent, delete its data directory and start it with --join; to move that node here, stop the agent at {active} and restart this one"
+        "the cluster has refused this agent, so it runs no tasks: its data directory is a copy of \
+         that of the node at {active}, which is still running; to add this machine as a new node, \
+         stop this agent, delete its data directory and start it with --join; to move that node \
+         here, stop the agent at {active} and restart this one"
     )]
     DuplicateNode {
         /// The address of the agent that keeps the identity.
@@ -266,7 +290,8 @@ pub enum RequestError {
     KeyUnavailable(#[from] peer_crypto::SealError),
     /// A node that has the cluster key was removed or demoted, and no new key is current yet.
     #[error(
-        "new secrets, configs and environments cannot be stored until the cluster key is replaced, which needs a quorum: try again"
+        "new secrets, configs and environments cannot be stored until the cluster key is replaced, \
+         which needs a quorum: try again"
     )]
     KeyRotationDue,
     /// An earlier disk write failed, and the disk has not recovered.
@@ -277,7 +302,8 @@ pub enum RequestError {
     },
     /// The change is applied in memory but is not durable. It takes effect when the disk recovers.
     #[error(
-        "change accepted but not saved: disk write failed ({reason}); it will be applied when the disk is writable"
+        "change accepted but not saved: disk write failed ({reason}); it will be applied when the \
+         disk is writable"
     )]
     NotSaved {
         /// The disk's error message.
@@ -398,7 +424,8 @@ pub enum AdmissionError {
     KeyUnavailable,
     /// The cluster does not know the token.
     #[error(
-        "wrong token (it may have expired or been rotated, and Docker's join tokens change when a full node is removed): run `peer token` on a full node"
+        "wrong token (it may have expired or been rotated, and Docker's join tokens change when a \
+         full node is removed): run `peer token` on a full node"
     )]
     UnknownToken,
     /// The token is no longer valid.
@@ -441,12 +468,14 @@ impl AdmissionError {
 /// The reason why a canary release cannot be promoted or aborted. The strings are service names.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CanaryError {
-    /// The latest rollout has no canary release, or the request names none and the latest has ended.
+    /// The latest rollout has no canary release, or the request names none and the latest has
+    /// ended.
     #[error("service {0} has no canary release in progress")]
     NotInProgress(String),
     /// The request names another release than the latest one.
     #[error(
-        "that change is not the latest canary release of service {0}: check `peer service history {0}`"
+        "that change is not the latest canary release of service {0}: check `peer service history \
+         {0}`"
     )]
     OtherRelease(String),
     /// The request names a later step than the current one.
@@ -454,12 +483,14 @@ pub enum CanaryError {
     StepNotReached(String),
     /// An aborted release cannot be promoted.
     #[error(
-        "the canary release of service {0} was already aborted or rolled back: update the service to try again"
+        "the canary release of service {0} was already aborted or rolled back: update the service \
+         to try again"
     )]
     AlreadyAborted(String),
     /// A promoted release cannot be aborted.
     #[error(
-        "the canary release of service {0} has passed all of its steps: run `peer service rollback {0}` to undo it"
+        "the canary release of service {0} has passed all of its steps: run `peer service rollback \
+         {0}` to undo it"
     )]
     AlreadyPromoted(String),
 }

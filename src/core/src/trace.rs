@@ -1,4 +1,7 @@
 //! Trace recorder: logs what a real agent does, so that the invariants can be checked later.
+//!
+//! Invariant: a trace contains no content of a secret or config, no environment, no registry
+//! credentials and no cluster key.
 
 use crate::io::{Effect, Notice};
 use crate::{Core, inspect};
@@ -102,13 +105,28 @@ pub enum TraceEvent {
 /// effect.
 #[derive(Debug, Default)]
 pub struct TraceRecorder {
+    /// The core's change counter when the records were last compared.
     change_count: u64,
+    /// The last traced version of each record.
     versions: BTreeMap<Key, Stamp>,
+    /// The last traced lease, and when it expires.
     held_lease: Option<(Term, MonoTime)>,
     /// The backends of each published route table, by version, starting with the applied one.
     tables: BTreeMap<u64, BTreeSet<TaskId>>,
+    /// The last traced backends.
     routed: BTreeSet<TaskId>,
+    /// The version of the route table that the data plane had applied at the last comparison.
     applied: u64,
+}
+
+impl TraceEntry {
+    fn new(events: Vec<TraceEvent>, now: Now) -> Self {
+        Self {
+            at: now.mono.0,
+            wall: now.wall,
+            events,
+        }
+    }
 }
 
 impl TraceRecorder {
@@ -121,13 +139,10 @@ impl TraceRecorder {
             hostname: description.hostname.clone(),
             promised,
         };
-        let mut entry = TraceEntry {
-            at: now.mono.0,
-            wall: now.wall,
-            events: vec![boot],
-        };
-        self.diff_records(core, &mut entry.events);
-        entry
+
+        let mut events = vec![boot];
+        self.diff_records(core, &mut events);
+        TraceEntry::new(events, now)
     }
 
     /// Returns the changes to records, the lease and the applied routes since the last call, if
@@ -139,16 +154,14 @@ impl TraceRecorder {
         }
         self.diff_lease(core, now.mono, &mut events);
         self.diff_routes(core, &mut events);
-        (!events.is_empty()).then_some(TraceEntry {
-            at: now.mono.0,
-            wall: now.wall,
-            events,
-        })
+
+        (!events.is_empty()).then(|| TraceEntry::new(events, now))
     }
 
     /// Returns the entry for an effect, if invariant checkers need one.
     pub fn on_effect(&mut self, effect: &Effect, now: Now) -> Option<TraceEntry> {
         let event = match effect {
+            // A table is traced only once the data plane has applied it.
             Effect::Publish { version, table } => {
                 let tasks = table
                     .ports
@@ -182,25 +195,28 @@ impl TraceRecorder {
             }
             _ => return None,
         };
-        Some(TraceEntry {
-            at: now.mono.0,
-            wall: now.wall,
-            events: vec![event],
-        })
+        Some(TraceEntry::new(vec![event], now))
     }
 
+    /// Adds an event for each record that differs from its last traced version.
     fn diff_records(&mut self, core: &Core, events: &mut Vec<TraceEvent>) {
         self.change_count = core.change_count();
         let store = core.inspect().store();
+
         for record in store.records() {
             if self.versions.get(&record.key) != Some(&record.stamp) {
                 self.versions.insert(record.key.clone(), record.stamp);
                 events.push(redacted_record(record));
             }
         }
+
+        // Every stored record is now in `versions`, so a further entry is that of a purged record.
         if self.versions.len() > store.len() {
-            let purged = |key: &&Key| store.record(key).is_none();
-            let purged: Vec<Key> = self.versions.keys().filter(purged).cloned().collect();
+            let known = self.versions.keys();
+            let purged: Vec<Key> = known
+                .filter(|key| store.record(key).is_none())
+                .cloned()
+                .collect();
             for key in purged {
                 self.versions.remove(&key);
                 events.push(TraceEvent::RecordPurged { key });
@@ -208,11 +224,13 @@ impl TraceRecorder {
         }
     }
 
+    /// Adds an event if this node has acquired, renewed or lost the lease.
     fn diff_lease(&mut self, core: &Core, now: MonoTime, events: &mut Vec<TraceEvent>) {
         let held_lease = core.inspect().lease().held_until(now);
         if held_lease == self.held_lease {
             return;
         }
+
         match (self.held_lease, held_lease) {
             (_, Some((term, until))) => events.push(TraceEvent::LeaseHeld {
                 term,
@@ -224,13 +242,17 @@ impl TraceRecorder {
         self.held_lease = held_lease;
     }
 
+    /// Adds an event if the data plane has applied a table with other backends.
     fn diff_routes(&mut self, core: &Core, events: &mut Vec<TraceEvent>) {
         let applied = core.routes.mesh_applied();
         if applied == self.applied {
             return;
         }
         self.applied = applied;
+
+        // The older tables will never be applied.
         self.tables = self.tables.split_off(&self.applied);
+
         if let Some(tasks) = self.tables.get(&self.applied)
             && *tasks != self.routed
         {
@@ -242,11 +264,21 @@ impl TraceRecorder {
     }
 }
 
+/// Returns the event for a record, without the values that are confidential or that no checker
+/// needs.
 fn redacted_record(record: &Record) -> TraceEvent {
     let value = match &record.value {
-        Some(Value::UnlockKey(_) | Value::MinProtocol(())) => None,
-        Some(Value::Cluster(_) | Value::Object(_) | Value::Unknown(_)) | None => None,
-        Some(Value::ClusterKey(_) | Value::KeyGrant(_) | Value::MetricsToken(_)) => None,
+        None => None,
+        Some(
+            Value::UnlockKey(_)
+            | Value::MinProtocol(())
+            | Value::Cluster(_)
+            | Value::Object(_)
+            | Value::Unknown(_)
+            | Value::ClusterKey(_)
+            | Value::KeyGrant(_)
+            | Value::MetricsToken(_),
+        ) => None,
         Some(Value::Revision(revision)) => Some(Value::Revision(Revision {
             env: None,
             registry_auth: None,
@@ -254,12 +286,12 @@ fn redacted_record(record: &Record) -> TraceEvent {
         })),
         Some(value) => Some(value.clone()),
     };
-    let (key, tombstone) = (record.key.clone(), record.value.is_none());
+
     TraceEvent::Record {
-        key,
+        key: record.key.clone(),
         stamp: record.stamp,
         write: record.write_id(),
-        tombstone,
+        tombstone: record.value.is_none(),
         value: value.map(Box::new),
     }
 }
