@@ -30,6 +30,7 @@ const RTT_MARGIN: u32 = 2;
 /// A round trip waits for a CPU about this often: twice on each node.
 const WAKEUPS_PER_ROUND_TRIP: u32 = 4;
 
+/// One observation of how promptly a timer fired or a member answered.
 #[derive(Debug)]
 struct Sample {
     at: MonoTime,
@@ -66,40 +67,32 @@ impl LoadMonitor {
 
     /// Returns the factor by which the timeouts for `member` must be extended.
     pub fn slowdown_of(&self, member: NodeId) -> u32 {
-        let own = self
-            .samples
+        self.samples
             .iter()
-            .filter(|sample| sample.member == Some(member));
-        own.map(|sample| sample.slowdown)
+            .filter(|sample| sample.member == Some(member))
+            .map(|sample| sample.slowdown)
             .fold(self.slowdown, u32::max)
     }
 
     /// Returns the factor by which the interval between probes is extended. It follows the latest
     /// samples, so that the first timely probe after the load restores the normal rate.
     pub fn probe_slowdown(&self) -> u32 {
-        let latest = self
-            .samples
-            .iter()
-            .rev()
-            .take(2)
-            .map(|sample| sample.slowdown)
-            .max();
-        latest
-            .unwrap_or(1)
-            .min(self.slowdown)
-            .min(MAX_PROBE_SLOWDOWN)
+        let latest = self.samples.iter().rev().take(2);
+        let required = latest.map(|sample| sample.slowdown).max().unwrap_or(1);
+        required.min(self.slowdown).min(MAX_PROBE_SLOWDOWN)
     }
 
     /// Advances the time, and records that a timer is overdue by `delay`. Ignores a short delay.
     pub fn advance(&mut self, now: MonoTime, delay: Duration) {
         self.now = now;
-        while self
-            .samples
-            .pop_front_if(|sample| now.since(sample.at) >= MAX_SAMPLE_AGE)
-            .is_some()
+
+        while let Some(oldest) = self.samples.front()
+            && now.since(oldest.at) >= MAX_SAMPLE_AGE
         {
-            self.update_slowdown();
+            self.samples.pop_front();
+            self.slowdown = self.second_highest_slowdown();
         }
+
         let slowdown = self.required_slowdown(delay * WAKEUPS_PER_ROUND_TRIP);
         if slowdown > 1 {
             self.push(None, slowdown);
@@ -119,9 +112,10 @@ impl LoadMonitor {
         slowdown
     }
 
+    /// Returns the factor by which the normal probe timeout must grow to reach `timeout`.
     fn required_slowdown(&self, timeout: Duration) -> u32 {
-        (timeout.as_micros() / self.probe_rtt.as_micros().max(1)).clamp(1, MAX_SLOWDOWN.into())
-            as u32
+        let factor = timeout.as_micros() / self.probe_rtt.as_micros().max(1);
+        factor.clamp(1, MAX_SLOWDOWN.into()) as u32
     }
 
     fn push(&mut self, member: Option<NodeId>, slowdown: u32) {
@@ -133,35 +127,35 @@ impl LoadMonitor {
             member,
             slowdown,
         });
-        self.update_slowdown();
+
+        self.slowdown = self.second_highest_slowdown();
     }
 
-    fn update_slowdown(&mut self) {
-        let samples = || self.samples.iter().enumerate();
-        let highest = samples().max_by_key(|(_, sample)| sample.slowdown);
-        let (index, member) = highest.map_or((0, None), |(index, sample)| (index, sample.member));
-        // A member counts once, however often it has answered.
-        let others = samples()
-            .filter(|(n, sample)| *n != index && (member.is_none() || sample.member != member));
-        self.slowdown = others.map(|(_, sample)| sample.slowdown).max().unwrap_or(1);
+    /// Returns the highest slowdown after the source of the highest sample is excluded. A member is
+    /// one source, however often it has answered. Each late timer is a source of its own.
+    fn second_highest_slowdown(&self) -> u32 {
+        let samples = self.samples.iter().enumerate();
+        let Some((highest_index, highest)) = samples.clone().max_by_key(|(_, s)| s.slowdown) else {
+            return 1;
+        };
+
+        samples
+            .filter(|(index, _)| *index != highest_index)
+            .filter(|(_, sample)| highest.member.is_none() || sample.member != highest.member)
+            .map(|(_, sample)| sample.slowdown)
+            .max()
+            .unwrap_or(1)
     }
 }
 
 impl Membership {
     /// Returns the configured timing, extended by the current slowdown.
     pub(super) fn timing(&self) -> Config {
-        let (
-            Config {
-                probe_period,
-                probe_rtt,
-                suspect_to_down,
-            },
-            slowdown,
-        ) = (self.config, self.load.slowdown());
+        let slowdown = self.load.slowdown();
         Config {
-            probe_period: probe_period * slowdown,
-            probe_rtt: probe_rtt * slowdown,
-            suspect_to_down: suspect_to_down * slowdown,
+            probe_period: self.config.probe_period * slowdown,
+            probe_rtt: self.config.probe_rtt * slowdown,
+            suspect_to_down: self.config.suspect_to_down * slowdown,
         }
     }
 }

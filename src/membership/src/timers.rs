@@ -12,7 +12,7 @@
 //! suspect others, as in Lifeguard.
 
 use peer_model::ids::NodeId;
-use peer_model::time::MonoTime;
+use peer_model::time::{MonoTime, earlier_deadline};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -51,6 +51,7 @@ impl Timers {
     /// Schedules `event` to fire `after` from now. Replaces an existing timer for the same event.
     pub fn schedule(&mut self, event: TimerEvent, after: Duration, now: MonoTime) {
         self.cancel(event);
+
         let at = self.detector_time(now) + after;
         self.queue.insert((at, event));
         self.deadlines.insert(event, at);
@@ -68,7 +69,7 @@ impl Timers {
 
     /// Returns the earliest deadline, in the caller's monotonic time.
     pub fn deadline(&self) -> Option<MonoTime> {
-        self.queue.first().map(|(at, _)| *at + self.paused_for)
+        self.queue.first().map(|(at, _)| self.to_monotonic(*at))
     }
 
     /// Removes and returns the next timer that is due at `now`.
@@ -76,6 +77,7 @@ impl Timers {
         if self.deadline()? > now {
             return None;
         }
+
         self.tolerance_added = false;
         let (_, event) = self.queue.pop_first()?;
         self.deadlines.remove(&event);
@@ -84,11 +86,9 @@ impl Timers {
 
     /// Like [`Timers::schedule`], but keeps an existing timer that fires earlier.
     pub fn schedule_within(&mut self, event: TimerEvent, wait: Duration, now: MonoTime) {
-        if self
-            .deadlines
-            .get(&event)
-            .is_none_or(|at| *at > self.detector_time(now) + wait)
-        {
+        let latest = self.detector_time(now) + wait;
+        let fires_in_time = self.deadlines.get(&event).is_some_and(|at| *at <= latest);
+        if !fires_in_time {
             self.schedule(event, wait, now);
         }
     }
@@ -103,16 +103,18 @@ impl Timers {
         now: MonoTime,
         tolerance: Duration,
     ) -> Option<Duration> {
-        let late = now.since(self.deadline().into_iter().chain(other_deadline).min()?);
+        let deadline = earlier_deadline(self.deadline(), other_deadline)?;
+        let late = now.since(deadline);
         if late <= tolerance {
             return None;
         }
-        self.paused_for += if self.tolerance_added {
-            late
-        } else {
-            late + tolerance
-        };
-        self.tolerance_added = true;
+
+        self.paused_for += late;
+        if !self.tolerance_added {
+            self.paused_for += tolerance;
+            self.tolerance_added = true;
+        }
+
         Some(late)
     }
 
