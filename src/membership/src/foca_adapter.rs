@@ -18,6 +18,8 @@ use std::num::{NonZeroU8, NonZeroU32, NonZeroUsize};
 use std::time::Duration;
 
 // The `unwrap` calls below are evaluated at compile time.
+
+/// The number of members through which an indirect probe is sent.
 pub(super) const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 /// The minimum number of times that an update is gossiped. It exceeds foca's formula in small
 /// clusters, where retransmissions are cheap and there are few paths.
@@ -63,6 +65,7 @@ impl foca::Runtime<Identity> for FocaEffects {
 
 type Inner = Foca<Identity, PacketCodec, ChaCha8Rng, NoCustomBroadcast>;
 
+/// One foca instance, with the local incarnation and an index of its members.
 pub(super) struct FocaAdapter {
     foca: Inner,
     /// The cluster size that foca is currently configured for, rounded up to a power of two.
@@ -78,12 +81,9 @@ impl FocaAdapter {
     /// Creates a foca instance with no other members.
     pub fn new(me: Identity, seed: u64) -> Self {
         let size = round_up_size(1);
-        let foca = Foca::new(
-            me,
-            foca_config(size),
-            ChaCha8Rng::seed_from_u64(seed),
-            PacketCodec,
-        );
+        let rng = ChaCha8Rng::seed_from_u64(seed);
+        let foca = Foca::new(me, foca_config(size), rng, PacketCodec);
+
         Self {
             foca,
             size,
@@ -92,19 +92,20 @@ impl FocaAdapter {
         }
     }
 
+    /// Runs one operation of foca and returns its effects.
     fn call(
         &mut self,
         operation: impl FnOnce(&mut Inner, &mut FocaEffects) -> Result<(), foca::Error>,
     ) -> FocaEffects {
         let mut effects = FocaEffects::default();
         effects.failed = operation(&mut self.foca, &mut effects).is_err();
-        if let Some(incarnation) = effects
-            .sends
-            .last()
-            .and_then(|(_, packet)| peek_incarnation(packet))
+
+        if let Some((_, packet)) = effects.sends.last()
+            && let Some(incarnation) = peek_incarnation(packet)
         {
             self.incarnation = incarnation;
         }
+
         effects
     }
 
@@ -113,8 +114,17 @@ impl FocaAdapter {
         self.call(|foca, effects| foca.handle_data(bytes, effects))
     }
 
-    /// Applies member updates. If `broadcast` is true, foca also gossips them.
-    pub fn apply(&mut self, members: Vec<Member>, broadcast: bool) -> FocaEffects {
+    /// Applies member updates and queues them for gossip.
+    pub fn apply_and_gossip(&mut self, members: Vec<Member>) -> FocaEffects {
+        self.apply(members, true)
+    }
+
+    /// Applies member updates only to this node's list.
+    pub fn apply_without_gossip(&mut self, members: Vec<Member>) -> FocaEffects {
+        self.apply(members, false)
+    }
+
+    fn apply(&mut self, members: Vec<Member>, broadcast: bool) -> FocaEffects {
         self.call(|foca, effects| foca.apply_many(members.into_iter(), broadcast, effects))
     }
 
@@ -135,12 +145,12 @@ impl FocaAdapter {
 
     /// Removes a down member from foca's list.
     pub fn forget_down(&mut self, node: NodeId) -> FocaEffects {
-        match self.find(node).map(|member| member.id().clone()) {
-            Some(identity) => {
-                self.call(|foca, effects| foca.handle_timer(Timer::RemoveDown(identity), effects))
-            }
-            None => FocaEffects::default(),
-        }
+        let Some(member) = self.find(node) else {
+            return FocaEffects::default();
+        };
+
+        let timer = Timer::RemoveDown(member.id().clone());
+        self.call(|foca, effects| foca.handle_timer(timer, effects))
     }
 
     /// Returns all entries in foca's list, including tombstones and this node's earlier
@@ -173,6 +183,7 @@ impl FocaAdapter {
                 positions.push(position);
             }
         }
+
         positions.sort_unstable();
         positions.dedup();
         positions
@@ -180,16 +191,18 @@ impl FocaAdapter {
             .filter_map(|position| self.foca.iter_membership_state().nth(position))
     }
 
+    /// Returns the index of `node` in foca's list. Searches the list if the cached index is stale.
     fn position(&self, node: NodeId) -> Option<usize> {
         let matches_node = |member: &Member| member.id().node == node;
-        let cached = self.positions.get(&node).map(|position| *position as usize);
-        let verified = cached.filter(|position| {
-            self.foca
-                .iter_membership_state()
-                .nth(*position)
-                .is_some_and(matches_node)
-        });
-        verified.or_else(|| self.foca.iter_membership_state().position(matches_node))
+
+        if let Some(cached) = self.positions.get(&node) {
+            let cached = *cached as usize;
+            if self.members().nth(cached).is_some_and(matches_node) {
+                return Some(cached);
+            }
+        }
+
+        self.members().position(matches_node)
     }
 
     /// Rebuilds the position cache, which becomes stale when foca moves members.
@@ -209,7 +222,11 @@ impl FocaAdapter {
     /// so that small changes have no effect.
     pub fn resize_config(&mut self) {
         let size = round_up_size(self.foca.num_members() + 1);
-        if size != self.size && self.foca.set_config(foca_config(size)).is_ok() {
+        if size == self.size {
+            return;
+        }
+
+        if self.foca.set_config(foca_config(size)).is_ok() {
             self.size = size;
         }
     }

@@ -8,7 +8,6 @@
 //! open check or suspicion restores the normal probe rate.
 
 use super::Membership;
-use super::table::MemberInfo;
 use super::timers::TimerEvent;
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
@@ -43,121 +42,159 @@ pub(super) struct HeartbeatMonitor {
     waiting_since: BTreeMap<NodeId, MonoTime>,
 }
 
+impl HeartbeatMonitor {
+    /// Starts to wait for a heartbeat from each of `peers`.
+    fn new(peers: HeartbeatPeers, now: MonoTime) -> Self {
+        let waiting_since = peers.nodes.iter().map(|node| (*node, now)).collect();
+        Self {
+            peers,
+            waiting_since,
+        }
+    }
+
+    /// Restarts the wait for `node`, if it is a heartbeat peer.
+    ///
+    /// This is required when a member becomes alive. The change may come from gossip, so the
+    /// member's last direct message may be old. The resulting overdue deadline would be mistaken
+    /// for a local stall.
+    pub fn restart_wait(&mut self, node: NodeId, now: MonoTime) {
+        if let Some(wait_start) = self.waiting_since.get_mut(&node) {
+            *wait_start = now;
+        }
+    }
+
+    /// Returns each peer with the time at which the wait for its heartbeat started.
+    fn waits(&self) -> impl Iterator<Item = (NodeId, MonoTime)> {
+        self.waiting_since
+            .iter()
+            .map(|(node, since)| (*node, *since))
+    }
+
+    /// Returns true if `last_seen` is at most one heartbeat interval ago.
+    fn is_recent(&self, last_seen: Option<MonoTime>, now: MonoTime) -> bool {
+        last_seen.is_some_and(|at| now.since(at) <= self.peers.interval)
+    }
+}
+
 impl Membership {
     /// Sets the members from which this node expects heartbeats.
     pub fn set_heartbeat_peers(&mut self, peers: HeartbeatPeers, now: MonoTime) {
         if !self.begin_input(now) || self.heartbeats.peers == peers {
             return;
         }
-        let clock = self.timers.detector_time(self.now);
-        let waiting_since = peers.nodes.iter().map(|node| (*node, clock)).collect();
-        self.heartbeats = HeartbeatMonitor {
-            peers,
-            waiting_since,
-        };
+
+        self.heartbeats = HeartbeatMonitor::new(peers, self.detector_now());
         self.schedule_probe();
     }
 
-    /// Restarts the wait for a member that has just become alive.
-    ///
-    /// The change may come from gossip, so the member's last direct message may be old. The
-    /// resulting overdue deadline would be mistaken for a local stall.
-    pub(super) fn reset_heartbeat_wait(&mut self, node: NodeId) {
-        let clock = self.timers.detector_time(self.now);
-        if let Some(wait_start) = self.heartbeats.waiting_since.get_mut(&node) {
-            *wait_start = clock;
-        }
-    }
-
     /// Returns when the heartbeat from `node` is overdue, in detector time. Returns `None` if the
-    /// member is not alive or is already being checked.
+    /// member is not alive or is already being checked or suspected.
     fn heartbeat_deadline(&self, node: NodeId, wait_start: MonoTime) -> Option<MonoTime> {
-        let info = self
-            .table
-            .get(node)
-            .filter(|info| info.liveness == Liveness::Alive)?;
-        let last = info
+        let info = self.table.get(node)?;
+        if info.liveness != Liveness::Alive {
+            return None;
+        }
+        if self.checks.contains(node) || self.suspicions.contains(node) {
+            return None;
+        }
+
+        let silent_since = info
             .last_seen
             .map_or(wait_start, |last_seen| last_seen.max(wait_start));
-        (!self.suspicions.is_investigating(node))
-            .then_some(last + self.heartbeats.peers.interval + self.timing().probe_rtt / 4)
+        let tolerance = self.timing().probe_rtt / 4;
+        Some(silent_since + self.heartbeats.peers.interval + tolerance)
     }
 
-    /// Returns the earliest time at which a heartbeat is overdue.
+    /// Returns the earliest time at which a heartbeat is overdue, in the caller's monotonic time.
     pub(super) fn next_heartbeat_deadline(&self) -> Option<MonoTime> {
         let first = self
             .heartbeats
-            .waiting_since
-            .iter()
-            .filter_map(|(node, wait_start)| self.heartbeat_deadline(*node, *wait_start))
+            .waits()
+            .filter_map(|(node, wait_start)| self.heartbeat_deadline(node, wait_start))
             .min()?;
         Some(self.timers.to_monotonic(first))
     }
 
+    /// Checks the peers whose heartbeats are overdue.
     pub(super) fn check_late_heartbeats(&mut self) {
-        let clock = self.timers.detector_time(self.now);
-        let is_late = |(node, wait_start): (&NodeId, &MonoTime)| {
-            self.heartbeat_deadline(*node, *wait_start)
-                .filter(|at| *at <= clock)
-                .map(|_| *node)
-        };
-        let late: Vec<NodeId> = self
-            .heartbeats
-            .waiting_since
-            .iter()
-            .filter_map(is_late)
-            .collect();
+        let now = self.detector_now();
+
+        let mut late = Vec::new();
+        for (node, wait_start) in self.heartbeats.waits() {
+            let deadline = self.heartbeat_deadline(node, wait_start);
+            if deadline.is_some_and(|at| at <= now) {
+                late.push(node);
+            }
+        }
+
         for node in &late {
-            self.heartbeats.waiting_since.insert(*node, clock);
+            self.heartbeats.restart_wait(*node, now);
             self.check_and_suspect(*node);
         }
+
         if !late.is_empty() && self.heartbeats.peers.covers_all_members {
-            self.check_silent_members(clock);
+            self.check_silent_members(now);
         }
     }
 
-    /// Checks all live members that have not sent a message within one heartbeat interval.
+    /// Checks all alive members that have not sent a message within one heartbeat interval.
     ///
     /// A member may be partitioned together with the node that receives the member's heartbeats. No
     /// node on this side would otherwise detect the member's absence before the next rare probe.
-    fn check_silent_members(&mut self, clock: MonoTime) {
-        let is_recent = |at: MonoTime| clock.since(at) <= self.heartbeats.peers.interval;
-        let silent = |(node, info): (NodeId, &MemberInfo)| {
-            (info.liveness == Liveness::Alive && !info.last_seen.is_some_and(is_recent))
-                .then_some(node)
-        };
-        let silent: Vec<NodeId> = self.table.iter().filter_map(silent).collect();
-        silent
-            .into_iter()
-            .for_each(|node| self.check_and_suspect(node));
+    fn check_silent_members(&mut self, now: MonoTime) {
+        let silent: Vec<NodeId> = self
+            .table
+            .iter()
+            .filter(|(_, info)| info.liveness == Liveness::Alive)
+            .filter(|(_, info)| !self.heartbeats.is_recent(info.last_seen, now))
+            .map(|(node, _)| node)
+            .collect();
+
+        for node in silent {
+            self.check_and_suspect(node);
+        }
     }
 
     /// Returns true if heartbeats cover every member and there is no sign of a failure or of load.
     pub(super) fn can_probe_slowly(&self) -> bool {
-        self.heartbeats.peers.covers_all_members
-            && self.suspicions.is_idle()
-            && self.load.slowdown() == 1
+        if !self.heartbeats.peers.covers_all_members {
+            return false;
+        }
+
+        // Another member may have failed.
+        if !self.checks.is_empty() || !self.suspicions.is_empty() {
+            return false;
+        }
+
+        self.local_health.is_healthy() && self.load.slowdown() == 1
     }
 
-    /// Ensures that the next probe starts within the current probe period, which depends on
-    /// heartbeats, the local health and the load.
+    /// Ensures that the next probe starts within the current probe period.
     pub(super) fn schedule_probe(&mut self) {
-        let multiplier = match self.can_probe_slowly() {
-            false => self
-                .suspicions
-                .local_health_multiplier()
-                .max(self.load.probe_slowdown()),
-            true if self.heartbeats.peers.nodes.len() >= self.swim.active_count() => {
-                HUB_PROBE_MULTIPLIER
-            }
-            true => IDLE_PROBE_MULTIPLIER,
-        };
-        if self.table.live_count() > 0 {
-            self.timers.schedule_within(
-                TimerEvent::Probe,
-                self.config.probe_period * multiplier,
-                self.now,
-            );
+        if self.table.live_count() == 0 {
+            return;
+        }
+
+        let period = self.config.probe_period * self.probe_period_multiplier();
+        self.timers
+            .schedule_within(TimerEvent::Probe, period, self.now);
+    }
+
+    /// Returns the factor by which heartbeats, the local health or the load extend the probe
+    /// period.
+    fn probe_period_multiplier(&self) -> u32 {
+        if !self.can_probe_slowly() {
+            return self
+                .local_health
+                .multiplier()
+                .max(self.load.probe_slowdown());
+        }
+
+        let is_hub = self.heartbeats.peers.nodes.len() >= self.swim.active_count();
+        if is_hub {
+            HUB_PROBE_MULTIPLIER
+        } else {
+            IDLE_PROBE_MULTIPLIER
         }
     }
 }

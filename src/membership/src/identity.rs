@@ -45,6 +45,7 @@ impl Identity {
             SocketAddr::V6(v6) => SocketAddr::V6(SocketAddrV6::new(*v6.ip(), v6.port(), 0, 0)),
             v4 @ SocketAddr::V4(_) => v4,
         };
+
         Self {
             node,
             addr,
@@ -79,10 +80,19 @@ impl foca::Identity for Identity {
     }
 }
 
+/// foca's entry for a member: an identity, an incarnation and a state.
 pub(super) type Member = foca::Member<Identity>;
+/// The start of a foca packet: the sender, the recipient and the kind of message.
 pub(super) type Header = foca::Header<Identity>;
+/// An event that foca expects back after a delay.
 pub(super) type Timer = foca::Timer<Identity>;
 
+/// Returns an entry for the same generation and incarnation as `member`, in another state.
+pub(super) fn with_state(member: &Member, state: foca::State) -> Member {
+    Member::new(member.id().clone(), member.incarnation(), state)
+}
+
+/// Converts foca's entry to the form that messages and the disk use.
 pub(super) fn to_entry(member: &Member) -> MemberEntry {
     MemberEntry {
         node: member.id().node,
@@ -97,17 +107,16 @@ pub(super) fn to_entry(member: &Member) -> MemberEntry {
     }
 }
 
+/// The inverse of [`to_entry`].
 pub(super) fn from_entry(entry: &MemberEntry) -> Member {
     let state = match entry.state {
         MemberState::Alive => foca::State::Alive,
         MemberState::Suspect => foca::State::Suspect,
         MemberState::Down => foca::State::Down,
     };
-    Member::new(
-        Identity::new(entry.node, entry.addr, entry.generation),
-        entry.incarnation,
-        state,
-    )
+
+    let identity = Identity::new(entry.node, entry.addr, entry.generation);
+    Member::new(identity, entry.incarnation, state)
 }
 
 /// An error in encoding or decoding a gossip packet.
@@ -133,14 +142,17 @@ fn write<T: Serialize>(item: &T, mut buf: impl BufMut) -> Result<(), PacketError
     let mut scratch = [0u8; MAX_ITEM_BYTES];
     let used = codec::encode_headerless(item, &mut scratch).ok_or(PacketError::Full)?;
     let bytes = scratch.get(..used).ok_or(PacketError::Full)?;
+
     // foca requires that nothing is written unless the whole item fits.
     if bytes.len() > buf.remaining_mut() {
         return Err(PacketError::Full);
     }
+
     buf.put_slice(bytes);
     Ok(())
 }
 
+/// Decodes one item with `take`, and advances `buf` past the item.
 fn read<T>(
     mut buf: impl Buf,
     take: impl FnOnce(&mut &[u8]) -> Option<T>,
@@ -148,6 +160,7 @@ fn read<T>(
     // foca reads from a single slice, so the first chunk is the whole buffer.
     let mut rest = buf.chunk();
     let item = take(&mut rest).ok_or(PacketError::Malformed)?;
+
     buf.advance(buf.chunk().len() - rest.len());
     Ok(item)
 }
@@ -156,21 +169,19 @@ fn read<T>(
 // messages are gossip packets, and each is decoded twice (here and by foca).
 
 fn take_header(bytes: &mut &[u8]) -> Option<Header> {
-    let (src, src_incarnation) = (take_identity(bytes)?, codec::take_primitive(bytes)?);
     Some(Header {
-        src,
-        src_incarnation,
+        src: take_identity(bytes)?,
+        src_incarnation: codec::take_primitive(bytes)?,
         dst: take_identity(bytes)?,
         message: take_variant(bytes)?,
     })
 }
 
 fn take_member(bytes: &mut &[u8]) -> Option<Member> {
-    Some(Member::new(
-        take_identity(bytes)?,
-        codec::take_primitive(bytes)?,
-        take_variant(bytes)?,
-    ))
+    let identity = take_identity(bytes)?;
+    let incarnation = codec::take_primitive(bytes)?;
+    let state = take_variant(bytes)?;
+    Some(Member::new(identity, incarnation, state))
 }
 
 #[inline(always)]
@@ -208,6 +219,7 @@ impl foca::Codec<Identity> for PacketCodec {
         let header = read(buf, take_header)?;
         check_generation(&header.src)?;
         check_generation(&header.dst)?;
+
         match &header.message {
             foca::Message::PingReq { target, .. } | foca::Message::IndirectAck { target, .. } => {
                 check_generation(target)?
@@ -216,6 +228,7 @@ impl foca::Codec<Identity> for PacketCodec {
             | foca::Message::ForwardedAck { origin, .. } => check_generation(origin)?,
             _ => {}
         }
+
         Ok(header)
     }
 
@@ -240,11 +253,15 @@ pub(super) struct PacketView<'a> {
     update_bytes: &'a [u8],
 }
 
+/// Decodes the header of `packet`, and locates its updates.
 pub(super) fn peek(packet: &[u8]) -> Result<PacketView<'_>, PacketError> {
     let mut rest = packet;
     let header = foca::Codec::decode_header(&mut PacketCodec, &mut rest)?;
     let header_bytes = packet.get(..packet.len() - rest.len()).unwrap_or_default();
+
+    // A packet without updates may end after the header.
     let update_count = if rest.len() >= 2 { rest.get_u16() } else { 0 };
+
     Ok(PacketView {
         header,
         update_count,
@@ -258,12 +275,18 @@ pub(super) fn encode_packet(header: &Header, updates: &[Member]) -> Vec<u8> {
     let mut packet = Vec::new();
     // A vector has room for any header.
     let _ = write(header, &mut packet);
-    let mut encoded = Vec::new().limit(MAX_GOSSIP_PACKET_BYTES - packet.len() - size_of::<u16>());
-    let count = updates
-        .iter()
-        .take_while(|member| write(member, &mut encoded).is_ok())
-        .count();
-    packet.put_u16(count as u16);
+
+    let room = MAX_GOSSIP_PACKET_BYTES - packet.len() - size_of::<u16>();
+    let mut encoded = Vec::new().limit(room);
+    let mut count = 0;
+    for member in updates {
+        if write(member, &mut encoded).is_err() {
+            break;
+        }
+        count += 1;
+    }
+
+    packet.put_u16(count);
     packet.extend(encoded.into_inner());
     packet
 }
@@ -283,9 +306,14 @@ impl PacketView<'_> {
     /// Decodes the piggybacked updates. Stops without an error at the first invalid one.
     pub fn updates(&self) -> Vec<Member> {
         let mut rest = self.update_bytes;
-        (0..self.update_count)
-            .map_while(|_| foca::Codec::decode_member(&mut PacketCodec, &mut rest).ok())
-            .collect()
+        let mut updates = Vec::new();
+        for _ in 0..self.update_count {
+            match foca::Codec::decode_member(&mut PacketCodec, &mut rest) {
+                Ok(member) => updates.push(member),
+                Err(_) => break,
+            }
+        }
+        updates
     }
 }
 

@@ -14,11 +14,17 @@
 //! - A report that a live member is down is normally verified by a direct check or a suspicion
 //!   first. The two sides of a healed partition therefore do not mark each other's members as down.
 //!
-//! `neighbors` bounds the number of members that this node exchanges regular messages with.
-//! `suspicion` decides when a suspect is down, `heartbeat` reduces probing, `rejoin` repairs
-//! partitions, `timers` compensates for local stalls, and `load` extends the timeouts under load.
-//! `table` holds the members, `push_pull` synchronizes the tables of two nodes, and `foca_adapter`
-//! and `identity` connect this crate to foca. `workers` limits the trust in reports from workers.
+//! # Modules
+//!
+//! - `table` holds the members, `gossip` applies the updates that arrive in packets, and
+//!   `push_pull` synchronizes the tables of two nodes.
+//! - `neighbors` bounds the number of members that this node exchanges regular messages with, and
+//!   probes them. `heartbeat` reduces probing.
+//! - `checks` tests whether one member responds, and `suspicion` decides when a suspect is down.
+//! - `timers` compensates for local stalls, `local_health` slows the probes of an unhealthy node,
+//!   and `load` extends the timeouts under load.
+//! - `rejoin` repairs partitions, and `workers` limits the trust in reports from workers.
+//! - `foca_adapter` and `identity` connect this crate to foca.
 //!
 //! # Terms
 //!
@@ -35,8 +41,8 @@
 //!   itself by gossiping a higher incarnation.
 //! - **Gossip**: member updates that foca's packets pass from node to node. A **direct message**
 //!   comes from the member itself. A member is **seen** when a direct message arrives.
-//! - **Neighbor**: a member that this node probes and gossips with. In a **small cluster**, all live
-//!   members are neighbors. In a **large cluster**, at most six are.
+//! - **Neighbor**: a member that this node probes and gossips with. In a **small cluster**, all
+//!   live members are neighbors. In a **large cluster**, at most six are.
 //! - **Probe**: SWIM's periodic ping of one neighbor. An unanswered probe leads to a check and to
 //!   an **indirect probe**, which repeats the ping through other members.
 //! - **Direct check**, or **check**: a request to one specific member, outside the probe schedule.
@@ -56,6 +62,7 @@
 //! - **Stall**: a period in which this node's process does not run, for example due to swapping.
 //!   **Detector time** is the failure detector's clock, which pauses during stalls.
 
+mod checks;
 mod foca_adapter;
 mod gossip;
 #[cfg(test)]
@@ -63,6 +70,7 @@ mod harness;
 mod heartbeat;
 mod identity;
 mod load;
+mod local_health;
 mod neighbors;
 mod push_pull;
 mod rejoin;
@@ -77,11 +85,13 @@ mod timers;
 mod worker_tests;
 mod workers;
 
+use checks::Checks;
 use foca_adapter::FocaAdapter;
 use heartbeat::HeartbeatMonitor;
 pub use heartbeat::HeartbeatPeers;
 use identity::{Identity, Member as FocaMember};
 use load::LoadMonitor;
+use local_health::LocalHealth;
 use neighbors::Neighbors;
 pub use neighbors::select_neighbors;
 use peer_model::ids::NodeId;
@@ -92,13 +102,13 @@ use peer_model::wire::message::{MemberEntry, MemberState, Message};
 pub use push_pull::MembersPart;
 use rand::SeedableRng;
 use rand::rngs::ChaCha8Rng;
-use rejoin::Schedule;
+use rejoin::{FullSyncLimiter, RejoinLimiter, Schedule};
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
-use suspicion::SuspicionTable;
-use table::MemberTable;
+use suspicion::Suspicions;
+use table::{MemberInfo, MemberTable};
 use timers::{TimerEvent, Timers};
 use workers::Workers;
 
@@ -204,10 +214,41 @@ enum SyncScope {
     All,
 }
 
+impl SyncScope {
+    /// Returns the members in this scope and those in `changed`, or `None` for all members.
+    fn including(self, mut changed: Vec<NodeId>) -> Option<Vec<NodeId>> {
+        match self {
+            Self::NoMembers => Some(changed),
+            Self::Members(nodes) => {
+                changed.extend(nodes);
+                Some(changed)
+            }
+            Self::All => None,
+        }
+    }
+}
+
+/// Whether the recipient of member entries must respond.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reply {
+    Requested,
+    NotRequested,
+}
+
+/// How a message is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    /// As a datagram, which may be lost.
+    Datagram,
+    /// Over a reliable stream.
+    Stream,
+}
+
 /// One node's sans-IO state machine for membership and failure detection.
 pub struct Membership {
     me: Identity,
     config: Config,
+    /// The seed from which the seed of each foca instance is derived.
     seed: u64,
     rng: ChaCha8Rng,
     /// The latest time that the caller passed in.
@@ -218,12 +259,18 @@ pub struct Membership {
     table: MemberTable,
     neighbors: Neighbors,
     workers: Workers,
+    /// The nodes that an operator has removed. They can never become members again.
     removed: BTreeSet<NodeId>,
-    suspicions: SuspicionTable,
+    checks: Checks,
+    suspicions: Suspicions,
+    local_health: LocalHealth,
     heartbeats: HeartbeatMonitor,
     load: LoadMonitor,
+    /// When the next round of gossip is due, if any.
     gossip_at: Option<MonoTime>,
     schedule: Schedule,
+    rejoin_limiter: RejoinLimiter,
+    full_sync_limiter: FullSyncLimiter,
     has_left: bool,
     /// The cached result of [`Membership::deadline`]. Every input clears it.
     deadline: Cell<Option<MonoTime>>,
@@ -244,6 +291,7 @@ impl Membership {
         now: MonoTime,
     ) -> Self {
         let me = Identity::new(me, addr, generation.min(identity::MAX_GENERATION));
+
         Self {
             swim: FocaAdapter::new(me.clone(), seed),
             me,
@@ -256,11 +304,15 @@ impl Membership {
             neighbors: Neighbors::default(),
             workers: Workers::default(),
             removed: BTreeSet::new(),
-            suspicions: SuspicionTable::new(now),
+            checks: Checks::default(),
+            suspicions: Suspicions::default(),
+            local_health: LocalHealth::new(now),
             heartbeats: HeartbeatMonitor::default(),
             load: LoadMonitor::new(config.probe_rtt),
             gossip_at: None,
             schedule: Schedule::new(now),
+            rejoin_limiter: RejoinLimiter::default(),
+            full_sync_limiter: FullSyncLimiter::new(now),
             has_left: false,
             deadline: Cell::new(None),
             rejected: 0,
@@ -270,27 +322,21 @@ impl Membership {
 
     /// Returns all other known members, including those that are down.
     pub fn members(&self) -> impl Iterator<Item = Member> {
-        self.table.iter().map(|(node, info)| Member {
-            node,
-            addr: info.addr,
-            liveness: info.liveness,
-            since: info.since,
-        })
+        self.table.iter().map(|(node, info)| info.as_member(node))
     }
 
     /// Returns Lifeguard's local health multiplier, by which this node slows its probes. It is 1 on
     /// a healthy node in a cluster that is not overloaded.
     pub fn local_health_multiplier(&self) -> u32 {
-        self.suspicions
-            .local_health_multiplier()
-            .max(self.load.slowdown())
+        self.local_health.multiplier().max(self.load.slowdown())
     }
 
     /// Returns the failure detector's evidence about every other member.
     pub fn member_health(&self) -> impl Iterator<Item = MemberHealth> {
         // Message times and suspicion deadlines use detector time, which pauses during local
         // stalls.
-        let clock = self.timers.detector_time(self.now);
+        let clock = self.detector_now();
+
         self.table.iter().map(move |(node, info)| MemberHealth {
             node,
             liveness: info.liveness,
@@ -309,13 +355,7 @@ impl Membership {
 
     /// Returns the member with this id, or `None` if it is unknown, removed or this node.
     pub fn member(&self, node: NodeId) -> Option<Member> {
-        let info = self.table.get(node)?;
-        Some(Member {
-            node,
-            addr: info.addr,
-            liveness: info.liveness,
-            since: info.since,
-        })
+        self.table.get(node).map(|info| info.as_member(node))
     }
 
     /// Returns the number of other members that are alive or suspect.
@@ -356,35 +396,27 @@ impl Membership {
     /// of addresses. The result includes members that have not been seen in this generation.
     pub fn snapshot(&self) -> Vec<MemberEntry> {
         let mut entries = self.shared_entries();
+
         // A member that left gracefully is expected to return, even after this node restarts.
-        for entry in entries
-            .iter_mut()
-            .filter(|e| self.table.liveness(e.node) == Some(Liveness::Away))
-        {
-            entry.state = MemberState::Suspect;
+        for entry in &mut entries {
+            if self.table.liveness(entry.node) == Some(Liveness::Away) {
+                entry.state = MemberState::Suspect;
+            }
         }
+
         let listed: BTreeSet<NodeId> = entries.iter().map(|entry| entry.node).collect();
-        let unlisted = self
-            .table
-            .iter()
-            .filter(|(node, _)| !listed.contains(node))
-            .map(|(node, info)| {
-                info.as_entry(
-                    node,
-                    if info.presumed_alive {
-                        MemberState::Suspect
-                    } else {
-                        MemberState::Down
-                    },
-                )
-            });
-        entries.extend(unlisted);
+        for (node, info) in self.table.iter() {
+            if !listed.contains(&node) {
+                entries.push(info.as_entry(node, state_to_restore(info)));
+            }
+        }
         entries.truncate(MAX_MEMBERS);
-        // foca's list has a random order. Sort it, so that an unchanged table is not persisted again.
-        entries
-            .get_mut(1..)
-            .unwrap_or_default()
-            .sort_by_key(|entry| entry.node);
+
+        // foca's list has a random order. Sort it, so that an unchanged table is not persisted
+        // again.
+        if let Some((_own_entry, others)) = entries.split_first_mut() {
+            others.sort_by_key(|entry| entry.node);
+        }
         entries
     }
 
@@ -395,6 +427,7 @@ impl Membership {
             .swim
             .members()
             .filter(|member| self.is_valid_peer(member.id().node));
+
         std::iter::once(self.own_entry())
             .chain(others.map(identity::to_entry))
             .take(MAX_MEMBERS)
@@ -402,12 +435,8 @@ impl Membership {
     }
 
     fn own_entry(&self) -> MemberEntry {
-        let incarnation = self.swim.incarnation();
-        identity::to_entry(&FocaMember::new(
-            self.me.clone(),
-            incarnation,
-            foca::State::Alive,
-        ))
+        let me = FocaMember::new(self.me.clone(), self.swim.incarnation(), foca::State::Alive);
+        identity::to_entry(&me)
     }
 
     /// Returns true unless `node` is this node or was removed from the cluster.
@@ -423,23 +452,32 @@ impl Membership {
     pub fn restore(&mut self, members: Vec<MemberEntry>, now: MonoTime) {
         self.now = now;
         self.deadline.take();
+
         for entry in members.iter().take(MAX_MEMBERS) {
-            if self.is_valid_peer(entry.node) && entry.generation <= identity::MAX_GENERATION {
-                let identity = Identity::new(entry.node, entry.addr, entry.generation);
-                let presumed_alive = entry.state != MemberState::Down;
-                let is_known = self.table.get(entry.node).is_some();
-                if self.table.add_candidate(&identity, presumed_alive, now)
-                    && presumed_alive
-                    && !is_known
-                {
-                    // After a cluster-wide power failure, the machines start at different times.
-                    self.table.set_away(entry.node, now + RESTART_GRACE, now);
-                }
-            } else if entry.node == self.me.node && entry.generation > self.me.generation {
+            if entry.node != self.me.node {
+                self.restore_member(entry, now);
+            } else if entry.generation > self.me.generation {
                 self.rejoin(entry.generation.saturating_add(1), None);
             }
         }
+
         self.schedule.announce_now(now);
+    }
+
+    fn restore_member(&mut self, entry: &MemberEntry, now: MonoTime) {
+        if !self.is_valid_peer(entry.node) || entry.generation > identity::MAX_GENERATION {
+            return;
+        }
+
+        let identity = Identity::new(entry.node, entry.addr, entry.generation);
+        let presumed_alive = entry.state != MemberState::Down;
+        let is_new = self.table.get(entry.node).is_none();
+        let is_added = self.table.add_candidate(&identity, presumed_alive, now);
+
+        // After a cluster-wide power failure, the machines start at different times.
+        if is_new && is_added && presumed_alive {
+            self.table.set_away(entry.node, now + RESTART_GRACE, now);
+        }
     }
 
     /// Handles a member's graceful leave. The member is away for the restart grace period.
@@ -447,33 +485,36 @@ impl Membership {
         if !self.begin_input(now) || !self.is_valid_peer(from) {
             return;
         }
-        self.suspicions.forget_member(from);
-        let change = match self.table.liveness(from) {
-            Some(Liveness::Alive | Liveness::Suspect) => {
-                self.table.set_away(from, now + RESTART_GRACE, now)
-            }
-            _ => return,
-        };
-        self.report_change(change, None);
+
+        self.stop_investigating(from);
+        if !self.table.is_live(from) {
+            return;
+        }
+
+        if let Some(change) = self.table.set_away(from, now + RESTART_GRACE, now) {
+            self.report_change(change, None);
+        }
+
         // Do not gossip the leave. A node that missed the leave message would mark the
         // member as down sooner than its failure detector would.
-        let down_update = self
-            .swim
-            .find(from)
-            .map(|member| FocaMember::down(member.id().clone()));
-        let effects = self.swim.apply(down_update.into_iter().collect(), false);
+        let member = self.swim.find(from);
+        let update = member.map(|member| FocaMember::down(member.id().clone()));
+        let effects = self.swim.apply_without_gossip(Vec::from_iter(update));
         self.apply_effects(effects, SyncScope::Members(vec![from]), None);
     }
 
     /// Permanently removes a member on an operator's command. The member receives no more
     /// announcements, and no gossip can add the member again.
     pub fn remove(&mut self, node: NodeId) {
-        if node == self.me.node || !self.removed.insert(node) {
+        if !self.is_valid_peer(node) {
             return;
         }
+
+        self.removed.insert(node);
         self.deadline.take();
         self.set_worker(node, false);
-        self.suspicions.forget_member(node);
+        self.stop_investigating(node);
+
         if let Some(info) = self.table.remove(node)
             && info.liveness != Liveness::Down
         {
@@ -483,9 +524,9 @@ impl Membership {
                 to: Liveness::Down,
             });
         }
-        let effects = self
-            .swim
-            .apply(vec![FocaMember::down(Identity::tombstone(node))], false);
+
+        let tombstone = FocaMember::down(Identity::tombstone(node));
+        let effects = self.swim.apply_without_gossip(vec![tombstone]);
         self.apply_effects(effects, SyncScope::Members(vec![node]), None);
     }
 
@@ -498,12 +539,14 @@ impl Membership {
         if !self.begin_input(now) {
             return;
         }
+
         let mut live: Vec<Identity> = self
             .swim
             .active()
             .map(|member| member.id().clone())
             .collect();
         live.sort_by_key(|member| !first.contains(&member.node));
+
         for Identity { node, addr, .. } in live {
             self.outputs.push_back(Output::Send {
                 to: node,
@@ -512,6 +555,7 @@ impl Membership {
                 datagram: false,
             });
         }
+
         self.has_left = true;
         self.timers.clear();
     }
@@ -521,17 +565,24 @@ impl Membership {
         if self.has_left {
             return None;
         }
+
         if self.deadline.get().is_none() {
-            let detector_deadline = earlier_deadline(
-                earlier_deadline(self.timers.deadline(), self.next_heartbeat_deadline()),
-                self.table.next_grace_end(),
-            );
-            let gossip_at = earlier_deadline(self.gossip_at, self.workers.forward_at);
-            let gossip_deadline = earlier_deadline(gossip_at, Some(self.schedule.deadline()));
-            self.deadline
-                .set(earlier_deadline(detector_deadline, gossip_deadline));
+            self.deadline.set(self.earliest_deadline());
         }
         self.deadline.get()
+    }
+
+    fn earliest_deadline(&self) -> Option<MonoTime> {
+        let deadlines = [
+            self.timers.deadline(),
+            self.next_heartbeat_deadline(),
+            self.table.next_grace_end(),
+            self.gossip_at,
+            self.workers.deadline(),
+            Some(self.schedule.deadline()),
+            self.rejoin_limiter.deadline(),
+        ];
+        deadlines.into_iter().fold(None, earlier_deadline)
     }
 
     /// Runs the work that is due at `now`: probes, timeouts, gossip, announcements and push-pull.
@@ -539,6 +590,7 @@ impl Membership {
         if !self.begin_input(now) {
             return;
         }
+
         while let Some(event) = self.timers.pop_due(now) {
             match event {
                 TimerEvent::Probe => self.probe_next_neighbor(),
@@ -552,14 +604,14 @@ impl Membership {
             }
         }
         self.check_late_heartbeats();
+
         while let Some(node) = self.table.overdue(now) {
-            let change = self.table.set_down(node, now);
-            self.report_change(change, None);
+            if let Some(change) = self.table.set_down(node, now) {
+                self.report_change(change, None);
+            }
         }
-        if self.gossip_at.take_if(|at| *at <= now).is_some() && self.swim.has_pending_updates() {
-            let effects = self.swim.gossip();
-            self.apply_effects(effects, SyncScope::NoMembers, None);
-        }
+
+        self.gossip_if_due(now);
         self.forward_to_dependents();
         self.run_scheduled_work();
     }
@@ -579,28 +631,48 @@ impl Membership {
         if self.has_left {
             return false;
         }
+
+        if since_last_input > self.config.probe_rtt {
+            self.compensate_for_stall(now);
+        }
+
         // The caller follows every input with `handle_deadline` at the same instant. All work that
         // was due at the last call is therefore done, and no deadline can be overdue by more than
         // the time since that call.
         let delay = deadline.map_or(Duration::ZERO, |at| now.since(at).min(since_last_input));
-        let tolerance = self.config.probe_rtt;
-        if since_last_input > tolerance
-            && let Some(stall) =
-                self.timers
-                    .detect_stall(self.next_heartbeat_deadline(), now, tolerance)
-            && stall > self.config.suspect_to_down
-        {
-            // Other members may have marked this node as down. Start a push-pull to find out.
-            self.schedule.push_pull_now(now);
-        }
-        let slowdown = self.load.slowdown();
+        let previous_slowdown = self.load.slowdown();
         self.load.advance(self.now, delay);
-        if self.load.slowdown() != slowdown {
+        if self.load.slowdown() != previous_slowdown {
             self.schedule_probe();
         }
+
         true
     }
 
+    /// Pauses detector time if this node has missed a deadline by more than a round trip.
+    fn compensate_for_stall(&mut self, now: MonoTime) {
+        let heartbeat_deadline = self.next_heartbeat_deadline();
+        let tolerance = self.config.probe_rtt;
+        let stall = self.timers.detect_stall(heartbeat_deadline, now, tolerance);
+
+        // Other members may have marked this node as down. Start a push-pull to find out.
+        if stall.is_some_and(|stall| stall > self.config.suspect_to_down) {
+            self.schedule.push_pull_now(now);
+        }
+    }
+
+    /// Returns the current detector time.
+    fn detector_now(&self) -> MonoTime {
+        self.timers.detector_time(self.now)
+    }
+
+    /// Drops this node's check and suspicion of `node`.
+    fn stop_investigating(&mut self, node: NodeId) {
+        self.suspicions.cancel(node);
+        self.checks.cancel(node);
+    }
+
+    /// Counts an input that is dropped as invalid.
     fn reject(&mut self) {
         self.rejected += 1;
     }
@@ -616,7 +688,7 @@ impl Membership {
     /// can detect early that the member is unreachable.
     pub fn ping(&mut self, node: NodeId, now: MonoTime) {
         if self.begin_input(now) {
-            self.send_member_its_entry(node, true);
+            self.send_member_its_entry(node, Reply::Requested);
         }
     }
 
@@ -629,36 +701,45 @@ impl Membership {
             .is_some_and(|at| at >= since)
     }
 
-    fn send_entries(&mut self, to: NodeId, members: Vec<MemberEntry>, reply: bool) {
-        self.send_message(
-            to,
-            Message::Members {
-                members,
-                reply_requested: reply,
-            },
-            false,
-        );
+    fn send_entries(&mut self, to: NodeId, members: Vec<MemberEntry>, reply: Reply) {
+        let message = Message::Members {
+            members,
+            reply_requested: reply == Reply::Requested,
+        };
+        self.send_message(to, message, Delivery::Stream);
     }
 
-    fn send_message(&mut self, to: NodeId, message: Message, datagram: bool) {
+    /// Sends `message` to the address that the table has for `to`, if any.
+    fn send_message(&mut self, to: NodeId, message: Message, delivery: Delivery) {
         let Some(info) = self.table.get(to) else {
             return;
         };
+
         self.outputs.push_back(Output::Send {
             to,
             addr: info.addr,
             message,
-            datagram,
+            datagram: delivery == Delivery::Datagram,
         });
     }
 
     /// Sends this node's entry for `node` to `node` itself, over a reliable stream.
     ///
-    /// A suspect refutes the suspicion, and a member that is marked down rejoins. If `reply` is
-    /// true, the member responds with its own entry.
-    fn send_member_its_entry(&mut self, node: NodeId, reply: bool) {
+    /// A suspect refutes the suspicion, and a member that is marked down rejoins. If a reply is
+    /// requested, the member responds with its own entry.
+    fn send_member_its_entry(&mut self, node: NodeId, reply: Reply) {
         if let Some(entry) = self.swim.find(node).map(identity::to_entry) {
             self.send_entries(node, vec![entry, self.own_entry()], reply);
         }
+    }
+}
+
+/// Returns the state in a snapshot of a member that foca does not list. [`Membership::restore`]
+/// presumes that a member is alive unless its state is down.
+fn state_to_restore(info: &MemberInfo) -> MemberState {
+    if info.presumed_alive {
+        MemberState::Suspect
+    } else {
+        MemberState::Down
     }
 }

@@ -12,18 +12,19 @@
 //! - Each member is probed as often as with random probes. When a neighbor is suspect, the next
 //!   member on its ring replaces it, so the failure of many members is detected too.
 //!
-//! foca cannot restrict its choice of members, so this module starts the probes and redirects foca's
-//! gossip.
+//! foca cannot restrict its choice of members, so this module starts the probes and redirects
+//! foca's gossip.
 
 use super::identity::{self, Header, Identity};
 use super::push_pull::mix_wide;
 use super::timers::TimerEvent;
-use super::{Membership, foca_adapter, workers};
+use super::{Delivery, Membership, foca_adapter, workers};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_DIRECT_PUSH_NODES;
 use peer_model::node::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::Message;
+use rand::rngs::ChaCha8Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -50,20 +51,34 @@ pub fn select_neighbors(me: NodeId, members: &[NodeId]) -> BTreeSet<NodeId> {
     }
 }
 
+/// Returns the successor and the predecessor of `me` on each ring.
 fn ring_neighbors(me: NodeId, members: &[NodeId]) -> BTreeSet<NodeId> {
-    let on_ring = |ring: u64| {
-        let position = |node: NodeId| mix_wide(mix_wide(0, ring.into()), node.as_u128());
-        let own_position = position(me);
-        let distances = members
-            .iter()
-            .map(|node| (position(*node).wrapping_sub(own_position), *node));
-        [distances.clone().min(), distances.max()]
-    };
-    (0..RINGS)
-        .flat_map(on_ring)
-        .flatten()
-        .map(|(_, node)| node)
-        .collect()
+    let mut neighbors = BTreeSet::new();
+    for ring in 0..RINGS {
+        let own_position = ring_position(ring, me);
+        let distances = members.iter().map(|node| {
+            let distance = ring_position(ring, *node).wrapping_sub(own_position);
+            (distance, *node)
+        });
+
+        // Distances are measured in one direction, so the predecessor is the farthest member.
+        if let Some((_, successor)) = distances.clone().min() {
+            neighbors.insert(successor);
+        }
+        if let Some((_, predecessor)) = distances.max() {
+            neighbors.insert(predecessor);
+        }
+    }
+    neighbors
+}
+
+fn ring_position(ring: u64, node: NodeId) -> u64 {
+    mix_wide(mix_wide(0, ring.into()), node.as_u128())
+}
+
+/// Returns true if `packet` is a ping or its answer, with or without a timestamp.
+pub(super) fn is_probe_packet(packet: &[u8]) -> bool {
+    matches!(packet, [PING | ACK] | [PING | ACK, _, _])
 }
 
 /// The order in which the neighbors receive probes and gossip.
@@ -73,6 +88,42 @@ pub(super) struct Neighbors {
     queue: VecDeque<NodeId>,
     /// The number of gossip packets so far. It selects the next recipient.
     gossip_count: usize,
+}
+
+impl Neighbors {
+    /// Returns the selected neighbors, some of which may have failed since.
+    fn selected(&self) -> impl Iterator<Item = NodeId> {
+        self.queue.iter().copied()
+    }
+
+    /// Replaces the neighbors with `selected`, and returns those that are new. The others keep
+    /// their order, and the new ones are probed last.
+    fn replace(&mut self, mut selected: BTreeSet<NodeId>, rng: &mut ChaCha8Rng) -> Vec<NodeId> {
+        self.queue.retain(|node| selected.contains(node));
+        for kept in &self.queue {
+            selected.remove(kept);
+        }
+
+        // Nodes that start together must not all probe the same member at the same time.
+        let mut added = Vec::from_iter(selected);
+        added.shuffle(rng);
+        self.queue.extend(&added);
+        added
+    }
+
+    /// Returns the neighbor whose turn it is to be probed, and moves it to the end of the queue.
+    fn next_to_probe(&mut self) -> Option<NodeId> {
+        let node = self.queue.pop_front()?;
+        self.queue.push_back(node);
+        Some(node)
+    }
+
+    /// Returns the one of `live_neighbors` whose turn it is to receive gossip.
+    fn next_to_gossip_to(&mut self, live_neighbors: &[NodeId]) -> Option<NodeId> {
+        self.gossip_count = self.gossip_count.wrapping_add(1);
+        let index = self.gossip_count.checked_rem(live_neighbors.len())?;
+        live_neighbors.get(index).copied()
+    }
 }
 
 impl Membership {
@@ -86,12 +137,11 @@ impl Membership {
         if !self.is_large_cluster() {
             return self.live_members();
         }
+
         let mut neighbors: Vec<NodeId> = self
             .neighbors
-            .queue
-            .iter()
-            .copied()
-            .filter(|n| self.is_live(*n))
+            .selected()
+            .filter(|node| self.table.is_live(*node))
             .collect();
         neighbors.sort_unstable();
         neighbors
@@ -99,19 +149,17 @@ impl Membership {
 
     /// Returns true if [`Membership::neighbors`] contains `node`.
     pub fn is_neighbor(&self, node: NodeId) -> bool {
-        self.is_live(node) && (!self.is_large_cluster() || self.neighbors.queue.contains(&node))
-    }
+        if !self.table.is_live(node) {
+            return false;
+        }
 
-    pub(super) fn is_live(&self, node: NodeId) -> bool {
-        self.table
-            .liveness(node)
-            .is_some_and(|liveness| liveness < Liveness::Away)
+        !self.is_large_cluster() || self.neighbors.queue.contains(&node)
     }
 
     fn live_members(&self) -> Vec<NodeId> {
         self.table
             .iter()
-            .filter(|(_, info)| info.liveness < Liveness::Away)
+            .filter(|(_, info)| info.is_live())
             .map(|(node, _)| node)
             .collect()
     }
@@ -119,65 +167,70 @@ impl Membership {
     /// Starts the probes after a change of the members. Selects the neighbors at once if this node
     /// has none left.
     pub(super) fn ensure_neighbors(&mut self) {
-        if !self.neighbors.queue.iter().any(|node| self.is_live(*node)) {
+        let has_live_neighbor = self
+            .neighbors
+            .selected()
+            .any(|node| self.table.is_live(node));
+        if !has_live_neighbor {
             self.refresh_neighbors();
         }
+
         self.schedule_probe();
     }
 
     /// Selects the neighbors again. A new neighbor is pinged now and probed last, so that the TLS
     /// handshake does not count against a probe's timeout.
     fn refresh_neighbors(&mut self) {
-        let mut selected = if self.is_large_cluster() {
-            // A suspect needs no more probes, and would probably not relay gossip.
-            let alive = self
-                .table
-                .iter()
-                .filter(|(_, info)| info.liveness == Liveness::Alive)
-                .map(|(node, _)| node);
-            let mut selected = ring_neighbors(self.me.node, &alive.collect::<Vec<_>>());
-            // Workers relay nothing, so the full nodes need their own rings.
-            if self.is_worker(self.me.node) {
-                selected.extend(workers::uplinks(self.me.node, &self.alive_full_nodes()));
-            } else if self.worker_count() > 0 {
-                selected.extend(ring_neighbors(self.me.node, &self.alive_full_nodes()));
-            }
-            selected
+        let selected = if self.is_large_cluster() {
+            self.select_in_large_cluster()
         } else {
             self.live_members().into_iter().collect()
         };
-        self.neighbors.queue.retain(|node| selected.remove(node));
-        let mut added = Vec::from_iter(selected);
-        // Nodes that start together must not all probe the same member at the same time.
-        added.shuffle(&mut self.rng);
+
+        let added = self.neighbors.replace(selected, &mut self.rng);
         for node in added {
-            self.neighbors.queue.push_back(node);
-            self.send_packet(node, vec![PING]);
+            self.send_ping(node);
         }
+    }
+
+    fn select_in_large_cluster(&self) -> BTreeSet<NodeId> {
+        let me = self.me.node;
+
+        // A suspect needs no more probes, and would probably not relay gossip.
+        let alive: Vec<NodeId> = self.table.nodes_with(Liveness::Alive).collect();
+        let mut selected = ring_neighbors(me, &alive);
+
+        // Workers relay nothing, so the full nodes need their own rings.
+        if self.is_worker(me) {
+            selected.extend(workers::uplinks(me, &self.alive_full_nodes()));
+        } else if self.worker_count() > 0 {
+            selected.extend(ring_neighbors(me, &self.alive_full_nodes()));
+        }
+
+        selected
     }
 
     /// Probes the next neighbor. Earlier probes may still be unanswered.
     pub(super) fn probe_next_neighbor(&mut self) {
+        // All neighbors may be on the other side of a partition. Without a message from another
+        // member, this node would mark all members as down.
         if self.is_large_cluster() && self.is_isolated() {
-            // All neighbors may be on the other side of a partition. Without a message from another
-            // member, this node would mark all members as down.
-            for node in self
-                .live_members()
-                .into_iter()
-                .sample(&mut self.rng, MAX_EXTRA_PINGS)
-            {
-                self.send_packet(node, vec![PING]);
+            let members = self.live_members().into_iter();
+            for node in members.sample(&mut self.rng, MAX_EXTRA_PINGS) {
+                self.send_ping(node);
             }
         }
+
         self.handle_extended_timeouts();
         self.refresh_neighbors();
         self.load.record_probe();
         self.schedule_probe();
-        let Some(node) = self.neighbors.queue.pop_front() else {
+
+        let Some(node) = self.neighbors.next_to_probe() else {
             return;
         };
-        self.neighbors.queue.push_back(node);
         self.send_probe(node);
+
         let timeout = self.config.probe_rtt * self.local_health_multiplier();
         self.timers
             .schedule_within(TimerEvent::ProbeTimeout(node), timeout, self.now);
@@ -189,136 +242,133 @@ impl Membership {
         self.send_packet(node, vec![PING, high, low]);
     }
 
-    /// Returns the detector time, so that a pause of this node does not count as a slow answer.
+    /// Sends a ping without a timestamp, whose answer only shows that `node` is reachable.
+    fn send_ping(&mut self, node: NodeId) {
+        self.send_packet(node, vec![PING]);
+    }
+
+    /// Returns the timestamp for a probe. It uses detector time, so that a pause of this node does
+    /// not count as a slow answer.
     fn timestamp(&self) -> u16 {
-        (self
-            .timers
-            .detector_time(self.now)
-            .since(MonoTime(0))
-            .as_micros()
-            / TIMESTAMP_UNIT.as_micros()) as u16
+        let elapsed = self.detector_now().since(MonoTime(0));
+        (elapsed.as_micros() / TIMESTAMP_UNIT.as_micros()) as u16
     }
 
     /// Probes `target` through other neighbors that are full nodes.
     pub(super) fn probe_indirectly(&mut self, target: &Identity) {
-        let others = self
+        let relays = self
             .full_neighbors()
             .into_iter()
-            .filter(|node| *node != target.node);
-        for node in others.sample(&mut self.rng, foca_adapter::INDIRECT_PROBES.get()) {
-            let Some(dst) = self.identity_of(node) else {
+            .filter(|node| *node != target.node)
+            .sample(&mut self.rng, foca_adapter::INDIRECT_PROBES.get());
+
+        for node in relays {
+            let Some(relay) = self.table.identity(node) else {
                 continue;
             };
-            let message = foca::Message::PingReq {
+
+            let request = foca::Message::PingReq {
                 target: target.clone(),
                 probe_number: 0,
             };
-            let header = Header {
-                src: self.me.clone(),
-                src_incarnation: self.swim.incarnation(),
-                dst,
-                message,
-            };
+            let header = self.packet_header(relay, request);
             self.send_packet(node, identity::encode_packet(&header, &[]));
         }
     }
 
-    /// Handles `packet` if it belongs to a direct probe. Returns false for any other packet.
-    pub(super) fn handle_probe_packet(&mut self, from: NodeId, packet: &[u8]) -> bool {
-        let [kind @ (PING | ACK), timestamp @ ..] = packet else {
-            return false;
-        };
-        if !matches!(timestamp.len(), 0 | 2) {
-            return false;
-        }
+    /// Handles a packet for which [`is_probe_packet`] returns true.
+    pub(super) fn handle_probe_packet(&mut self, from: NodeId, packet: &[u8]) {
         self.on_direct_message(from);
-        if *kind == PING {
-            self.send_packet(from, [&[ACK], timestamp].concat());
-            self.notify_if_marked_down(from);
-        } else if let Ok(sent_at) = timestamp.try_into().map(u16::from_be_bytes) {
-            // The difference is negative if a stall has set the detector time back.
-            let rtt = TIMESTAMP_UNIT
-                * self
-                    .timestamp()
-                    .wrapping_sub(sent_at)
-                    .cast_signed()
-                    .max(0)
-                    .unsigned_abs()
-                    .into();
-            let slowdown = self.load.record_answer(from, rtt);
-            // The timestamp is rounded, so the probe may have been sent up to one unit later.
-            self.suspicions.record_answer(
-                self.timers.detector_time(self.now) - rtt + TIMESTAMP_UNIT,
-                slowdown,
-            );
-            if self.load.slowdown() > 1 {
-                self.schedule_probe();
+
+        match packet {
+            [PING, timestamp @ ..] => {
+                self.send_packet(from, [&[ACK], timestamp].concat());
+                self.notify_if_marked_down(from);
             }
+            [ACK, high, low] => self.handle_probe_answer(from, u16::from_be_bytes([*high, *low])),
+            // An answer without a timestamp yields no round-trip time.
+            _ => {}
         }
-        true
     }
 
-    /// Returns the recipient and the bytes for one of foca's packets. In a large cluster, gossip
-    /// goes to the neighbors in turn. An update is sent more often than there are neighbors, so
-    /// each of them receives it.
-    pub(super) fn redirect_gossip(&mut self, to: Identity, packet: Vec<u8>) -> (Identity, Vec<u8>) {
-        if !self.is_large_cluster() {
-            return (to, packet);
+    /// Records the round-trip time of the probe that this node sent with `probe_timestamp`.
+    fn handle_probe_answer(&mut self, from: NodeId, probe_timestamp: u16) {
+        // The difference is negative if a stall has set the detector time back.
+        let elapsed_units = self.timestamp().wrapping_sub(probe_timestamp).cast_signed();
+        let rtt = TIMESTAMP_UNIT * u32::from(elapsed_units.max(0).unsigned_abs());
+
+        let slowdown = self.load.record_answer(from, rtt);
+        self.local_health.record_answer();
+
+        // The timestamp is rounded, so the probe may have been sent up to one unit later.
+        let sent_at = self.detector_now() - rtt + TIMESTAMP_UNIT;
+        self.suspicions.record_answer(sent_at, slowdown);
+
+        if self.load.slowdown() > 1 {
+            self.schedule_probe();
         }
-        let Some(view) = identity::peek(&packet)
-            .ok()
-            .filter(|view| view.header.message == foca::Message::Gossip)
-        else {
-            return (to, packet);
-        };
-        let neighbors = self.neighbors();
-        self.neighbors.gossip_count = self.neighbors.gossip_count.wrapping_add(1);
-        let next = self
-            .neighbors
-            .gossip_count
-            .checked_rem(neighbors.len())
-            .and_then(|index| neighbors.get(index));
-        let Some(dst) = next.and_then(|node| self.identity_of(*node)) else {
-            return (to, packet);
-        };
+    }
+
+    /// Returns a new recipient and new bytes for one of foca's packets, or `None` if the packet
+    /// must be sent unchanged.
+    ///
+    /// In a large cluster, gossip goes to the neighbors in turn. An update is sent more often than
+    /// there are neighbors, so each of them receives it.
+    pub(super) fn redirect_gossip(&mut self, packet: &[u8]) -> Option<(Identity, Vec<u8>)> {
+        if !self.is_large_cluster() {
+            return None;
+        }
+
+        let view = identity::peek(packet).ok()?;
+        if view.header.message != foca::Message::Gossip {
+            return None;
+        }
+
+        let live_neighbors = self.neighbors();
+        let recipient = self.neighbors.next_to_gossip_to(&live_neighbors)?;
         let header = Header {
-            dst,
+            dst: self.table.identity(recipient)?,
             ..view.header.clone()
         };
+
         let redirected = identity::encode_packet(&header, &view.updates());
-        (header.dst, redirected)
+        Some((header.dst, redirected))
     }
 
-    /// Pings some live members that failed a check. A member that is not a neighbor sends no regular
-    /// messages, so it would otherwise count as unresponsive forever.
+    /// Pings some alive members that failed a check. A member that is not a neighbor sends no
+    /// regular messages, so it would otherwise count as unresponsive forever.
     pub(super) fn ping_unresponsive_members(&mut self) {
         let unresponsive = self
             .table
             .iter()
-            .filter(|(_, info)| info.unresponsive && info.liveness == Liveness::Alive);
-        for node in unresponsive
+            .filter(|(_, info)| info.unresponsive && info.liveness == Liveness::Alive)
             .map(|(node, _)| node)
-            .sample(&mut self.rng, MAX_EXTRA_PINGS)
-        {
-            self.send_packet(node, vec![PING]);
+            .sample(&mut self.rng, MAX_EXTRA_PINGS);
+
+        for node in unresponsive {
+            self.send_ping(node);
         }
     }
 
     /// Pings a member that has become alive if it failed a check before.
     pub(super) fn ping_if_unresponsive(&mut self, node: NodeId) {
         if self.is_unresponsive(node) {
-            self.send_packet(node, vec![PING]);
+            self.send_ping(node);
         }
     }
 
-    pub(super) fn identity_of(&self, node: NodeId) -> Option<Identity> {
-        self.table
-            .get(node)
-            .map(|info| Identity::new(node, info.addr, info.generation))
+    /// Returns the header for a packet in foca's format that this node builds without foca.
+    pub(super) fn packet_header(&self, dst: Identity, message: foca::Message<Identity>) -> Header {
+        Header {
+            src: self.me.clone(),
+            src_incarnation: self.swim.incarnation(),
+            dst,
+            message,
+        }
     }
 
     fn send_packet(&mut self, to: NodeId, packet: Vec<u8>) {
-        self.send_message(to, Message::Gossip(packet), true);
+        self.send_message(to, Message::Gossip(packet), Delivery::Datagram);
     }
 }
 
@@ -366,7 +416,9 @@ mod tests {
         let mut sim = Sim::joined(60, 1);
         let mut crashed = neighbor_indexes(&sim, 0);
         crashed.push(0);
-        crashed.iter().for_each(|n| sim.crash(*n));
+        for n in &crashed {
+            sim.crash(*n);
+        }
         let survivors: Vec<usize> = (0..60).filter(|n| !crashed.contains(n)).collect();
         let is_known = |sim: &Sim, n: &usize| {
             survivors
@@ -386,7 +438,9 @@ mod tests {
         for seed in 0..3 {
             let mut sim = Sim::joined(60, seed);
             let crashed = neighbor_indexes(&sim, 0);
-            crashed.iter().for_each(|n| sim.crash(*n));
+            for n in &crashed {
+                sim.crash(*n);
+            }
             sim.run(20 * SEC);
             assert!(sim.all_alive() && sim.nodes[0].rejoins == 0, "seed {seed}");
             assert!(

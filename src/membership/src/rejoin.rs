@@ -13,7 +13,7 @@
 //!   itself to the other members.
 
 use super::identity::{self, Identity, Member as FocaMember};
-use super::{FocaAdapter, Membership, Output, SyncScope};
+use super::{FocaAdapter, Membership, Output, Reply, SyncScope};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::MAX_DIRECT_PUSH_NODES;
@@ -26,13 +26,16 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+/// How often this node announces itself to members that are down or away.
 const ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
 /// The announcement period while this node is alone, for [`STARTUP_PHASE`] after a start.
 const ANNOUNCE_PERIOD_ALONE: Duration = Duration::from_secs(1);
+/// For how long after a start this node repairs its member table more often.
 const STARTUP_PHASE: Duration = Duration::from_secs(10);
 /// The number of announcements at a time if more members are missing than a small cluster has. Each
 /// one needs a TLS handshake, and one response is enough to receive the whole table.
 const ANNOUNCES_IN_LARGE_CLUSTER: usize = 8;
+/// How often this node compares its table with a neighbor.
 const PUSH_PULL_PERIOD: Duration = Duration::from_secs(5);
 /// The push-pull period while heartbeats replace most probes.
 const PUSH_PULL_PERIOD_IDLE: Duration = Duration::from_secs(10);
@@ -49,22 +52,17 @@ const STALE_SUSPICION_MULTIPLIER: u32 = 4;
 /// other in a tight loop.
 const MIN_REJOIN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The deadlines and rate limits for announcements, push-pull and rejoins.
+/// The deadlines for announcements and push-pull.
 #[derive(Debug)]
 pub(super) struct Schedule {
     announce_at: MonoTime,
     push_pull_at: MonoTime,
+    /// The end of the startup phase. A rejoin without any live member starts a new one.
     startup_until: MonoTime,
     /// If true, the next announcements go first to members with the `presumed_alive` flag, which
     /// are the most likely to respond. The value alternates, so that the other down members also
     /// get announcements.
     presumed_alive_first: bool,
-    last_rejoin_at: Option<MonoTime>,
-    /// A rejoin delayed by the rate limit: the due time, the new generation and the member that
-    /// triggered the rejoin.
-    pending_rejoin: Option<(MonoTime, u64, Option<NodeId>)>,
-    full_sync_window_start: MonoTime,
-    full_syncs_in_window: u32,
 }
 
 impl Schedule {
@@ -75,19 +73,12 @@ impl Schedule {
             push_pull_at: now + PUSH_PULL_PERIOD_STARTUP,
             startup_until: now + STARTUP_PHASE,
             presumed_alive_first: true,
-            last_rejoin_at: None,
-            pending_rejoin: None,
-            full_sync_window_start: now,
-            full_syncs_in_window: 0,
         }
     }
 
     /// Returns the time of the next scheduled action.
     pub fn deadline(&self) -> MonoTime {
-        let next = self.announce_at.min(self.push_pull_at);
-        self.pending_rejoin
-            .as_ref()
-            .map_or(next, |(at, ..)| next.min(*at))
+        self.announce_at.min(self.push_pull_at)
     }
 
     /// Returns the time of the next announcements.
@@ -106,13 +97,110 @@ impl Schedule {
         self.push_pull_at = now;
     }
 
-    fn allow_full_sync(&mut self, now: MonoTime) -> bool {
-        if now.since(self.full_sync_window_start) >= Duration::from_secs(1) {
-            (self.full_sync_window_start, self.full_syncs_in_window) = (now, 0);
-        }
-        self.full_syncs_in_window += 1;
-        self.full_syncs_in_window <= FULL_SYNCS_PER_SECOND
+    fn is_starting_up(&self, now: MonoTime) -> bool {
+        now < self.startup_until
     }
+}
+
+/// Limits how often this node sends its whole table to members that become alive.
+#[derive(Debug)]
+pub(super) struct FullSyncLimiter {
+    /// The start of the current window of one second.
+    window_start: MonoTime,
+    attempts_in_window: u32,
+}
+
+impl FullSyncLimiter {
+    /// Creates a limiter whose first window starts at `now`.
+    pub fn new(now: MonoTime) -> Self {
+        Self {
+            window_start: now,
+            attempts_in_window: 0,
+        }
+    }
+
+    /// Counts one attempt, and returns true if it is within the limit.
+    fn try_acquire(&mut self, now: MonoTime) -> bool {
+        if now.since(self.window_start) >= Duration::from_secs(1) {
+            *self = Self::new(now);
+        }
+
+        self.attempts_in_window += 1;
+        self.attempts_in_window <= FULL_SYNCS_PER_SECOND
+    }
+}
+
+/// A rejoin that the rate limit has delayed.
+#[derive(Debug, Clone, Copy)]
+struct PendingRejoin {
+    due_at: MonoTime,
+    /// The lowest generation that the rejoin may use.
+    generation: u64,
+    /// The member that triggered the rejoin.
+    reported_by: Option<NodeId>,
+}
+
+/// Enforces [`MIN_REJOIN_INTERVAL`]. The rejoins that come too early are combined into one.
+#[derive(Debug, Default)]
+pub(super) struct RejoinLimiter {
+    last_rejoin_at: Option<MonoTime>,
+    pending: Option<PendingRejoin>,
+}
+
+impl RejoinLimiter {
+    /// Returns when the delayed rejoin is due, if there is one.
+    pub fn deadline(&self) -> Option<MonoTime> {
+        self.pending.map(|pending| pending.due_at)
+    }
+
+    /// Returns the generation that the delayed rejoin requires, or zero if there is none.
+    fn pending_generation(&self) -> u64 {
+        self.pending.map_or(0, |pending| pending.generation)
+    }
+
+    /// Returns true if this node may rejoin now. Otherwise stores the rejoin for later.
+    fn start_or_delay(
+        &mut self,
+        generation: u64,
+        reported_by: Option<NodeId>,
+        now: MonoTime,
+    ) -> bool {
+        if let Some(last_rejoin_at) = self.last_rejoin_at {
+            let due_at = last_rejoin_at + MIN_REJOIN_INTERVAL;
+            if due_at > now {
+                self.pending = Some(PendingRejoin {
+                    due_at,
+                    generation: generation.max(self.pending_generation()),
+                    reported_by,
+                });
+                return false;
+            }
+        }
+
+        self.last_rejoin_at = Some(now);
+        self.pending = None;
+        true
+    }
+
+    /// Removes and returns the delayed rejoin if it is due.
+    fn take_due(&mut self, now: MonoTime) -> Option<PendingRejoin> {
+        if self.deadline()? > now {
+            return None;
+        }
+
+        self.pending.take()
+    }
+
+    /// Exempts the next rejoin from the limit.
+    fn allow_next(&mut self) {
+        self.last_rejoin_at = None;
+    }
+}
+
+/// A member that is down or away, and that may receive an announcement.
+struct AbsentMember {
+    identity: Identity,
+    presumed_alive: bool,
 }
 
 fn jittered(period: Duration, rng: &mut ChaCha8Rng) -> Duration {
@@ -120,13 +208,10 @@ fn jittered(period: Duration, rng: &mut ChaCha8Rng) -> Duration {
 }
 
 impl Membership {
+    /// Runs the delayed rejoin, the announcements and the push-pull, each if it is due.
     pub(super) fn run_scheduled_work(&mut self) {
-        if let Some((_, generation, reported_by)) = self
-            .schedule
-            .pending_rejoin
-            .take_if(|(at, ..)| *at <= self.now)
-        {
-            self.rejoin(generation, reported_by);
+        if let Some(pending) = self.rejoin_limiter.take_due(self.now) {
+            self.rejoin(pending.generation, pending.reported_by);
         }
         if self.schedule.announce_at <= self.now {
             self.announce_to_down_and_away();
@@ -137,36 +222,12 @@ impl Membership {
     }
 
     fn announce_to_down_and_away(&mut self) {
-        let presumed_alive_first = self.schedule.presumed_alive_first;
-        self.schedule.presumed_alive_first = !presumed_alive_first;
-        let unreachable = self
-            .table
-            .iter()
-            .filter(|(_, info)| info.liveness >= Liveness::Away);
-        let unreachable = unreachable.filter(|_| !is_injected(Bug::NoReannounce));
-        let mut unreachable: Vec<(bool, Identity)> = unreachable
-            .map(|(node, info)| {
-                (
-                    info.presumed_alive,
-                    Identity::new(node, info.addr, info.generation),
-                )
-            })
-            .collect();
-        unreachable.shuffle(&mut self.rng);
-        if presumed_alive_first {
-            unreachable.sort_by_key(|(presumed_alive, _)| !presumed_alive);
+        for member in self.select_announcement_recipients() {
+            self.announce_to(member.identity);
         }
-        // Only a full node can provide the member table.
-        unreachable.sort_by_key(|(_, identity)| self.is_worker(identity.node));
-        if unreachable.len() > MAX_DIRECT_PUSH_NODES {
-            unreachable.truncate(ANNOUNCES_IN_LARGE_CLUSTER);
-        }
-        for (_, identity) in unreachable {
-            let effects = self.swim.announce(identity);
-            self.apply_effects(effects, SyncScope::NoMembers, None);
-        }
-        let alone = self.swim.active_count() == 0 && self.now < self.schedule.startup_until;
-        let period = if alone {
+
+        let is_alone = self.swim.active_count() == 0;
+        let period = if is_alone && self.schedule.is_starting_up(self.now) {
             ANNOUNCE_PERIOD_ALONE
         } else {
             ANNOUNCE_PERIOD
@@ -174,21 +235,63 @@ impl Membership {
         self.schedule.announce_at = self.now + jittered(period, &mut self.rng);
     }
 
+    /// Selects the members for one round of announcements, with the most useful ones first.
+    fn select_announcement_recipients(&mut self) -> Vec<AbsentMember> {
+        let mut absent = self.absent_members();
+        absent.shuffle(&mut self.rng);
+
+        // The sorts are stable, so the last one has the highest priority.
+        if self.schedule.presumed_alive_first {
+            absent.sort_by_key(|member| !member.presumed_alive);
+        }
+        self.schedule.presumed_alive_first = !self.schedule.presumed_alive_first;
+
+        // Only a full node can provide the member table.
+        absent.sort_by_key(|member| self.is_worker(member.identity.node));
+
+        if absent.len() > MAX_DIRECT_PUSH_NODES {
+            absent.truncate(ANNOUNCES_IN_LARGE_CLUSTER);
+        }
+        absent
+    }
+
+    fn absent_members(&self) -> Vec<AbsentMember> {
+        if is_injected(Bug::NoReannounce) {
+            return Vec::new();
+        }
+
+        self.table
+            .iter()
+            .filter(|(_, info)| !info.is_live())
+            .map(|(node, info)| AbsentMember {
+                identity: Identity::new(node, info.addr, info.generation),
+                presumed_alive: info.presumed_alive,
+            })
+            .collect()
+    }
+
     fn start_push_pull(&mut self) {
-        let period = match self.now < self.schedule.startup_until {
-            true => PUSH_PULL_PERIOD_STARTUP,
-            false if self.can_probe_slowly() => PUSH_PULL_PERIOD_IDLE,
-            false => PUSH_PULL_PERIOD,
-        };
-        self.schedule.push_pull_at =
-            self.now + jittered(period * self.load.slowdown(), &mut self.rng);
+        let period = self.push_pull_period() * self.load.slowdown();
+        self.schedule.push_pull_at = self.now + jittered(period, &mut self.rng);
+
         // Also repair any difference between foca's list and the table that was missed.
         self.sync_table(None, None);
         self.take_over_stale_suspicions();
         self.ping_unresponsive_members();
+
         if let Some(node) = self.random_neighbor() {
             self.send_table_hashes(node);
             self.query_missing_members(node);
+        }
+    }
+
+    fn push_pull_period(&self) -> Duration {
+        if self.schedule.is_starting_up(self.now) {
+            PUSH_PULL_PERIOD_STARTUP
+        } else if self.can_probe_slowly() {
+            PUSH_PULL_PERIOD_IDLE
+        } else {
+            PUSH_PULL_PERIOD
         }
     }
 
@@ -206,14 +309,15 @@ impl Membership {
     /// was lost, the member would otherwise stay suspect forever.
     fn take_over_stale_suspicions(&mut self) {
         let max_age = STALE_SUSPICION_MULTIPLIER * self.timing().suspect_to_down;
-        let suspects = self
+        let stale: Vec<NodeId> = self
             .table
             .iter()
-            .filter(|(_, info)| info.liveness == Liveness::Suspect);
-        let stale = suspects
+            .filter(|(_, info)| info.liveness == Liveness::Suspect)
             .filter(|(_, info)| self.now.since(info.since) > max_age)
-            .map(|(node, _)| node);
-        let stale: Vec<NodeId> = stale.take(STALE_SUSPECTS_PER_TICK).collect();
+            .map(|(node, _)| node)
+            .take(STALE_SUSPECTS_PER_TICK)
+            .collect();
+
         for node in stale {
             self.mark_suspect(node);
         }
@@ -221,8 +325,13 @@ impl Membership {
 
     /// Sends the whole table to a member that became alive and contacted this node directly.
     pub(super) fn send_full_table(&mut self, node: NodeId) {
-        if !self.is_worker(self.me.node) && self.schedule.allow_full_sync(self.now) {
-            self.send_entries(node, self.shared_entries(), true);
+        // The member would not trust a worker's table.
+        if self.is_worker(self.me.node) {
+            return;
+        }
+
+        if self.full_sync_limiter.try_acquire(self.now) {
+            self.send_entries(node, self.shared_entries(), Reply::Requested);
         }
     }
 
@@ -236,10 +345,15 @@ impl Membership {
         let Some(info) = self.table.get(node) else {
             return;
         };
+
         // Report the newer generation as alive, so that a member which is running that generation
         // ignores the entry.
         let newer_entry = info.as_entry(node, MemberState::Alive);
-        self.send_entries(node, vec![newer_entry, self.own_entry()], false);
+        self.send_entries(
+            node,
+            vec![newer_entry, self.own_entry()],
+            Reply::NotRequested,
+        );
     }
 
     /// Announces this node's new address. A generation has only one address, so the node rejoins at
@@ -248,95 +362,87 @@ impl Membership {
         if !self.begin_input(now) {
             return;
         }
+
         self.me = Identity::new(self.me.node, addr, self.me.generation);
-        self.schedule.last_rejoin_at = None;
-        self.rejoin(
-            self.schedule
-                .pending_rejoin
-                .map_or(0, |(_, generation, _)| generation),
-            None,
-        );
+        self.rejoin_limiter.allow_next();
+        self.rejoin(self.rejoin_limiter.pending_generation(), None);
     }
 
     /// Restarts the protocol with at least `generation`, and always above the current generation.
+    /// `reported_by` is the member whose message made the rejoin necessary, if any.
     pub(super) fn rejoin(&mut self, generation: u64, reported_by: Option<NodeId>) {
         let generation = generation.max(self.me.generation.saturating_add(1));
         if generation > identity::MAX_GENERATION {
-            self.rejected += 1;
+            return self.reject();
+        }
+
+        let may_start = self
+            .rejoin_limiter
+            .start_or_delay(generation, reported_by, self.now);
+        if !may_start {
             return;
         }
-        if let Some(allowed_at) = self
-            .schedule
-            .last_rejoin_at
-            .map(|at| at + MIN_REJOIN_INTERVAL)
-            .filter(|allowed_at| *allowed_at > self.now)
-        {
-            let generation = self
-                .schedule
-                .pending_rejoin
-                .as_ref()
-                .map_or(generation, |(_, pending_generation, _)| {
-                    generation.max(*pending_generation)
-                });
-            self.schedule.pending_rejoin = Some((allowed_at, generation, reported_by));
-            return;
-        }
-        self.schedule.last_rejoin_at = Some(self.now);
-        self.schedule.pending_rejoin = None;
+
         self.me.generation = generation;
         self.outputs.push_back(Output::NewGeneration(generation));
 
-        let retained = self.members_to_retain();
-        self.suspicions.clear_suspicions();
-        self.table.clear_foca_state();
-        let seed = self
-            .seed
-            .wrapping_add(generation.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        self.swim = FocaAdapter::new(self.me.clone(), seed);
-        let effects = self.swim.apply(retained, false);
-        self.apply_effects(effects, SyncScope::All, None);
+        self.restart_foca();
         self.announce_rejoin(reported_by);
+    }
+
+    /// Replaces the foca instance with one for this node's current generation.
+    fn restart_foca(&mut self) {
+        let retained = self.members_to_retain();
+        self.suspicions.clear();
+        self.table.clear_foca_state();
+
+        let seed_offset = self.me.generation.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.swim = FocaAdapter::new(self.me.clone(), self.seed.wrapping_add(seed_offset));
+
+        let effects = self.swim.apply_without_gossip(retained);
+        self.apply_effects(effects, SyncScope::All, None);
     }
 
     /// Returns the members that a new foca instance starts with: live, away and removed members.
     fn members_to_retain(&self) -> Vec<FocaMember> {
-        let retained = self
-            .swim
-            .members()
-            .filter(|member| self.is_valid_peer(member.id().node));
-        let retained =
-            retained.filter_map(|member| match self.table.liveness(member.id().node)? {
+        let mut retained = Vec::new();
+        for member in self.swim.members() {
+            let node = member.id().node;
+            if !self.is_valid_peer(node) {
+                continue;
+            }
+
+            match self.table.liveness(node) {
                 // This node's suspicions are as unreliable as its list of down members.
-                Liveness::Alive | Liveness::Suspect => Some(FocaMember::new(
-                    member.id().clone(),
-                    member.incarnation(),
-                    foca::State::Alive,
-                )),
-                Liveness::Away => Some(FocaMember::down(member.id().clone())),
-                Liveness::Down => None,
-            });
+                Some(Liveness::Alive | Liveness::Suspect) => {
+                    retained.push(identity::with_state(member, foca::State::Alive));
+                }
+                Some(Liveness::Away) => retained.push(FocaMember::down(member.id().clone())),
+                Some(Liveness::Down) | None => {}
+            }
+        }
+
+        for node in &self.removed {
+            retained.push(FocaMember::down(Identity::tombstone(*node)));
+        }
         retained
-            .chain(
-                self.removed
-                    .iter()
-                    .map(|node| FocaMember::down(Identity::tombstone(*node))),
-            )
-            .collect()
     }
 
+    /// Spreads the new generation, and exchanges whole tables with one member.
     fn announce_rejoin(&mut self, reported_by: Option<NodeId>) {
         self.schedule.announce_now(self.now);
         if self.swim.active_count() == 0 {
             self.schedule.startup_until = self.now + STARTUP_PHASE;
         } else {
-            let effects = self.swim.gossip();
-            self.apply_effects(effects, SyncScope::NoMembers, None);
+            self.send_gossip();
         }
-        if let Some(node) = reported_by
-            .filter(|node| self.is_valid_peer(*node))
-            .or_else(|| self.random_neighbor())
-        {
-            self.send_entries(node, self.shared_entries(), true);
+
+        let partner = match reported_by {
+            Some(node) if self.is_valid_peer(node) => Some(node),
+            _ => self.random_neighbor(),
+        };
+        if let Some(node) = partner {
+            self.send_entries(node, self.shared_entries(), Reply::Requested);
         }
     }
 }

@@ -2,10 +2,9 @@
 //!
 //! Additional rules prevent a partitioned node from marking healthy members as down.
 //!
-//! - **Suspicion.** An unanswered probe, a late heartbeat or a broken connection triggers a direct
-//!   check and an indirect probe. The member is suspected if both fail. The suspect is notified
-//!   repeatedly over a stream. A few other members, the confirmers, check the suspect themselves
-//!   and report the result.
+//! - **Suspicion.** A member is suspected if a direct check and an indirect probe both fail (see
+//!   `checks`). The suspect is notified repeatedly over a stream. A few other members, the
+//!   confirmers, check the suspect themselves and report the result.
 //! - **Dynamic timeout.** An unconfirmed suspicion lasts three times as long as a fully confirmed
 //!   suspicion. In between, the timeout falls with the logarithm of the number of confirmations.
 //!   The timeout restarts if the suspect has sent a message since the suspicion began.
@@ -16,15 +15,10 @@
 //!   expired suspicions. When messages arrive again, the node resends each suspicion and allows
 //!   time for a refutation. If the suspicions of all members expire, or the isolation lasts too
 //!   long, the node marks all members as down together and rejoins.
-//! - **Verification.** A report that a member is down triggers a direct check first if the member
-//!   was seen recently or had no time to refute a suspicion, and always by its neighbors. The two
-//!   sides of a healed partition therefore do not mark live members as down.
-//! - **Local health.** A node probes more slowly if its probes fail while it receives nothing, or
-//!   if it has to refute suspicions.
 
 use super::identity::{self, Member as FocaMember};
 use super::timers::TimerEvent;
-use super::{Membership, Output, SyncScope};
+use super::{Membership, Output, Reply, SyncScope};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::time::MonoTime;
@@ -43,55 +37,67 @@ const UNRESOLVED_SUSPICION_MULTIPLIER: u32 = 2;
 const ISOLATION_PERIODS: u32 = 3;
 /// After being isolated for this long, a node concludes that it is partitioned from the cluster.
 const MAX_ISOLATION: Duration = Duration::from_secs(6);
-/// The upper limit of the local health score. The probe period is multiplied by the score plus one.
-const MAX_HEALTH_SCORE: u32 = 4;
 
-/// This node's open suspicions and checks, and its local health. All times are in detector time.
-#[derive(Debug, Default)]
-pub(super) struct SuspicionTable {
-    open: BTreeMap<NodeId, Suspicion>,
-    checks: BTreeMap<NodeId, Check>,
-    last_message_at: MonoTime,
-    /// Lifeguard's local health score. Zero is healthy.
-    health_score: u32,
-}
-
+/// This node's suspicion of one member. All times are in detector time.
 #[derive(Debug)]
 struct Suspicion {
     /// The suspected generation and incarnation. The suspicion ends when foca's entry changes.
     member: FocaMember,
+    /// When the suspicion began or was last restarted.
     since: MonoTime,
+    /// When the suspicion times out, unless load extends the timeout.
     expires_at: MonoTime,
+    /// The members that were requested to check the suspect.
     confirmers: BTreeSet<NodeId>,
+    /// The confirmers that could not reach the suspect either.
     confirmed: BTreeSet<NodeId>,
     /// The slowdown that the fastest reference round trip requires, or `None` until the first one.
     reference_slowdown: Option<u32>,
 }
 
-/// A direct liveness check in progress.
-#[derive(Debug)]
-pub(super) struct Check {
-    /// The member's state when the check started. A failed check does not apply to a newer
-    /// generation, or after the member has refuted with a newer incarnation.
-    member_at_start: FocaMember,
-    started_at: MonoTime,
-    responded: bool,
-    /// If true, a failed check raises a suspicion. An answer to an indirect probe clears the flag.
-    suspect_on_failure: bool,
-    /// True if another node reported the member as down. A failed check then marks the member as
-    /// down.
-    reported_down: bool,
-    /// The members that requested this check and receive its result.
-    requesters: BTreeSet<NodeId>,
+impl Suspicion {
+    /// Returns when the suspicion times out with its current confirmations, if a fully confirmed
+    /// suspicion lasts for `min_timeout`.
+    fn deadline(&self, min_timeout: Duration) -> MonoTime {
+        self.since + suspicion_timeout(min_timeout, self.confirmed.len(), self.confirmers.len())
+    }
+
+    /// Discards the evidence so far and starts a new timeout.
+    fn restart(&mut self, timeout: Duration, now: MonoTime) {
+        self.since = now;
+        self.expires_at = now + timeout;
+        self.confirmed.clear();
+        self.reference_slowdown = None;
+    }
 }
 
-impl SuspicionTable {
-    /// Creates an empty table for a healthy node.
-    pub fn new(now: MonoTime) -> Self {
-        Self {
-            last_message_at: now,
-            ..Self::default()
-        }
+/// Returns Lifeguard's suspicion timeout when `confirmed` of `requested` members have confirmed.
+fn suspicion_timeout(min_timeout: Duration, confirmed: usize, requested: usize) -> Duration {
+    if requested == 0 || confirmed >= requested {
+        return min_timeout;
+    }
+
+    let max_timeout = min_timeout * MAX_TIMEOUT_MULTIPLIER;
+    let share = (confirmed as f64 + 1.0).ln() / (requested as f64 + 1.0).ln();
+    max_timeout - (max_timeout - min_timeout).mul_f64(share)
+}
+
+/// The suspicions for which this node runs a timeout. A member can also be suspect without one,
+/// because of another node's gossip. All times are in detector time.
+#[derive(Debug, Default)]
+pub(super) struct Suspicions {
+    open: BTreeMap<NodeId, Suspicion>,
+}
+
+impl Suspicions {
+    /// Returns true if this node suspects no member.
+    pub fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Returns true if this node suspects `node`.
+    pub fn contains(&self, node: NodeId) -> bool {
+        self.open.contains_key(&node)
     }
 
     /// Returns when this node's suspicion of `node` times out, or `None` without a suspicion.
@@ -99,258 +105,115 @@ impl SuspicionTable {
         self.open.get(&node).map(|suspicion| suspicion.expires_at)
     }
 
+    /// Drops the suspicion of `node`.
+    pub fn cancel(&mut self, node: NodeId) {
+        self.open.remove(&node);
+    }
+
     /// Drops all suspicions. They are unreliable once this node has had to rejoin.
-    pub fn clear_suspicions(&mut self) {
+    pub fn clear(&mut self) {
         self.open.clear();
     }
 
-    /// Drops the suspicion and the check of `node`.
-    pub fn forget_member(&mut self, node: NodeId) {
-        self.open.remove(&node);
-        self.checks.remove(&node);
-    }
-
-    /// Returns true if `node` is being checked or is suspected by this node.
-    pub fn is_investigating(&self, node: NodeId) -> bool {
-        self.checks.contains_key(&node) || self.open.contains_key(&node)
-    }
-
-    /// Returns the number of checks in progress.
-    pub fn check_count(&self) -> usize {
-        self.checks.len()
-    }
-
-    /// Returns true if `node` is being checked and has not responded yet.
-    fn awaits_response(&self, node: NodeId) -> bool {
-        self.checks.get(&node).is_some_and(|check| !check.responded)
-    }
-
-    /// Returns true if there are no checks or suspicions and the local health score is zero.
-    pub fn is_idle(&self) -> bool {
-        self.checks.is_empty() && self.open.is_empty() && self.health_score == 0
-    }
-
-    /// Returns the factor by which this node slows its probes.
-    pub fn local_health_multiplier(&self) -> u32 {
-        1 + self.health_score
-    }
-
-    /// Records that `node` answered an indirect probe, so it is unreachable only from this node.
-    pub fn record_indirect_answer(&mut self, node: NodeId) {
-        if let Some(check) = self.checks.get_mut(&node) {
-            check.suspect_on_failure = false;
-        }
-    }
-
-    /// Records the answer to a probe that was sent at `sent_at` and that requires `slowdown`.
+    /// Records the answer to a probe that was sent at `sent_at` and that requires `slowdown`. It is
+    /// a reference round trip for every suspicion that had begun by then.
     pub fn record_answer(&mut self, sent_at: MonoTime, slowdown: u32) {
-        self.health_score = self.health_score.saturating_sub(1);
-        for suspicion in self
-            .open
-            .values_mut()
-            .filter(|suspicion| suspicion.since <= sent_at)
-        {
-            suspicion.reference_slowdown =
-                Some(slowdown.min(suspicion.reference_slowdown.unwrap_or(slowdown)));
+        for suspicion in self.open.values_mut() {
+            if suspicion.since <= sent_at {
+                let fastest_so_far = suspicion.reference_slowdown.unwrap_or(slowdown);
+                suspicion.reference_slowdown = Some(fastest_so_far.min(slowdown));
+            }
         }
     }
 
-    fn raise_health_score(&mut self) {
-        self.health_score = (self.health_score + 1).min(MAX_HEALTH_SCORE);
+    fn nodes(&self) -> Vec<NodeId> {
+        self.open.keys().copied().collect()
+    }
+
+    fn is_expired(&self, node: NodeId, now: MonoTime) -> bool {
+        self.expires_at(node).is_some_and(|at| at <= now)
+    }
+
+    /// Makes all suspicions begin at `now` and last for at least `min_timeout`. Returns the
+    /// suspects with their deadlines.
+    fn extend_all(&mut self, min_timeout: Duration, now: MonoTime) -> Vec<(NodeId, MonoTime)> {
+        let mut deadlines = Vec::new();
+        for (node, suspicion) in &mut self.open {
+            suspicion.since = now;
+            suspicion.expires_at = suspicion.expires_at.max(now + min_timeout);
+            deadlines.push((*node, suspicion.expires_at));
+        }
+        deadlines
+    }
+
+    /// Records that `confirmer` could not reach `node` either. Returns the new deadline of the
+    /// suspicion if it has become earlier.
+    fn confirm(
+        &mut self,
+        node: NodeId,
+        confirmer: NodeId,
+        min_timeout: Duration,
+    ) -> Option<MonoTime> {
+        let suspicion = self.open.get_mut(&node)?;
+        if !suspicion.confirmers.contains(&confirmer) {
+            return None;
+        }
+        suspicion.confirmed.insert(confirmer);
+
+        let deadline = suspicion.deadline(min_timeout);
+        if deadline >= suspicion.expires_at {
+            return None;
+        }
+
+        suspicion.expires_at = deadline;
+        Some(deadline)
     }
 }
 
-/// Returns Lifeguard's suspicion timeout when `confirmed` of `requested` members have confirmed.
-fn suspicion_timeout(min_timeout: Duration, confirmed: usize, requested: usize) -> Duration {
-    let max_timeout = min_timeout * MAX_TIMEOUT_MULTIPLIER;
-    if requested == 0 || confirmed >= requested {
-        return min_timeout;
-    }
-    let share = (confirmed as f64 + 1.0).ln() / (requested as f64 + 1.0).ln();
-    max_timeout - (max_timeout - min_timeout).mul_f64(share)
-}
-
-// Received messages, isolation and local health.
+// Received messages and isolation.
 impl Membership {
     /// Records a direct message from `node`.
     pub(super) fn on_direct_message(&mut self, node: NodeId) {
-        let now = self.timers.detector_time(self.now);
-        if self.table.record_message(node, now) {
+        let now = self.detector_now();
+
+        let was_unresponsive = self.table.record_message(node, now);
+        if was_unresponsive {
             self.outputs.push_back(Output::ReachabilityChanged(node));
         }
+
+        // Any message counts as the answer to a probe or a check.
         self.timers.cancel(TimerEvent::ProbeTimeout(node));
-        if let Some(check) = self.suspicions.checks.get_mut(&node) {
-            check.responded = true;
-        }
-        let silence = now.since(self.suspicions.last_message_at);
-        self.suspicions.last_message_at = now;
-        if silence > self.isolation_threshold() {
+        self.checks.record_response(node);
+
+        let was_isolated = self.is_isolated();
+        self.local_health.record_message(now);
+        if was_isolated {
             self.resend_suspicions();
         }
     }
 
-    fn isolation_threshold(&self) -> Duration {
-        self.timing().probe_period * ISOLATION_PERIODS
-    }
-
+    /// Returns true if this node has received no message from any member for several probe periods.
     pub(super) fn is_isolated(&self) -> bool {
-        self.timers
-            .detector_time(self.now)
-            .since(self.suspicions.last_message_at)
-            > self.isolation_threshold()
+        let silence = self.local_health.silence(self.detector_now());
+        silence > self.timing().probe_period * ISOLATION_PERIODS
     }
 
     /// Resends and extends all suspicions after isolation ends. The earlier notifications were
     /// probably lost, so the suspects could not refute them.
     fn resend_suspicions(&mut self) {
-        let now = self.timers.detector_time(self.now);
-        let min_timeout = self.config.suspect_to_down;
-        let mut extended = Vec::new();
-        for (node, suspicion) in &mut self.suspicions.open {
-            suspicion.since = now;
-            suspicion.expires_at = suspicion.expires_at.max(now + min_timeout);
-            extended.push((*node, suspicion.expires_at));
-        }
-        for (node, expires_at) in extended {
-            self.timers.schedule(
-                TimerEvent::SuspicionTimeout(node),
-                expires_at.since(now),
-                self.now,
-            );
-            self.send_member_its_entry(node, true);
+        let now = self.detector_now();
+        let deadlines = self.suspicions.extend_all(self.config.suspect_to_down, now);
+
+        for (node, deadline) in deadlines {
+            self.schedule_suspicion_timeout(node, deadline.since(now));
+            self.send_member_its_entry(node, Reply::Requested);
             self.request_confirmations(node);
         }
     }
-
-    /// Handles the checks and suspicions whose timers have fired, but whose timeouts the load has
-    /// extended. They have no further timers, because the load may rise or fall at any time.
-    pub(super) fn handle_extended_timeouts(&mut self) {
-        Vec::from_iter(self.suspicions.checks.keys().copied())
-            .into_iter()
-            .for_each(|node| self.finish_check(node));
-        for node in Vec::from_iter(self.suspicions.open.keys().copied()) {
-            self.handle_suspicion_timeout(node);
-        }
-    }
-
-    /// Raises the local health score, because another member suspects this node.
-    pub(super) fn on_self_suspected(&mut self) {
-        self.suspicions.raise_health_score();
-    }
 }
 
-// Direct checks.
+// Suspicions that any node has raised.
 impl Membership {
-    /// Reports that a connection to `node` broke. The member is suspected unless it responds within
-    /// two round-trip times.
-    pub fn hint_unreachable(&mut self, node: NodeId, now: MonoTime) {
-        if !self.begin_input(now) || self.table.liveness(node) != Some(Liveness::Alive) {
-            return;
-        }
-        self.check_and_suspect(node);
-    }
-
-    /// Checks `node` and probes it indirectly. Raises a suspicion if both fail. Does nothing if a
-    /// check is already in progress.
-    pub(super) fn check_and_suspect(&mut self, node: NodeId) {
-        if self.is_live(node)
-            && !self.suspicions.checks.contains_key(&node)
-            && let Some(check) = self.start_check(node)
-        {
-            check.suspect_on_failure = true;
-            let target = check.member_at_start.id().clone();
-            self.probe_indirectly(&target);
-        }
-    }
-
-    /// Starts a direct check of `node` unless one is in progress. Returns `None` if foca has no
-    /// entry for the member.
-    pub(super) fn start_check(&mut self, node: NodeId) -> Option<&mut Check> {
-        if !self.suspicions.checks.contains_key(&node) {
-            let member_at_start = self.swim.find(node)?.clone();
-            self.timers.schedule(
-                TimerEvent::CheckTimeout(node),
-                2 * self.config.probe_rtt,
-                self.now,
-            );
-            self.send_member_its_entry(node, true);
-            let effects = self.swim.announce(member_at_start.id().clone());
-            self.apply_effects(effects, SyncScope::NoMembers, None);
-            let check = Check {
-                member_at_start,
-                started_at: self.timers.detector_time(self.now),
-                responded: false,
-                suspect_on_failure: false,
-                reported_down: false,
-                requesters: BTreeSet::new(),
-            };
-            self.suspicions.checks.insert(node, check);
-            self.schedule_probe();
-        }
-        self.suspicions.checks.get_mut(&node)
-    }
-
-    /// Ends the direct check of `node` if it has timed out. If the check failed, marks the member as
-    /// unresponsive, and possibly as suspect or down. Sends the result to the requesters.
-    pub(super) fn finish_check(&mut self, node: NodeId) {
-        let (now, timeout) = (
-            self.timers.detector_time(self.now),
-            2 * self.timing().probe_rtt,
-        );
-        let is_over = |_: &NodeId, check: &mut Check| now.since(check.started_at) >= timeout;
-        let Some((_, check)) = self
-            .suspicions
-            .checks
-            .extract_if(node..=node, is_over)
-            .next()
-        else {
-            return;
-        };
-        let member = self
-            .swim
-            .find(node)
-            .filter(|member| !check.responded && member.id() == check.member_at_start.id());
-        let (is_unresponsive, is_unrefuted) = (
-            member.is_some(),
-            member.is_some_and(|m| m.incarnation() == check.member_at_start.incarnation()),
-        );
-        if is_unresponsive && self.table.mark_unresponsive(node) {
-            self.outputs.push_back(Output::ReachabilityChanged(node));
-        }
-        let is_live = self
-            .table
-            .liveness(node)
-            .is_some_and(|liveness| liveness < Liveness::Away);
-        if is_unrefuted && check.reported_down && is_live && !self.is_isolated() {
-            self.mark_down(node);
-        } else if is_unrefuted && check.suspect_on_failure {
-            if self.suspicions.last_message_at <= check.started_at {
-                self.suspicions.raise_health_score();
-            }
-            self.mark_suspect(node);
-        }
-        if let Some(entry) = self.swim.find(node).map(identity::to_entry) {
-            for requester in check.requesters {
-                self.send_entries(requester, vec![entry.clone()], false);
-            }
-        }
-    }
-
-    /// Handles a request to confirm a suspicion: checks `suspect` and sends the result to
-    /// `requester`.
-    pub(super) fn handle_confirm_request(&mut self, requester: NodeId, suspect: NodeId) {
-        if self
-            .table
-            .liveness(suspect)
-            .is_some_and(|liveness| liveness < Liveness::Away)
-            && let Some(check) = self.start_check(suspect)
-        {
-            check.requesters.insert(requester);
-        } else if let Some(entry) = self.swim.find(suspect).map(identity::to_entry) {
-            self.send_entries(requester, vec![entry], false);
-        }
-    }
-
     /// Reacts to a member becoming suspect: schedules [`TimerEvent::UnresolvedSuspicionTimeout`],
     /// and checks the member if it is a neighbor.
     pub(super) fn on_member_suspected(&mut self, node: NodeId) {
@@ -359,6 +222,7 @@ impl Membership {
             self.unresolved_suspicion_timeout(),
             self.now,
         );
+
         if self.is_neighbor(node) {
             self.start_check(node);
         }
@@ -369,189 +233,93 @@ impl Membership {
     /// Either the suspicion has not timed out yet, or the gossip that resolved the suspicion did
     /// not reach this node. Gossip can miss nodes, and the regular push-pull is infrequent.
     pub(super) fn handle_unresolved_suspicion(&mut self, node: NodeId) {
-        if self.table.liveness(node) == Some(Liveness::Suspect)
-            && self.suspicions.expires_at(node).is_none()
-        {
-            self.schedule.push_pull_now(self.now);
-            self.timers.schedule(
-                TimerEvent::UnresolvedSuspicionTimeout(node),
-                self.timing().probe_period,
-                self.now,
-            );
+        if self.table.liveness(node) != Some(Liveness::Suspect) {
+            return;
         }
+        // This node's own timeout resolves the suspicion.
+        if self.suspicions.contains(node) {
+            return;
+        }
+
+        self.schedule.push_pull_now(self.now);
+        self.timers.schedule(
+            TimerEvent::UnresolvedSuspicionTimeout(node),
+            self.timing().probe_period,
+            self.now,
+        );
     }
 
+    /// Returns the time after which a suspicion should have been resolved.
     pub(super) fn unresolved_suspicion_timeout(&self) -> Duration {
         UNRESOLVED_SUSPICION_MULTIPLIER * self.timing().suspect_to_down
     }
-
-    /// Returns true if a gossiped report that this generation of `node` is down can be accepted.
-    /// Otherwise starts a direct check.
-    pub(super) fn accept_down_report(&mut self, node: NodeId, generation: u64) -> bool {
-        let Some(info) = self.table.get(node) else {
-            return true;
-        };
-        if info.liveness >= Liveness::Away || info.generation != generation || info.unresponsive {
-            return true;
-        }
-        let (last_seen, recent_window) = (
-            info.last_seen,
-            self.timing().probe_period + self.timing().suspect_to_down,
-        );
-        let seen_recently = last_seen.is_some_and(|at| {
-            self.timers.detector_time(self.now).since(at) + self.timing().probe_rtt < recent_window
-        });
-        // A crashed member is suspect for a while first. Any other report may be an old one from the
-        // other side of a partition.
-        let could_refute = info.liveness == Liveness::Suspect
-            && self.now.since(info.since) >= self.timing().suspect_to_down / 2;
-        if could_refute && !seen_recently && !self.is_neighbor(node) {
-            return true;
-        }
-        match self.start_check(node) {
-            Some(check) => {
-                check.reported_down = true;
-                false
-            }
-            None => true,
-        }
-    }
-
-    /// Handles a live member that another node's table lists as down. The entry may be old, so this
-    /// node first checks a neighbor, and suspects any other member.
-    pub(super) fn verify_down_entry(&mut self, node: NodeId) {
-        if !self.is_neighbor(node) {
-            self.mark_suspect(node);
-        } else if self.table.get(node).is_some_and(|info| info.unresponsive) {
-            self.mark_down(node);
-        } else if let Some(check) = self.start_check(node) {
-            check.reported_down = true;
-        }
-    }
-
-    /// Returns true if another down entry for `node` would change nothing. The member is already
-    /// suspect, and will either refute or time out.
-    pub(super) fn is_down_entry_redundant(&self, node: NodeId) -> bool {
-        !self.is_neighbor(node) && self.table.liveness(node) == Some(Liveness::Suspect)
-    }
-
-    /// Marks a member as down and gossips the change.
-    fn mark_down(&mut self, node: NodeId) {
-        let down = self
-            .swim
-            .find(node)
-            .map(|m| FocaMember::new(m.id().clone(), m.incarnation(), foca::State::Down));
-        let effects = self.swim.apply(down.into_iter().collect(), true);
-        self.apply_effects(effects, SyncScope::Members(vec![node]), None);
-    }
 }
 
-// Suspicions.
+// This node's own suspicions.
 impl Membership {
-    /// Marks a live member as suspect, starts the timeout of the suspicion, and notifies the suspect
-    /// and the confirmers.
+    /// Marks a live member as suspect, starts the timeout of the suspicion, and notifies the
+    /// suspect and the confirmers.
     pub(super) fn mark_suspect(&mut self, node: NodeId) {
-        let Some(member) = self
-            .swim
-            .find(node)
-            .filter(|member| member.state() != foca::State::Down)
-        else {
+        let Some(member) = self.swim.find(node) else {
             return;
         };
-        let suspect = FocaMember::new(
-            member.id().clone(),
-            member.incarnation(),
-            foca::State::Suspect,
-        );
-        let effects = self.swim.apply(vec![suspect.clone()], true);
-        self.apply_effects(effects, SyncScope::Members(vec![node]), None);
-        if self
-            .suspicions
-            .open
-            .get(&node)
-            .is_some_and(|suspicion| suspicion.member == suspect)
-        {
+        if member.state() == foca::State::Down {
             return;
         }
-        // A member that has not yet responded to a check by this node is not used as a confirmer.
-        let can_confirm = |n: &NodeId| {
-            *n != node
-                && self.table.liveness(*n) == Some(Liveness::Alive)
-                && !self.suspicions.awaits_response(*n)
-        };
-        let others = self.full_neighbors().into_iter().filter(can_confirm);
-        let confirmers: BTreeSet<NodeId> = others
-            .sample(&mut self.rng, CONFIRMERS)
-            .into_iter()
-            .collect();
-        let now = self.timers.detector_time(self.now);
-        let wait = suspicion_timeout(self.config.suspect_to_down, 0, confirmers.len());
+
+        let suspect = identity::with_state(member, foca::State::Suspect);
+        let effects = self.swim.apply_and_gossip(vec![suspect.clone()]);
+        self.apply_effects(effects, SyncScope::Members(vec![node]), None);
+
+        // An open suspicion of the same incarnation keeps its timeout and its confirmations.
+        let existing = self.suspicions.open.get(&node);
+        if existing.is_some_and(|suspicion| suspicion.member == suspect) {
+            return;
+        }
+
+        let confirmers = self.select_confirmers(node);
+        let now = self.detector_now();
+        let timeout = suspicion_timeout(self.config.suspect_to_down, 0, confirmers.len());
         let suspicion = Suspicion {
             member: suspect,
             since: now,
-            expires_at: now + wait,
+            expires_at: now + timeout,
             confirmers,
             confirmed: BTreeSet::new(),
             reference_slowdown: None,
         };
         self.suspicions.open.insert(node, suspicion);
+
         self.schedule_probe();
-        self.timers
-            .schedule(TimerEvent::SuspicionTimeout(node), wait, self.now);
-        self.timers.schedule(
-            TimerEvent::RenotifySuspect(node),
-            self.timing().probe_period,
-            self.now,
-        );
-        self.send_member_its_entry(node, true);
+        self.schedule_suspicion_timeout(node, timeout);
+        self.notify_suspect(node);
         self.request_confirmations(node);
     }
 
-    fn request_confirmations(&mut self, node: NodeId) {
-        let Some(entry) = self.swim.find(node).map(identity::to_entry) else {
-            return;
-        };
-        let Some(suspicion) = self.suspicions.open.get(&node) else {
-            return;
-        };
-        let unconfirmed: Vec<NodeId> = suspicion
-            .confirmers
-            .difference(&suspicion.confirmed)
-            .copied()
-            .collect();
-        for confirmer in unconfirmed {
-            self.send_probe(confirmer);
-            self.send_entries(confirmer, vec![entry.clone()], true);
-        }
+    /// Selects the confirmers at random among the neighbors that are full nodes. Skips neighbors
+    /// that may have failed themselves.
+    fn select_confirmers(&mut self, suspect: NodeId) -> BTreeSet<NodeId> {
+        let candidates = self
+            .full_neighbors()
+            .into_iter()
+            .filter(|node| *node != suspect)
+            .filter(|node| self.table.liveness(*node) == Some(Liveness::Alive))
+            .filter(|node| !self.checks.awaits_response(*node));
+
+        BTreeSet::from_iter(candidates.sample(&mut self.rng, CONFIRMERS))
     }
 
-    /// Records that `confirmer` could not reach `node` either, which shortens the timeout.
-    pub(super) fn record_confirmation(&mut self, node: NodeId, confirmer: NodeId) {
-        let now = self.timers.detector_time(self.now);
-        let min_timeout = self.config.suspect_to_down;
-        let Some(suspicion) = self
-            .suspicions
-            .open
-            .get_mut(&node)
-            .filter(|suspicion| suspicion.confirmers.contains(&confirmer))
-        else {
-            return;
-        };
-        suspicion.confirmed.insert(confirmer);
-        let expires_at = suspicion.since
-            + suspicion_timeout(
-                min_timeout,
-                suspicion.confirmed.len(),
-                suspicion.confirmers.len(),
-            );
-        if expires_at < suspicion.expires_at {
-            suspicion.expires_at = expires_at;
-            self.timers.schedule(
-                TimerEvent::SuspicionTimeout(node),
-                expires_at.since(now),
-                self.now,
-            );
-        }
+    fn schedule_suspicion_timeout(&mut self, node: NodeId, after: Duration) {
+        self.timers
+            .schedule(TimerEvent::SuspicionTimeout(node), after, self.now);
+    }
+
+    /// Notifies the suspect, so that it can refute, and schedules the next notification.
+    fn notify_suspect(&mut self, node: NodeId) {
+        let period = self.timing().probe_period;
+        self.timers
+            .schedule(TimerEvent::RenotifySuspect(node), period, self.now);
+        self.send_member_its_entry(node, Reply::Requested);
     }
 
     /// Notifies the suspect again, once per probe period until the suspicion ends.
@@ -559,117 +327,160 @@ impl Membership {
         let Some(suspicion) = self.suspicions.open.get(&node) else {
             return;
         };
-        if self.swim.find(node) != Some(&suspicion.member) {
-            self.suspicions.open.remove(&node);
-            return;
-        }
-        self.timers.schedule(
-            TimerEvent::RenotifySuspect(node),
-            self.timing().probe_period,
-            self.now,
-        );
-        self.send_member_its_entry(node, true);
-    }
 
-    /// Marks the suspect as down, unless the suspect has sent a message since the suspicion began
-    /// or this node is isolated.
-    pub(super) fn handle_suspicion_timeout(&mut self, node: NodeId) {
-        let now = self.timers.detector_time(self.now);
-        let Some(suspicion) = self
-            .suspicions
-            .open
-            .get_mut(&node)
-            .filter(|suspicion| suspicion.expires_at <= now)
-        else {
-            return;
-        };
-        if self.swim.find(node) != Some(&suspicion.member) {
-            self.suspicions.open.remove(&node);
-            return;
-        }
-        if self
-            .table
-            .get(node)
-            .and_then(|info| info.last_seen)
-            .is_some_and(|at| at > suspicion.since)
-        {
-            suspicion.since = now;
-            suspicion.expires_at = now + self.config.suspect_to_down;
-            suspicion.confirmed.clear();
-            suspicion.reference_slowdown = None;
-            self.timers.schedule(
-                TimerEvent::SuspicionTimeout(node),
-                self.config.suspect_to_down,
-                self.now,
-            );
-            self.request_confirmations(node);
-            return;
-        }
-        let reference_slowdown = suspicion.reference_slowdown;
-        let slowdown = self
-            .load
-            .slowdown_of(node)
-            .max(reference_slowdown.unwrap_or(1));
-        let min_timeout = self.config.suspect_to_down * slowdown;
-        let timeout = suspicion_timeout(
-            min_timeout,
-            suspicion.confirmed.len(),
-            suspicion.confirmers.len(),
-        );
-        if slowdown > 1 && now < suspicion.since + timeout {
-            return;
-        }
-        if !self.is_isolated() {
-            if reference_slowdown.is_some() {
-                self.expire_suspicion(node);
-            }
-        } else if self.all_suspicions_expired(now) {
-            let all: Vec<NodeId> = self.suspicions.open.keys().copied().collect();
-            all.into_iter().for_each(|node| self.expire_suspicion(node));
-        } else if now.since(self.suspicions.last_message_at) > MAX_ISOLATION * self.load.slowdown()
-        {
-            self.mark_all_down();
+        if self.is_resolved(suspicion) {
+            self.suspicions.cancel(node);
         } else {
-            self.timers.schedule_within(
-                TimerEvent::SuspicionTimeout(node),
-                self.timing().probe_period,
-                self.now,
-            );
+            self.notify_suspect(node);
         }
     }
 
-    fn all_suspicions_expired(&self, now: MonoTime) -> bool {
-        let is_expired = |node| {
-            self.suspicions
-                .open
-                .get(&node)
-                .is_some_and(|suspicion| suspicion.expires_at <= now)
-        };
-        self.swim
-            .active()
-            .all(|member| is_expired(member.id().node))
+    /// Returns true if foca's entry for the suspect has changed, for example by a refutation.
+    fn is_resolved(&self, suspicion: &Suspicion) -> bool {
+        self.swim.find(suspicion.member.id().node) != Some(&suspicion.member)
     }
 
+    /// Requests a check of `node` from each confirmer that has not confirmed yet.
+    fn request_confirmations(&mut self, node: NodeId) {
+        let Some(entry) = self.swim.find(node).map(identity::to_entry) else {
+            return;
+        };
+        let Some(suspicion) = self.suspicions.open.get(&node) else {
+            return;
+        };
+
+        let unconfirmed: Vec<NodeId> = suspicion
+            .confirmers
+            .difference(&suspicion.confirmed)
+            .copied()
+            .collect();
+        for confirmer in unconfirmed {
+            // The answer to this probe is a reference round trip.
+            self.send_probe(confirmer);
+            self.send_entries(confirmer, vec![entry.clone()], Reply::Requested);
+        }
+    }
+
+    /// Records that `confirmer` could not reach `node` either, which shortens the timeout.
+    pub(super) fn record_confirmation(&mut self, node: NodeId, confirmer: NodeId) {
+        let min_timeout = self.config.suspect_to_down;
+        if let Some(deadline) = self.suspicions.confirm(node, confirmer, min_timeout) {
+            self.schedule_suspicion_timeout(node, deadline.since(self.detector_now()));
+        }
+    }
+
+    /// Handles the checks and suspicions whose timers have fired, but whose timeouts the load has
+    /// extended. They have no further timers, because the load may rise or fall at any time.
+    pub(super) fn handle_extended_timeouts(&mut self) {
+        for node in self.checks.nodes() {
+            self.finish_check(node);
+        }
+        for node in self.suspicions.nodes() {
+            self.handle_suspicion_timeout(node);
+        }
+    }
+
+    /// Marks the suspect as down if the suspicion has timed out, unless the suspect has sent a
+    /// message since the suspicion began or this node is isolated.
+    pub(super) fn handle_suspicion_timeout(&mut self, node: NodeId) {
+        let now = self.detector_now();
+        let Some(suspicion) = self.suspicions.open.get(&node) else {
+            return;
+        };
+        if now < suspicion.expires_at {
+            return;
+        }
+
+        if self.is_resolved(suspicion) {
+            self.suspicions.cancel(node);
+            return;
+        }
+
+        // The suspect is running, although its refutation has not arrived.
+        let last_seen = self.table.get(node).and_then(|info| info.last_seen);
+        if last_seen.is_some_and(|at| at > suspicion.since) {
+            self.restart_suspicion(node);
+            return;
+        }
+
+        // Load extends the timeout. `handle_extended_timeouts` tries again at the next probe.
+        let reference_slowdown = suspicion.reference_slowdown.unwrap_or(1);
+        let slowdown = self.load.slowdown_of(node).max(reference_slowdown);
+        if slowdown > 1 && now < suspicion.deadline(self.config.suspect_to_down * slowdown) {
+            return;
+        }
+
+        let has_reference_round_trip = suspicion.reference_slowdown.is_some();
+        if self.is_isolated() {
+            self.handle_timeout_while_isolated(node);
+        } else if has_reference_round_trip {
+            self.expire_suspicion(node);
+        }
+    }
+
+    /// Starts a new timeout for `node`, and requests all confirmations again.
+    fn restart_suspicion(&mut self, node: NodeId) {
+        let now = self.detector_now();
+        let timeout = self.config.suspect_to_down;
+        if let Some(suspicion) = self.suspicions.open.get_mut(&node) {
+            suspicion.restart(timeout, now);
+        }
+
+        self.schedule_suspicion_timeout(node, timeout);
+        self.request_confirmations(node);
+    }
+
+    /// Defers the expired suspicion of `node`, or marks all members as down together. An isolated
+    /// node cannot distinguish the failure of one member from its own partition.
+    fn handle_timeout_while_isolated(&mut self, node: NodeId) {
+        let now = self.detector_now();
+
+        let all_members_expired = self
+            .swim
+            .active()
+            .all(|member| self.suspicions.is_expired(member.id().node, now));
+        if all_members_expired {
+            for suspect in self.suspicions.nodes() {
+                self.expire_suspicion(suspect);
+            }
+            return;
+        }
+
+        if self.local_health.silence(now) > MAX_ISOLATION * self.load.slowdown() {
+            self.mark_all_down();
+            return;
+        }
+
+        let retry_after = self.timing().probe_period;
+        self.timers
+            .schedule_within(TimerEvent::SuspicionTimeout(node), retry_after, self.now);
+    }
+
+    /// Ends the suspicion of `node`, and marks the member as down unless it has refuted.
     fn expire_suspicion(&mut self, node: NodeId) {
         let Some(suspicion) = self.suspicions.open.remove(&node) else {
             return;
         };
-        if self.swim.find(node) == Some(&suspicion.member) {
-            self.mark_down(node);
-            // A member that is running rejoins when it receives this entry.
-            self.send_member_its_entry(node, false);
+        if self.is_resolved(&suspicion) {
+            return;
         }
+
+        self.mark_down(node);
+
+        // A member that is running rejoins when it receives this entry.
+        self.send_member_its_entry(node, Reply::NotRequested);
     }
 
     /// Marks all members as down after a long isolation. foca then reports that it is idle, which
     /// triggers a rejoin.
     fn mark_all_down(&mut self) {
-        let down_updates = self
+        let updates = self
             .swim
             .active()
-            .map(|m| FocaMember::new(m.id().clone(), m.incarnation(), foca::State::Down));
-        let down_updates = down_updates.collect();
-        let effects = self.swim.apply(down_updates, false);
+            .map(|member| identity::with_state(member, foca::State::Down))
+            .collect();
+
+        let effects = self.swim.apply_without_gossip(updates);
         self.apply_effects(effects, SyncScope::All, None);
     }
 }

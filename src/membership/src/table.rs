@@ -30,12 +30,35 @@ pub(super) struct MemberInfo {
     pub last_seen: Option<MonoTime>,
     /// True if the member failed a direct check and has sent nothing since.
     pub unresponsive: bool,
-    /// The incarnation and state that foca has for this generation, if any.
-    foca_state: Option<(u16, MemberState)>,
+    /// What foca has for this generation, if anything.
+    foca_state: Option<FocaState>,
+    /// When the grace period ends, if the member is away.
     away_until: Option<MonoTime>,
 }
 
+/// A copy of the changing parts of foca's entry for a member.
+#[derive(Debug, Clone, Copy)]
+struct FocaState {
+    incarnation: u16,
+    state: MemberState,
+}
+
 impl MemberInfo {
+    /// Returns true if the member is alive or suspect.
+    pub fn is_live(&self) -> bool {
+        is_live(self.liveness)
+    }
+
+    /// Returns the caller's view of the member.
+    pub fn as_member(&self, node: NodeId) -> crate::Member {
+        crate::Member {
+            node,
+            addr: self.addr,
+            liveness: self.liveness,
+            since: self.since,
+        }
+    }
+
     /// Returns an entry to send to other nodes. Its incarnation is zero, because only foca tracks
     /// incarnations.
     pub fn as_entry(&self, node: NodeId, state: MemberState) -> MemberEntry {
@@ -64,6 +87,7 @@ pub(super) struct LivenessChange {
 #[derive(Debug, Default)]
 pub(super) struct MemberTable {
     members: BTreeMap<NodeId, MemberInfo>,
+    /// The members that are away, in the order in which their grace periods end.
     away: BTreeSet<(MonoTime, NodeId)>,
     live_count: usize,
     /// The members added or removed since the last call to `take_added_or_removed`.
@@ -105,36 +129,71 @@ impl MemberTable {
         self.members.get(&node).map(|info| info.liveness)
     }
 
+    /// Returns the members that have this liveness, in order of id.
+    pub fn nodes_with(&self, liveness: Liveness) -> impl Iterator<Item = NodeId> {
+        self.iter()
+            .filter(move |(_, info)| info.liveness == liveness)
+            .map(|(node, _)| node)
+    }
+
+    /// Returns true if `node` is alive or suspect.
+    pub fn is_live(&self, node: NodeId) -> bool {
+        self.get(node).is_some_and(MemberInfo::is_live)
+    }
+
+    /// Returns true if `generation` is the latest known generation of `node`, and it is alive.
+    pub fn is_alive_in(&self, node: NodeId, generation: u64) -> bool {
+        self.get(node)
+            .is_some_and(|info| info.liveness == Liveness::Alive && info.generation == generation)
+    }
+
+    /// Returns true if a generation of `node` above `generation` is known.
+    pub fn has_newer_generation(&self, node: NodeId, generation: u64) -> bool {
+        self.get(node)
+            .is_some_and(|info| info.generation > generation)
+    }
+
+    /// Returns the latest known generation of `node` with its address.
+    pub fn identity(&self, node: NodeId) -> Option<Identity> {
+        let info = self.get(node)?;
+        Some(Identity::new(node, info.addr, info.generation))
+    }
+
     /// Adds a member as a recipient of announcements. The member counts as down until it is seen.
-    /// Returns false if the table is full.
+    /// A known member that is not live only takes over a newer generation. Returns false if the
+    /// table is full.
     pub fn add_candidate(
         &mut self,
         identity: &Identity,
         presumed_alive: bool,
         now: MonoTime,
     ) -> bool {
-        if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&identity.node) {
+        if let Some(info) = self.members.get_mut(&identity.node) {
+            if identity.generation > info.generation && !info.is_live() {
+                info.addr = identity.addr;
+                info.generation = identity.generation;
+                info.foca_state = None;
+            }
+            return true;
+        }
+
+        if self.members.len() >= MAX_MEMBERS {
             return false;
         }
-        let added = &mut self.added_or_removed;
-        let info = self.members.entry(identity.node).or_insert_with(|| {
-            added.insert(identity.node);
-            MemberInfo {
-                addr: identity.addr,
-                generation: identity.generation,
-                liveness: Liveness::Down,
-                since: now,
-                presumed_alive,
-                last_seen: None,
-                unresponsive: false,
-                foca_state: None,
-                away_until: None,
-            }
-        });
-        if identity.generation > info.generation && !is_live(info.liveness) {
-            (info.addr, info.generation, info.foca_state) =
-                (identity.addr, identity.generation, None);
-        }
+
+        let info = MemberInfo {
+            addr: identity.addr,
+            generation: identity.generation,
+            liveness: Liveness::Down,
+            since: now,
+            presumed_alive,
+            last_seen: None,
+            unresponsive: false,
+            foca_state: None,
+            away_until: None,
+        };
+        self.members.insert(identity.node, info);
+        self.added_or_removed.insert(identity.node);
         true
     }
 
@@ -144,19 +203,24 @@ impl MemberTable {
         let Some(info) = self.members.get(&entry.node) else {
             return false;
         };
-        info.generation == entry.generation
-            && info.addr == entry.addr
-            && info.foca_state.is_some_and(|(incarnation, state)| {
-                state == entry.state
-                    && (incarnation == entry.incarnation || state == MemberState::Down)
-            })
+        let Some(known) = info.foca_state else {
+            return false;
+        };
+
+        let is_same_identity = info.generation == entry.generation && info.addr == entry.addr;
+        if !is_same_identity || known.state != entry.state {
+            return false;
+        }
+
+        // Down is final for a generation, so its incarnation does not matter.
+        known.state == MemberState::Down || known.incarnation == entry.incarnation
     }
 
     /// Clears the cached foca state when a new foca instance starts.
     pub fn clear_foca_state(&mut self) {
-        self.members
-            .values_mut()
-            .for_each(|info| info.foca_state = None);
+        for info in self.members.values_mut() {
+            info.foca_state = None;
+        }
     }
 
     /// Records a direct message from `node`. Returns true if `node` was marked unresponsive.
@@ -164,26 +228,29 @@ impl MemberTable {
         let Some(info) = self.members.get_mut(&node) else {
             return false;
         };
+
         info.last_seen = Some(now);
         std::mem::take(&mut info.unresponsive)
     }
 
     /// Marks `node` as unresponsive. Returns true if this is a change.
     pub fn mark_unresponsive(&mut self, node: NodeId) -> bool {
-        self.members
-            .get_mut(&node)
-            .is_some_and(|info| !std::mem::replace(&mut info.unresponsive, true))
+        let Some(info) = self.members.get_mut(&node) else {
+            return false;
+        };
+
+        let was_responsive = !info.unresponsive;
+        info.unresponsive = true;
+        was_responsive
     }
 
     /// Returns the member to evict from a full table: of the members that are down or presumed
     /// alive, the member whose liveness changed the longest ago.
     pub fn longest_down(&self) -> Option<NodeId> {
-        let down = self
-            .members
-            .iter()
-            .filter(|(_, info)| info.liveness == Liveness::Down || info.presumed_alive);
-        down.min_by_key(|(node, info)| (info.since, **node))
-            .map(|(node, _)| *node)
+        self.iter()
+            .filter(|(_, info)| info.liveness == Liveness::Down || info.presumed_alive)
+            .min_by_key(|(node, info)| (info.since, *node))
+            .map(|(node, _)| node)
     }
 
     /// Updates a member from foca's entry. Returns the liveness change and whether the address
@@ -191,39 +258,45 @@ impl MemberTable {
     pub fn observe(&mut self, member: &Member, now: MonoTime) -> (Option<LivenessChange>, bool) {
         let identity = member.id();
         let before = self.liveness(identity.node);
-        if before.is_none() && !self.add_candidate(identity, false, now) {
-            return (None, false);
+        if before.is_none() {
+            self.add_candidate(identity, false, now);
         }
         let Some(info) = self.members.get_mut(&identity.node) else {
+            // The table is full.
             return (None, false);
         };
-        let to = match member.state() {
-            foca::State::Alive => Liveness::Alive,
-            foca::State::Suspect => Liveness::Suspect,
-            foca::State::Down if info.away_until.is_some() && !info.presumed_alive => {
-                Liveness::Away
-            }
-            foca::State::Down => Liveness::Down,
-        };
+
         let mut addr_changed = false;
         if identity.generation >= info.generation {
             addr_changed = before.is_some() && info.addr != identity.addr;
-            (info.addr, info.generation) = (identity.addr, identity.generation);
-            let entry = to_entry(member);
-            info.foca_state = Some((entry.incarnation, entry.state));
+            info.addr = identity.addr;
+            info.generation = identity.generation;
+
+            let MemberEntry {
+                incarnation, state, ..
+            } = to_entry(member);
+            info.foca_state = Some(FocaState { incarnation, state });
         }
-        if before == Some(to) && to != Liveness::Down {
-            return (None, addr_changed);
-        }
+
+        // foca lists a member that left gracefully as down, but its grace period continues. A
+        // member that is only presumed alive loses its grace period.
+        let left_gracefully = info.away_until.is_some() && !info.presumed_alive;
+        let to = match member.state() {
+            foca::State::Alive => Liveness::Alive,
+            foca::State::Suspect => Liveness::Suspect,
+            foca::State::Down if left_gracefully => Liveness::Away,
+            foca::State::Down => Liveness::Down,
+        };
         if to == Liveness::Down {
             info.presumed_alive = false;
         }
-        (
-            self.transition(identity.node, before, to, now),
-            addr_changed,
-        )
+
+        let change = self.transition(identity.node, before, to, now);
+        (change, addr_changed)
     }
 
+    /// Sets the liveness of `node` and returns the change to report. `from` is `None` for a member
+    /// that has just been added.
     fn transition(
         &mut self,
         node: NodeId,
@@ -233,29 +306,29 @@ impl MemberTable {
     ) -> Option<LivenessChange> {
         let info = self.members.get_mut(&node)?;
         let previous = info.liveness;
-        if previous == to && from.is_some() {
+        // This also covers a new member that is already down, which is not reported.
+        if previous == to {
             return None;
         }
+
         info.liveness = to;
-        if previous != to {
-            info.since = now;
-        }
+        info.since = now;
+
         if to != Liveness::Away
             && let Some(until) = info.away_until.take()
         {
             self.away.remove(&(until, node));
         }
+
+        if is_live(previous) {
+            self.live_count -= 1;
+        }
         if is_live(to) {
+            self.live_count += 1;
             info.presumed_alive = false;
         }
-        self.live_count =
-            self.live_count + usize::from(is_live(to)) - usize::from(is_live(previous));
-        // Do not report a new member that is already down.
-        if from.is_none() && to == Liveness::Down {
-            None
-        } else {
-            Some(LivenessChange { node, from, to })
-        }
+
+        Some(LivenessChange { node, from, to })
     }
 
     /// Marks a member as away with a grace period that ends at `until`.
@@ -273,6 +346,7 @@ impl MemberTable {
             self.away.remove(&(old, node));
         }
         self.away.insert((until, node));
+
         let from = Some(info.liveness);
         self.transition(node, from, Liveness::Away, now)
     }
@@ -284,6 +358,7 @@ impl MemberTable {
         if let Some(until) = info.away_until.take() {
             self.away.remove(&(until, node));
         }
+
         let from = Some(info.liveness);
         self.transition(node, from, Liveness::Down, now)
     }
@@ -303,12 +378,10 @@ impl MemberTable {
 
     /// Marks all down members as presumed alive, after this node concludes that it was partitioned.
     pub fn presume_down_members_alive(&mut self) {
-        for info in self
-            .members
-            .values_mut()
-            .filter(|info| info.liveness == Liveness::Down)
-        {
-            info.presumed_alive = true;
+        for info in self.members.values_mut() {
+            if info.liveness == Liveness::Down {
+                info.presumed_alive = true;
+            }
         }
     }
 
@@ -316,10 +389,14 @@ impl MemberTable {
     pub fn remove(&mut self, node: NodeId) -> Option<MemberInfo> {
         let info = self.members.remove(&node)?;
         self.added_or_removed.insert(node);
+
         if let Some(until) = info.away_until {
             self.away.remove(&(until, node));
         }
-        self.live_count -= usize::from(is_live(info.liveness));
+        if info.is_live() {
+            self.live_count -= 1;
+        }
+
         Some(info)
     }
 }

@@ -7,14 +7,14 @@
 //!   as *uplinks*, selected by rendezvous hashing, and is a *dependent* of both. A full node sends
 //!   every change of its table to its dependents.
 //! - **Local verdicts.** A worker still probes its neighbors, and requests confirmations from full
-//!   nodes, so failures are detected as fast in a large cluster as in a small one. No node refutes a
-//!   worker's suspicion or rejoins because of it. The worker instead withdraws its verdict when the
-//!   member responds.
+//!   nodes, so failures are detected as fast in a large cluster as in a small one. No node refutes
+//!   a worker's suspicion or rejoins because of it. The worker instead withdraws its verdict when
+//!   the member responds.
 //!
 //! In a cluster without workers, this module has no effect.
 
 use super::Membership;
-use super::identity::{self, Header, Identity, Member as FocaMember};
+use super::identity::{self, Identity, Member as FocaMember};
 use super::push_pull::mix_wide;
 use super::{Output, SyncScope};
 use peer_model::ids::NodeId;
@@ -40,13 +40,41 @@ const UPDATES_PER_PACKET: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     /// The ids of all workers, which may include this node.
-    pub ids: BTreeSet<NodeId>,
+    ids: BTreeSet<NodeId>,
     /// The live workers that have this node as an uplink, sorted by id.
     dependents: Vec<NodeId>,
     /// The members whose entries have not been sent to the dependents since they changed.
     changed: BTreeSet<NodeId>,
     /// When those entries are sent.
-    pub forward_at: Option<MonoTime>,
+    forward_at: Option<MonoTime>,
+}
+
+impl Workers {
+    /// Returns when the queued changes must be sent to the dependents.
+    pub fn deadline(&self) -> Option<MonoTime> {
+        self.forward_at
+    }
+
+    /// Returns true if there are dependents and their batch of changes is not full.
+    fn accepts_changes(&self) -> bool {
+        !self.dependents.is_empty() && self.changed.len() < MAX_FORWARDED_CHANGES
+    }
+
+    /// Adds `node` to the batch of changes. The first change of a batch sets its deadline.
+    fn queue_change(&mut self, node: NodeId, now: MonoTime) {
+        self.changed.insert(node);
+        self.forward_at.get_or_insert(now + FORWARD_DELAY);
+    }
+
+    /// Removes and returns the batch of changes if it is due.
+    fn take_due_changes(&mut self, now: MonoTime) -> Option<BTreeSet<NodeId>> {
+        if self.forward_at? > now {
+            return None;
+        }
+
+        self.forward_at = None;
+        Some(std::mem::take(&mut self.changed))
+    }
 }
 
 /// Returns the uplinks of `worker` among `full_nodes`.
@@ -59,6 +87,8 @@ pub(super) fn uplinks(
         .iter()
         .map(|node| (mix_wide(seed, node.as_u128()), *node))
         .collect();
+
+    // Move the lowest scores to the front.
     if scored.len() > UPLINKS {
         scored.select_nth_unstable(UPLINKS);
     }
@@ -74,6 +104,7 @@ impl Membership {
         } else {
             ids.remove(&node)
         };
+
         if changed {
             self.refresh_dependents();
         }
@@ -104,19 +135,18 @@ impl Membership {
 
     /// Returns the neighbors that are full nodes, or all neighbors if there is none.
     pub fn preferred_neighbors(&self) -> Vec<NodeId> {
-        Some(self.full_neighbors())
-            .filter(|full| !full.is_empty())
-            .unwrap_or_else(|| self.neighbors())
+        let full = self.full_neighbors();
+        if full.is_empty() {
+            self.neighbors()
+        } else {
+            full
+        }
     }
 
     /// Returns the other full nodes that are alive.
     pub(super) fn alive_full_nodes(&self) -> Vec<NodeId> {
-        let alive = self
-            .table
-            .iter()
-            .filter(|(_, info)| info.liveness == Liveness::Alive);
-        alive
-            .map(|(node, _)| node)
+        self.table
+            .nodes_with(Liveness::Alive)
             .filter(|node| !self.is_worker(*node))
             .collect()
     }
@@ -125,76 +155,58 @@ impl Membership {
     pub(super) fn refresh_dependents(&mut self) {
         let me = self.me.node;
         if self.workers.ids.is_empty() || self.is_worker(me) {
-            return self.workers.dependents.clear();
+            self.workers.dependents.clear();
+            return;
         }
+
         let mut full_nodes = self.alive_full_nodes();
         full_nodes.push(me);
-        let is_dependent = |worker: &NodeId| {
-            self.is_live(*worker) && uplinks(*worker, &full_nodes).any(|n| n == me)
-        };
+
         self.workers.dependents = self
             .workers
             .ids
             .iter()
             .copied()
-            .filter(is_dependent)
+            .filter(|worker| self.table.is_live(*worker))
+            .filter(|worker| uplinks(*worker, &full_nodes).any(|uplink| uplink == me))
             .collect();
     }
 
     /// Queues `member` for the dependents if the table does not have this state yet.
     pub(super) fn queue_for_dependents(&mut self, member: &FocaMember) {
-        if !self.workers.dependents.is_empty()
-            && self.workers.changed.len() < MAX_FORWARDED_CHANGES
-            && !self.table.foca_has_entry(&identity::to_entry(member))
-        {
-            self.workers.changed.insert(member.id().node);
-            self.workers
-                .forward_at
-                .get_or_insert(self.now + FORWARD_DELAY);
+        if !self.workers.accepts_changes() {
+            return;
+        }
+
+        if !self.table.foca_has_entry(&identity::to_entry(member)) {
+            self.workers.queue_change(member.id().node, self.now);
         }
     }
 
     /// Sends the queued changes to the dependents if they are due.
     pub(super) fn forward_to_dependents(&mut self) {
-        if self
-            .workers
-            .forward_at
-            .take_if(|at| *at <= self.now)
-            .is_none()
-        {
+        let Some(changed) = self.workers.take_due_changes(self.now) else {
             return;
-        }
-        // A graceful leave is not gossiped, because it would look like a failure.
-        let is_shared = |node: &NodeId| {
-            self.table
-                .liveness(*node)
-                .is_some_and(|state| state != Liveness::Away)
         };
-        let changed = std::mem::take(&mut self.workers.changed)
-            .into_iter()
-            .filter(is_shared);
+
+        // A graceful leave is not gossiped, because it would look like a failure.
         let updates: Vec<FocaMember> = changed
+            .into_iter()
+            .filter(|node| !matches!(self.table.liveness(*node), None | Some(Liveness::Away)))
             .filter_map(|node| self.swim.find(node).cloned())
             .collect();
-        for dst in Vec::from_iter(
-            self.workers
-                .dependents
-                .iter()
-                .filter_map(|node| self.identity_of(*node)),
-        ) {
-            let (to, addr, src_incarnation) = (dst.node, dst.addr, self.swim.incarnation());
-            let header = Header {
-                src: self.me.clone(),
-                src_incarnation,
-                dst,
-                message: foca::Message::Gossip,
+
+        for node in &self.workers.dependents {
+            let Some(dependent) = self.table.identity(*node) else {
+                continue;
             };
-            for updates in updates.chunks(UPDATES_PER_PACKET) {
-                let message = Message::Gossip(identity::encode_packet(&header, updates));
+
+            let header = self.packet_header(dependent, foca::Message::Gossip);
+            for chunk in updates.chunks(UPDATES_PER_PACKET) {
                 self.outputs.push_back(Output::Send {
-                    to,
-                    addr,
-                    message,
+                    to: header.dst.node,
+                    addr: header.dst.addr,
+                    message: Message::Gossip(identity::encode_packet(&header, chunk)),
                     datagram: false,
                 });
             }
@@ -205,10 +217,11 @@ impl Membership {
     /// would make this node contact an address that the worker has chosen.
     pub(super) fn is_allowed_from_worker(&self, message: &foca::Message<Identity>) -> bool {
         use foca::Message::{Announce, Feed, Gossip, IndirectAck, IndirectPing, PingReq};
+
         match message {
             Announce | Feed | Gossip | IndirectPing { .. } => true,
             PingReq { target, .. } | IndirectAck { target, .. } => {
-                self.identity_of(target.node).as_ref() == Some(target)
+                self.table.identity(target.node).as_ref() == Some(target)
             }
             _ => false,
         }
@@ -220,16 +233,15 @@ impl Membership {
         if self.is_worker(self.me.node) && self.is_large_cluster() {
             return;
         }
-        let is_news = |entry: &MemberEntry| {
-            let info = self.table.get(entry.node);
-            entry.state != MemberState::Alive
-                && info.is_some_and(|info| {
-                    info.liveness == Liveness::Alive && info.generation == entry.generation
-                })
-        };
-        let nodes: Vec<NodeId> = reports.filter(is_news).map(|entry| entry.node).collect();
-        let room = MAX_CHECKS.saturating_sub(self.suspicions.check_count());
-        for node in nodes.into_iter().sample(&mut self.rng, room) {
+
+        let reported: Vec<NodeId> = reports
+            .filter(|entry| entry.state != MemberState::Alive)
+            .filter(|entry| self.table.is_alive_in(entry.node, entry.generation))
+            .map(|entry| entry.node)
+            .collect();
+
+        let room = MAX_CHECKS.saturating_sub(self.checks.len());
+        for node in reported.into_iter().sample(&mut self.rng, room) {
             self.check_and_suspect(node);
         }
     }
@@ -237,42 +249,44 @@ impl Membership {
     /// If this node is a worker, withdraws its verdict on a member that has sent its own identity.
     pub(super) fn withdraw_verdict(&mut self, sender: &Identity, incarnation: u16) {
         let node = sender.node;
-        if !self.is_worker(self.me.node) {
+        if !self.is_worker(self.me.node) || !self.has_verdict_on(node) {
             return;
         }
-        let has_verdict = match self.table.liveness(node) {
-            Some(Liveness::Down) => true,
-            Some(Liveness::Suspect) => self.suspicions.expires_at(node).is_some(),
-            // The leave of an earlier process has arrived late. Soon after a real leave, a message
-            // may have been overtaken instead.
-            Some(Liveness::Away) => self
-                .table
-                .get(node)
-                .is_some_and(|info| self.now.since(info.since) > self.config.suspect_to_down),
-            _ => false,
-        };
-        if !has_verdict
-            || self
-                .swim
-                .find(node)
-                .is_none_or(|member| member.id() != sender)
-        {
+
+        let is_same_generation = self
+            .swim
+            .find(node)
+            .is_some_and(|member| member.id() == sender);
+        if !is_same_generation {
             return;
         }
-        self.suspicions.forget_member(node);
+
+        self.stop_investigating(node);
+
         // foca accepts a lower state only for a member that it has forgotten. The effects of these
         // intermediate steps must not be applied.
         self.swim
-            .apply(vec![FocaMember::down(sender.clone())], false);
+            .apply_without_gossip(vec![FocaMember::down(sender.clone())]);
         self.swim.forget_down(node);
-        let effects = self.swim.apply(
-            vec![FocaMember::new(
-                sender.clone(),
-                incarnation,
-                foca::State::Alive,
-            )],
-            false,
-        );
+
+        let alive = FocaMember::new(sender.clone(), incarnation, foca::State::Alive);
+        let effects = self.swim.apply_without_gossip(vec![alive]);
         self.apply_effects(effects, SyncScope::Members(vec![node]), None);
+    }
+
+    /// Returns true if this node has a verdict on `node` that a message from `node` disproves.
+    fn has_verdict_on(&self, node: NodeId) -> bool {
+        let Some(info) = self.table.get(node) else {
+            return false;
+        };
+
+        match info.liveness {
+            Liveness::Alive => false,
+            Liveness::Suspect => self.suspicions.contains(node),
+            // The leave of an earlier process has arrived late. Soon after a real leave, a message
+            // may have been overtaken instead.
+            Liveness::Away => self.now.since(info.since) > self.config.suspect_to_down,
+            Liveness::Down => true,
+        }
     }
 }

@@ -42,7 +42,9 @@ fn crash_is_detected_by_all_nodes_within_seconds() {
 fn heartbeats_reduce_probes_without_slowing_detection() {
     let cost = |hub: Option<usize>| {
         let mut sim = Sim::joined(5, 8);
-        hub.into_iter().for_each(|hub| sim.set_hub(hub));
+        if let Some(hub) = hub {
+            sim.set_hub(hub);
+        }
         sim.run(10 * SEC);
         let before = sim.packets;
         sim.run(60 * SEC);
@@ -185,6 +187,7 @@ fn confirmations_shorten_suspicion_timeout() {
             sim.run(100 * MS);
             sim.with_node(1, |membership, now| {
                 membership.record_message(id(5), now);
+                membership.local_health.record_answer();
                 membership.suspicions.record_answer(now, 1);
             });
             assert!(sim.now.since(start) < 10 * SEC);
@@ -223,7 +226,7 @@ fn suspicion_without_timer_is_eventually_cleared() {
     // Only node 0 has the suspicion. The suspicion has no timer and is not gossiped.
     let suspect = FocaMember::new(Identity::new(id(1), addr(1), 1), 0, foca::State::Suspect);
     sim.with_node(0, |membership, _| {
-        let effects = membership.swim.apply(vec![suspect], false);
+        let effects = membership.swim.apply_without_gossip(vec![suspect]);
         membership.sync_table(None, None);
         membership.outputs.clear();
         drop(effects);

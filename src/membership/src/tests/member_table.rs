@@ -12,7 +12,12 @@ fn push_pull_sends_only_differing_buckets() {
     assert!(bytes_per_node < 400);
     // An update that is not gossiped still reaches all nodes, at the cost of a few buckets.
     let update = FocaMember::new(Identity::new(id(7), addr(7), 1), 3, foca::State::Alive);
-    drop(sim.nodes[3].membership.swim.apply(vec![update], false));
+    drop(
+        sim.nodes[3]
+            .membership
+            .swim
+            .apply_without_gossip(vec![update]),
+    );
     let before = sim.bytes;
     let has_update = |sim: &Sim, n: usize| {
         n == 7
@@ -75,10 +80,7 @@ fn member_lookup_works_after_foca_shuffles_list() {
     let me = Identity::new(id(0), addr(0), 1);
     let mut swim = FocaAdapter::new(me, 1);
     for n in 1..200 {
-        drop(swim.apply(
-            vec![FocaMember::alive(Identity::new(id(n), addr(n), 1))],
-            false,
-        ));
+        drop(swim.apply_without_gossip(vec![FocaMember::alive(Identity::new(id(n), addr(n), 1))]));
         if n == 50 {
             // foca swaps each later member with a random one, which makes the cache stale.
             swim.rebuild_positions();

@@ -186,7 +186,7 @@ fn node_with_outdated_generation_is_notified_and_rejoins() {
     // Gossip about the old generation does not apply to the newer one.
     let old_generation_down =
         FocaMember::new(Identity::new(id(1), addr(1), 2), 0, foca::State::Down);
-    assert!(observer.filter_updates(&[old_generation_down]).0.is_empty());
+    assert!(observer.filter_updates(&[old_generation_down]).is_empty());
 
     let mut observed = Vec::new();
     for _ in 0..3 {
