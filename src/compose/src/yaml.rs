@@ -51,54 +51,65 @@ pub struct Document {
 /// Parses the first document in `text`. Later documents are not read.
 pub fn parse(text: &str) -> Result<Document, YamlError> {
     let mut text = text.strip_prefix('\u{feff}').unwrap_or(text).to_owned();
+
     for _ in 0..MAX_REPAIRS {
         match parse_strictly(&text) {
+            Ok(document) => return Ok(document),
             Err(error) => text = repair(&text, &error).ok_or(error)?,
-            document => return document,
         }
     }
+
     parse_strictly(&text)
 }
 
 /// Corrects a syntax error that go-yaml tolerates. Returns `None` for any other error.
 fn repair(text: &str, error: &YamlError) -> Option<String> {
-    let offset = text.char_indices().nth(error.position.index())?.0;
+    let (offset, _) = text.char_indices().nth(error.position.index())?;
     let (before, rest) = text.split_at(offset);
-    let (start, length, replacement) = match error.syntax.as_deref()? {
+
+    let mut repaired = text.to_owned();
+    match error.syntax.as_deref()? {
         // "a"#comment
-        ErrorKind::CommentNotSeparated if rest.starts_with('#') => (offset, 0, " "),
+        ErrorKind::CommentNotSeparated if rest.starts_with('#') => repaired.insert(offset, ' '),
         // [cat, -]
         ErrorKind::PlainScalarStartsWithDashFlowIndicator if rest.starts_with('-') => {
-            (offset, 1, "'-'")
+            repaired.replace_range(offset..offset + 1, "'-'");
         }
         // "it\'s"
         ErrorKind::UnknownQuotedScalarEscape => {
-            let mut chars = rest.char_indices().skip(1);
-            let backslash = loop {
-                match chars.next()? {
-                    (_, '"') => return None,
-                    (index, '\\') if chars.next()?.1 == '\'' => break index,
-                    _ => {}
-                }
-            };
-            (offset + backslash, 1, "")
+            repaired.remove(offset + find_escaped_apostrophe(rest)?);
         }
         // *alias: value
         ErrorKind::UnknownAnchor | ErrorKind::SimpleKeyExpected if rest.starts_with('*') => {
-            let name = rest.split_whitespace().next()?.strip_suffix(':')?;
-            (offset + name.len(), 0, " ")
+            let alias = rest.split_whitespace().next()?.strip_suffix(':')?;
+            repaired.insert(offset + alias.len(), ' ');
         }
         // A line of a flow collection that starts with a tab.
         ErrorKind::TabInBlockIndentation if is_in_flow_collection(text) => {
-            (before.rfind('\t')?, 1, " ")
+            let tab = before.rfind('\t')?;
+            repaired.replace_range(tab..tab + 1, " ");
         }
         _ => return None,
-    };
-    Some(format!(
-        "{}{replacement}{}",
-        &text[..start],
-        &text[start + length..]
-    ))
+    }
+
+    Some(repaired)
+}
+
+/// Returns the offset of the first `\'` in the double-quoted string at the start of `text`.
+fn find_escaped_apostrophe(text: &str) -> Option<usize> {
+    let mut chars = text.char_indices().skip(1);
+    loop {
+        match chars.next()? {
+            (_, '"') => return None,
+            (backslash, '\\') => {
+                let (_, escaped) = chars.next()?;
+                if escaped == '\'' {
+                    return Some(backslash);
+                }
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Returns true if the first syntax error in `text` is inside `[...]` or `{...}`.
@@ -107,13 +118,17 @@ fn is_in_flow_collection(text: &str) -> bool {
     for (event, _) in Parser::new_from_str(text).map_while(Result::ok) {
         match event {
             Event::SequenceStart(style, ..) | Event::MappingStart(style, ..) => open.push(style),
-            Event::SequenceEnd | Event::MappingEnd => drop(open.pop()),
+            Event::SequenceEnd | Event::MappingEnd => {
+                open.pop();
+            }
             _ => {}
         }
     }
+
     open.last() == Some(&StructureStyle::Flow)
 }
 
+/// Parses the first document in `text` without repairs.
 fn parse_strictly(text: &str) -> Result<Document, YamlError> {
     let options = granit_parser::options! { block_scalar_eof_without_line_feed: true };
     let mut reader = Reader {
@@ -123,6 +138,7 @@ fn parse_strictly(text: &str) -> Result<Document, YamlError> {
         ignored_tags: Vec::new(),
         bytes: 0,
     };
+
     let value = loop {
         match reader.next_event()? {
             Event::StreamStart | Event::DocumentStart(..) => {}
@@ -135,6 +151,7 @@ fn parse_strictly(text: &str) -> Result<Document, YamlError> {
             }
         }
     };
+
     Ok(Document {
         value,
         ignored_tags: reader.ignored_tags,
@@ -145,6 +162,7 @@ fn parse_strictly(text: &str) -> Result<Document, YamlError> {
 #[derive(Clone)]
 struct Node {
     value: Value,
+    /// Estimated memory of the value.
     bytes: usize,
     /// Levels of collections in the value.
     height: usize,
@@ -155,6 +173,7 @@ struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     /// Start of the latest event.
     position: Marker,
+    /// The values that aliases can refer to, by the parser's id of their anchor.
     anchors: BTreeMap<usize, Node>,
     ignored_tags: Vec<(usize, String)>,
     /// Estimated memory of all values so far.
@@ -166,10 +185,12 @@ impl<'a> Reader<'a> {
         let Some(result) = self.parser.next_event() else {
             return Ok(Event::StreamEnd);
         };
+
         let (event, span) = result.map_err(|error| YamlError {
             syntax: Some(Box::new(error.kind().clone())),
             ..YamlError::new(*error.marker(), error.info())
         })?;
+
         self.position = span.start;
         Ok(event)
     }
@@ -186,46 +207,41 @@ impl<'a> Reader<'a> {
                 "the document exceeds {MAX_EXPANDED_BYTES} bytes with its aliases expanded"
             )));
         }
+
         if depth > MAX_DEPTH {
             return Err(self.error(format!("values are nested more than {MAX_DEPTH} deep")));
         }
+
         Ok(())
     }
 
     /// Reads the value that starts with `event`.
     fn node(&mut self, event: Event<'a>, depth: usize) -> Result<Node, YamlError> {
-        let (start, anchor) = (self.bytes, event.anchor_id());
-        self.reserve(
-            VALUE_BYTES + event.scalar().map_or(0, |(text, _)| text.len()),
-            depth,
-        )?;
-        if let Some(tag) = event
-            .tag()
-            .map(Tag::original)
-            .filter(|tag| tag != "!" && !tag.starts_with("!!"))
+        let bytes_before = self.bytes;
+        let anchor = event.anchor_id();
+        let text_bytes = event.scalar().map_or(0, |(text, _)| text.len());
+        self.reserve(VALUE_BYTES + text_bytes, depth)?;
+
+        if let Some(tag) = event.tag().map(Tag::original)
+            && is_custom_tag(&tag)
         {
             self.ignored_tags.push((self.position.line(), tag));
         }
+
         let (value, height) = match event {
             Event::Scalar(text, style, _, tag) => (scalar(&text, style, tag.as_deref()), 0),
             Event::SequenceStart(..) => self.sequence(depth)?,
             Event::MappingStart(..) => self.mapping(depth)?,
-            Event::Alias(id) => {
-                let node = self
-                    .anchors
-                    .get(&id)
-                    .cloned()
-                    .ok_or_else(|| self.error("an anchor contains itself"))?;
-                self.reserve(node.bytes, depth + node.height)?;
-                (node.value, node.height)
-            }
+            Event::Alias(id) => self.alias(id, depth)?,
             _ => return Err(self.error("expected a value")),
         };
         let node = Node {
             value,
-            bytes: self.bytes - start,
+            bytes: self.bytes - bytes_before,
             height,
         };
+
+        // The copy that is kept for aliases counts against the limit too.
         if let Some(id) = anchor {
             self.reserve(node.bytes, depth)?;
             self.anchors.insert(id, node.clone());
@@ -233,8 +249,22 @@ impl<'a> Reader<'a> {
         Ok(node)
     }
 
+    /// Returns a copy of the anchored value `id`, and its height.
+    fn alias(&mut self, id: usize, depth: usize) -> Result<(Value, usize), YamlError> {
+        // An anchor is stored only when its value is complete.
+        let Some(node) = self.anchors.get(&id).cloned() else {
+            return Err(self.error("an anchor contains itself"));
+        };
+
+        self.reserve(node.bytes, depth + node.height)?;
+        Ok((node.value, node.height))
+    }
+
+    /// Reads a list, and returns it with its height.
     fn sequence(&mut self, depth: usize) -> Result<(Value, usize), YamlError> {
-        let (mut items, mut height) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut height = 0;
+
         loop {
             let item = match self.next_event()? {
                 Event::SequenceEnd => return Ok((Value::Array(items), height + 1)),
@@ -245,54 +275,92 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a mapping. Its own keys take precedence over those that it inherits with `<<`.
+    /// Reads a mapping, and returns it with its height. Its own keys take precedence over those
+    /// that it inherits with `<<`.
     fn mapping(&mut self, depth: usize) -> Result<(Value, usize), YamlError> {
-        let (mut own, mut inherited, mut height) = (Map::new(), Map::new(), 0);
+        let mut own = Map::new();
+        let mut inherited = Map::new();
+        let mut height = 0;
+
         loop {
-            let event = self.next_event()?;
-            if event == Event::MappingEnd {
-                inherited.extend(own);
-                return Ok((Value::Object(inherited), height + 1));
+            let key_event = self.next_event()?;
+            if key_event == Event::MappingEnd {
+                break;
             }
+
             let key_position = self.position;
-            let key_error = |reason: String| YamlError::new(key_position, reason);
-            let is_merge = event.scalar() == Some(("<<", ScalarStyle::Plain));
-            let written_key = event.scalar().map(|(text, _)| text.to_owned());
-            let key = match (self.node(event, depth + 1)?.value, written_key) {
-                (Value::String(key), None) | (_, Some(key)) => key,
-                _ => return Err(key_error("expected a string as the key".to_owned())),
-            };
-            let event = self.next_event()?;
-            let entry = self.node(event, depth + 1)?;
+            let is_merge = key_event.scalar() == Some(("<<", ScalarStyle::Plain));
+            let key = self.key(key_event, depth + 1)?;
+
+            let value_event = self.next_event()?;
+            let entry = self.node(value_event, depth + 1)?;
             height = height.max(entry.height);
+
             if is_merge {
-                let sources = match entry.value {
-                    Value::Array(sources) => sources,
-                    source => vec![source],
-                };
-                // The first mapping in a list takes precedence.
-                for source in sources.into_iter().rev() {
-                    let Value::Object(source) = source else {
-                        return Err(key_error(
-                            "expected a mapping or a list of mappings after <<".to_owned(),
-                        ));
-                    };
-                    inherited.extend(source);
-                }
-            } else if own.insert(key.clone(), entry.value).is_some() {
-                return Err(key_error(format!("duplicate key {key}")));
+                inherit(&mut inherited, entry.value, key_position)?;
+            } else if own.contains_key(&key) {
+                return Err(YamlError::new(key_position, format!("duplicate key {key}")));
+            } else {
+                own.insert(key, entry.value);
             }
+        }
+
+        inherited.extend(own);
+        Ok((Value::Object(inherited), height + 1))
+    }
+
+    /// Reads the key that starts with `event`. A scalar is used as written, even if it looks like a
+    /// number. An alias must refer to a string.
+    fn key(&mut self, event: Event<'a>, depth: usize) -> Result<String, YamlError> {
+        let position = self.position;
+        let written = event.scalar().map(|(text, _)| text.to_owned());
+        let node = self.node(event, depth)?;
+
+        match (written, node.value) {
+            (Some(key), _) | (None, Value::String(key)) => Ok(key),
+            _ => Err(YamlError::new(position, "expected a string as the key")),
         }
     }
 }
 
+/// Adds the entries of `value`, which follows a `<<` key at `position`, to `inherited`.
+fn inherit(
+    inherited: &mut Map<String, Value>,
+    value: Value,
+    position: Marker,
+) -> Result<(), YamlError> {
+    let sources = match value {
+        Value::Array(sources) => sources,
+        source => vec![source],
+    };
+
+    // The first mapping in a list takes precedence.
+    for source in sources.into_iter().rev() {
+        let Value::Object(source) = source else {
+            let reason = "expected a mapping or a list of mappings after <<";
+            return Err(YamlError::new(position, reason));
+        };
+        inherited.extend(source);
+    }
+    Ok(())
+}
+
+/// Returns true for a tag that YAML itself does not define, such as `!reset`.
+fn is_custom_tag(tag: &str) -> bool {
+    tag != "!" && !tag.starts_with("!!")
+}
+
+/// Returns the value of a scalar. It is a string unless the scalar is unquoted or has a type tag.
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Value {
-    match tag.map(Tag::original).filter(|tag| tag != "!").as_deref() {
+    let tag = tag.map(Tag::original).filter(|tag| tag != "!");
+
+    match tag.as_deref() {
         None if style == ScalarStyle::Plain => resolve(text),
         Some("!!int" | "!!bool" | "!!null" | "!!timestamp") => resolve(text),
-        Some("!!float") => resolve(text)
-            .as_f64()
-            .map_or_else(|| text.into(), Value::from),
+        Some("!!float") => match resolve(text).as_f64() {
+            Some(float) => float.into(),
+            None => text.into(),
+        },
         Some("!!binary") => match STANDARD.decode(text.replace(['\r', '\n'], "")) {
             Ok(bytes) => String::from_utf8_lossy(&bytes).into(),
             Err(_) => text.into(),
@@ -303,21 +371,26 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Value {
 
 /// Returns the value of an unquoted scalar.
 fn resolve(text: &str) -> Value {
-    let digits = text.replace('_', "");
     let typed = match text {
         "" | "~" | "null" | "Null" | "NULL" => Some(Value::Null),
         "true" | "True" | "TRUE" => Some(true.into()),
         "false" | "False" | "FALSE" => Some(false.into()),
         _ if text.starts_with('.') => float(text),
         _ if text.starts_with(|c: char| c.is_ascii_digit() || c == '+' || c == '-') => {
-            timestamp(text)
-                .map(Value::from)
-                .or_else(|| integer(&digits))
-                .or_else(|| float(&digits))
+            timestamp_or_number(text)
         }
         _ => None,
     };
     typed.unwrap_or_else(|| text.into())
+}
+
+fn timestamp_or_number(text: &str) -> Option<Value> {
+    if let Some(timestamp) = timestamp(text) {
+        return Some(timestamp.into());
+    }
+
+    let digits = text.replace('_', "");
+    integer(&digits).or_else(|| float(&digits))
 }
 
 /// Parses an integer in Go's syntax, where a leading zero means octal.
@@ -330,14 +403,16 @@ fn integer(text: &str) -> Option<Value> {
         Some(("0x", digits)) => (16, digits),
         Some(("0o", digits)) => (8, digits),
         Some(("0b", digits)) => (2, digits),
-        _ => (
-            if unsigned.starts_with('0') { 8 } else { 10 },
-            unsigned.as_str(),
-        ),
+        _ if unsigned.starts_with('0') => (8, unsigned.as_str()),
+        _ => (10, unsigned.as_str()),
     };
-    let magnitude = u64::from_str_radix(digits, radix)
-        .ok()
-        .filter(|_| !digits.starts_with('+'))?;
+
+    // `from_str_radix` would accept a second sign.
+    if digits.starts_with('+') {
+        return None;
+    }
+    let magnitude = u64::from_str_radix(digits, radix).ok()?;
+
     match text.chars().next() {
         Some('-') => 0_i64.checked_sub_unsigned(magnitude).map(Value::from),
         Some('+') => i64::try_from(magnitude).ok().map(Value::from),
@@ -354,16 +429,16 @@ pub fn format_number(number: &Number) -> String {
     let Some(float) = number.as_f64().filter(|_| number.is_f64()) else {
         return number.to_string();
     };
+
     let scientific = format!("{float:e}");
-    match scientific
-        .split_once('e')
-        .and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?)))
+    if let Some((digits, exponent)) = scientific.split_once('e')
+        && let Ok(exponent) = exponent.parse::<i32>()
+        && !(-4..6).contains(&exponent)
     {
-        Some((digits, exponent)) if !(-4..6).contains(&exponent) => {
-            format!("{digits}e{exponent:+03}")
-        }
-        _ => float.to_string(),
+        return format!("{digits}e{exponent:+03}");
     }
+
+    float.to_string()
 }
 
 /// Parses a timestamp and formats it as Go does: `2024-1-2` is `2024-01-02 00:00:00 +0000 UTC`.
@@ -371,42 +446,80 @@ fn timestamp(text: &str) -> Option<String> {
     let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "0:0:0"));
     let time = time.trim_start();
     let (time, zone) = time.split_at(time.find(['Z', '+', '-']).unwrap_or(time.len()));
-    let (time, fraction) = time.split_once(['.', ',']).unwrap_or((time, "0"));
-    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let small = |text: &str| {
-        text.parse::<i8>()
-            .ok()
-            .filter(|_| text.len() <= 2 && is_number(text))
-    };
-    let [year, month, day] = *date.split('-').collect::<Vec<_>>() else {
-        return None;
-    };
-    let [hour, minute, second] = *time.split(':').collect::<Vec<_>>() else {
-        return None;
-    };
+
     // A time after a `T` requires a zone, and a time after a space must not have one.
-    if year.len() != 4
-        || !is_number(year)
-        || !is_number(fraction)
-        || text.contains(['T', 't']) == zone.is_empty()
-    {
+    let requires_zone = text.contains(['T', 't']);
+    let has_zone = !zone.is_empty();
+    if has_zone != requires_zone {
         return None;
     }
-    let date = jiff::civil::Date::new(year.parse().ok()?, small(month)?, small(day)?).ok()?;
-    let nanos = format!("{fraction:0<9.9}").parse().ok()?;
-    let time = jiff::civil::Time::new(small(hour)?, small(minute)?, small(second)?, nanos).ok()?;
-    let zone = match zone {
-        "" | "Z" | "+00:00" | "-00:00" => "+0000 UTC".to_owned(),
-        _ => {
-            let (hours, minutes) = zone
-                .strip_prefix(['+', '-'])
-                .filter(|rest| rest.len() == 5)?
-                .split_once(':')?;
-            let offset = format!("{}{:02}{:02}", &zone[..1], small(hours)?, small(minutes)?);
-            format!("{offset} {offset}")
-        }
-    };
+
+    let date = parse_date(date)?;
+    let time = parse_time(time)?;
+    let zone = format_zone(zone)?;
     Some(format!("{date} {time} {zone}"))
+}
+
+/// Parses a date such as `2024-01-02` or `2024-1-2`.
+fn parse_date(text: &str) -> Option<jiff::civil::Date> {
+    let [year, month, day] = *text.split('-').collect::<Vec<_>>() else {
+        return None;
+    };
+    if year.len() != 4 || !is_digits(year) {
+        return None;
+    }
+
+    jiff::civil::Date::new(year.parse().ok()?, two_digits(month)?, two_digits(day)?).ok()
+}
+
+/// Parses a time such as `3:4:5` or `03:04:05.60`.
+fn parse_time(text: &str) -> Option<jiff::civil::Time> {
+    let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, "0"));
+    let [hour, minute, second] = *whole.split(':').collect::<Vec<_>>() else {
+        return None;
+    };
+    if !is_digits(fraction) {
+        return None;
+    }
+
+    // Pad or cut the fraction to nine digits.
+    let nanos = format!("{fraction:0<9.9}").parse().ok()?;
+    jiff::civil::Time::new(
+        two_digits(hour)?,
+        two_digits(minute)?,
+        two_digits(second)?,
+        nanos,
+    )
+    .ok()
+}
+
+/// Formats a zone as Go does, as an offset and a name: `+02:00` is `+0200 +0200`.
+fn format_zone(zone: &str) -> Option<String> {
+    if matches!(zone, "" | "Z" | "+00:00" | "-00:00") {
+        return Some("+0000 UTC".to_owned());
+    }
+
+    let unsigned = zone.strip_prefix(['+', '-'])?;
+    if unsigned.len() != "HH:MM".len() {
+        return None;
+    }
+
+    let sign = &zone[..1];
+    let (hours, minutes) = unsigned.split_once(':')?;
+    let offset = format!("{sign}{:02}{:02}", two_digits(hours)?, two_digits(minutes)?);
+    Some(format!("{offset} {offset}"))
+}
+
+/// Parses a number of one or two digits.
+fn two_digits(text: &str) -> Option<i8> {
+    if text.len() > 2 || !is_digits(text) {
+        return None;
+    }
+    text.parse().ok()
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 #[cfg(test)]
