@@ -18,44 +18,12 @@ pub fn resolve(
 ) -> Result<BTreeMap<String, Option<String>>, ComposeError> {
     let mut variables = BTreeMap::new();
     for entry in service.one_or_many("env_file")? {
-        let (name, required) = match entry.get("path") {
-            Some(path) => (
-                path.text()?,
-                entry.optional("required", Field::boolean)?.unwrap_or(true),
-            ),
-            None => (entry.text()?, true),
-        };
-        let path = context.path(&name);
-        if !required && !path.exists() {
-            continue;
-        }
-        let text = read_text(&path).map_err(|error| entry.error(error))?;
-        for (index, line) in text
-            .strip_prefix('\u{feff}')
-            .unwrap_or(&text)
-            .split('\n')
-            .enumerate()
-        {
-            let line = line.strip_suffix('\r').unwrap_or(line).trim_start();
-            if line.is_empty() || line.starts_with('#') {
-                continue;
-            }
-            let (name, value) = line
-                .split_once('=')
-                .map_or((line, None), |(name, value)| (name, Some(value)));
-            if name.is_empty() || name.contains([' ', '\t']) {
-                return Err(entry.error(EnvFileError::invalid_name(&path, index + 1, name)));
-            }
-            if let Some(value) = value.or_else(|| context.variables.get(name)) {
-                variables.insert(name.to_owned(), Some(value.to_owned()));
-            }
-        }
+        variables.extend(read_env_file(&entry, context)?);
     }
-    variables.extend(
-        service
-            .optional("environment", Field::pairs)?
-            .unwrap_or_default(),
-    );
+    if let Some(environment) = service.get("environment") {
+        variables.extend(environment.pairs()?);
+    }
+
     for (name, value) in &mut variables {
         // Docker replaces an empty value too, not only a missing one.
         let inherited = match value.as_deref() {
@@ -67,16 +35,60 @@ pub fn resolve(
             *value = Some(inherited.to_owned());
         }
     }
+
+    Ok(variables)
+}
+
+/// Returns the variables of the file that one entry of `env_file` names.
+fn read_env_file(
+    entry: &Field<'_>,
+    context: &Context<'_>,
+) -> Result<BTreeMap<String, Option<String>>, ComposeError> {
+    // The entry is either `{path: FILE, required: BOOL}` or only the path.
+    let name = entry.get("path").as_ref().unwrap_or(entry).text()?;
+    let is_required = entry.optional("required", Field::boolean)?.unwrap_or(true);
+
+    let path = context.path(&name);
+    if !is_required && !path.exists() {
+        return Ok(BTreeMap::new());
+    }
+
+    let text = read_text(&path).map_err(|error| entry.error(error))?;
+    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+
+    let mut variables = BTreeMap::new();
+    for (index, line) in text.split('\n').enumerate() {
+        let line = line.strip_suffix('\r').unwrap_or(line).trim_start();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+
+        let (name, value) = match line.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (line, None),
+        };
+        if name.is_empty() || name.contains([' ', '\t']) {
+            return Err(entry.error(EnvFileError::invalid_name(&path, index + 1, name)));
+        }
+
+        // A name without a value is skipped unless the variable is set.
+        if let Some(value) = value.or_else(|| context.variables.get(name)) {
+            variables.insert(name.to_owned(), Some(value.to_owned()));
+        }
+    }
     Ok(variables)
 }
 
 /// Returns the container's `Env`, in Docker's order.
 pub fn lines(service: &Field<'_>, context: &Context<'_>) -> Result<Vec<String>, ComposeError> {
-    let line = |(name, value): (String, Option<String>)| match value {
-        Some(value) => format!("{name}={value}"),
-        None => name,
-    };
-    let mut lines: Vec<String> = resolve(service, context)?.into_iter().map(line).collect();
+    let mut lines = Vec::new();
+    for (name, value) in resolve(service, context)? {
+        match value {
+            Some(value) => lines.push(format!("{name}={value}")),
+            None => lines.push(name),
+        }
+    }
+
     lines.sort();
     Ok(lines)
 }

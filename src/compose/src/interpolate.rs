@@ -18,16 +18,18 @@ pub struct Environment {
 impl Environment {
     /// Combines the variables of the process with those of `.env` files. The process takes
     /// precedence.
-    pub fn new(process: Variables, mut from_files: Variables) -> Self {
-        from_files.extend(process.clone());
+    pub fn new(process: Variables, from_files: Variables) -> Self {
+        let mut all = from_files;
+        all.extend(process.clone());
+
         Self {
             process,
-            all: from_files,
+            all,
             used_from_files: RefCell::default(),
         }
     }
 
-    /// Returns the value of a variable.
+    /// Returns the value of a variable, and records its use if it comes from a file.
     pub fn get(&self, name: &str) -> Option<&str> {
         let value = self.all.get(name)?;
         if !self.process.contains_key(name) {
@@ -64,7 +66,8 @@ pub enum InterpolationError {
     InvalidName(String, String),
     /// This expression has an unknown operator.
     #[error(
-        "invalid syntax in ${{{0}}}: expected ${{VAR}}, ${{VAR:-default}}, ${{VAR:?error}} or ${{VAR:+replacement}}"
+        "invalid syntax in ${{{0}}}: expected ${{VAR}}, ${{VAR:-default}}, ${{VAR:?error}} or \
+         ${{VAR:+replacement}}"
     )]
     InvalidOperator(String),
     /// This required variable has no value. The second string is the explanation from the file.
@@ -82,12 +85,16 @@ pub struct EnvFileError {
 }
 
 impl EnvFileError {
-    pub(crate) fn invalid_name(file: &Path, line: usize, name: &str) -> Box<Self> {
+    fn new(file: &Path, line: usize, reason: LineError) -> Box<Self> {
         Box::new(Self {
             file: file.to_owned(),
             line,
-            reason: LineError::InvalidName(name.to_owned()),
+            reason,
         })
+    }
+
+    pub(crate) fn invalid_name(file: &Path, line: usize, name: &str) -> Box<Self> {
+        Self::new(file, line, LineError::InvalidName(name.to_owned()))
     }
 }
 
@@ -118,8 +125,10 @@ pub fn interpolate(
     variables: &Environment,
     unset: &mut Vec<String>,
 ) -> Result<Expansion, InterpolationError> {
-    let (mut unset_in_stack, mut unset_in_compose) = (Vec::new(), Vec::new());
+    let mut unset_in_compose = Vec::new();
     let compose = expand(text, &variables.all, &mut unset_in_compose, 0);
+
+    let mut unset_in_stack = Vec::new();
     if let Some(text) = expand_like_docker_stack(text, variables, &mut unset_in_stack) {
         unset.extend(unset_in_stack);
         return Ok(Expansion {
@@ -127,6 +136,7 @@ pub fn interpolate(
             text,
         });
     }
+
     unset.extend(unset_in_compose);
     Ok(Expansion {
         text: compose?,
@@ -144,43 +154,61 @@ fn expand_like_docker_stack(
     variables: &Environment,
     unset: &mut Vec<String>,
 ) -> Option<String> {
-    let (mut out, mut rest, mut is_valid) = (String::new(), text, true);
+    let mut out = String::new();
+    let mut rest = text;
+    let mut is_last_variable_valid = true;
+
     while let Some((before, after)) = rest.split_once('$') {
         out.push_str(before);
+
         if let Some(tail) = after.strip_prefix('$') {
             out.push('$');
             rest = tail;
-            continue;
+        } else if let Some((expression, tail)) = split_variable(after) {
+            let value = evaluate(expression, variables, unset);
+            is_last_variable_valid = value.is_some();
+            out.push_str(value.unwrap_or_default());
+            rest = tail;
+        } else {
+            is_last_variable_valid = false;
+            rest = after;
         }
-        let found = match after.strip_prefix('{') {
-            Some(braced) => split_expression(braced)
-                .and_then(|(found, tail)| Some((found, tail.strip_prefix('}')?))),
-            None => split_expression(after),
-        };
-        let value = found.and_then(|(expression, _)| evaluate(expression, variables, unset));
-        is_valid = value.is_some();
-        out.push_str(value.unwrap_or_default());
-        rest = found.map_or(after, |(_, tail)| tail);
     }
-    is_valid.then(|| out + rest)
+
+    if !is_last_variable_valid {
+        return None;
+    }
+    out.push_str(rest);
+    Some(out)
+}
+
+/// Splits the text after a `$` into the expression, without any braces, and the remaining text.
+fn split_variable(text: &str) -> Option<(&str, &str)> {
+    let Some(braced) = text.strip_prefix('{') else {
+        return split_expression(text);
+    };
+
+    let (expression, tail) = split_expression(braced)?;
+    Some((expression, tail.strip_prefix('}')?))
 }
 
 /// Splits `text` after a name and its optional operand, which extends to the next `}` or the end.
 fn split_expression(text: &str) -> Option<(&str, &str)> {
-    let (name, rest) = text.split_at(
-        text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
-            .unwrap_or(text.len()),
-    );
+    let (name, rest) = split_name(text);
+    if !is_name(name) {
+        return None;
+    }
+
     let has_operator = rest
         .strip_prefix(':')
         .unwrap_or(rest)
         .starts_with(['-', '?']);
-    let end = if has_operator {
-        text.find('}').unwrap_or(text.len())
-    } else {
-        name.len()
-    };
-    is_name(name).then(|| text.split_at(end))
+    if !has_operator {
+        return Some((name, rest));
+    }
+
+    let end = text.find('}').unwrap_or(text.len());
+    Some(text.split_at(end))
 }
 
 /// Returns the value of an expression, or `None` if a required variable is missing.
@@ -191,15 +219,23 @@ fn evaluate<'a>(
 ) -> Option<&'a str> {
     // Docker searches for the operators in this order, also inside the operand of another one.
     for operator in [":-", "-", ":?", "?"] {
-        if let Some((name, operand)) = expression.split_once(operator) {
-            let value = variables
-                .get(name)
-                .filter(|value| !(operator.starts_with(':') && value.is_empty()));
-            return value.or(operator.ends_with('-').then_some(operand));
-        }
+        let Some((name, operand)) = expression.split_once(operator) else {
+            continue;
+        };
+
+        let empty_counts_as_unset = operator.starts_with(':');
+        let operand_is_default = operator.ends_with('-');
+        return match variables.get(name) {
+            Some(value) if !(empty_counts_as_unset && value.is_empty()) => Some(value),
+            _ if operand_is_default => Some(operand),
+            _ => None,
+        };
     }
+
     let value = variables.get(expression);
-    unset.extend(value.is_none().then(|| expression.to_owned()));
+    if value.is_none() {
+        unset.push(expression.to_owned());
+    }
     Some(value.unwrap_or_default())
 }
 
@@ -216,10 +252,12 @@ fn expand(
     if depth > MAX_DEPTH {
         return Err(InterpolationError::TooDeep(text.to_owned()));
     }
+
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
         out.push_str(before);
+
         if let Some(tail) = after.strip_prefix('$') {
             out.push('$');
             rest = tail;
@@ -229,17 +267,15 @@ fn expand(
             out.push_str(&expand_braced(&braced[..end], variables, unset, depth)?);
             rest = &braced[end + 1..];
         } else {
-            let end = after
-                .find(|c: char| !(c.is_ascii_alphanumeric() || c == '_'))
-                .unwrap_or(after.len());
-            let name = &after[..end];
+            let (name, tail) = split_name(after);
             if !is_name(name) {
                 return Err(InterpolationError::StrayDollar(text.to_owned()));
             }
             out.push_str(&lookup(name, variables, unset));
-            rest = &after[end..];
+            rest = tail;
         }
     }
+
     out.push_str(rest);
     Ok(out)
 }
@@ -260,38 +296,38 @@ fn find_closing_brace(text: &str) -> Option<usize> {
     None
 }
 
+/// Expands the text between `${` and `}` as Docker Compose does.
 fn expand_braced(
     expression: &str,
     variables: &Variables,
     unset: &mut Vec<String>,
     depth: usize,
 ) -> Result<String, InterpolationError> {
-    let end = expression
-        .find(|c: char| !(c.is_ascii_alphanumeric() || c == '_'))
-        .unwrap_or(expression.len());
-    let (name, rest) = expression.split_at(end);
+    let (name, rest) = split_name(expression);
     if !is_name(name) {
         return Err(InterpolationError::InvalidName(
             expression.to_owned(),
             name.to_owned(),
         ));
     }
-    let (colon, rest) = rest
-        .strip_prefix(':')
-        .map_or((false, rest), |rest| (true, rest));
-    let current = variables
+    if rest.is_empty() {
+        return Ok(lookup(name, variables, unset));
+    }
+
+    let empty_counts_as_unset = rest.starts_with(':');
+    let value = variables
         .get(name)
-        .filter(|value| !(colon && value.is_empty()));
-    let (operator, operand) = match rest.chars().next() {
-        None if !colon => return Ok(lookup(name, variables, unset)),
-        Some(operator @ ('-' | '?' | '+')) => (operator, &rest[1..]),
-        _ => return Err(InterpolationError::InvalidOperator(expression.to_owned())),
-    };
-    match (operator, current) {
-        ('-', Some(value)) | ('?', Some(value)) => Ok(value.clone()),
-        ('-', None) | ('+', Some(_)) => expand(operand, variables, unset, depth + 1),
-        ('+', None) => Ok(String::new()),
-        (_, _) => {
+        .filter(|value| !(empty_counts_as_unset && value.is_empty()));
+
+    let mut chars = rest.strip_prefix(':').unwrap_or(rest).chars();
+    let operator = chars.next();
+    let operand = chars.as_str();
+
+    match (operator, value) {
+        (Some('-' | '?'), Some(value)) => Ok(value.clone()),
+        (Some('-'), None) | (Some('+'), Some(_)) => expand(operand, variables, unset, depth + 1),
+        (Some('+'), None) => Ok(String::new()),
+        (Some('?'), None) => {
             let reason = if operand.is_empty() {
                 "it is required"
             } else {
@@ -302,16 +338,30 @@ fn expand_braced(
                 reason.to_owned(),
             ))
         }
+        _ => Err(InterpolationError::InvalidOperator(expression.to_owned())),
     }
 }
 
+/// Returns the value of a variable. An unset variable is empty, and is appended to `unset`.
 fn lookup(name: &str, variables: &Variables, unset: &mut Vec<String>) -> String {
-    variables.get(name).cloned().unwrap_or_else(|| {
-        unset.push(name.to_owned());
-        String::new()
-    })
+    match variables.get(name) {
+        Some(value) => value.clone(),
+        None => {
+            unset.push(name.to_owned());
+            String::new()
+        }
+    }
 }
 
+/// Splits `text` after its leading letters, digits and underscores.
+fn split_name(text: &str) -> (&str, &str) {
+    let end = text
+        .find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+        .unwrap_or(text.len());
+    text.split_at(end)
+}
+
+/// Returns true if the first part of the result of [`split_name`] is a valid variable name.
 fn is_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with(|c: char| c.is_ascii_digit())
 }
@@ -331,62 +381,70 @@ pub fn parse_env_file(
 ) -> Result<Vec<(String, String)>, Box<EnvFileError>> {
     let mut entries: Vec<(String, String)> = Vec::new();
     let mut variables = environment.clone();
-    for (number, line) in text.lines().enumerate() {
+
+    for (index, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
-        let line_error = |reason| {
-            Box::new(EnvFileError {
-                file: file.to_owned(),
-                line: number + 1,
-                reason,
-            })
-        };
         let Some((name, raw)) = line.split_once('=') else {
             if let Some(value) = environment.get(line) {
                 entries.push((line.to_owned(), value.clone()));
             }
             continue;
         };
+
         let name = name.trim();
         if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(line_error(LineError::InvalidName(name.to_owned())));
+            return Err(EnvFileError::invalid_name(file, index + 1, name));
         }
-        let value = parse_env_value(raw.trim(), &variables).map_err(line_error)?;
+
+        let value = parse_env_value(raw.trim(), &variables)
+            .map_err(|reason| EnvFileError::new(file, index + 1, reason))?;
         variables.insert(name.to_owned(), value.clone());
         entries.push((name.to_owned(), value));
     }
+
     Ok(entries)
 }
 
+/// Parses the text after the `=` of a line in a `.env` file.
 fn parse_env_value(raw: &str, variables: &Variables) -> Result<String, LineError> {
     if let Some(rest) = raw.strip_prefix('\'') {
         let end = rest.find('\'').ok_or(LineError::UnclosedQuote)?;
         return Ok(rest[..end].to_owned());
     }
+
     if let Some(rest) = raw.strip_prefix('"') {
-        let mut text = String::new();
-        let mut chars = rest.chars();
-        loop {
-            match chars.next().ok_or(LineError::UnclosedQuote)? {
-                '"' => break,
-                '\\' => match chars.next().ok_or(LineError::UnclosedQuote)? {
-                    'n' => text.push('\n'),
-                    't' => text.push('\t'),
-                    other => text.push(other),
-                },
-                other => text.push(other),
-            }
-        }
-        return expand_if_all_set(&text, variables);
+        return expand_if_all_set(&unescape_until_quote(rest)?, variables);
     }
+
     // A `#` starts a trailing comment only after a space.
     let end = raw.find(" #").unwrap_or(raw.len());
     expand_if_all_set(raw[..end].trim_end(), variables)
 }
 
+/// Returns the text up to the closing double quote, with its backslash escapes resolved.
+fn unescape_until_quote(quoted: &str) -> Result<String, LineError> {
+    let mut text = String::new();
+    let mut chars = quoted.chars();
+    loop {
+        match chars.next().ok_or(LineError::UnclosedQuote)? {
+            '"' => return Ok(text),
+            '\\' => match chars.next().ok_or(LineError::UnclosedQuote)? {
+                'n' => text.push('\n'),
+                't' => text.push('\t'),
+                other => text.push(other),
+            },
+            other => text.push(other),
+        }
+    }
+}
+
+/// Expands the variables in `text`. Returns `text` unchanged if it has an unset variable or a stray
+/// `$`.
 fn expand_if_all_set(text: &str, variables: &Variables) -> Result<String, LineError> {
     let mut unset = Vec::new();
     match expand(text, variables, &mut unset, 0) {
