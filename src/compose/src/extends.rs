@@ -24,11 +24,13 @@ pub fn resolve(
     let Some(services) = file.get("services").and_then(Value::as_object) else {
         return Ok(());
     };
+
     let names: Vec<String> = services
         .iter()
-        .filter(|(_, s)| s.get("extends").is_some())
+        .filter(|(_, service)| service.get("extends").is_some())
         .map(|(name, _)| name.clone())
         .collect();
+
     for name in names {
         let merged = resolve_service(file, &name, path, variables, report, 0)?;
         file["services"][&name] = merged;
@@ -36,6 +38,8 @@ pub fn resolve(
     Ok(())
 }
 
+/// Returns the service `name` of `file`, merged with the services that it extends. `depth` is the
+/// number of `extends` keys that led to it.
 fn resolve_service(
     file: &Value,
     name: &str,
@@ -49,82 +53,113 @@ fn resolve_service(
         service: name.to_owned(),
         error,
     };
-    let Some(mut service) = file
-        .get("services")
-        .and_then(|services| services.get(name))
-        .cloned()
-    else {
+
+    let Some(mut service) = file["services"].get(name).cloned() else {
         return Err(fail(ExtendsError::UndefinedService(name.to_owned())));
     };
-    let Some(extends) = service
-        .as_object_mut()
-        .and_then(|service| service.remove("extends"))
-    else {
+    let Some(extends) = remove_key(&mut service, "extends") else {
         return Ok(service);
     };
     if depth >= MAX_DEPTH {
         return Err(fail(ExtendsError::TooDeep(MAX_DEPTH)));
     }
-    let string_value = |key: &str| extends.get(key).and_then(Value::as_str);
-    let Some(base_name) = string_value("service").or(extends.as_str()) else {
+
+    // The value is either `{service: NAME, file: FILE}` or only the name.
+    let Some(base_name) = extends["service"].as_str().or(extends.as_str()) else {
         return Err(fail(ExtendsError::MissingService));
     };
-    let mut base = match string_value("file") {
+    let mut base = match extends["file"].as_str() {
         None => resolve_service(file, base_name, path, variables, report, depth + 1)?,
-        Some(base_path) => {
-            let base_path = path.parent().unwrap_or(Path::new(".")).join(base_path);
-            let value = read_compose_file(&base_path, variables, report)?;
-            let mut base =
-                resolve_service(&value, base_name, &base_path, variables, report, depth + 1)?;
+        Some(relative_path) => {
+            let base_path = dir_of(path).join(relative_path);
+            let base_file = read_compose_file(&base_path, variables, report)?;
+            let mut base = resolve_service(
+                &base_file,
+                base_name,
+                &base_path,
+                variables,
+                report,
+                depth + 1,
+            )?;
+
             if base_path.parent() != path.parent() {
-                make_paths_absolute(&mut base, base_path.parent().unwrap_or(Path::new(".")));
+                make_paths_absolute(&mut base, dir_of(&base_path));
             }
             base
         }
     };
-    if let Some(base) = base.as_object_mut() {
-        NOT_INHERITED.iter().for_each(|key| drop(base.remove(*key)));
+
+    for key in NOT_INHERITED {
+        remove_key(&mut base, key);
     }
     merge(&mut base, service, "");
     Ok(base)
 }
 
+fn remove_key(service: &mut Value, key: &str) -> Option<Value> {
+    service.as_object_mut()?.remove(key)
+}
+
+fn dir_of(file: &Path) -> &Path {
+    file.parent().unwrap_or(Path::new("."))
+}
+
 /// Makes the service's relative paths absolute. They are relative to `dir`, the directory of the
 /// file that defines the service.
 fn make_paths_absolute(service: &mut Value, dir: &Path) {
-    let absolute = |path: &mut Value| {
-        if let Some(text) = path.as_str().filter(|text| !text.starts_with(['/', '~']))
-            && let Ok(absolute) = std::path::absolute(dir.join(text))
-        {
-            *path = absolute.display().to_string().into();
-        }
-    };
     match service.get_mut("env_file") {
-        Some(Value::Array(files)) => files
-            .iter_mut()
-            .for_each(|file| match file.get_mut("path") {
-                Some(path) => absolute(path),
-                None => absolute(file),
-            }),
-        Some(file) => absolute(file),
+        Some(Value::Array(files)) => {
+            for file in files {
+                match file.get_mut("path") {
+                    Some(path) => make_absolute(path, dir),
+                    None => make_absolute(file, dir),
+                }
+            }
+        }
+        Some(file) => make_absolute(file, dir),
         None => {}
     }
-    for volume in service
-        .get_mut("volumes")
-        .and_then(Value::as_array_mut)
-        .into_iter()
-        .flatten()
-    {
-        if volume.get("type").is_some_and(|kind| kind == "bind") {
-            volume.get_mut("source").into_iter().for_each(absolute);
-        } else if let Some((source, rest)) = volume.as_str().and_then(|text| text.split_once(':'))
-            && source.starts_with('.')
-        {
-            let (mut source, rest) = (Value::from(source), rest.to_owned());
-            absolute(&mut source);
-            *volume = format!("{}:{rest}", source.as_str().unwrap_or_default()).into();
+
+    if let Some(Value::Array(volumes)) = service.get_mut("volumes") {
+        for volume in volumes {
+            make_bind_source_absolute(volume, dir);
         }
     }
+}
+
+/// Makes the source of a bind mount absolute. Leaves other entries of `volumes` unchanged.
+fn make_bind_source_absolute(volume: &mut Value, dir: &Path) {
+    // The long syntax.
+    if volume["type"] == "bind" {
+        if let Some(source) = volume.get_mut("source") {
+            make_absolute(source, dir);
+        }
+        return;
+    }
+
+    // The short syntax, such as `./data:/data:ro`.
+    if let Some((source, rest)) = volume.as_str().and_then(|text| text.split_once(':'))
+        && source.starts_with('.')
+        && let Some(source) = absolute_path(source, dir)
+    {
+        *volume = format!("{source}:{rest}").into();
+    }
+}
+
+fn make_absolute(path: &mut Value, dir: &Path) {
+    if let Some(absolute) = path.as_str().and_then(|text| absolute_path(text, dir)) {
+        *path = absolute.into();
+    }
+}
+
+/// Resolves a path that is relative to `dir`. Returns `None` for any other path.
+fn absolute_path(path: &str, dir: &Path) -> Option<String> {
+    if path.starts_with(['/', '~']) {
+        return None;
+    }
+
+    let absolute = std::path::absolute(dir.join(path)).ok()?;
+    Some(absolute.display().to_string())
 }
 
 /// The subset of [`LIST_OR_MAP_KEYS`] whose values are strings or null.
@@ -136,10 +171,10 @@ const STRING_MAP_KEYS: [&str; 3] = ["environment", "labels", "sysctls"];
 /// Commands and all other values are replaced.
 fn merge(into: &mut Value, mut from: Value, key: &str) {
     if into.is_object() != from.is_object() && LIST_OR_MAP_KEYS.contains(&key) {
-        [&mut *into, &mut from]
-            .into_iter()
-            .for_each(list_to_mapping);
+        list_to_mapping(into);
+        list_to_mapping(&mut from);
     }
+
     match (into, from) {
         (Value::Object(into), Value::Object(from)) => {
             for (name, value) in from {
@@ -148,32 +183,29 @@ fn merge(into: &mut Value, mut from: Value, key: &str) {
                     // without a value.
                     Some(_) if value.is_null() && !STRING_MAP_KEYS.contains(&key) => {}
                     Some(existing) => merge(existing, value, &name),
-                    None => drop(into.insert(name, value)),
+                    None => {
+                        into.insert(name, value);
+                    }
                 }
             }
         }
         // A volume replaces an earlier one with the same target path.
         (Value::Array(into), Value::Array(from)) if key == "volumes" => {
-            into.retain(|old| {
-                !from
-                    .iter()
-                    .any(|new| mount_target(new) == mount_target(old))
-            });
+            let new_targets: Vec<Option<&str>> = from.iter().map(mount_target).collect();
+            into.retain(|old| !new_targets.contains(&mount_target(old)));
             into.extend(from);
         }
         (Value::Array(into), Value::Array(from))
             if !["command", "entrypoint", "test"].contains(&key) =>
         {
-            into.extend(
-                from.into_iter()
-                    .filter(|new| !into.contains(new))
-                    .collect::<Vec<_>>(),
-            );
+            let added: Vec<Value> = from.into_iter().filter(|new| !into.contains(new)).collect();
+            into.extend(added);
         }
         (into, from) => *into = from,
     }
 }
 
+/// Returns the path in the container of an entry of `volumes`, in either syntax.
 fn mount_target(volume: &Value) -> Option<&str> {
     match volume.as_str() {
         Some(text) => text.split(':').nth(1).or(Some(text)),

@@ -9,7 +9,6 @@ use crate::field::Field;
 use crate::{environment, ports, volumes};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 /// Merges the file `later` into `merged`.
 pub fn merge_file(
@@ -19,26 +18,42 @@ pub fn merge_file(
     report: &mut LoadReport,
 ) {
     let Value::Object(later) = later else { return };
+
     for (section, entries) in later {
         match (&mut merged[&section], entries) {
             (_, Value::Null) => {}
             (Value::Object(earlier), Value::Object(entries)) if !section.starts_with("x-") => {
-                for (name, entry) in entries {
-                    let path = format!("{section}.{name}");
-                    match earlier.get_mut(&name) {
-                        Some(service) if section == "services" => {
-                            merge_service(service, entry, &path, context, report)
-                        }
-                        Some(resource) => replace(resource, entry, &path, report),
-                        None => drop(earlier.insert(name, entry)),
-                    }
-                }
+                merge_section(earlier, entries, &section, context, report);
             }
             (earlier, entries) => *earlier = entries,
         }
     }
 }
 
+/// Merges the definitions in a top-level section, such as `services` or `networks`, by name.
+fn merge_section(
+    earlier: &mut Map<String, Value>,
+    later: Map<String, Value>,
+    section: &str,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) {
+    for (name, definition) in later {
+        let Some(existing) = earlier.get_mut(&name) else {
+            earlier.insert(name, definition);
+            continue;
+        };
+
+        let path = format!("{section}.{name}");
+        if section == "services" {
+            merge_service(existing, definition, &path, context, report);
+        } else {
+            replace(existing, definition, &path, report);
+        }
+    }
+}
+
+/// Warns that Docker's rules lose a setting.
 fn warn(report: &mut LoadReport, path: &str, message: &str) {
     report.warn(
         path,
@@ -48,21 +63,18 @@ fn warn(report: &mut LoadReport, path: &str, message: &str) {
 
 /// Replaces the definition of a network, volume, secret or config as a whole.
 fn replace(earlier: &mut Value, later: Value, path: &str, report: &mut LoadReport) {
-    let keys = earlier.as_object().into_iter().flat_map(Map::keys);
-    let lost: Vec<&str> = keys
+    let earlier_keys = earlier.as_object().into_iter().flat_map(Map::keys);
+    let lost: Vec<&str> = earlier_keys
         .filter(|key| later.get(key).is_none())
         .map(String::as_str)
         .collect();
+
     if !lost.is_empty() {
-        warn(
-            report,
-            path,
-            &format!(
-                "the later definition replaces the earlier one and drops {}",
-                lost.join(", ")
-            ),
-        );
+        let lost = lost.join(", ");
+        let message = format!("the later definition replaces the earlier one and drops {lost}");
+        warn(report, path, &message);
     }
+
     *earlier = later;
 }
 
@@ -73,32 +85,57 @@ fn merge_service(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) {
-    for service in [&mut *earlier, &mut later] {
-        // Each file's `env_file` overrides the `environment` of earlier files. An error is left to
-        // the conversion, because a profile may still exclude the service.
-        let variables = environment::resolve(&Field::new(path, service), context);
-        if let (Ok(variables), Value::Object(service)) = (variables, service) {
-            service.remove("env_file");
-            service.insert("environment".to_owned(), json!(variables));
-        }
-    }
-    // These lists are rebuilt even if the later file does not have them.
+    // Each file's `env_file` overrides the `environment` of earlier files.
+    inline_env_files(earlier, path, context);
+    inline_env_files(&mut later, path, context);
+
     for key in ["ports", "volumes", "secrets", "configs"] {
-        if let (Some(Value::Array(entries)), Value::Object(later)) =
-            (earlier.get_mut(key), &mut later)
-        {
-            match later.remove(key).unwrap_or_default() {
-                Value::Array(added) => {
-                    merge_entries(entries, added, key, &format!("{path}.{key}"), report)
-                }
-                Value::Null => {
-                    merge_entries(entries, Vec::new(), key, &format!("{path}.{key}"), report)
-                }
-                invalid => drop(later.insert(key.to_owned(), invalid)),
-            }
+        let Some(Value::Array(entries)) = earlier.get_mut(key) else {
+            continue;
+        };
+
+        // These lists are rebuilt even if the later file does not have them.
+        if let Some(added) = take_list(&mut later, key) {
+            merge_entries(entries, added, key, &format!("{path}.{key}"), report);
         }
     }
+
     merge_value(earlier, later, "", path, report);
+}
+
+/// Replaces the service's `env_file` with the equivalent `environment`.
+fn inline_env_files(service: &mut Value, path: &str, context: &Context<'_>) {
+    // An error is left to the conversion, because a profile may still exclude the service.
+    let Ok(variables) = environment::resolve(&Field::new(path, service), context) else {
+        return;
+    };
+
+    if let Value::Object(service) = service {
+        service.remove("env_file");
+        service.insert("environment".to_owned(), json!(variables));
+    }
+}
+
+/// Removes and returns the list under `key`, which is empty if it is missing or null. Returns
+/// `None` for a value of another type, and leaves it in `service`.
+fn take_list(service: &mut Value, key: &str) -> Option<Vec<Value>> {
+    let service = service.as_object_mut()?;
+
+    match service.remove(key).unwrap_or_default() {
+        Value::Array(list) => Some(list),
+        Value::Null => Some(Vec::new()),
+        invalid => {
+            service.insert(key.to_owned(), invalid);
+            None
+        }
+    }
+}
+
+/// Which of the two merged files a list entry comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Earlier,
+    Later,
 }
 
 /// Keeps the last entry for each published port, mount target, or secret or config.
@@ -109,47 +146,48 @@ fn merge_entries(
     path: &str,
     report: &mut LoadReport,
 ) {
-    let (mut by_identity, mut invalid) = (BTreeMap::new(), Vec::new());
-    for (file, list) in [std::mem::take(entries), added].into_iter().enumerate() {
-        for entry in list {
-            let field = Field::new(path, &entry);
-            let identified = match key {
-                "ports" => ports::split_for_merge(&field),
-                "volumes" => volumes::target(&field).map(|target| vec![(target, entry.clone())]),
-                _ => field
-                    .get("source")
-                    .unwrap_or(field)
-                    .text()
-                    .ok()
-                    .map(|source| vec![(source, entry.clone())]),
-            };
-            let Some(identified) = identified else {
-                invalid.push(entry);
-                continue;
-            };
-            for (identity, entry) in identified {
-                match by_identity.entry(identity) {
-                    Entry::Vacant(slot) => drop(slot.insert((file, entry))),
-                    Entry::Occupied(mut slot) => {
-                        let other_protocol = slot.get().1.get("protocol") != entry.get("protocol");
-                        if slot.insert((file, entry)).0 == file || other_protocol {
-                            warn(
-                                report,
-                                path,
-                                &format!("only the last entry for {} is kept", slot.key()),
-                            );
-                        }
-                    }
+    let earlier = entries.drain(..).map(|entry| (Origin::Earlier, entry));
+    let later = added.into_iter().map(|entry| (Origin::Later, entry));
+
+    let mut by_identity: BTreeMap<String, (Origin, Value)> = BTreeMap::new();
+    let mut invalid = Vec::new();
+    for (origin, entry) in earlier.chain(later) {
+        let Some(identified) = identify(&Field::new(path, &entry), key) else {
+            invalid.push(entry);
+            continue;
+        };
+
+        for (identity, entry) in identified {
+            if let Some((replaced_origin, replaced)) = by_identity.get(&identity) {
+                // Only the later file's entry for the same protocol is an intended override.
+                let is_override =
+                    *replaced_origin != origin && replaced.get("protocol") == entry.get("protocol");
+                if !is_override {
+                    warn(
+                        report,
+                        path,
+                        &format!("only the last entry for {identity} is kept"),
+                    );
                 }
             }
+
+            by_identity.insert(identity, (origin, entry));
         }
     }
-    entries.extend(
-        by_identity
-            .into_values()
-            .map(|(_, entry)| entry)
-            .chain(invalid),
-    );
+
+    entries.extend(by_identity.into_values().map(|(_, entry)| entry));
+    entries.extend(invalid);
+}
+
+/// Pairs an entry of the list `key` with the identity by which it is merged. A range of ports
+/// becomes several entries. Returns `None` if the entry is invalid.
+fn identify(entry: &Field<'_>, key: &str) -> Option<Vec<(String, Value)>> {
+    let identity = match key {
+        "ports" => return ports::split_for_merge(entry),
+        "volumes" => volumes::target(entry)?,
+        _ => entry.get("source").as_ref().unwrap_or(entry).text().ok()?,
+    };
+    Some(vec![(identity, entry.value.clone())])
 }
 
 /// Merges the values of `key`, a key of a service or of one of its sections.
@@ -163,9 +201,10 @@ fn merge_value(
     if later.is_null() {
         return;
     }
-    for value in [&mut *earlier, &mut later] {
-        normalize(value, key);
-    }
+
+    normalize(earlier, key);
+    normalize(&mut later, key);
+
     match (key, earlier, later) {
         (_, Value::Null, Value::Array(later)) if later.is_empty() => {}
         (_, earlier @ Value::Null, later) => *earlier = later,
@@ -175,13 +214,8 @@ fn merge_value(
             Value::Object(later),
         ) => {
             for (name, value) in later {
-                merge_map_entry(
-                    map.entry(&name).or_insert(Value::Null),
-                    value,
-                    key,
-                    &format!("{path}.{name}"),
-                    report,
-                );
+                let earlier = map.entry(&name).or_insert(Value::Null);
+                merge_map_entry(earlier, value, key, &format!("{path}.{name}"), report);
             }
         }
         ("logging", earlier @ Value::Object(_), later @ Value::Object(_)) => {
@@ -205,13 +239,13 @@ fn merge_value(
             }
             list.extend(later);
         }
-        (_, earlier, later) if is_zero(&later, key) => keep(earlier, key, path, report),
+        (_, earlier, later) if is_zero(&later, key) => warn_if_kept(earlier, key, path, report),
         (_, earlier, later) => *earlier = later,
     }
 }
 
-/// Reports that a zero value did not override `earlier`.
-fn keep(earlier: &Value, key: &str, path: &str, report: &mut LoadReport) {
+/// Warns that a zero value did not override `earlier`, unless `earlier` is zero too.
+fn warn_if_kept(earlier: &Value, key: &str, path: &str, report: &mut LoadReport) {
     if !is_zero(earlier, key) {
         warn(
             report,
@@ -238,39 +272,53 @@ fn normalize(value: &mut Value, key: &str) {
     }
 }
 
+/// Merges one entry of a mapping whose names the user chooses, such as one variable of
+/// `environment`. `map_key` is the key of that mapping.
 fn merge_map_entry(
     earlier: &mut Value,
-    mut later: Value,
-    map: &str,
+    later: Value,
+    map_key: &str,
     path: &str,
     report: &mut LoadReport,
 ) {
-    match map {
+    match map_key {
         "environment" if is_zero(&later, "") && !is_zero(earlier, "") => {
-            keep(earlier, "", path, report)
+            warn_if_kept(earlier, "", path, report);
         }
         "networks" if later.is_null() => {}
         "networks" if earlier.is_object() && later.is_object() => {
-            let options = earlier.get("driver_opts").cloned().unwrap_or_default();
-            if later
-                .get("driver_opts")
-                .is_some_and(|later| *later != options)
-            {
-                warn(report, path, "the later driver_opts are ignored");
-            }
-            later["driver_opts"] = options;
-            replace(earlier, later, path, report);
+            replace_network_attachment(earlier, later, path, report);
         }
         _ => *earlier = later,
     }
 }
 
+/// Replaces a service's settings for one network, except for the earlier `driver_opts`.
+fn replace_network_attachment(
+    earlier: &mut Value,
+    mut later: Value,
+    path: &str,
+    report: &mut LoadReport,
+) {
+    let options = earlier.get("driver_opts").cloned().unwrap_or_default();
+    if let Some(later_options) = later.get("driver_opts")
+        && *later_options != options
+    {
+        warn(report, path, "the later driver_opts are ignored");
+    }
+
+    later["driver_opts"] = options;
+    replace(earlier, later, path, report);
+}
+
+/// Merges a service's `logging`. Another driver replaces the earlier driver and its options.
 fn merge_logging(earlier: &mut Value, mut later: Value, path: &str, report: &mut LoadReport) {
     let has_driver = |logging: &Value| !is_zero(&logging["driver"], "");
     if has_driver(earlier) && has_driver(&later) && earlier["driver"] != later["driver"] {
         *earlier = later;
         return;
     }
+
     match (earlier.get_mut("options"), later["options"].take()) {
         (Some(Value::Object(options)), Value::Object(added)) => options.extend(added),
         (_, added) if is_zero(&added, "") => {}
@@ -280,15 +328,19 @@ fn merge_logging(earlier: &mut Value, mut later: Value, path: &str, report: &mut
             "the later options are ignored unless the earlier file has options too",
         ),
     }
+
+    // An empty driver keeps the earlier one. As a null, it causes no warning.
     if !has_driver(&later) {
-        later["driver"].take();
+        later["driver"] = Value::Null;
     }
     merge_value(earlier, later, "", path, report);
 }
 
 /// Returns true if Docker cannot distinguish the value of `key` from an absent one when it merges.
+/// An empty `key` selects no rule for a specific key.
 fn is_zero(value: &Value, key: &str) -> bool {
     let field = Field::new(key, value);
+
     match (key, value) {
         (_, Value::Null) => true,
         (_, Value::Array(list)) => list.is_empty(),
