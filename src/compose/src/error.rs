@@ -217,7 +217,8 @@ pub enum KeyError {
     HostModeWithNetworks,
     /// A service on the host network publishes a port that needs forwarding.
     #[error(
-        "host cannot be combined with ports, unless they have mode: host and publish their target port"
+        "host cannot be combined with ports, unless they have mode: host and publish their target \
+         port"
     )]
     HostModeWithPorts,
     /// This variable, which holds the content of a secret or config, is not set.
@@ -274,14 +275,16 @@ pub enum KeyError {
 }
 
 impl KeyError {
+    /// Returns advice on how to fix this error, if there is any.
     fn hint(&self) -> Option<String> {
-        Some(match self {
+        let hint = match self {
             Self::MissingImage => {
                 "a cluster runs images from a registry: build and push one, then set the image key"
                     .to_owned()
             }
             Self::BuildWithoutImage(service) => format!(
-                "build and push the image (docker build --push -t REGISTRY/{service} ...), then set image: REGISTRY/{service}"
+                "build and push the image (docker build --push -t REGISTRY/{service} ...), then \
+                 set image: REGISTRY/{service}"
             ),
             Self::UndefinedNetwork(name) => {
                 format!("define it at the top level: networks: {{{name}: {{}}}}")
@@ -293,6 +296,7 @@ impl KeyError {
                 format!("define it in the top-level {} section", kind.plural())
             }
             _ => return None,
-        })
+        };
+        Some(hint)
     }
 }

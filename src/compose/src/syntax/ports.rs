@@ -20,7 +20,8 @@ pub enum PortError {
     MissingValue(String),
     /// The long form has no field with this name.
     #[error(
-        "unknown field {0:?}: expected target, published, protocol, mode, sticky, prefer, proxy-protocol or preview"
+        "unknown field {0:?}: expected target, published, protocol, mode, sticky, prefer, \
+         proxy-protocol or preview"
     )]
     UnknownField(String),
     /// The long form has no `target`.
@@ -31,7 +32,8 @@ pub enum PortError {
     InvalidMode(String),
     /// The transport protocol is unknown.
     #[error(
-        "invalid protocol {0:?}: expected tcp, udp or sctp; for http or h2c, use the long form: protocol=http,published=80,target=5000"
+        "invalid protocol {0:?}: expected tcp, udp or sctp; for http or h2c, use the long form: \
+         protocol=http,published=80,target=5000"
     )]
     InvalidProtocol(String),
     /// A routing mesh option is invalid.
@@ -111,12 +113,15 @@ impl std::str::FromStr for Ports {
 
 fn parse_long_form(text: &str) -> Result<Port, PortError> {
     let mut port = Port::ingress(0, 0, Protocol::Tcp);
-    let (mut options, mut target) = (Vec::new(), None);
+    let mut options = Vec::new();
+    let mut target = None;
+
     for field in split_fields(text)? {
         let (key, value) = field
             .split_once('=')
             .ok_or_else(|| PortError::MissingValue(field.clone()))?;
         let value = value.trim().to_ascii_lowercase();
+
         match key.trim().to_ascii_lowercase().as_str() {
             "target" => target = Some(parse_port_field("target", &value, 1)?),
             "published" => port.published = parse_port_field("published", &value, 0)?,
@@ -129,11 +134,15 @@ fn parse_long_form(text: &str) -> Result<Port, PortError> {
             }
             "mode" => match PublishMode::from(value.as_str()) {
                 PublishMode::Other(mode) => return Err(PortError::InvalidMode(mode)),
-                mode => (port.mode, port.mode_given) = (mode, true),
+                mode => {
+                    port.mode = mode;
+                    port.mode_given = true;
+                }
             },
             other => return Err(PortError::UnknownField(other.to_owned())),
         }
     }
+
     port.options = PortOptions::parse(&options.join(","))?;
     if port.options != PortOptions::default() && port.mode == PublishMode::Host {
         return Err(PortError::OptionsInHostMode);
@@ -141,31 +150,44 @@ fn parse_long_form(text: &str) -> Result<Port, PortError> {
     if port.options.proxy_protocol.is_some() && port.protocol != Protocol::Tcp {
         return Err(PortError::ProxyProtocolWithoutTcp(port.protocol));
     }
+
     port.target = target.ok_or(PortError::MissingTarget)?;
     Ok(port)
 }
 
+/// Parses `[PUBLISHED:]TARGET[/PROTOCOL]`, where each port may be a range.
 fn parse_short_form(text: &str) -> Result<Vec<Port>, PortError> {
     let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = parse_protocol(&protocol.to_ascii_lowercase())?;
-    let port = |published, target| Port::ingress(published, target, protocol.clone());
-    let (published, target) = match numbers.split(':').collect::<Vec<_>>().as_slice() {
-        [target] | ["", target] => {
-            return Ok(parse_range(target)?.map(|target| port(0, target)).collect());
-        }
-        [published, target] => (parse_range(published)?, parse_range(target)?),
+
+    let pairs = match numbers.split(':').collect::<Vec<_>>().as_slice() {
+        [target] | ["", target] => parse_range(target)?.map(|target| (0, target)).collect(),
+        [published, target] => pair_ranges(parse_range(published)?, parse_range(target)?)?,
         _ => return Err(PortError::AddressNotSupported),
     };
-    match (published.len(), target.len()) {
-        (a, b) if a == b => Ok(published
-            .zip(target)
-            .map(|(published, target)| port(published, target))
-            .collect()),
-        (_, 1) => Ok(published
-            .map(|published| port(published, *target.start()))
-            .collect()),
-        (published, target) => Err(PortError::RangeSizesDiffer { published, target }),
+
+    let ports = pairs
+        .into_iter()
+        .map(|(published, target)| Port::ingress(published, target, protocol.clone()));
+    Ok(ports.collect())
+}
+
+/// Pairs each published port with its target port. A single target serves all published ports.
+fn pair_ranges(
+    published: RangeInclusive<u16>,
+    target: RangeInclusive<u16>,
+) -> Result<Vec<(u16, u16)>, PortError> {
+    if published.len() == target.len() {
+        return Ok(published.zip(target).collect());
     }
+    if target.len() == 1 {
+        return Ok(published.map(|port| (port, *target.start())).collect());
+    }
+
+    Err(PortError::RangeSizesDiffer {
+        published: published.len(),
+        target: target.len(),
+    })
 }
 
 fn parse_protocol(text: &str) -> Result<Protocol, PortError> {
@@ -176,39 +198,43 @@ fn parse_protocol(text: &str) -> Result<Protocol, PortError> {
 }
 
 fn parse_port_field(field: &'static str, text: &str, min: u16) -> Result<u16, PortError> {
-    let number = text.parse().ok().filter(|port| *port >= min);
-    number.ok_or_else(|| PortError::InvalidPortField {
-        field,
-        text: text.to_owned(),
-        min,
-    })
+    match text.parse() {
+        Ok(port) if port >= min => Ok(port),
+        _ => Err(PortError::InvalidPortField {
+            field,
+            text: text.to_owned(),
+            min,
+        }),
+    }
 }
 
 fn parse_range(text: &str) -> Result<RangeInclusive<u16>, PortError> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let number = |text: &str| {
-        text.parse()
-            .ok()
-            .filter(|port: &u16| *port > 0)
-            .ok_or_else(|| PortError::InvalidPort(text.to_owned()))
-    };
-    let (first, last) = (number(first)?, number(last)?);
+    let first = parse_port(first)?;
+    let last = parse_port(last)?;
+
     if first > last {
         return Err(PortError::ReversedRange(text.to_owned()));
     }
     Ok(first..=last)
 }
 
+fn parse_port(text: &str) -> Result<u16, PortError> {
+    match text.parse() {
+        Ok(port) if port > 0 => Ok(port),
+        _ => Err(PortError::InvalidPort(text.to_owned())),
+    }
+}
+
 impl Port {
     fn ingress(published: u16, target: u16, protocol: Protocol) -> Self {
-        let (mode, options) = (PublishMode::Ingress, PortOptions::default());
         Self {
             target,
             published,
             protocol,
-            mode,
+            mode: PublishMode::Ingress,
             mode_given: false,
-            options,
+            options: PortOptions::default(),
         }
     }
 
@@ -242,18 +268,23 @@ impl Port {
     /// target and the protocol must match. The mode and the published port must match if they were
     /// specified.
     pub fn matches(&self, entry: &PortConfig) -> bool {
-        let protocol = entry
-            .protocol
-            .as_ref()
-            .filter(|protocol| !protocol.as_str().is_empty());
-        let mode = entry
-            .publish_mode
-            .as_ref()
-            .filter(|mode| !mode.as_str().is_empty());
-        entry.target_port == Some(self.target)
-            && *protocol.unwrap_or(&Protocol::Tcp) == self.protocol
-            && (!self.mode_given || *mode.unwrap_or(&PublishMode::Ingress) == self.mode)
-            && (self.published == 0 || entry.published_port == Some(self.published))
+        let protocol = match &entry.protocol {
+            Some(protocol) if !protocol.as_str().is_empty() => protocol,
+            _ => &Protocol::Tcp,
+        };
+        if entry.target_port != Some(self.target) || *protocol != self.protocol {
+            return false;
+        }
+
+        let mode = match &entry.publish_mode {
+            Some(mode) if !mode.as_str().is_empty() => mode,
+            _ => &PublishMode::Ingress,
+        };
+        if self.mode_given && *mode != self.mode {
+            return false;
+        }
+
+        self.published == 0 || entry.published_port == Some(self.published)
     }
 }
 
@@ -272,9 +303,8 @@ pub fn options_label_of(entry: &PortConfig) -> String {
 /// Returns the routing mesh options of a published port, from the service's labels. For an
 /// automatically assigned port, the label is keyed by the target port.
 pub fn mesh_options(spec: &ServiceSpec, published: u16, target: u16) -> Option<&str> {
-    let label = |published| spec.label(&PortOptions::label_key(published, target));
-    label(published)
-        .or_else(|| label(0))
+    spec.label(&PortOptions::label_key(published, target))
+        .or_else(|| spec.label(&PortOptions::label_key(0, target)))
         .filter(|text| !text.is_empty())
 }
 

@@ -2,6 +2,9 @@
 
 use peer_api_types::Ulimit;
 
+/// The value of a ulimit that has no limit.
+const UNLIMITED: i64 = -1;
+
 /// The name of a capability is empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected a capability, for example NET_ADMIN")]
@@ -37,21 +40,27 @@ pub fn parse_ulimit(text: &str) -> Result<Ulimit, UlimitError> {
         .split_once('=')
         .filter(|(name, _)| !name.is_empty())
         .ok_or(UlimitError::Malformed)?;
-    let limit = |text: &str| match text {
-        "unlimited" => Ok(-1),
-        _ => text.parse::<i64>().map_err(|_| UlimitError::Malformed),
-    };
+
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-    let (soft, hard) = (limit(soft)?, limit(hard)?);
-    if hard != -1 && (soft == -1 || soft > hard) {
+    let soft = parse_limit(soft)?;
+    let hard = parse_limit(hard)?;
+    if hard != UNLIMITED && (soft == UNLIMITED || soft > hard) {
         return Err(UlimitError::SoftExceedsHard);
     }
+
     Ok(Ulimit {
         name: Some(name.to_ascii_lowercase()),
         soft: Some(soft),
         hard: Some(hard),
         ..Ulimit::default()
     })
+}
+
+fn parse_limit(text: &str) -> Result<i64, UlimitError> {
+    match text {
+        "unlimited" => Ok(UNLIMITED),
+        _ => text.parse().map_err(|_| UlimitError::Malformed),
+    }
 }
 
 #[cfg(test)]

@@ -13,13 +13,15 @@ use std::path::{Path, PathBuf};
 pub enum SecurityOptionError {
     /// This text is not a known option.
     #[error(
-        "{0:?} is not a supported security option: expected no-new-privileges[=BOOL], seccomp=FILE|unconfined|default, \
-         apparmor=unconfined|default or label=user:USER|role:ROLE|type:TYPE|level:LEVEL|disable|default"
+        "{0:?} is not a supported security option: expected no-new-privileges[=BOOL], \
+         seccomp=FILE|unconfined|default, apparmor=unconfined|default or \
+         label=user:USER|role:ROLE|type:TYPE|level:LEVEL|disable|default"
     )]
     Unknown(String),
     /// The option names this AppArmor profile. A service spec has no field for the name.
     #[error(
-        "cannot select the AppArmor profile {0:?}: a service supports only apparmor=default and apparmor=unconfined"
+        "cannot select the AppArmor profile {0:?}: a service supports only apparmor=default and \
+         apparmor=unconfined"
     )]
     NamedAppArmorProfile(String),
     /// The file with the seccomp profile is unreadable.
@@ -40,20 +42,25 @@ pub fn apply_security_option(
     resolve: impl FnOnce(&str) -> PathBuf,
 ) -> Result<(), SecurityOptionError> {
     let unknown = || SecurityOptionError::Unknown(text.to_owned());
+
     // Compose files often use the older separator, a colon.
-    let (key, value) = text
-        .split_once(['=', ':'])
-        .map_or((text, None), |(key, value)| (key, Some(value)));
+    let (key, value) = match text.split_once(['=', ':']) {
+        Some((key, value)) => (key, Some(value)),
+        None => (text, None),
+    };
+
     match (key, value) {
-        ("no-new-privileges", value) => {
-            privileges.no_new_privileges =
-                omit_empty(value.map_or(Ok(true), parse_bool).map_err(|_| unknown())?);
+        ("no-new-privileges", None) => privileges.no_new_privileges = Some(true),
+        ("no-new-privileges", Some(value)) => {
+            let is_enabled = parse_bool(value).map_err(|_| unknown())?;
+            privileges.no_new_privileges = omit_empty(is_enabled);
         }
         (_, None | Some("")) => return Err(unknown()),
         ("seccomp", Some("default")) => privileges.seccomp = None,
         ("seccomp", Some("unconfined")) => privileges.seccomp = Some(seccomp("unconfined", None)),
         ("seccomp", Some(file)) => {
-            privileges.seccomp = Some(seccomp("custom", Some(read_profile(&resolve(file))?)))
+            let profile = read_profile(&resolve(file))?;
+            privileges.seccomp = Some(seccomp("custom", Some(profile)));
         }
         ("apparmor", Some("default" | "docker-default")) => privileges.app_armor = None,
         ("apparmor", Some("unconfined")) => {
@@ -80,11 +87,13 @@ pub fn apply_security_option(
                 _ => return Err(unknown()),
             };
             *field = omit_empty(value.to_owned());
+
             // The engine ignores the label while labelling is off.
             context.disable = None;
         }
         _ => return Err(unknown()),
     }
+
     Ok(())
 }
 

@@ -1,5 +1,7 @@
 //! Parsers for compound values: comma-separated fields and shell-style words.
 
+use std::str::Chars;
+
 /// A quote is not closed. The string is the whole input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unclosed quote in {0:?}")]
@@ -12,17 +14,24 @@ pub fn split_fields(text: &str) -> Result<Vec<String>, UnclosedQuote> {
     let mut field = String::new();
     let mut chars = text.chars().peekable();
     let mut quoted = false;
+
     while let Some(c) = chars.next() {
         match c {
-            '"' if quoted && chars.next_if_eq(&'"').is_some() => field.push('"'),
+            // Inside quotes, two quotes stand for one.
+            '"' if quoted && chars.peek() == Some(&'"') => {
+                chars.next();
+                field.push('"');
+            }
             '"' if quoted || field.is_empty() => quoted = !quoted,
             ',' if !quoted => fields.push(std::mem::take(&mut field)),
             _ => field.push(c),
         }
     }
+
     if quoted {
         return Err(UnclosedQuote(text.to_owned()));
     }
+
     fields.push(field);
     Ok(fields)
 }
@@ -38,35 +47,59 @@ impl std::str::FromStr for ShellWords {
     type Err = UnclosedQuote;
 
     fn from_str(text: &str) -> Result<Self, UnclosedQuote> {
+        let unclosed_quote = || UnclosedQuote(text.to_owned());
+
         let mut words = Vec::new();
+        // This is `None` between words. Quotes can start a word that stays empty.
         let mut word: Option<String> = None;
         let mut chars = text.chars();
-        let unclosed_quote = || UnclosedQuote(text.to_owned());
+
         while let Some(c) = chars.next() {
             match c {
-                ' ' | '\t' | '\r' | '\n' => words.extend(word.take()),
-                '#' if word.is_none() => drop(chars.find(|c| *c == '\n')),
-                '\'' => loop {
-                    let word = word.get_or_insert_default();
-                    match chars.next().ok_or_else(unclosed_quote)? {
-                        '\'' => break,
-                        c => word.push(c),
+                ' ' | '\t' | '\r' | '\n' => {
+                    if let Some(finished) = word.take() {
+                        words.push(finished);
                     }
-                },
-                '"' => loop {
+                }
+                '#' if word.is_none() => skip_line(&mut chars),
+                '\'' | '"' => {
+                    let quoted = read_quoted(&mut chars, c).ok_or_else(unclosed_quote)?;
+                    word.get_or_insert_default().push_str(&quoted);
+                }
+                '\\' => {
                     let word = word.get_or_insert_default();
-                    match chars.next().ok_or_else(unclosed_quote)? {
-                        '"' => break,
-                        '\\' => word.push(chars.next().ok_or_else(unclosed_quote)?),
-                        c => word.push(c),
+                    if let Some(escaped) = chars.next() {
+                        word.push(escaped);
                     }
-                },
-                '\\' => word.get_or_insert_default().extend(chars.next()),
+                }
                 c => word.get_or_insert_default().push(c),
             }
         }
-        words.extend(word);
+
+        if let Some(last) = word {
+            words.push(last);
+        }
         Ok(Self(words))
+    }
+}
+
+fn skip_line(chars: &mut Chars<'_>) {
+    for c in chars {
+        if c == '\n' {
+            break;
+        }
+    }
+}
+
+/// Consumes and returns the text up to the closing `quote`. Returns `None` if there is none.
+fn read_quoted(chars: &mut Chars<'_>, quote: char) -> Option<String> {
+    let mut text = String::new();
+    loop {
+        match chars.next()? {
+            c if c == quote => return Some(text),
+            '\\' if quote == '"' => text.push(chars.next()?),
+            c => text.push(c),
+        }
     }
 }
 
