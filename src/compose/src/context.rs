@@ -22,18 +22,23 @@ impl Context<'_> {
 
     /// Resolves a path relative to the first Compose file. A leading `~` expands to `$HOME`.
     pub fn path(&self, text: &str) -> PathBuf {
-        let path = match text
-            .strip_prefix('~')
-            .and_then(|rest| Some((self.variables.get("HOME")?, rest)))
-        {
-            Some((home, rest)) => PathBuf::from(format!("{home}{rest}")),
-            None => PathBuf::from(text),
-        };
+        let path = self.expand_home(text);
         if path.is_absolute() {
             path
         } else {
             clean(&self.dir.join(path))
         }
+    }
+
+    /// Replaces a leading `~` with `$HOME`, if that variable is set.
+    fn expand_home(&self, text: &str) -> PathBuf {
+        if let Some(rest) = text.strip_prefix('~')
+            && let Some(home) = self.variables.get("HOME")
+        {
+            return PathBuf::from(format!("{home}{rest}"));
+        }
+
+        PathBuf::from(text)
     }
 }
 
@@ -50,6 +55,15 @@ pub fn clean(path: &Path) -> PathBuf {
     cleaned
 }
 
+/// A key that is not valid at its place in a Compose file.
+#[derive(Debug)]
+pub struct UnknownKey {
+    /// Path of the key, such as `services.web.imag`.
+    pub path: String,
+    /// The known key that is closest to it, if any is close enough.
+    pub suggestion: Option<String>,
+}
+
 /// Problems collected during loading, which become warnings and errors at the end.
 #[derive(Debug, Default)]
 pub struct LoadReport {
@@ -57,8 +71,8 @@ pub struct LoadReport {
     pub ignored: Vec<String>,
     /// Paths of keys that change a spec although `docker stack deploy` ignores them.
     pub applied: Vec<String>,
-    /// Paths of unknown keys, each with a suggested correction if there is one.
-    pub unknown: Vec<(String, Option<String>)>,
+    /// Unknown keys, which become errors.
+    pub unknown: Vec<UnknownKey>,
     /// Names of variables that were used but not set.
     pub unset: Vec<String>,
     /// All other warnings.
@@ -71,19 +85,34 @@ impl LoadReport {
         self.warnings.push(format!("{path}: {message}"));
     }
 
-    /// Records the conversion of a value that `docker stack deploy` ignores. Docker accepts any
-    /// such value, so an invalid one is skipped with a warning.
+    /// Records that a value at `path` changes a spec, although `docker stack deploy` ignores it.
+    pub fn record_applied(&mut self, path: &str) {
+        self.applied.push(path.to_owned());
+    }
+
+    /// Warns that an invalid value is skipped. This is not an error, because `docker stack deploy`
+    /// ignores the value and therefore accepts anything in its place.
+    pub fn record_skipped(&mut self, error: impl Display) {
+        self.warnings
+            .push(format!("{error}; ignoring it, as docker stack deploy does"));
+    }
+
+    /// Records the conversion of a value that `docker stack deploy` ignores. Returns the value if
+    /// it is valid, and skips it with a warning otherwise.
     pub fn apply_or_skip<T>(
         &mut self,
         path: &str,
         converted: Result<T, impl Display>,
     ) -> Option<T> {
-        match &converted {
-            Ok(_) => self.applied.push(path.to_owned()),
-            Err(error) => self
-                .warnings
-                .push(format!("{error}; ignoring it, as docker stack deploy does")),
+        match converted {
+            Ok(value) => {
+                self.record_applied(path);
+                Some(value)
+            }
+            Err(error) => {
+                self.record_skipped(error);
+                None
+            }
         }
-        converted.ok()
     }
 }

@@ -3,7 +3,7 @@
 //! Each value carries its path for errors and warnings. Numbers and booleans may also be strings,
 //! because they can come from variables.
 
-use crate::context::LoadReport;
+use crate::context::{LoadReport, UnknownKey};
 use crate::error::{ComposeError, KeyError};
 use crate::syntax::ShellWords;
 use crate::yaml::format_number;
@@ -11,6 +11,7 @@ use peer_model::units::{Bytes, NanoCpus, Nanos, parse_bool};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 /// A value in a Compose file and its location.
 #[derive(Debug, Clone)]
@@ -30,6 +31,17 @@ impl<'a> Field<'a> {
         }
     }
 
+    /// Replaces a null value with an empty mapping.
+    pub fn or_empty_mapping(self) -> Self {
+        static EMPTY: LazyLock<Value> = LazyLock::new(|| Value::Object(Map::new()));
+
+        if self.value.is_null() {
+            Self::new(self.path, &EMPTY)
+        } else {
+            self
+        }
+    }
+
     /// Returns an error that starts with this field's path.
     pub fn error(&self, reason: impl Into<KeyError>) -> ComposeError {
         ComposeError::Key(self.path.clone(), reason.into())
@@ -38,10 +50,12 @@ impl<'a> Field<'a> {
     /// Returns the value under `key`, or `None` if it is missing or null.
     pub fn get(&self, key: &str) -> Option<Field<'a>> {
         let value = self.value.get(key).filter(|value| !value.is_null())?;
-        Some(Self {
-            path: format!("{}.{key}", self.path),
-            value,
-        })
+        Some(self.child(key, value))
+    }
+
+    /// Creates the field for a value under `key` of this mapping.
+    fn child(&self, key: &str, value: &'a Value) -> Field<'a> {
+        Self::new(format!("{}.{key}", self.path), value)
     }
 
     /// Converts the value under `key` with `read`. Returns `None` if it is missing or null.
@@ -62,7 +76,8 @@ impl<'a> Field<'a> {
     pub fn one_or_many(&self, key: &str) -> Result<Vec<Self>, ComposeError> {
         match self.get(key) {
             Some(list) if list.value.is_array() => list.items(),
-            single => Ok(single.into_iter().collect()),
+            Some(single) => Ok(vec![single]),
+            None => Ok(Vec::new()),
         }
     }
 
@@ -75,26 +90,24 @@ impl<'a> Field<'a> {
 
     /// Returns the entries of a mapping, sorted by key.
     pub fn entries(&self) -> Result<Vec<(&'a str, Field<'a>)>, ComposeError> {
-        let entry = |(key, value): (&'a String, &'a Value)| {
-            (
-                key.as_str(),
-                Self::new(format!("{}.{key}", self.path), value),
-            )
-        };
-        Ok(self.map()?.iter().map(entry).collect())
+        let mut entries = Vec::new();
+        for (key, value) in self.map()? {
+            entries.push((key.as_str(), self.child(key, value)));
+        }
+        Ok(entries)
     }
 
     /// Returns the items of a list.
     pub fn items(&self) -> Result<Vec<Field<'a>>, ComposeError> {
-        let list = self
-            .value
-            .as_array()
-            .ok_or_else(|| self.error(KeyError::ExpectedList))?;
-        Ok(list
-            .iter()
-            .enumerate()
-            .map(|(n, value)| Self::new(format!("{}[{n}]", self.path), value))
-            .collect())
+        let Some(list) = self.value.as_array() else {
+            return Err(self.error(KeyError::ExpectedList));
+        };
+
+        let mut items = Vec::new();
+        for (index, value) in list.iter().enumerate() {
+            items.push(Self::new(format!("{}[{index}]", self.path), value));
+        }
+        Ok(items)
     }
 
     /// Returns a string, number or boolean as a string.
@@ -110,22 +123,19 @@ impl<'a> Field<'a> {
     /// Returns the string under `key`, or `None` if it is missing, null or empty. An empty string
     /// often comes from an unset variable, and Docker treats it as missing.
     pub fn non_empty(&self, key: &str) -> Result<Option<String>, ComposeError> {
-        Ok(self
-            .optional(key, Self::text)?
-            .filter(|text| !text.is_empty()))
+        let text = self.optional(key, Self::text)?;
+        Ok(text.filter(|text| !text.is_empty()))
     }
 
     /// Returns the arguments of a command. A string is split into words, and a list is used
     /// unchanged.
     pub fn words(&self) -> Result<Vec<String>, ComposeError> {
-        match self.value {
-            Value::Array(_) => self.texts(),
-            _ => self
-                .text()?
-                .parse()
-                .map(|ShellWords(words)| words)
-                .map_err(|reason| self.error(reason)),
+        if self.value.is_array() {
+            return self.texts();
         }
+
+        let ShellWords(words) = self.text()?.parse().map_err(|reason| self.error(reason))?;
+        Ok(words)
     }
 
     /// Parses the value with [`FromStr`], ignoring surrounding whitespace.
@@ -145,6 +155,7 @@ impl<'a> Field<'a> {
             Some(float) if self.value.is_f64() => float.trunc().to_string(),
             _ => self.text()?,
         };
+
         text.trim()
             .parse()
             .map_err(|_| self.error(KeyError::NotAnInteger(text)))
@@ -159,6 +170,7 @@ impl<'a> Field<'a> {
             }
             _ => u32::try_from(self.number()?).ok(),
         };
+
         let text = self.text()?;
         mode.ok_or_else(|| self.error(KeyError::InvalidFileMode(text)))
     }
@@ -184,20 +196,10 @@ impl<'a> Field<'a> {
         T::Err: Into<KeyError>,
     {
         let text = self.text()?;
-        let (number, unit) = text.split_at(
-            text.trim_end_matches(|c: char| c.is_alphabetic() || c == ' ')
-                .len(),
-        );
-        let (dividend, divisor) = number.split_once('/').unwrap_or((number, "1"));
-        let as_decimal = || {
-            format!(
-                "{}{unit}",
-                dividend.parse::<f64>().ok()? / divisor.parse::<f64>().ok()?
-            )
-            .parse()
-            .ok()
-        };
-        self.parsed().or_else(|error| as_decimal().ok_or(error))
+        self.parsed().or_else(|error| {
+            let quantity = to_decimal_quantity(&text).and_then(|decimal| decimal.parse().ok());
+            quantity.ok_or(error)
+        })
     }
 
     /// Returns the string under `key` as an enum of the API, or `None` if it is missing or empty.
@@ -209,21 +211,22 @@ impl<'a> Field<'a> {
     /// Returns the value as a finite, non-negative number.
     pub fn ratio(&self) -> Result<f64, ComposeError> {
         let text = self.text()?;
-        let parsed = text
-            .trim()
-            .parse()
-            .ok()
-            .filter(|number: &f64| number.is_finite() && *number >= 0.0);
-        parsed.ok_or_else(|| self.error(KeyError::NotANumber(text)))
+        match text.trim().parse::<f64>() {
+            Ok(number) if number.is_finite() && number >= 0.0 => Ok(number),
+            _ => Err(self.error(KeyError::NotANumber(text))),
+        }
     }
 
     /// Returns the value as a boolean. Also accepts `yes`, `no`, `on`, `off`, `y` and `n`.
     pub fn boolean(&self) -> Result<bool, ComposeError> {
-        match (self.value, self.text()?.to_ascii_lowercase().as_str()) {
-            (Value::Bool(flag), _) => Ok(*flag),
-            (_, "yes" | "on" | "y") => Ok(true),
-            (_, "no" | "off" | "n") => Ok(false),
-            (_, text) => parse_bool(text).map_err(|reason| self.error(reason)),
+        if let Value::Bool(flag) = self.value {
+            return Ok(*flag);
+        }
+
+        match self.text()?.to_ascii_lowercase().as_str() {
+            "yes" | "on" | "y" => Ok(true),
+            "no" | "off" | "n" => Ok(false),
+            text => parse_bool(text).map_err(|reason| self.error(reason)),
         }
     }
 
@@ -237,21 +240,27 @@ impl<'a> Field<'a> {
 
     /// Returns the key-value pairs of `[A=1, B]` or `{A: 1, B: null}`.
     pub fn pairs(&self) -> Result<BTreeMap<String, Option<String>>, ComposeError> {
+        let mut pairs = BTreeMap::new();
+
         if self.value.is_object() {
-            let pair = |(key, field): (&str, Field<'_>)| match field.value {
-                Value::Null => Ok((key.to_owned(), None)),
-                _ => Ok((key.to_owned(), Some(field.text()?))),
-            };
-            return self.entries()?.into_iter().map(pair).collect();
+            for (key, field) in self.entries()? {
+                let value = match field.value {
+                    Value::Null => None,
+                    _ => Some(field.text()?),
+                };
+                pairs.insert(key.to_owned(), value);
+            }
+            return Ok(pairs);
         }
-        let pair = |field: &Field<'_>| {
-            let text = field.text()?;
-            Ok(match text.split_once('=') {
-                Some((key, value)) => (key.to_owned(), Some(value.to_owned())),
-                None => (text, None),
-            })
-        };
-        self.items()?.iter().map(pair).collect()
+
+        for item in self.items()? {
+            let text = item.text()?;
+            match text.split_once('=') {
+                Some((key, value)) => pairs.insert(key.to_owned(), Some(value.to_owned())),
+                None => pairs.insert(text, None),
+            };
+        }
+        Ok(pairs)
     }
 
     /// Like [`Self::pairs`], but a missing value becomes the empty string.
@@ -275,13 +284,13 @@ impl<'a> Field<'a> {
             if known.contains(&key.as_str()) || key.starts_with("x-") {
                 continue;
             }
-            let key_path = format!("{}.{key}", self.path);
-            if ignored.contains(&key.as_str()) {
-                report
-                    .ignored
-                    .extend((!value.is_null()).then_some(key_path));
-            } else {
-                report.unknown.push((key_path, suggest_key(key, known)));
+
+            let path = format!("{}.{key}", self.path);
+            if !ignored.contains(&key.as_str()) {
+                let suggestion = suggest_key(key, known);
+                report.unknown.push(UnknownKey { path, suggestion });
+            } else if !value.is_null() {
+                report.ignored.push(path);
             }
         }
         Ok(())
@@ -306,10 +315,21 @@ impl<'a> Field<'a> {
                     format!("ignoring an unsupported key{suggestion}"),
                 );
             }
+
             map.insert(lowercase, value.clone());
         }
         Ok(Value::Object(map))
     }
+}
+
+/// Rewrites a quantity such as `1/2`, `+1g` or `1e3k` with a plain decimal number before the unit.
+fn to_decimal_quantity(text: &str) -> Option<String> {
+    let number = text.trim_end_matches(|c: char| c.is_alphabetic() || c == ' ');
+    let unit = &text[number.len()..];
+
+    let (dividend, divisor) = number.split_once('/').unwrap_or((number, "1"));
+    let quotient = dividend.parse::<f64>().ok()? / divisor.parse::<f64>().ok()?;
+    Some(format!("{quotient}{unit}"))
 }
 
 /// Returns the known key that is closest to a misspelled one, if any is close enough.
@@ -325,32 +345,36 @@ pub fn suggest_key(key: &str, known: &[&str]) -> Option<String> {
 /// Returns the number of insertions, deletions, substitutions and adjacent swaps that turn `input`
 /// into `target`.
 fn edit_distance(input: &str, target: &str) -> usize {
-    let (input, target): (Vec<char>, Vec<char>) =
-        (input.chars().collect(), target.chars().collect());
-    // Only the last two rows of the distance matrix are kept. Entry `m` of a row is the distance
-    // from the input read so far to the first `m` characters of `target`.
+    let input: Vec<char> = input.chars().collect();
+    let target: Vec<char> = target.chars().collect();
+
+    // Only the last two rows of the distance matrix are kept. Entry `n` of a row is the distance
+    // from the input read so far to the first `n` characters of `target`.
     let mut previous_row: Vec<usize> = Vec::new();
     let mut row: Vec<usize> = (0..=target.len()).collect();
-    for (n, letter) in input.iter().enumerate() {
-        let mut next = vec![n + 1];
-        for (m, other) in target.iter().enumerate() {
-            let cell = |row: &[usize], m: usize| row.get(m).copied().unwrap_or(usize::MAX - 1);
-            let substitution = cell(&row, m) + usize::from(letter != other);
-            let mut best = substitution
-                .min(cell(&row, m + 1) + 1)
-                .min(cell(&next, m) + 1);
-            let swapped = m > 0
-                && n > 0
-                && target.get(m - 1) == Some(letter)
-                && input.get(n - 1) == Some(other);
-            if swapped {
-                best = best.min(cell(&previous_row, m - 1) + 1);
+
+    for (index, &letter) in input.iter().enumerate() {
+        let mut next_row = vec![index + 1];
+
+        for (column, &wanted) in target.iter().enumerate() {
+            let substitution = row[column] + usize::from(letter != wanted);
+            let deletion = row[column + 1] + 1;
+            let insertion = next_row[column] + 1;
+            let mut best = substitution.min(deletion).min(insertion);
+
+            let has_predecessors = index > 0 && column > 0;
+            if has_predecessors && letter == target[column - 1] && wanted == input[index - 1] {
+                let swap = previous_row[column - 1] + 1;
+                best = best.min(swap);
             }
-            next.push(best);
+
+            next_row.push(best);
         }
-        previous_row = std::mem::replace(&mut row, next);
+
+        previous_row = std::mem::replace(&mut row, next_row);
     }
-    row.last().copied().unwrap_or_default()
+
+    row[target.len()]
 }
 
 #[cfg(test)]

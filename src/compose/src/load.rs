@@ -1,12 +1,12 @@
 //! The steps of loading a stack, from the files to the checked and ordered services.
 
-use crate::context::{Context, LoadReport, clean};
+use crate::context::{Context, LoadReport, UnknownKey, clean};
 use crate::document::{read_compose_file, read_text};
 use crate::error::{ComposeError, LoadError};
 use crate::field::{self, Field};
 use crate::interpolate::{self, Environment, Variables};
 use crate::resources::{self, FileKind, FileObject, Network};
-use crate::service::{self, Service};
+use crate::service::{self, DeclaredResources, Service, UsedResources};
 use crate::{extends, merge, volumes};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
@@ -44,53 +44,68 @@ pub struct LoadOptions<'a> {
 /// Loads a stack. Fails if a file is unreadable, has unknown keys or has invalid values.
 pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     let mut report = LoadReport::default();
+
     let first = options.files.first().ok_or(ComposeError::NoFile)?;
     let dir = clean(&current_dir(&options.environment).join(first).join(".."));
-    let variables = Environment::new(
-        options.environment.clone(),
-        read_env_files(options, &dir, &mut report)?,
-    );
+    let from_files = read_env_files(options, &dir, &mut report)?;
+    let variables = Environment::new(options.environment.clone(), from_files);
     let context = Context {
         stack: options.stack,
         dir: &dir,
         variables: &variables,
     };
+
     let mut merged = Value::Object(Map::new());
     for file in options.files {
         let mut value = read_compose_file(file, &variables, &mut report)?;
         extends::resolve(&mut value, file, &variables, &mut report)?;
         merge::merge_file(&mut merged, value, &context, &mut report);
     }
-    let stack = convert(&merged, options.profiles, &context, &mut report);
+
+    let converted = convert(&merged, options.profiles, &context, &mut report);
+
     // Report unknown keys first, because a misspelled key often causes the other errors.
-    reject_unknown_keys(&report.unknown)?;
-    let from_files = variables.used_from_files();
-    if options.env_files.is_empty() && !from_files.is_empty() {
-        report.warn(
-            ".env",
-            format!(
-                "using variables that docker stack deploy does not read, so changing tools can replace tasks: {}",
-                from_files.join(", ")
-            ),
-        );
+    if !report.unknown.is_empty() {
+        let errors = report.unknown.into_iter().map(unknown_key_error).collect();
+        return Err(LoadError(errors));
     }
-    Ok(Stack {
-        warnings: warnings(report),
-        ..stack?
-    })
+    let mut stack = converted?;
+
+    if options.env_files.is_empty() {
+        warn_about_dotenv_variables(&variables, &mut report);
+    }
+    stack.warnings = warnings(report);
+    Ok(stack)
+}
+
+/// Warns if the stack uses variables from `.env`, a file that the user did not name.
+fn warn_about_dotenv_variables(variables: &Environment, report: &mut LoadReport) {
+    let names = variables.used_from_files();
+    if names.is_empty() {
+        return;
+    }
+
+    report.warn(
+        ".env",
+        format!(
+            "using variables that docker stack deploy does not read, so changing tools can \
+             replace tasks: {}",
+            names.join(", ")
+        ),
+    );
 }
 
 /// Returns the working directory. Like Docker, it prefers `$PWD`, so that the source of a bind
 /// mount keeps the symbolic links through which the user entered the directory.
 fn current_dir(environment: &Variables) -> PathBuf {
     let physical = std::env::current_dir().unwrap_or_default();
-    let is_current =
-        |dir: &PathBuf| dir.is_absolute() && dir.canonicalize().is_ok_and(|dir| dir == physical);
-    environment
-        .get("PWD")
-        .map(PathBuf::from)
-        .filter(is_current)
-        .unwrap_or(physical)
+    let Some(logical) = environment.get("PWD").map(PathBuf::from) else {
+        return physical;
+    };
+
+    let is_same_dir =
+        logical.is_absolute() && logical.canonicalize().is_ok_and(|dir| dir == physical);
+    if is_same_dir { logical } else { physical }
 }
 
 /// Valid Compose keys that `peer` does not support.
@@ -103,48 +118,48 @@ const NOT_SUPPORTED: [&str; 6] = [
     "blkio_config",
 ];
 
-/// Returns one error that lists all unknown keys, if there are any.
-fn reject_unknown_keys(keys: &[(String, Option<String>)]) -> Result<(), LoadError> {
-    if keys.is_empty() {
-        return Ok(());
+fn unknown_key_error(UnknownKey { path, suggestion }: UnknownKey) -> ComposeError {
+    if let Some(suggestion) = suggestion {
+        return ComposeError::MisspelledKey(path, suggestion);
     }
-    let error = |(path, suggestion): (String, Option<String>)| match suggestion {
-        Some(suggestion) => ComposeError::MisspelledKey(path, suggestion),
-        None if NOT_SUPPORTED
-            .iter()
-            .any(|key| path.rsplit('.').next() == Some(key)) =>
-        {
-            ComposeError::UnsupportedKey(path)
-        }
-        None => ComposeError::UnknownKey(path),
-    };
-    Err(LoadError(keys.iter().cloned().map(error).collect()))
+
+    let key = path.rsplit('.').next().unwrap_or_default();
+    if NOT_SUPPORTED.contains(&key) {
+        ComposeError::UnsupportedKey(path)
+    } else {
+        ComposeError::UnknownKey(path)
+    }
 }
 
+/// Returns the warnings to show to the user.
 fn warnings(mut report: LoadReport) -> Vec<String> {
+    let mut warnings = report.warnings;
+
     report.applied.dedup();
-    for (paths, text) in [
-        (
-            report.applied,
-            "applying options that docker stack deploy ignores, so changing tools replaces the tasks",
-        ),
-        (
-            report.ignored,
-            "ignoring options that have no effect in a cluster",
-        ),
-    ] {
-        report
-            .warnings
-            .extend((!paths.is_empty()).then(|| format!("{text}: {}", paths.join(", "))));
+    if !report.applied.is_empty() {
+        warnings.push(format!(
+            "applying options that docker stack deploy ignores, so changing tools replaces the \
+             tasks: {}",
+            report.applied.join(", ")
+        ));
     }
+
+    if !report.ignored.is_empty() {
+        warnings.push(format!(
+            "ignoring options that have no effect in a cluster: {}",
+            report.ignored.join(", ")
+        ));
+    }
+
     let unset: BTreeSet<String> = report.unset.into_iter().collect();
-    report.warnings.extend(
-        unset
-            .iter()
-            .map(|name| format!("the variable {name} is not set: using an empty string")),
-    );
-    report.warnings.dedup();
-    report.warnings
+    for name in unset {
+        warnings.push(format!(
+            "the variable {name} is not set: using an empty string"
+        ));
+    }
+
+    warnings.dedup();
+    warnings
 }
 
 /// Returns the variables of the files in `options.env_files`, or else those of `.env` in `dir`.
@@ -153,97 +168,77 @@ fn read_env_files(
     dir: &Path,
     report: &mut LoadReport,
 ) -> Result<Variables, ComposeError> {
-    let read = |file: &Path| -> Result<Vec<(String, String)>, ComposeError> {
-        let text = read_text(file).map_err(ComposeError::ReadEnvFile)?;
-        Ok(interpolate::parse_env_file(
-            &text,
-            file,
-            &options.environment,
-        )?)
-    };
     let mut variables = Variables::new();
     for file in options.env_files {
-        variables.extend(read(file)?);
+        variables.extend(read_env_file(file, &options.environment)?);
     }
-    if options.env_files.is_empty() && dir.join(".env").is_file() {
-        match read(&dir.join(".env")) {
+
+    let default_file = dir.join(".env");
+    if options.env_files.is_empty() && default_file.is_file() {
+        match read_env_file(&default_file, &options.environment) {
             Ok(entries) => variables.extend(entries),
             Err(error) => report.warnings.push(format!(
                 "{error}; ignoring the file, as docker stack deploy does"
             )),
         }
     }
+
     Ok(variables)
 }
 
+fn read_env_file(
+    file: &Path,
+    environment: &Variables,
+) -> Result<Vec<(String, String)>, ComposeError> {
+    let text = read_text(file).map_err(ComposeError::ReadEnvFile)?;
+    Ok(interpolate::parse_env_file(&text, file, environment)?)
+}
+
+/// Converts the merged files to a stack. Its warnings are still in `report`.
 fn convert(
     merged: &Value,
     profiles: &[String],
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Stack, LoadError> {
-    let empty = Value::Object(Map::new());
-    let root = Field::new("", merged);
-    for key in root.map()?.keys() {
-        let known = [
-            "version", "name", "services", "networks", "volumes", "secrets", "configs",
-        ];
-        if !known.contains(&key.as_str()) && !key.starts_with("x-") {
-            report
-                .unknown
-                .push((key.clone(), field::suggest_key(key, &known)));
-        }
-    }
-    let section = |key: &'static str| {
-        Field::new(
-            key,
-            merged.get(key).filter(|v| !v.is_null()).unwrap_or(&empty),
-        )
-    };
-    let volumes = volumes::volumes(&section("volumes"), context, report)?;
-    let mut secrets =
-        resources::file_objects(&section("secrets"), FileKind::Secret, context, report)?;
-    let mut configs =
-        resources::file_objects(&section("configs"), FileKind::Config, context, report)?;
-    let mut networks = resources::networks(&section("networks"), context, report)?;
-    let declared = service::DeclaredResources {
+    check_top_level_keys(merged, report)?;
+
+    let volumes = volumes::volumes(&section(merged, "volumes"), context, report)?;
+    let mut secrets = resources::file_objects(
+        &section(merged, "secrets"),
+        FileKind::Secret,
+        context,
+        report,
+    )?;
+    let mut configs = resources::file_objects(
+        &section(merged, "configs"),
+        FileKind::Config,
+        context,
+        report,
+    )?;
+    let mut networks = resources::networks(&section(merged, "networks"), context, report)?;
+
+    let declared = DeclaredResources {
         volumes: &volumes,
         secrets: &secrets,
         configs: &configs,
         networks: &networks,
     };
-    let (mut services, mut errors) = (Vec::new(), Vec::new());
-    let mut used = service::UsedResources::default();
-    for (name, field) in section("services").entries()? {
-        let service_profiles = field
-            .optional("profiles", Field::texts)?
-            .unwrap_or_default();
-        if service_profiles.is_empty()
-            || service_profiles
-                .iter()
-                .any(|profile| profiles.contains(profile))
-        {
-            match service::convert_service(name, &field, &declared, &mut used, context, report) {
-                Ok(service) => services.push(service),
-                Err(error) => errors.push(error),
-            }
-        }
-    }
-    if !errors.is_empty() {
-        return Err(LoadError(errors));
-    }
-    if services.is_empty() {
-        if !section("services").map()?.is_empty() {
-            return Err(ComposeError::NoServices.into());
-        }
-        report
-            .warnings
-            .push("the files define no services".to_owned());
-    }
+    let mut used = UsedResources::default();
+    let services = convert_services(
+        &section(merged, "services"),
+        profiles,
+        &declared,
+        &mut used,
+        context,
+        report,
+    )?;
+
     // As in Docker, unused secrets and configs are created, but unused networks are not.
     networks.retain(|network| used.networks.contains(&network.short_name));
     secrets.retain(|file| file.content.is_some() || used.secrets.contains(&file.short_name));
     configs.retain(|file| file.content.is_some() || used.configs.contains(&file.short_name));
+
     Ok(Stack {
         networks,
         secrets,
@@ -253,48 +248,131 @@ fn convert(
     })
 }
 
+/// Like [`Field::check_keys`], for the top level, where a key's path is only its name.
+fn check_top_level_keys(merged: &Value, report: &mut LoadReport) -> Result<(), ComposeError> {
+    let known = [
+        "version", "name", "services", "networks", "volumes", "secrets", "configs",
+    ];
+
+    for key in Field::new("", merged).map()?.keys() {
+        if !known.contains(&key.as_str()) && !key.starts_with("x-") {
+            report.unknown.push(UnknownKey {
+                path: key.clone(),
+                suggestion: field::suggest_key(key, &known),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Returns a top-level section. A section that is missing or null is an empty mapping.
+fn section<'a>(merged: &'a Value, key: &str) -> Field<'a> {
+    Field::new(key, &merged[key]).or_empty_mapping()
+}
+
+/// Converts the services that `profiles` enable. Fails with one error for each invalid service.
+fn convert_services(
+    section: &Field<'_>,
+    profiles: &[String],
+    declared: &DeclaredResources<'_>,
+    used: &mut UsedResources,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Vec<Service>, LoadError> {
+    let entries = section.entries()?;
+    if entries.is_empty() {
+        report
+            .warnings
+            .push("the files define no services".to_owned());
+        return Ok(Vec::new());
+    }
+
+    let mut services = Vec::new();
+    let mut errors = Vec::new();
+    for (name, field) in entries {
+        if !is_enabled(&field, profiles)? {
+            continue;
+        }
+
+        match service::convert_service(name, &field, declared, used, context, report) {
+            Ok(service) => services.push(service),
+            Err(error) => errors.push(error),
+        }
+    }
+
+    if !errors.is_empty() {
+        return Err(LoadError(errors));
+    }
+    if services.is_empty() {
+        return Err(ComposeError::NoServices.into());
+    }
+    Ok(services)
+}
+
+/// Returns true if `service` belongs to no profile, or to one of the `enabled` profiles.
+fn is_enabled(service: &Field<'_>, enabled: &[String]) -> Result<bool, ComposeError> {
+    let profiles = service
+        .optional("profiles", Field::texts)?
+        .unwrap_or_default();
+    Ok(profiles.is_empty() || profiles.iter().any(|profile| enabled.contains(profile)))
+}
+
 /// Sorts the services by name, except that each comes after its dependencies. Removes dependencies
 /// that are undefined or that close a cycle, because Docker accepts both.
 fn sort_by_dependencies(mut remaining: Vec<Service>, report: &mut LoadReport) -> Vec<Service> {
-    let mut ignore = |service: &mut Service, dependency: &str, reason: &str| {
-        service.depends_on.remove(dependency);
-        report.warn(
-            &format!("services.{}.depends_on", service.short_name),
-            format!("ignoring {dependency}: {reason}"),
-        );
-    };
     remaining.sort_by(|a, b| a.short_name.cmp(&b.short_name));
+
     let names: BTreeSet<String> = remaining
         .iter()
         .map(|service| service.short_name.clone())
         .collect();
     for service in &mut remaining {
-        for name in &service.depends_on - &names {
-            ignore(service, &name, "the stack has no such service");
+        let undefined = &service.depends_on - &names;
+        for name in undefined {
+            drop_dependency(service, &name, "the stack has no such service", report);
         }
     }
+
     let mut sorted = Vec::new();
     while !remaining.is_empty() {
-        let blocker = |index: usize| {
-            remaining
-                .iter()
-                .position(|other| remaining[index].depends_on.contains(&other.short_name))
-        };
-        if let Some(index) = (0..remaining.len()).find(|index| blocker(*index).is_none()) {
-            sorted.push(remaining.remove(index));
-            continue;
+        let unblocked = remaining
+            .iter()
+            .position(|service| first_dependency(service, &remaining).is_none());
+
+        match unblocked {
+            Some(index) => sorted.push(remaining.remove(index)),
+            None => break_cycle(&mut remaining, report),
         }
-        // Every service is blocked, so a walk of this length along the dependencies ends in a
-        // cycle.
-        let index = (0..remaining.len()).fold(0, |index, _| blocker(index).unwrap_or(index));
-        let dependency = remaining[blocker(index).unwrap_or(index)]
-            .short_name
-            .clone();
-        ignore(
-            &mut remaining[index],
-            &dependency,
-            "the dependencies form a cycle",
-        );
     }
     sorted
+}
+
+/// Returns the index of the first of `services` that `service` depends on.
+fn first_dependency(service: &Service, services: &[Service]) -> Option<usize> {
+    services
+        .iter()
+        .position(|other| service.depends_on.contains(&other.short_name))
+}
+
+/// Removes one dependency that is part of a cycle. Each of `services` must depend on one of them.
+fn break_cycle(services: &mut [Service], report: &mut LoadReport) {
+    let next = |index: usize| first_dependency(&services[index], services).unwrap_or(index);
+
+    // A walk along the dependencies with as many steps as there are services ends in a cycle.
+    let mut in_cycle = 0;
+    for _ in 0..services.len() {
+        in_cycle = next(in_cycle);
+    }
+
+    let dependency = services[next(in_cycle)].short_name.clone();
+    let reason = "the dependencies form a cycle";
+    drop_dependency(&mut services[in_cycle], &dependency, reason, report);
+}
+
+fn drop_dependency(service: &mut Service, dependency: &str, reason: &str, report: &mut LoadReport) {
+    service.depends_on.remove(dependency);
+    report.warn(
+        &format!("services.{}.depends_on", service.short_name),
+        format!("ignoring {dependency}: {reason}"),
+    );
 }

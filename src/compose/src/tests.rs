@@ -9,9 +9,9 @@ struct TestFiles(tempfile::TempDir);
 impl TestFiles {
     fn new(files: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        files
-            .iter()
-            .for_each(|(name, content)| std::fs::write(dir.path().join(name), content).unwrap());
+        for (name, content) in files {
+            std::fs::write(dir.path().join(name), content).unwrap();
+        }
         Self(dir)
     }
 
