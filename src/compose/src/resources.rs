@@ -5,7 +5,7 @@ use crate::context::{Context, LoadReport};
 use crate::error::{ComposeError, KeyError, ReadError};
 use crate::field::Field;
 use peer_api_types::{Driver, Ipam, IpamConfig, NetworkCreateRequest, omit_empty};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// A top-level network.
@@ -80,32 +80,39 @@ impl std::fmt::Debug for FileObject {
     }
 }
 
-/// Returns a resource's name in the cluster and whether it is external. The stack prefix is added
-/// unless it is external or sets `name`.
+/// The name of a network, volume, secret or config in the cluster.
+pub struct ResolvedName {
+    /// The name, with the stack prefix if it needs one.
+    pub name: String,
+    /// True if the resource must already exist.
+    pub is_external: bool,
+}
+
+/// Returns a resource's name in the cluster. The stack prefix is added unless the resource is
+/// external or sets `name`.
 pub fn resolve_name(
     short_name: &str,
     field: &Field<'_>,
     context: &Context<'_>,
-) -> Result<(String, bool), ComposeError> {
-    let explicit_name = field.non_empty("name")?;
-    match field.get("external") {
+) -> Result<ResolvedName, ComposeError> {
+    let mut explicit_name = field.non_empty("name")?;
+
+    let is_external = match field.get("external") {
         // Legacy syntax: `external: {name: x}`.
         Some(external) if external.value.is_object() => {
-            let name = external.non_empty("name")?;
-            Ok((
-                name.or(explicit_name)
-                    .unwrap_or_else(|| short_name.to_owned()),
-                true,
-            ))
+            explicit_name = external.non_empty("name")?.or(explicit_name);
+            true
         }
-        Some(external) if external.boolean()? => {
-            Ok((explicit_name.unwrap_or_else(|| short_name.to_owned()), true))
-        }
-        _ => Ok((
-            explicit_name.unwrap_or_else(|| context.scoped(short_name)),
-            false,
-        )),
-    }
+        Some(external) => external.boolean()?,
+        None => false,
+    };
+
+    let name = match explicit_name {
+        Some(name) => name,
+        None if is_external => short_name.to_owned(),
+        None => context.scoped(short_name),
+    };
+    Ok(ResolvedName { name, is_external })
 }
 
 /// Returns the resource's labels plus the stack's namespace label.
@@ -124,99 +131,108 @@ pub fn networks(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Vec<Network>, ComposeError> {
-    let empty = Value::Object(Map::new());
-    let mut networks = Vec::new();
-    let entries = section.entries()?;
-    let mut entries: Vec<(&str, Field<'_>)> = entries
-        .into_iter()
-        .map(|(key, field)| {
-            (
-                key,
-                if field.value.is_null() {
-                    Field::new(field.path, &empty)
-                } else {
-                    field
-                },
-            )
-        })
-        .collect();
-    if !entries.iter().any(|(key, _)| *key == "default") {
-        entries.push(("default", Field::new("networks.default", &empty)));
+    let mut entries = section.entries()?;
+    if !section.map()?.contains_key("default") {
+        entries.push(("default", Field::new("networks.default", &Value::Null)));
     }
+
+    let mut networks = Vec::new();
     for (short_name, field) in entries {
-        let known = [
-            "name",
-            "external",
-            "driver",
-            "driver_opts",
-            "ipam",
-            "internal",
-            "attachable",
-            "labels",
-        ];
-        field.check_keys(&known, &["enable_ipv6"], report)?;
-        let (name, external) = resolve_name(short_name, &field, context)?;
-        if external {
-            networks.push(Network {
-                short_name: short_name.to_owned(),
-                name,
-                create: None,
-            });
-            continue;
-        }
-        let create = NetworkCreateRequest {
-            name: Some(name.clone()),
-            driver: Some(
-                field
-                    .non_empty("driver")?
-                    .unwrap_or_else(|| "overlay".to_owned()),
-            ),
-            options: field.optional("driver_opts", Field::labels)?,
-            internal: field.optional("internal", Field::boolean)?,
-            attachable: field.optional("attachable", Field::boolean)?,
-            ipam: field
-                .optional("ipam", |field| ipam(field, report))?
-                .and_then(omit_empty),
-            labels: Some(labels_with_namespace(&field, context)?),
-            ..NetworkCreateRequest::default()
-        };
-        networks.push(Network {
-            short_name: short_name.to_owned(),
-            name,
-            create: Some(create),
-        });
+        networks.push(network(
+            short_name,
+            &field.or_empty_mapping(),
+            context,
+            report,
+        )?);
     }
     Ok(networks)
 }
 
+fn network(
+    short_name: &str,
+    field: &Field<'_>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Network, ComposeError> {
+    let known = [
+        "name",
+        "external",
+        "driver",
+        "driver_opts",
+        "ipam",
+        "internal",
+        "attachable",
+        "labels",
+    ];
+    field.check_keys(&known, &["enable_ipv6"], report)?;
+
+    let ResolvedName { name, is_external } = resolve_name(short_name, field, context)?;
+    let create = if is_external {
+        None
+    } else {
+        Some(network_create_request(&name, field, context, report)?)
+    };
+
+    Ok(Network {
+        short_name: short_name.to_owned(),
+        name,
+        create,
+    })
+}
+
+fn network_create_request(
+    name: &str,
+    field: &Field<'_>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<NetworkCreateRequest, ComposeError> {
+    let driver = field.non_empty("driver")?;
+
+    Ok(NetworkCreateRequest {
+        name: Some(name.to_owned()),
+        driver: Some(driver.unwrap_or_else(|| "overlay".to_owned())),
+        options: field.optional("driver_opts", Field::labels)?,
+        internal: field.optional("internal", Field::boolean)?,
+        attachable: field.optional("attachable", Field::boolean)?,
+        ipam: field
+            .optional("ipam", |field| ipam(field, report))?
+            .and_then(omit_empty),
+        labels: Some(labels_with_namespace(field, context)?),
+        ..NetworkCreateRequest::default()
+    })
+}
+
+/// Converts a network's `ipam`, which configures how its addresses are assigned.
 fn ipam(field: &Field<'_>, report: &mut LoadReport) -> Result<Ipam, ComposeError> {
     field.check_keys(&["driver", "config"], &["options"], report)?;
     let driver = field.non_empty("driver")?;
+
     let mut configs = Vec::new();
     for config in field.optional_items("config")? {
-        config.check_keys(
-            &["subnet", "gateway", "ip_range", "aux_addresses"],
-            &[],
-            report,
-        )?;
-        let mut subnet = IpamConfig {
-            subnet: config.optional("subnet", Field::text)?,
-            gateway: config.optional("gateway", Field::text)?,
-            ip_range: config.optional("ip_range", Field::text)?,
-            ..IpamConfig::default()
-        };
-        subnet.set_auxiliary_addresses(
-            config
-                .optional("aux_addresses", Field::labels)?
-                .unwrap_or_default(),
-        );
-        configs.push(subnet);
+        configs.push(ipam_config(&config, report)?);
     }
+
     Ok(Ipam {
         driver,
         config: omit_empty(configs),
         ..Ipam::default()
     })
+}
+
+fn ipam_config(field: &Field<'_>, report: &mut LoadReport) -> Result<IpamConfig, ComposeError> {
+    let known = ["subnet", "gateway", "ip_range", "aux_addresses"];
+    field.check_keys(&known, &[], report)?;
+
+    let mut config = IpamConfig {
+        subnet: field.optional("subnet", Field::text)?,
+        gateway: field.optional("gateway", Field::text)?,
+        ip_range: field.optional("ip_range", Field::text)?,
+        ..IpamConfig::default()
+    };
+
+    let auxiliary = field.optional("aux_addresses", Field::labels)?;
+    config.set_auxiliary_addresses(auxiliary.unwrap_or_default());
+    Ok(config)
 }
 
 /// Converts the `secrets` or `configs` section and reads the content of each entry.
@@ -228,49 +244,75 @@ pub fn file_objects(
 ) -> Result<Vec<FileObject>, ComposeError> {
     let mut files = Vec::new();
     for (short_name, field) in section.entries()? {
-        let mut known = vec![
-            "name",
-            "external",
-            "file",
-            "environment",
-            "content",
-            "labels",
-            "template_driver",
-        ];
-        if kind == FileKind::Secret {
-            known.extend(["driver", "driver_opts"]);
-        }
-        field.check_keys(&known, &[], report)?;
-        let options = field.optional("driver_opts", Field::labels)?;
-        let driver = field.non_empty("driver")?.map(|name| Driver {
-            name: Some(name),
-            options,
-            ..Driver::default()
-        });
-        let (name, external) = resolve_name(short_name, &field, context)?;
-        let content = match external {
-            true => None,
-            false => Some(Content {
-                labels: labels_with_namespace(&field, context)?,
-                data: if driver.is_some() {
-                    Vec::new()
-                } else {
-                    read_content(&field, kind, context)?
-                },
-                driver,
-                template_driver: field.non_empty("template_driver")?,
-            }),
-        };
-        files.push(FileObject {
-            short_name: short_name.to_owned(),
-            name,
-            content,
-        });
+        files.push(file_object(short_name, &field, kind, context, report)?);
     }
     Ok(files)
 }
 
-fn read_content(
+fn file_object(
+    short_name: &str,
+    field: &Field<'_>,
+    kind: FileKind,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<FileObject, ComposeError> {
+    let mut known = vec![
+        "name",
+        "external",
+        "file",
+        "environment",
+        "content",
+        "labels",
+        "template_driver",
+    ];
+    if kind == FileKind::Secret {
+        known.extend(["driver", "driver_opts"]);
+    }
+    field.check_keys(&known, &[], report)?;
+
+    let options = field.optional("driver_opts", Field::labels)?;
+    let driver = field.non_empty("driver")?.map(|name| Driver {
+        name: Some(name),
+        options,
+        ..Driver::default()
+    });
+
+    let ResolvedName { name, is_external } = resolve_name(short_name, field, context)?;
+    let content = if is_external {
+        None
+    } else {
+        Some(content(field, kind, driver, context)?)
+    };
+
+    Ok(FileObject {
+        short_name: short_name.to_owned(),
+        name,
+        content,
+    })
+}
+
+fn content(
+    field: &Field<'_>,
+    kind: FileKind,
+    driver: Option<Driver>,
+    context: &Context<'_>,
+) -> Result<Content, ComposeError> {
+    let labels = labels_with_namespace(field, context)?;
+    let data = match driver {
+        Some(_) => Vec::new(),
+        None => read_data(field, kind, context)?,
+    };
+
+    Ok(Content {
+        labels,
+        data,
+        driver,
+        template_driver: field.non_empty("template_driver")?,
+    })
+}
+
+/// Returns the data of a secret or config, from the first of `file`, `environment` and `content`.
+fn read_data(
     field: &Field<'_>,
     kind: FileKind,
     context: &Context<'_>,
@@ -279,15 +321,20 @@ fn read_content(
         let path = context.path(&file.text()?);
         return std::fs::read(&path).map_err(|error| file.error(ReadError::Io(path, error)));
     }
-    if let Some(name) = field.get("environment") {
-        let variable = name.text()?;
-        let value = context.variables.get(&variable);
-        return value
-            .map(|value| value.as_bytes().to_vec())
-            .ok_or_else(|| name.error(KeyError::UnsetVariable(variable)));
+
+    if let Some(environment) = field.get("environment") {
+        let variable = environment.text()?;
+        return match context.variables.get(&variable) {
+            Some(value) => Ok(value.as_bytes().to_vec()),
+            None => Err(environment.error(KeyError::UnsetVariable(variable))),
+        };
     }
-    match field.get("content").filter(|_| kind == FileKind::Config) {
-        Some(content) => Ok(content.text()?.into_bytes()),
-        None => Err(field.error(KeyError::MissingContent)),
+
+    if kind == FileKind::Config
+        && let Some(content) = field.get("content")
+    {
+        return Ok(content.text()?.into_bytes());
     }
+
+    Err(field.error(KeyError::MissingContent))
 }

@@ -3,12 +3,12 @@
 use crate::context::{Context, LoadReport};
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::resources::{labels_with_namespace, resolve_name};
+use crate::resources::{ResolvedName, labels_with_namespace, resolve_name};
 use peer_api_types::{
     BindOptions, Driver, Mount, MountType, StringMap, TmpfsOptions, VolumeOptions, omit_empty,
 };
 use peer_model::units::Bytes;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -26,37 +26,43 @@ pub fn volumes(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<BTreeMap<String, Volume>, ComposeError> {
-    let empty = Value::Object(Map::new());
     let mut volumes = BTreeMap::new();
     for (short_name, field) in section.entries()? {
-        let field = if field.value.is_null() {
-            Field::new(field.path, &empty)
-        } else {
-            field
-        };
-        field.check_keys(
-            &["name", "external", "driver", "driver_opts", "labels"],
-            &[],
-            report,
-        )?;
-        let (name, external) = resolve_name(short_name, &field, context)?;
-        let mut volume = Volume {
-            name,
-            labels: None,
-            driver: None,
-        };
-        if !external {
-            volume.labels = Some(labels_with_namespace(&field, context)?);
-            let driver = Driver {
-                name: field.non_empty("driver")?,
-                options: field.optional("driver_opts", Field::labels)?,
-                ..Driver::default()
-            };
-            volume.driver = omit_empty(driver);
-        }
+        let volume = volume(short_name, &field.or_empty_mapping(), context, report)?;
         volumes.insert(short_name.to_owned(), volume);
     }
     Ok(volumes)
+}
+
+fn volume(
+    short_name: &str,
+    field: &Field<'_>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Volume, ComposeError> {
+    let known = ["name", "external", "driver", "driver_opts", "labels"];
+    field.check_keys(&known, &[], report)?;
+
+    let ResolvedName { name, is_external } = resolve_name(short_name, field, context)?;
+    if is_external {
+        return Ok(Volume {
+            name,
+            labels: None,
+            driver: None,
+        });
+    }
+
+    let labels = labels_with_namespace(field, context)?;
+    let driver = Driver {
+        name: field.non_empty("driver")?,
+        options: field.optional("driver_opts", Field::labels)?,
+        ..Driver::default()
+    };
+    Ok(Volume {
+        name,
+        labels: Some(labels),
+        driver: omit_empty(driver),
+    })
 }
 
 /// Converts a service's `volumes` and `tmpfs` to mounts.
@@ -70,10 +76,15 @@ pub fn mounts(
     for entry in service.optional_items("volumes")? {
         mounts.push(mount(&entry, volumes, context, report)?);
     }
+
+    let tmpfs_path = format!("{}.tmpfs", service.path);
     for entry in service.one_or_many("tmpfs")? {
-        let mount = tmpfs(&entry, &mounts, report);
-        mounts.extend(report.apply_or_skip(&format!("{}.tmpfs", service.path), mount));
+        let converted = tmpfs(&entry, &mounts, report);
+        if let Some(mount) = report.apply_or_skip(&tmpfs_path, converted) {
+            mounts.push(mount);
+        }
     }
+
     Ok(mounts)
 }
 
@@ -82,6 +93,7 @@ pub fn target(entry: &Field<'_>) -> Option<String> {
     parse(entry, &mut LoadReport::default()).ok()?.target
 }
 
+/// Converts an entry of a service's `volumes`, and resolves its source.
 fn mount(
     field: &Field<'_>,
     volumes: &BTreeMap<String, Volume>,
@@ -89,15 +101,10 @@ fn mount(
     report: &mut LoadReport,
 ) -> Result<Mount, ComposeError> {
     let mut mount = parse(field, report)?;
-    let declared = |name: &str| {
-        volumes
-            .get(name)
-            .ok_or_else(|| field.error(KeyError::UndefinedVolume(name.to_owned())))
-    };
-    match (
-        mount.kind.clone().unwrap_or_default().as_str(),
-        mount.source.clone().as_deref(),
-    ) {
+    let kind = mount.kind.clone().unwrap_or_default();
+    let source = mount.source.clone();
+
+    match (kind.as_str(), source.as_deref()) {
         ("bind", None) => return Err(field.error(KeyError::BindWithoutSource)),
         ("bind", Some(path)) if is_windows_path(path) => {}
         ("bind", Some(path)) => mount.source = Some(context.path(path).display().to_string()),
@@ -105,35 +112,49 @@ fn mount(
         ("tmpfs" | "npipe" | "image", _) => {}
         // Docker drops the options of an anonymous volume.
         ("volume", None) => {
-            report.ignored.extend(
-                mount
-                    .volume_options
-                    .take()
-                    .and_then(omit_empty)
-                    .map(|_| format!("{}.volume", field.path)),
-            );
+            let dropped = mount.volume_options.take();
+            if dropped.is_some_and(|options| options != VolumeOptions::default()) {
+                report.ignored.push(format!("{}.volume", field.path));
+            }
         }
         ("volume", Some(name)) => {
-            let volume = declared(name)?;
+            let volume = find_volume(name, volumes, field)?;
             mount.source = Some(volume.name.clone());
+
             let options = mount.volume_options.get_or_insert_default();
-            (options.labels, options.driver_config) =
-                (volume.labels.clone(), volume.driver.clone());
+            options.labels = volume.labels.clone();
+            options.driver_config = volume.driver.clone();
         }
         ("cluster", Some(name)) => {
             if !name.starts_with("group:") {
-                mount.source = Some(declared(name)?.name.clone());
+                mount.source = Some(find_volume(name, volumes, field)?.name.clone());
             }
             mount.extra.insert("ClusterOptions".to_owned(), json!({}));
         }
         (kind, _) => return Err(field.error(KeyError::UnsupportedMountType(kind.to_owned()))),
     }
+
     Ok(mount)
+}
+
+/// Returns the top-level volume `name`. An error refers to `entry`.
+fn find_volume<'a>(
+    name: &str,
+    volumes: &'a BTreeMap<String, Volume>,
+    entry: &Field<'_>,
+) -> Result<&'a Volume, ComposeError> {
+    volumes
+        .get(name)
+        .ok_or_else(|| entry.error(KeyError::UndefinedVolume(name.to_owned())))
 }
 
 /// Returns true for `C:\dir` and `\\server\share`.
 fn is_windows_path(path: &str) -> bool {
-    matches!(path.as_bytes(), [b'\\', b'\\', ..] | [b'a'..=b'z' | b'A'..=b'Z', b':', b'/' | b'\\', ..])
+    match path.as_bytes() {
+        [b'\\', b'\\', ..] => true,
+        [drive, b':', b'/' | b'\\', ..] => drive.is_ascii_alphabetic(),
+        _ => false,
+    }
 }
 
 /// Parses an entry of a service's `volumes`. The source is not resolved.
@@ -145,44 +166,58 @@ fn parse(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeErr
     }
 }
 
-fn parse_short_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeError> {
-    let text = field.text()?;
-    // As in Docker, a colon after a single letter belongs to a Windows drive.
-    let is_drive = |part: &str| part.chars().count() == 1 && part.chars().all(char::is_alphabetic);
+/// Splits an entry at its colons. As in Docker, a colon after a single letter belongs to a Windows
+/// drive and does not split.
+fn split_short_syntax(text: &str) -> Vec<String> {
     let mut parts: Vec<String> = Vec::new();
     for part in text.split(':') {
         match parts.last_mut() {
-            Some(drive) if is_drive(drive) => *drive = format!("{drive}:{part}"),
+            Some(drive) if is_drive_letter(drive) => *drive = format!("{drive}:{part}"),
             _ => parts.push(part.to_owned()),
         }
     }
+    parts
+}
+
+fn is_drive_letter(text: &str) -> bool {
+    text.chars().count() == 1 && text.chars().all(char::is_alphabetic)
+}
+
+/// Parses `[SOURCE:]TARGET[:OPTIONS]`. A source is either a path or the name of a volume.
+fn parse_short_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount, ComposeError> {
+    let text = field.text()?;
+    let parts = split_short_syntax(&text);
     let (source, target, options) = match parts.as_slice() {
         [target] => ("", target, ""),
         [source, target] => (source.as_str(), target, ""),
         [source, target, options] => (source.as_str(), target, options.as_str()),
         _ => return Err(field.error(KeyError::InvalidMount(text))),
     };
-    if text
-        .split_once(':')
-        .is_some_and(|(first, _)| is_drive(first))
+
+    if let Some((first, _)) = text.split_once(':')
+        && is_drive_letter(first)
     {
         report.warn(
             &field.path,
-            "a single letter is a Windows drive, as in docker stack deploy: give a volume a longer name",
+            "a single letter is a Windows drive, as in docker stack deploy: give a volume a \
+             longer name",
         );
     }
+
     let is_path =
         source.starts_with(['.', '/', '~']) || source.starts_with(r"\\") || source.contains(':');
+    let kind = if is_path {
+        MountType::Bind
+    } else {
+        MountType::Volume
+    };
     let mut mount = Mount {
-        kind: Some(if is_path {
-            MountType::Bind
-        } else {
-            MountType::Volume
-        }),
+        kind: Some(kind),
         source: omit_empty(source.to_owned()),
         target: Some(target.clone()),
         ..Mount::default()
     };
+
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
             "ro" => mount.read_only = Some(true),
@@ -199,6 +234,7 @@ fn parse_short_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Moun
             ),
         }
     }
+
     Ok(mount)
 }
 
@@ -214,12 +250,13 @@ fn parse_long_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount
         "tmpfs",
     ];
     field.check_keys(&known, &[], report)?;
+
+    let Some(kind) = field.keyword("type")? else {
+        return Err(field.error(KeyError::MissingMountType));
+    };
+
     Ok(Mount {
-        kind: Some(
-            field
-                .keyword("type")?
-                .ok_or_else(|| field.error(KeyError::MissingMountType))?,
-        ),
+        kind: Some(kind),
         source: field.non_empty("source")?,
         target: field.non_empty("target")?,
         read_only: field
@@ -236,13 +273,20 @@ fn parse_long_syntax(field: &Field<'_>, report: &mut LoadReport) -> Result<Mount
 fn bind_options(field: &Field<'_>, report: &mut LoadReport) -> Result<BindOptions, ComposeError> {
     let value = field.lenient_map(&["propagation", "create_host_path"], report)?;
     let field = Field::new(&field.path, &value);
-    let create = field
-        .get("create_host_path")
-        .filter(|create| !matches!(create.boolean(), Ok(false)));
+
+    let propagation = field.non_empty("propagation")?;
+    let mut create_mountpoint = None;
+    if let Some(create) = field.get("create_host_path") {
+        create_mountpoint = match create.boolean() {
+            // This is the default, so the spec stays the same as Docker's.
+            Ok(false) => None,
+            converted => report.apply_or_skip(&create.path, converted),
+        };
+    }
+
     Ok(BindOptions {
-        propagation: field.non_empty("propagation")?,
-        create_mountpoint: create
-            .and_then(|create| report.apply_or_skip(&create.path, create.boolean())),
+        propagation,
+        create_mountpoint,
         ..BindOptions::default()
     })
 }
@@ -253,6 +297,7 @@ fn volume_options(
 ) -> Result<VolumeOptions, ComposeError> {
     let value = field.lenient_map(&["nocopy", "subpath"], report)?;
     let field = Field::new(&field.path, &value);
+
     Ok(VolumeOptions {
         no_copy: field
             .optional("nocopy", Field::boolean)?
@@ -265,11 +310,16 @@ fn volume_options(
 fn tmpfs_options(field: &Field<'_>, report: &mut LoadReport) -> Result<TmpfsOptions, ComposeError> {
     let value = field.lenient_map(&["size", "mode"], report)?;
     let field = Field::new(&field.path, &value);
+
+    let size_bytes = field.optional("size", Field::bytes)?.and_then(omit_empty);
+    let mode = match field.get("mode") {
+        Some(mode) => report.apply_or_skip(&mode.path, mode.mode()),
+        None => None,
+    };
+
     Ok(TmpfsOptions {
-        size_bytes: field.optional("size", Field::bytes)?.and_then(omit_empty),
-        mode: field
-            .get("mode")
-            .and_then(|mode| report.apply_or_skip(&mode.path, mode.mode())),
+        size_bytes,
+        mode,
         ..TmpfsOptions::default()
     })
 }
@@ -286,25 +336,28 @@ fn tmpfs(
     if !target.starts_with('/') {
         return Err(field.error(KeyError::RelativeMountTarget(target.to_owned())));
     }
-    if others
+
+    let is_taken = others
         .iter()
         .filter_map(|other| other.target.as_ref())
-        .any(|other| Path::new(other) == Path::new(target))
-    {
+        .any(|other| Path::new(other) == Path::new(target));
+    if is_taken {
         return Err(field.error(KeyError::DuplicateMountTarget(target.to_owned())));
     }
+
     let mut mount = Mount {
         kind: Some(MountType::Tmpfs),
         target: Some(target.to_owned()),
         ..Mount::default()
     };
+
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=').unwrap_or((option, "")) {
             ("size", size) => {
-                let size = size
+                let Bytes(size) = size
                     .parse::<Bytes>()
                     .map_err(|reason| field.error(reason))?;
-                mount.tmpfs_options.get_or_insert_default().size_bytes = Some(size.0);
+                mount.tmpfs_options.get_or_insert_default().size_bytes = Some(size);
             }
             ("mode", mode) => {
                 let mode = u32::from_str_radix(mode, 8)
@@ -318,5 +371,6 @@ fn tmpfs(
             ),
         }
     }
+
     Ok(mount)
 }
