@@ -9,7 +9,7 @@ use peer_api_types::{
     ReplicatedJob, ResolutionMode, ResourceRequirements, Resources, RestartCondition,
     RestartPolicy, ServiceMode, ServiceSpec, UpdateConfig, omit_empty,
 };
-use serde_json::{Map, Number, Value};
+use serde_json::{Number, Value};
 
 const KNOWN_KEYS: [&str; 9] = [
     "mode",
@@ -30,43 +30,45 @@ pub fn convert_deploy(
     spec: &mut ServiceSpec,
     report: &mut LoadReport,
 ) -> Result<(), ComposeError> {
-    let empty = Value::Object(Map::new());
-    let deploy = service
-        .get("deploy")
-        .unwrap_or(Field::new(format!("{}.deploy", service.path), &empty));
+    let path = format!("{}.deploy", service.path);
+    let deploy = Field::new(path, &service.value["deploy"]).or_empty_mapping();
     deploy.check_keys(&KNOWN_KEYS, &[], report)?;
+
     spec.mode = Some(mode(service, &deploy)?);
+
     let task = spec.task_mut();
     task.resources = Some(resources(service, &deploy, report)?);
-    task.restart_policy = match deploy.get("restart_policy") {
-        Some(policy) => Some(restart_policy(&policy, report)?),
-        None => service
-            .optional("restart", |restart| legacy_restart_policy(restart, report))?
-            .flatten(),
+    task.restart_policy = if let Some(policy) = deploy.get("restart_policy") {
+        Some(restart_policy(&policy, report)?)
+    } else if let Some(restart) = service.get("restart") {
+        legacy_restart_policy(&restart, report)?
+    } else {
+        None
     };
-    task.placement = Some(
-        deploy
-            .optional("placement", |field| placement(field, report))?
-            .unwrap_or_default(),
-    );
+    task.placement = match deploy.get("placement") {
+        Some(field) => Some(placement(&field, report)?),
+        None => Some(Placement::default()),
+    };
     task.force_update = Some(0);
+
     spec.update_config =
         deploy.optional("update_config", |config| update_config(config, report))?;
     spec.rollback_config =
         deploy.optional("rollback_config", |config| update_config(config, report))?;
+
     let endpoint_mode = deploy
         .non_empty("endpoint_mode")?
         .map(|mode| ResolutionMode::from(&*mode.to_lowercase()));
     spec.endpoint_spec.get_or_insert_default().mode = endpoint_mode;
+
     Ok(())
 }
 
+/// Converts `deploy.mode` and the number of replicas.
 fn mode(service: &Field<'_>, deploy: &Field<'_>) -> Result<ServiceMode, ComposeError> {
-    let replicas = deploy
-        .get("replicas")
-        .or_else(|| service.get("scale"))
-        .map(|field| field.number())
-        .transpose()?;
+    let replicas = deploy.get("replicas").or_else(|| service.get("scale"));
+    let replicas = replicas.as_ref().map(Field::number).transpose()?;
+
     let mut mode = ServiceMode::default();
     match deploy.keyword("mode")?.unwrap_or(ModeKind::Replicated) {
         ModeKind::Replicated => mode.replicated.get_or_insert_default().replicas = replicas,
@@ -85,6 +87,7 @@ fn mode(service: &Field<'_>, deploy: &Field<'_>) -> Result<ServiceMode, ComposeE
         ModeKind::GlobalJob => mode.global_job = Some(Default::default()),
         ModeKind::Other(name) => return Err(deploy.error(KeyError::UnknownMode(name))),
     }
+
     Ok(mode)
 }
 
@@ -98,61 +101,87 @@ fn resources<'a>(
     if let Some(section) = &section {
         section.check_keys(&["limits", "reservations"], &[], report)?;
     }
-    let get = |parent: &Option<Field<'a>>, key: &str| {
-        parent.as_ref()?.get(key).filter(|field| field.value != "")
-    };
-    let get_or_legacy =
-        |parent, key, legacy_key| get(parent, key).or_else(|| service.get(legacy_key));
 
-    let limits = get(&section, "limits");
-    if let Some(limits) = &limits {
-        limits.check_keys(&["cpus", "memory", "pids"], &[], report)?;
-    }
-    let pids: Option<i64> = get_or_legacy(&limits, "pids", "pids_limit")
-        .map(|field| field.parsed())
-        .transpose()?;
-    let mut limit = Limit {
-        nano_cpus: get_or_legacy(&limits, "cpus", "cpus")
-            .map(|field| field.nano_cpus())
-            .transpose()?,
-        memory_bytes: get_or_legacy(&limits, "memory", "mem_limit")
-            .map(|field| field.bytes())
-            .transpose()?,
-        pids: pids.and_then(|pids| pids.try_into().ok()),
-        ..Limit::default()
+    // As in Docker, a section that is present but sets nothing becomes an empty object.
+    let limits_section = setting(section.as_ref(), "limits");
+    let limits = limits(service, limits_section.as_ref(), report)?;
+    let limits = match limits_section {
+        Some(_) => Some(limits),
+        None => omit_empty(limits),
     };
-    // A negative number means no limit.
-    limit.extra.extend(
-        pids.filter(|pids| *pids < 0)
-            .map(|pids| ("Pids".to_owned(), pids.into())),
-    );
 
-    let reservations = get(&section, "reservations");
-    if let Some(reservations) = &reservations {
-        reservations.check_keys(
-            &["cpus", "memory", "pids", "devices", "generic_resources"],
-            &[],
-            report,
-        )?;
-    }
-    let reserved = Resources {
-        generic_resources: get(&reservations, "generic_resources")
-            .map(|list| generic_resources(&list, report))
-            .transpose()?,
-        memory_bytes: get_or_legacy(&reservations, "memory", "mem_reservation")
-            .map(|field| field.bytes())
-            .transpose()?,
-        nano_cpus: get(&reservations, "cpus")
-            .map(|field| field.nano_cpus())
-            .transpose()?,
-        ..Resources::default()
+    let reservations_section = setting(section.as_ref(), "reservations");
+    let reservations = reservations(service, reservations_section.as_ref(), report)?;
+    let reservations = match reservations_section {
+        Some(_) => Some(reservations),
+        None => omit_empty(reservations),
     };
 
     Ok(ResourceRequirements {
-        limits: omit_empty(limit).or(limits.map(|_| Limit::default())),
-        reservations: omit_empty(reserved).or(reservations.map(|_| Resources::default())),
+        limits,
+        reservations,
         ..ResourceRequirements::default()
     })
+}
+
+/// Returns the value under `key` of an optional section. An empty string counts as missing.
+fn setting<'a>(section: Option<&Field<'a>>, key: &str) -> Option<Field<'a>> {
+    section?.get(key).filter(|field| field.value != "")
+}
+
+/// Converts `deploy.resources.limits` and the equivalent legacy keys of `service`.
+fn limits<'a>(
+    service: &Field<'a>,
+    section: Option<&Field<'a>>,
+    report: &mut LoadReport,
+) -> Result<Limit, ComposeError> {
+    if let Some(section) = section {
+        section.check_keys(&["cpus", "memory", "pids"], &[], report)?;
+    }
+
+    let mut limit = Limit::default();
+    if let Some(pids) = setting(section, "pids").or_else(|| service.get("pids_limit")) {
+        let pids: i64 = pids.parsed()?;
+        limit.pids = pids.try_into().ok();
+
+        // A negative number means no limit. The typed field cannot hold it.
+        if pids < 0 {
+            limit.extra.insert("Pids".to_owned(), pids.into());
+        }
+    }
+    if let Some(cpus) = setting(section, "cpus").or_else(|| service.get("cpus")) {
+        limit.nano_cpus = Some(cpus.nano_cpus()?);
+    }
+    if let Some(memory) = setting(section, "memory").or_else(|| service.get("mem_limit")) {
+        limit.memory_bytes = Some(memory.bytes()?);
+    }
+
+    Ok(limit)
+}
+
+/// Converts `deploy.resources.reservations` and the equivalent legacy key of `service`.
+fn reservations<'a>(
+    service: &Field<'a>,
+    section: Option<&Field<'a>>,
+    report: &mut LoadReport,
+) -> Result<Resources, ComposeError> {
+    if let Some(section) = section {
+        let known = ["cpus", "memory", "pids", "devices", "generic_resources"];
+        section.check_keys(&known, &[], report)?;
+    }
+
+    let mut reserved = Resources::default();
+    if let Some(list) = setting(section, "generic_resources") {
+        reserved.generic_resources = Some(generic_resources(&list, report)?);
+    }
+    if let Some(memory) = setting(section, "memory").or_else(|| service.get("mem_reservation")) {
+        reserved.memory_bytes = Some(memory.bytes()?);
+    }
+    if let Some(cpus) = setting(section, "cpus") {
+        reserved.nano_cpus = Some(cpus.nano_cpus()?);
+    }
+
+    Ok(reserved)
 }
 
 /// Converts `generic_resources`, whose entries look like `discrete_resource_spec: {kind: gpu,
@@ -164,17 +193,9 @@ fn generic_resources(
     let mut resources = Vec::new();
     for entry in list.items()? {
         entry.check_keys(&["discrete_resource_spec"], &[], report)?;
+
         let discrete_resource_spec = entry.optional("discrete_resource_spec", |spec| {
-            spec.check_keys(&["kind", "value"], &[], report)?;
-            let (kind, value) = (
-                spec.non_empty("kind")?,
-                spec.optional("value", Field::number)?,
-            );
-            Ok(DiscreteGenericResource {
-                kind,
-                value,
-                ..Default::default()
-            })
+            discrete_resource(spec, report)
         })?;
         resources.push(GenericResource {
             discrete_resource_spec,
@@ -182,6 +203,19 @@ fn generic_resources(
         });
     }
     Ok(resources)
+}
+
+fn discrete_resource(
+    spec: &Field<'_>,
+    report: &mut LoadReport,
+) -> Result<DiscreteGenericResource, ComposeError> {
+    spec.check_keys(&["kind", "value"], &[], report)?;
+
+    Ok(DiscreteGenericResource {
+        kind: spec.non_empty("kind")?,
+        value: spec.optional("value", Field::number)?,
+        ..Default::default()
+    })
 }
 
 fn restart_policy(
@@ -193,6 +227,7 @@ fn restart_policy(
         &[],
         report,
     )?;
+
     Ok(RestartPolicy {
         condition: policy.keyword("condition")?,
         delay: policy.optional("delay", Field::nanos)?,
@@ -212,6 +247,7 @@ fn legacy_restart_policy(
     } else {
         restart.text()?
     };
+
     let (name, attempts) = text.split_once(':').unwrap_or((&text, ""));
     let attempts = match attempts {
         "" => 0,
@@ -219,12 +255,14 @@ fn legacy_restart_policy(
             .parse()
             .map_err(|_| restart.error(KeyError::InvalidRestartAttempts(text.clone())))?,
     };
+
     let (condition, max_attempts) = match name {
         "" => return Ok(None),
         "no" => {
             report.warn(
                 &restart.path,
-                "\"no\" is ignored, as by docker stack deploy, so the tasks are restarted: set deploy.restart_policy.condition to none",
+                "\"no\" is ignored, as by docker stack deploy, so the tasks are restarted: set \
+                 deploy.restart_policy.condition to none",
             );
             return Ok(None);
         }
@@ -232,6 +270,7 @@ fn legacy_restart_policy(
         "on-failure" => (RestartCondition::OnFailure, Some(attempts)),
         _ => return Err(restart.error(KeyError::InvalidRestart(text))),
     };
+
     Ok(Some(RestartPolicy {
         condition: Some(condition),
         max_attempts,
@@ -246,13 +285,14 @@ fn placement(field: &Field<'_>, report: &mut LoadReport) -> Result<Placement, Co
         report,
     )?;
     let constraints = field.optional("constraints", Field::texts)?;
+
     let mut preferences = Vec::new();
     for preference in field.optional_items("preferences")? {
         preference.check_keys(&["spread"], &[], report)?;
-        preferences.push(PlacementPreference::spread_over(
-            preference.non_empty("spread")?.unwrap_or_default(),
-        ));
+        let label = preference.non_empty("spread")?.unwrap_or_default();
+        preferences.push(PlacementPreference::spread_over(label));
     }
+
     Ok(Placement {
         constraints,
         preferences: omit_empty(preferences),
@@ -261,6 +301,7 @@ fn placement(field: &Field<'_>, report: &mut LoadReport) -> Result<Placement, Co
     })
 }
 
+/// Converts `update_config` or `rollback_config`.
 fn update_config(
     config: &Field<'_>,
     report: &mut LoadReport,
@@ -274,18 +315,7 @@ fn update_config(
         "order",
     ];
     config.check_keys(&known, &[], report)?;
-    // Docker sends the ratio with the precision of a 32-bit float.
-    let round = |ratio: f64| {
-        Number::from_f64(
-            ratio
-                .to_string()
-                .parse::<f32>()
-                .ok()?
-                .to_string()
-                .parse()
-                .ok()?,
-        )
-    };
+
     Ok(UpdateConfig {
         parallelism: Some(config.optional("parallelism", Field::number)?.unwrap_or(1)),
         delay: config.optional("delay", Field::nanos)?.and_then(omit_empty),
@@ -296,7 +326,15 @@ fn update_config(
         order: config.keyword("order")?,
         max_failure_ratio: config
             .optional("max_failure_ratio", Field::ratio)?
-            .and_then(round),
+            .and_then(round_to_f32),
         ..UpdateConfig::default()
     })
+}
+
+/// Rounds a ratio to the precision of a 32-bit float, with which Docker sends it.
+fn round_to_f32(ratio: f64) -> Option<Number> {
+    // Convert through text, because a cast would turn 0.1 into 0.10000000149011612.
+    let narrow: f32 = ratio.to_string().parse().ok()?;
+    let wide: f64 = narrow.to_string().parse().ok()?;
+    Number::from_f64(wide)
 }

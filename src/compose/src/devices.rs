@@ -9,7 +9,6 @@ use crate::field::Field;
 use peer_model::spec::devices::{
     DEVICES_LABEL, Device, GPUS_LABEL, Gpus, PRIVILEGED_LABEL, SHM_SIZE_LABEL, format_devices,
 };
-use serde_json::Value;
 
 /// Returns the service labels that represent the service's hardware settings.
 pub fn labels(
@@ -17,114 +16,156 @@ pub fn labels(
     report: &mut LoadReport,
 ) -> Result<Vec<(String, String)>, ComposeError> {
     let mut labels = Vec::new();
-    let mut devices = Vec::new();
-    for entry in service.optional_items("devices")? {
-        let device = device(&entry, report);
-        devices.extend(report.apply_or_skip(&format!("{}.devices", service.path), device));
+
+    let devices = devices(service, report)?;
+    if !devices.is_empty() {
+        labels.push((DEVICES_LABEL, format_devices(&devices)));
     }
-    labels.push((DEVICES_LABEL, format_devices(&devices)));
+
     if service.optional("privileged", Field::boolean)? == Some(true) {
-        report.applied.push(format!("{}.privileged", service.path));
+        report.record_applied(&format!("{}.privileged", service.path));
         labels.push((PRIVILEGED_LABEL, "true".to_owned()));
     }
-    if let Some(size) = service
-        .get("shm_size")
-        .filter(|size| !size.bytes().is_ok_and(|bytes| bytes == 0))
-    {
-        labels.extend(
-            report
-                .apply_or_skip(&size.path, size.bytes())
-                .map(|bytes| (SHM_SIZE_LABEL, bytes.to_string())),
-        );
+
+    if let Some(bytes) = shm_size(service, report) {
+        labels.push((SHM_SIZE_LABEL, bytes.to_string()));
     }
+
     if let Some(gpus) = gpus(service, report)? {
         labels.push((GPUS_LABEL, gpus));
     }
+
     Ok(labels
         .into_iter()
-        .filter(|(_, value)| !value.is_empty())
         .map(|(key, value)| (key.to_owned(), value))
         .collect())
 }
 
+/// Returns the valid entries of `devices`.
+fn devices(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Device>, ComposeError> {
+    let path = format!("{}.devices", service.path);
+
+    let mut devices = Vec::new();
+    for entry in service.optional_items("devices")? {
+        let converted = device(&entry, report);
+        if let Some(device) = report.apply_or_skip(&path, converted) {
+            devices.push(device);
+        }
+    }
+    Ok(devices)
+}
+
+/// Returns `shm_size` in bytes, unless it is missing, zero or invalid.
+fn shm_size(service: &Field<'_>, report: &mut LoadReport) -> Option<u64> {
+    let size = service.get("shm_size")?;
+    match size.bytes() {
+        Ok(0) => None,
+        bytes => report.apply_or_skip(&size.path, bytes),
+    }
+}
+
 /// Parses `/dev/a:/dev/b:rwm` or `{source: /dev/a, target: /dev/b, permissions: rwm}`.
 fn device(entry: &Field<'_>, report: &mut LoadReport) -> Result<Device, ComposeError> {
-    if !entry.value.is_object() {
-        return entry
-            .text()?
-            .parse::<Device>()
-            .map_err(|reason| entry.error(reason));
-    }
-    entry.check_keys(&["source", "target", "permissions"], &[], report)?;
-    let text = |key: &str| entry.optional(key, Field::text);
-    let source = text("source")?.unwrap_or_default();
-    let target = text("target")?.unwrap_or_else(|| source.clone());
-    let permissions = text("permissions")?.unwrap_or_else(|| "rwm".to_owned());
-    format!("{source}:{target}:{permissions}")
-        .parse::<Device>()
-        .map_err(|reason| entry.error(reason))
+    let text = if entry.value.is_object() {
+        device_in_short_syntax(entry, report)?
+    } else {
+        entry.text()?
+    };
+
+    text.parse::<Device>().map_err(|reason| entry.error(reason))
+}
+
+fn device_in_short_syntax(
+    mapping: &Field<'_>,
+    report: &mut LoadReport,
+) -> Result<String, ComposeError> {
+    mapping.check_keys(&["source", "target", "permissions"], &[], report)?;
+
+    let source = mapping.optional("source", Field::text)?.unwrap_or_default();
+    let target = mapping.optional("target", Field::text)?;
+    let permissions = mapping.optional("permissions", Field::text)?;
+
+    let target = target.as_deref().unwrap_or(&source);
+    let permissions = permissions.as_deref().unwrap_or("rwm");
+    Ok(format!("{source}:{target}:{permissions}"))
+}
+
+/// The kind of device that a request without `capabilities` is for.
+#[derive(PartialEq, Eq)]
+enum DefaultCapability {
+    /// A GPU, as under the `gpus` key.
+    Gpu,
+    /// None, so the request must have the capability `gpu`.
+    Unspecified,
 }
 
 /// Returns the GPU label value for `gpus: all`, `gpus: [{count: 2}]` or the older
 /// `deploy.resources.reservations.devices`.
 fn gpus(service: &Field<'_>, report: &mut LoadReport) -> Result<Option<String>, ComposeError> {
     if let Some(gpus) = service.get("gpus") {
-        if !gpus.value.is_array() {
-            let text = gpus.text()?;
-            return text
-                .parse::<Gpus>()
-                .map(|_| Some(text))
-                .map_err(|reason| gpus.error(reason));
-        }
-        return single_gpu_request(&gpus, false, report);
-    }
-    let reservation_path = ["deploy", "resources", "reservations", "devices"];
-    let mut field = Field::new(service.path.clone(), service.value);
-    for key in reservation_path {
-        let Some(inner) = field.get(key) else {
-            return Ok(None);
+        return if gpus.value.is_array() {
+            single_gpu_request(&gpus, DefaultCapability::Gpu, report)
+        } else {
+            validate_gpus(gpus.text()?, &gpus).map(Some)
         };
-        field = inner;
     }
-    single_gpu_request(&field, true, report)
+
+    match reserved_devices(service) {
+        Some(list) => single_gpu_request(&list, DefaultCapability::Unspecified, report),
+        None => Ok(None),
+    }
 }
 
+fn reserved_devices<'a>(service: &Field<'a>) -> Option<Field<'a>> {
+    service
+        .get("deploy")?
+        .get("resources")?
+        .get("reservations")?
+        .get("devices")
+}
+
+/// Returns the GPU label value for a list of device requests, which may have at most one entry.
 fn single_gpu_request(
     list: &Field<'_>,
-    capabilities_required: bool,
+    default_capability: DefaultCapability,
     report: &mut LoadReport,
 ) -> Result<Option<String>, ComposeError> {
     let items = list.items()?;
-    let [entry] = items.as_slice() else {
-        return if items.is_empty() {
-            Ok(None)
-        } else {
-            Err(list.error(KeyError::SeveralDeviceRequests))
-        };
+    let entry = match items.as_slice() {
+        [] => return Ok(None),
+        [entry] => entry,
+        _ => return Err(list.error(KeyError::SeveralDeviceRequests)),
     };
     entry.check_keys(
         &["count", "device_ids", "capabilities"],
         &["driver", "options"],
         report,
     )?;
+
     let capabilities = entry
         .optional("capabilities", Field::texts)?
         .unwrap_or_default();
-    if capabilities.iter().any(|capability| capability != "gpu")
-        || (capabilities_required && capabilities.is_empty())
-    {
+    let is_for_gpus = if capabilities.is_empty() {
+        default_capability == DefaultCapability::Gpu
+    } else {
+        capabilities.iter().all(|capability| capability == "gpu")
+    };
+    if !is_for_gpus {
         return Err(entry.error(KeyError::UnsupportedDeviceCapability));
     }
+
     let text = match (entry.get("count"), entry.get("device_ids")) {
         (Some(_), Some(_)) => return Err(entry.error(KeyError::CountWithDeviceIds)),
-        (Some(count), None) => match count.value {
-            Value::Number(n) if n.as_i64() == Some(-1) => "all".to_owned(),
-            _ => count.text()?,
-        },
+        (Some(count), None) if count.value.as_i64() == Some(-1) => "all".to_owned(),
+        (Some(count), None) => count.text()?,
         (None, Some(ids)) => format!("device={}", ids.texts()?.join(",")),
         (None, None) => "all".to_owned(),
     };
-    text.parse::<Gpus>()
-        .map(|_| Some(text))
-        .map_err(|reason| entry.error(reason))
+    validate_gpus(text, entry).map(Some)
+}
+
+/// Returns `text` if it is a valid GPU label value. An error refers to `field`.
+fn validate_gpus(text: String, field: &Field<'_>) -> Result<String, ComposeError> {
+    text.parse::<Gpus>().map_err(|reason| field.error(reason))?;
+    Ok(text)
 }

@@ -6,7 +6,7 @@
 use crate::context::LoadReport;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
-use crate::syntax::{Port, Ports};
+use crate::syntax::{Port, PortError, Ports};
 use peer_api_types::PublishMode;
 use serde_json::{Value, json};
 use std::net::IpAddr;
@@ -19,85 +19,138 @@ pub fn convert(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Port>
             let known = ["target", "published", "protocol", "mode", "host_ip"];
             entry.check_keys(&known, &["name", "app_protocol"], report)?;
         }
+
         let (ports, address) = parse(&entry)?;
-        if let Some((address, port)) = address
-            .filter(|address| !address.is_unspecified())
-            .zip(ports.first())
+        if let Some(address) = address
+            && !address.is_unspecified()
+            && let Some(port) = ports.first()
         {
-            let nodes = if port.mode == PublishMode::Host {
-                "each node that runs a task"
-            } else {
-                "every node"
-            };
-            report.warn(
-                &entry.path,
-                format!(
-                    "the port is open on all addresses of {nodes}, not only on {address}: anyone who can reach such a node \
-                     can connect to it; block it with a firewall, or remove it and connect over a network of the stack"
-                ),
-            );
+            report.warn(&entry.path, ignored_address_warning(port, address));
         }
         all.extend(ports);
     }
+
     all.sort_by_key(|port| port.published);
     Ok(all)
 }
 
-/// Returns the ports of one entry, and the address that it names.
-fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError> {
-    let (text, address) = if entry.value.is_object() {
-        let mut parts = Vec::new();
-        for key in ["target", "published", "protocol", "mode"] {
-            parts.extend(entry.non_empty(key)?.map(|value| format!("{key}={value}")));
-        }
-        (parts.join(","), entry.non_empty("host_ip")?)
+fn ignored_address_warning(port: &Port, address: IpAddr) -> String {
+    let nodes = if port.mode == PublishMode::Host {
+        "each node that runs a task"
     } else {
-        let text = entry.text()?;
+        "every node"
+    };
+
+    format!(
+        "the port is open on all addresses of {nodes}, not only on {address}: anyone who can \
+         reach such a node can connect to it; block it with a firewall, or remove it and connect \
+         over a network of the stack"
+    )
+}
+
+/// An entry of `ports`, rewritten for the parser of the `--publish` flag.
+struct PublishFlag {
+    /// The value of the equivalent flag.
+    value: String,
+    /// The address in the entry, which the flag does not accept.
+    address: Option<String>,
+}
+
+impl PublishFlag {
+    /// Rewrites a mapping such as `{target: 80, published: 8080}`.
+    fn from_long_syntax(entry: &Field<'_>) -> Result<Self, ComposeError> {
+        let mut fields = Vec::new();
+        for key in ["target", "published", "protocol", "mode"] {
+            if let Some(value) = entry.non_empty(key)? {
+                fields.push(format!("{key}={value}"));
+            }
+        }
+
+        Ok(Self {
+            value: fields.join(","),
+            address: entry.non_empty("host_ip")?,
+        })
+    }
+
+    /// Rewrites `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`.
+    fn from_short_syntax(text: &str) -> Self {
+        // Split from the right, because an IPv6 address contains colons.
         let mut parts = text.rsplitn(3, ':');
         let target = parts.next().unwrap_or_default().trim_end_matches('/');
         let published = parts.next().filter(|port| port.parse() != Ok(0_u16));
-        let ports = published.map_or_else(
-            || target.to_owned(),
-            |published| format!("{published}:{target}"),
-        );
-        (
-            ports,
-            parts
-                .next()
-                .filter(|address| !address.is_empty())
-                .map(str::to_owned),
-        )
+        let address = parts.next().filter(|address| !address.is_empty());
+
+        let value = match published {
+            Some(published) => format!("{published}:{target}"),
+            None => target.to_owned(),
+        };
+        Self {
+            value,
+            address: address.map(str::to_owned),
+        }
+    }
+}
+
+/// Returns the ports of one entry, and the address that it names.
+fn parse(entry: &Field<'_>) -> Result<(Vec<Port>, Option<IpAddr>), ComposeError> {
+    let flag = if entry.value.is_object() {
+        PublishFlag::from_long_syntax(entry)?
+    } else {
+        PublishFlag::from_short_syntax(&entry.text()?)
     };
-    let parse_address = |text: String| {
-        text.trim_start_matches('[')
-            .trim_end_matches(']')
-            .parse()
-            .map_err(|_| entry.error(KeyError::InvalidAddress(text)))
+
+    let address = match flag.address {
+        Some(text) => Some(parse_address(text).map_err(|reason| entry.error(reason))?),
+        None => None,
     };
-    let address = address.map(parse_address).transpose()?;
-    let Ports(mut ports) = text
+    let Ports(mut ports) = flag
+        .value
         .parse()
-        .map_err(|reason: crate::syntax::PortError| entry.error(reason))?;
+        .map_err(|reason: PortError| entry.error(reason))?;
+
     // Docker orders the targets of a range as text.
     ports.sort_by_cached_key(|port| port.target.to_string());
     Ok((ports, address))
+}
+
+fn parse_address(text: String) -> Result<IpAddr, KeyError> {
+    let without_brackets = text.trim_start_matches('[').trim_end_matches(']');
+    without_brackets
+        .parse()
+        .map_err(|_| KeyError::InvalidAddress(text))
 }
 
 /// Splits an entry into one entry for each port, with the identity by which files are merged.
 /// Returns `None` if the entry is invalid.
 pub fn split_for_merge(entry: &Field<'_>) -> Option<Vec<(String, Value)>> {
     let (ports, address) = parse(entry).ok()?;
-    let split = |port: &Port| {
-        let mut value = entry.value.clone();
-        if let Value::Object(long) = &mut value {
-            long.entry("protocol")
+
+    let mut entries = Vec::new();
+    for port in &ports {
+        let identity = format!("published port {}", port.published);
+        entries.push((identity, entry_for_port(entry.value, port, address)));
+    }
+    Some(entries)
+}
+
+/// Returns an entry for one of the ports of `entry`. A mapping gets an explicit protocol, which
+/// the merge compares.
+fn entry_for_port(entry: &Value, port: &Port, address: Option<IpAddr>) -> Value {
+    match entry {
+        Value::Object(long_syntax) => {
+            let mut long_syntax = long_syntax.clone();
+            long_syntax
+                .entry("protocol")
                 .or_insert_with(|| json!(port.protocol));
-        } else if !entry.value.as_str().is_some_and(|text| text.contains('=')) {
-            value = json!({
-                "target": port.target, "published": port.published, "protocol": port.protocol, "host_ip": address,
-            });
+            Value::Object(long_syntax)
         }
-        (format!("published port {}", port.published), value)
-    };
-    Some(ports.iter().map(split).collect())
+        // The long form of `--publish` describes a single port.
+        Value::String(text) if text.contains('=') => entry.clone(),
+        _ => json!({
+            "target": port.target,
+            "published": port.published,
+            "protocol": port.protocol,
+            "host_ip": address,
+        }),
+    }
 }
