@@ -41,6 +41,7 @@ impl Service {
     ) -> ServiceSpec {
         let mut spec = self.spec.clone();
         let container = spec.container_mut();
+
         let secrets = container
             .secrets
             .iter_mut()
@@ -51,21 +52,25 @@ impl Service {
             .iter_mut()
             .flatten()
             .map(|entry| (FileKind::Config, &mut entry.id, &mut entry.name));
+
         for (kind, id, name) in secrets.chain(configs) {
-            if let Some((found_id, full_name)) = name.as_ref().and_then(|name| version(kind, name))
+            if let Some(base_name) = name
+                && let Some((current_id, full_name)) = version(kind, base_name)
             {
-                (*id, *name) = (Some(found_id.to_owned()), Some(full_name.to_owned()));
+                *id = Some(current_id.to_owned());
+                *name = Some(full_name.to_owned());
             }
         }
-        let credentials = container
-            .privileges
-            .as_mut()
-            .and_then(|all| all.credential_spec.as_mut());
-        if let Some(config) = credentials.and_then(|credentials| credentials.get_mut("Config"))
+
+        // A credential spec refers to its config by id only.
+        if let Some(privileges) = &mut container.privileges
+            && let Some(credentials) = &mut privileges.credential_spec
+            && let Some(config) = credentials.get_mut("Config")
             && let Some((id, _)) = version(FileKind::Config, config)
         {
             id.clone_into(config);
         }
+
         spec
     }
 }
@@ -93,6 +98,7 @@ pub struct UsedResources {
     pub configs: BTreeSet<String>,
 }
 
+/// The keys of a service that are accepted without the warning for [`IGNORED_KEYS`].
 const KNOWN_KEYS: &[&str] = &[
     "build",
     "image",
@@ -148,6 +154,7 @@ const KNOWN_KEYS: &[&str] = &[
     "isolation",
     "credential_spec",
 ];
+
 /// Keys that are ignored with a warning. `docker stack` ignores them too, or they only apply to a
 /// single host.
 const IGNORED_KEYS: &[&str] = &[
@@ -169,22 +176,21 @@ const IGNORED_KEYS: &[&str] = &[
     "annotations",
 ];
 
+/// Returns the service's image as written. A `build` key causes a warning, or an error if there is
+/// no image.
 fn image(
     short_name: &str,
     field: &Field<'_>,
     report: &mut LoadReport,
 ) -> Result<String, ComposeError> {
     match (field.get("image"), field.get("build")) {
-        (Some(image), build) => {
-            if let Some(build) = build {
-                report.warn(
-                    &build.path,
-                    format!(
-                        "not supported: nothing is built, and the nodes pull {} from the registry",
-                        image.path
-                    ),
-                );
-            }
+        (Some(image), None) => image.text(),
+        (Some(image), Some(build)) => {
+            let warning = format!(
+                "not supported: nothing is built, and the nodes pull {} from the registry",
+                image.path
+            );
+            report.warn(&build.path, warning);
             image.text()
         }
         (None, Some(build)) => Err(build.error(KeyError::BuildWithoutImage(short_name.to_owned()))),
@@ -200,13 +206,15 @@ fn normalize_image(text: &str) -> String {
     if is_image_id || image.name.is_empty() {
         return text.to_owned();
     }
+
     if [DOCKER_HUB, "index.docker.io"].contains(&image.registry()) {
         let path = image.repository();
-        image.name = path
-            .strip_prefix("library/")
-            .filter(|name| !name.contains('/'))
-            .unwrap_or(path);
+        image.name = match path.strip_prefix("library/") {
+            Some(official_name) if !official_name.contains('/') => official_name,
+            _ => path,
+        };
     }
+
     image.to_string()
 }
 
@@ -221,19 +229,18 @@ pub fn convert_service(
 ) -> Result<Service, ComposeError> {
     field.check_keys(KNOWN_KEYS, IGNORED_KEYS, report)?;
     let name = context.scoped(short_name);
+
     // An image error is returned last, so that unknown keys in the rest of the service are still
     // found.
     let image = image(short_name, field, report);
     let image_name = image.as_deref().unwrap_or_default();
-    let no_deploy = Field::new("", &Value::Null);
-    let mut labels = labels_with_namespace(&field.get("deploy").unwrap_or(no_deploy), context)?;
-    labels.insert(IMAGE_LABEL.to_owned(), image_name.to_owned());
-    labels.extend(devices::labels(field, report)?);
+
     let mut spec = ServiceSpec {
         name: Some(name.clone()),
-        labels: Some(labels),
+        labels: Some(service_labels(image_name, field, context, report)?),
         ..ServiceSpec::default()
     };
+
     let task = spec.task_mut();
     task.container_spec = Some(container(
         image_name, field, declared, used, context, report,
@@ -241,21 +248,48 @@ pub fn convert_service(
     task.log_driver = field.optional("logging", |logging| log_driver(logging, report))?;
     let ports = ports::convert(field, report)?;
     task.networks = Some(networks(short_name, field, &ports, declared, used, report)?);
+
     deploy::convert_deploy(field, &mut spec, report)?;
-    spec.endpoint_spec.get_or_insert_default().ports =
-        omit_empty(ports.iter().map(Port::to_config).collect());
-    // A port without options must not overwrite options that `deploy.labels` sets for it.
-    ports
-        .iter()
-        .filter(|port| port.options != PortOptions::default())
-        .for_each(|port| port.store_options(&mut spec));
+    publish(&ports, &mut spec);
     let depends_on = depends_on(field, report)?;
-    image.map(|_| Service {
+
+    image?;
+    Ok(Service {
         short_name: short_name.to_owned(),
         name,
         spec,
         depends_on,
     })
+}
+
+/// Returns the labels of the service itself, as opposed to those of its containers.
+fn service_labels(
+    image: &str,
+    service: &Field<'_>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<BTreeMap<String, String>, ComposeError> {
+    let deploy = service
+        .get("deploy")
+        .unwrap_or(Field::new("", &Value::Null));
+
+    let mut labels = labels_with_namespace(&deploy, context)?;
+    labels.insert(IMAGE_LABEL.to_owned(), image.to_owned());
+    labels.extend(devices::labels(service, report)?);
+    Ok(labels)
+}
+
+/// Writes `ports` and their routing mesh options to `spec`.
+fn publish(ports: &[Port], spec: &mut ServiceSpec) {
+    let configs = ports.iter().map(Port::to_config).collect();
+    spec.endpoint_spec.get_or_insert_default().ports = omit_empty(configs);
+
+    // A port without options must not overwrite options that `deploy.labels` sets for it.
+    for port in ports {
+        if port.options != PortOptions::default() {
+            port.store_options(spec);
+        }
+    }
 }
 
 fn container(
@@ -266,45 +300,22 @@ fn container(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<ContainerSpec, ComposeError> {
-    let secret = |name, file| SecretReference {
-        name: Some(name),
-        file: Some(file),
-        ..Default::default()
-    };
-    let config = |name, file| ConfigReference {
-        name: Some(name),
-        file: Some(file),
-        ..Default::default()
-    };
-    let (capability_add, capability_drop) = capabilities(field)?;
-    let mut secrets = file_references(
-        field,
-        FileKind::Secret,
-        declared.secrets,
-        &mut used.secrets,
-        report,
-        secret,
-    )?;
-    let mut configs = file_references(
-        field,
-        FileKind::Config,
-        declared.configs,
-        &mut used.configs,
-        report,
-        config,
-    )?;
+    // As in Docker, adding a capability takes precedence over dropping it.
+    let capability_add = capabilities(field, "cap_add")?;
+    let capability_drop = &capabilities(field, "cap_drop")? - &capability_add;
+
+    let mut secrets = secret_references(field, declared, used, report)?;
+    let mut configs = config_references(field, declared, used, report)?;
     let mut privileges = privileges(field, context, report)?;
     if let Some(credentials) = field.get("credential_spec") {
-        configs.extend(credential_spec(
-            &credentials,
-            &mut privileges,
-            declared,
-            used,
-            report,
-        )?);
+        let config = apply_credential_spec(&credentials, &mut privileges, declared, used, report)?;
+        if let Some(config) = config {
+            configs.push(config);
+        }
     }
     secrets.sort_by(|a, b| a.name.cmp(&b.name));
     configs.sort_by(|a, b| a.name.cmp(&b.name));
+
     Ok(ContainerSpec {
         image: Some(normalize_image(image)),
         command: field.optional("entrypoint", Field::words)?,
@@ -325,8 +336,8 @@ fn container(
         hosts: field.optional("extra_hosts", |list| hosts(list, report))?,
         dns_config: dns_config(field)?,
         sysctls: field.optional("sysctls", Field::labels)?,
-        capability_add: omit_empty(capability_add),
-        capability_drop: omit_empty(capability_drop),
+        capability_add: omit_empty(Vec::from_iter(capability_add)),
+        capability_drop: omit_empty(Vec::from_iter(capability_drop)),
         privileges: Some(privileges),
         ulimits: field.optional("ulimits", ulimits)?,
         oom_score_adj: field
@@ -346,23 +357,25 @@ fn privileges(
     context: &Context<'_>,
     report: &mut LoadReport,
 ) -> Result<Privileges, ComposeError> {
+    let path = format!("{}.security_opt", service.path);
+
     let mut privileges = Privileges::default();
     for item in service.optional_items("security_opt")? {
+        // Work on a copy, so that an invalid option changes nothing.
         let mut changed = privileges.clone();
-        let result = apply_security_option(&mut changed, &item.text()?, |name| context.path(name));
-        let path = format!("{}.security_opt", service.path);
-        if report
-            .apply_or_skip(&path, result.map_err(|error| item.error(error)))
-            .is_some()
-        {
-            privileges = changed;
+        match apply_security_option(&mut changed, &item.text()?, |name| context.path(name)) {
+            Ok(()) => {
+                report.record_applied(&path);
+                privileges = changed;
+            }
+            Err(error) => report.record_skipped(item.error(error)),
         }
     }
     Ok(privileges)
 }
 
 /// Adds `credential_spec` to `privileges`. Returns the reference to its config, if it has one.
-fn credential_spec(
+fn apply_credential_spec(
     field: &Field<'_>,
     privileges: &mut Privileges,
     declared: &DeclaredResources<'_>,
@@ -370,46 +383,50 @@ fn credential_spec(
     report: &mut LoadReport,
 ) -> Result<Option<ConfigReference>, ComposeError> {
     field.check_keys(&["config", "file", "registry"], &[], report)?;
+    let config = field.non_empty("config")?;
+    let file = field.non_empty("file")?;
+    let registry = field.non_empty("registry")?;
+
     let mut reference = None;
-    let (key, source) = match (
-        field.non_empty("config")?,
-        field.non_empty("file")?,
-        field.non_empty("registry")?,
-    ) {
+    let (key, source) = match (config, file, registry) {
         (None, None, None) => return Ok(None),
         (None, Some(file), None) => ("File", file),
-        (None, None, Some(key)) => ("Registry", key),
-        (Some(source), None, None) => {
+        (None, None, Some(registry)) => ("Registry", registry),
+        (Some(config), None, None) => {
             let name = use_file(
                 field,
                 FileKind::Config,
-                &source,
+                &config,
                 declared.configs,
                 &mut used.configs,
             )?;
-            let runtime = Some(BTreeMap::new());
             reference = Some(ConfigReference {
                 name: Some(name.clone()),
-                runtime,
+                runtime: Some(BTreeMap::new()),
                 ..Default::default()
             });
             ("Config", name)
         }
         _ => return Err(field.error(KeyError::SeveralCredentialSpecs)),
     };
+
     privileges.credential_spec = Some([(key.to_owned(), source)].into());
     Ok(reference)
 }
 
+/// Returns the adjustment of the out-of-memory score, unless it is zero or out of range.
 fn oom_score_adj(field: &Field<'_>, report: &mut LoadReport) -> Result<Option<i64>, ComposeError> {
-    Ok(match field.parsed()? {
-        0 => None,
-        score @ -1000..=1000 => report.apply_or_skip(&field.path, Ok::<_, ComposeError>(score)),
-        score => report.apply_or_skip(
-            &field.path,
-            Err(field.error(KeyError::OomScoreOutOfRange(score))),
-        ),
-    })
+    match field.parsed()? {
+        0 => Ok(None),
+        score @ -1000..=1000 => {
+            report.record_applied(&field.path);
+            Ok(Some(score))
+        }
+        score => {
+            report.record_skipped(field.error(KeyError::OomScoreOutOfRange(score)));
+            Ok(None)
+        }
+    }
 }
 
 /// Returns the entries of `extra_hosts` in the list syntax, in Docker's order.
@@ -417,11 +434,14 @@ pub fn host_entries(field: &Field<'_>) -> Result<Vec<String>, ComposeError> {
     if !field.value.is_object() {
         return field.texts();
     }
-    let mut entries: Vec<String> = field
-        .pairs()?
-        .into_iter()
-        .filter_map(|(name, ip)| Some(format!("{name}:{}", ip?)))
-        .collect();
+
+    let mut entries = Vec::new();
+    for (name, ip) in field.pairs()? {
+        if let Some(ip) = ip {
+            entries.push(format!("{name}:{ip}"));
+        }
+    }
+
     entries.sort();
     Ok(entries)
 }
@@ -430,16 +450,18 @@ pub fn host_entries(field: &Field<'_>) -> Result<Vec<String>, ComposeError> {
 fn hosts(field: &Field<'_>, report: &mut LoadReport) -> Result<Vec<String>, ComposeError> {
     let mut lines = Vec::new();
     for entry in host_entries(field)? {
-        match entry.replacen('=', ":", 1).split_once(':') {
-            Some((name, ip)) => {
-                let ip = ip
-                    .strip_prefix('[')
-                    .and_then(|ip| ip.strip_suffix(']'))
-                    .unwrap_or(ip);
-                lines.push(format!("{ip} {name}"));
-            }
-            None => report.warn(&field.path, format!("ignoring {entry:?}: expected NAME:IP")),
-        }
+        let with_colon = entry.replacen('=', ":", 1);
+        let Some((name, ip)) = with_colon.split_once(':') else {
+            report.warn(&field.path, format!("ignoring {entry:?}: expected NAME:IP"));
+            continue;
+        };
+
+        // An IPv6 address may be in brackets.
+        let ip = ip
+            .strip_prefix('[')
+            .and_then(|ip| ip.strip_suffix(']'))
+            .unwrap_or(ip);
+        lines.push(format!("{ip} {name}"));
     }
     Ok(lines)
 }
@@ -454,43 +476,31 @@ fn dns_config(field: &Field<'_>) -> Result<Option<DnsConfig>, ComposeError> {
     Ok(omit_empty(config))
 }
 
-/// Returns the capabilities to add and to drop, sorted. As in Docker, `ALL` replaces the rest of
-/// its list, and adding takes precedence over dropping.
-fn capabilities(service: &Field<'_>) -> Result<(Vec<String>, Vec<String>), ComposeError> {
-    let read = |key| -> Result<BTreeSet<String>, ComposeError> {
-        let names = service.optional(key, Field::texts)?.unwrap_or_default();
-        let normalize =
-            |name: &String| parse_capability(name).unwrap_or_else(|_| "CAP_".to_owned());
-        let mut names: BTreeSet<String> = names.iter().map(normalize).collect();
-        let has_all = names.contains("ALL");
-        names.retain(|name| {
-            if has_all {
-                name == "ALL"
-            } else {
-                name != "RESET"
-            }
-        });
-        Ok(names)
-    };
-    let (added, dropped) = (read("cap_add")?, read("cap_drop")?);
-    let dropped = dropped.difference(&added).cloned().collect();
-    Ok((added.into_iter().collect(), dropped))
+/// Returns the normalized capabilities under `key`. As in Docker, `ALL` replaces the rest of the
+/// list.
+fn capabilities(service: &Field<'_>, key: &str) -> Result<BTreeSet<String>, ComposeError> {
+    let mut names = BTreeSet::new();
+    for name in service.optional(key, Field::texts)?.unwrap_or_default() {
+        // Docker accepts an empty name, and adds the prefix to it too.
+        names.insert(parse_capability(&name).unwrap_or_else(|_| "CAP_".to_owned()));
+    }
+
+    if names.contains("ALL") {
+        names.retain(|name| name == "ALL");
+    }
+    names.remove("RESET");
+    Ok(names)
 }
 
+/// Converts `ulimits`. Each entry is either `{soft: N, hard: N}` or one number for both limits.
 fn ulimits(field: &Field<'_>) -> Result<Vec<Ulimit>, ComposeError> {
-    let number = |field: &Field<'_>| {
-        if field.value == "unlimited" {
-            Ok(-1)
-        } else {
-            field.parsed::<i64>()
-        }
-    };
     let mut ulimits = Vec::new();
     for (name, limit) in field.entries()? {
         let (soft, hard) = match (limit.get("soft"), limit.get("hard")) {
-            (Some(soft), Some(hard)) => (number(&soft)?, number(&hard)?),
-            _ => (number(&limit)?, number(&limit)?),
+            (Some(soft), Some(hard)) => (ulimit_value(&soft)?, ulimit_value(&hard)?),
+            _ => (ulimit_value(&limit)?, ulimit_value(&limit)?),
         };
+
         ulimits.push(Ulimit {
             name: Some(name.to_owned()),
             soft: Some(soft),
@@ -499,6 +509,15 @@ fn ulimits(field: &Field<'_>) -> Result<Vec<Ulimit>, ComposeError> {
         });
     }
     Ok(ulimits)
+}
+
+/// Returns a limit, or -1 for `unlimited`.
+fn ulimit_value(field: &Field<'_>) -> Result<i64, ComposeError> {
+    if field.value == "unlimited" {
+        Ok(-1)
+    } else {
+        field.parsed()
+    }
 }
 
 fn healthcheck(check: &Field<'_>, report: &mut LoadReport) -> Result<HealthConfig, ComposeError> {
@@ -512,16 +531,19 @@ fn healthcheck(check: &Field<'_>, report: &mut LoadReport) -> Result<HealthConfi
         "disable",
     ];
     check.check_keys(&known, &[], report)?;
+
     if check.optional("disable", Field::boolean)? == Some(true) {
         return Ok(HealthConfig {
             test: Some(vec!["NONE".to_owned()]),
             ..HealthConfig::default()
         });
     }
+
     let test = check.optional("test", |test| match test.value {
         Value::Array(_) => test.texts(),
         _ => Ok(vec!["CMD-SHELL".to_owned(), test.text()?]),
     })?;
+
     Ok(HealthConfig {
         test,
         interval: check.optional("interval", Field::nanos)?,
@@ -542,24 +564,66 @@ fn use_file(
     used: &mut BTreeSet<String>,
 ) -> Result<String, ComposeError> {
     used.insert(source.to_owned());
-    let object = declared.iter().find(|object| object.short_name == source);
-    object
-        .map(|object| object.name.clone())
-        .ok_or_else(|| entry.error(KeyError::UndefinedFile(kind, source.to_owned())))
+
+    match declared.iter().find(|object| object.short_name == source) {
+        Some(object) => Ok(object.name.clone()),
+        None => Err(entry.error(KeyError::UndefinedFile(kind, source.to_owned()))),
+    }
 }
 
-/// Converts the service's `secrets` or `configs`. `reference` builds one entry from the object's
-/// name in the cluster and its file in the container.
-fn file_references<T>(
-    field: &Field<'_>,
+fn secret_references(
+    service: &Field<'_>,
+    declared: &DeclaredResources<'_>,
+    used: &mut UsedResources,
+    report: &mut LoadReport,
+) -> Result<Vec<SecretReference>, ComposeError> {
+    let kind = FileKind::Secret;
+    let files = mounted_files(service, kind, declared.secrets, &mut used.secrets, report)?;
+
+    let references = files.into_iter().map(|file| SecretReference {
+        name: Some(file.name),
+        file: Some(file.target),
+        ..Default::default()
+    });
+    Ok(references.collect())
+}
+
+fn config_references(
+    service: &Field<'_>,
+    declared: &DeclaredResources<'_>,
+    used: &mut UsedResources,
+    report: &mut LoadReport,
+) -> Result<Vec<ConfigReference>, ComposeError> {
+    let kind = FileKind::Config;
+    let files = mounted_files(service, kind, declared.configs, &mut used.configs, report)?;
+
+    let references = files.into_iter().map(|file| ConfigReference {
+        name: Some(file.name),
+        file: Some(file.target),
+        ..Default::default()
+    });
+    Ok(references.collect())
+}
+
+/// A secret or config that a service mounts.
+struct MountedFile {
+    /// The object's name in the cluster.
+    name: String,
+    /// The file in the container.
+    target: FileTarget,
+}
+
+/// Converts the service's `secrets` or `configs`, and records their short names in `used`.
+fn mounted_files(
+    service: &Field<'_>,
     kind: FileKind,
     declared: &[FileObject],
     used: &mut BTreeSet<String>,
     report: &mut LoadReport,
-    reference: impl Fn(String, FileTarget) -> T,
-) -> Result<Vec<T>, ComposeError> {
-    let mut references = Vec::new();
-    for entry in field.optional_items(kind.plural())? {
+) -> Result<Vec<MountedFile>, ComposeError> {
+    let mut files = Vec::new();
+    for entry in service.optional_items(kind.plural())? {
+        // The entry is either a mapping or only the source.
         let value = match entry.value {
             Value::Object(_) => {
                 entry.lenient_map(&["source", "target", "uid", "gid", "mode"], report)?
@@ -567,22 +631,25 @@ fn file_references<T>(
             source => source.clone(),
         };
         let entry = Field::new(entry.path, &value);
+
         let source = entry.get("source").as_ref().unwrap_or(&entry).text()?;
         let name = use_file(&entry, kind, &source, declared, used)?;
-        let file = FileTarget {
+
+        let target = FileTarget {
             name: Some(entry.non_empty("target")?.unwrap_or(source)),
             uid: Some(entry.non_empty("uid")?.unwrap_or_else(|| "0".to_owned())),
             gid: Some(entry.non_empty("gid")?.unwrap_or_else(|| "0".to_owned())),
             mode: Some(entry.optional("mode", Field::mode)?.unwrap_or(0o444)),
             ..FileTarget::default()
         };
-        references.push(reference(name, file));
+        files.push(MountedFile { name, target });
     }
-    Ok(references)
+    Ok(files)
 }
 
 fn log_driver(logging: &Field<'_>, report: &mut LoadReport) -> Result<Driver, ComposeError> {
     logging.check_keys(&["driver", "options"], &[], report)?;
+
     let options = logging.optional("options", Field::labels)?;
     Ok(Driver {
         name: logging.non_empty("driver")?,
@@ -600,26 +667,14 @@ fn uses_host_network(
     let Some(mode) = service.get("network_mode") else {
         return Ok(false);
     };
-    let needs_forwarding =
-        |port: &Port| port.mode != PublishMode::Host || port.published != port.target;
-    let result = match mode.text()?.as_str() {
-        HOST_NETWORK if service.get("networks").is_some() => {
-            Err(mode.error(KeyError::HostModeWithNetworks))
-        }
-        HOST_NETWORK if ports.iter().any(needs_forwarding) => {
-            Err(mode.error(KeyError::HostModeWithPorts))
-        }
-        HOST_NETWORK => {
-            report.warn(
-                &mode.path,
-                "the tasks use their node's network, so every port that they listen on is open on that node",
-            );
-            Ok(())
-        }
+
+    match mode.text()?.as_str() {
+        HOST_NETWORK => {}
         "none" => {
             report.warn(
                 &mode.path,
-                "ignoring none: the tasks have network access, and other services can connect to them",
+                "ignoring none: the tasks have network access, and other services can connect to \
+                 them",
             );
             return Ok(false);
         }
@@ -627,8 +682,29 @@ fn uses_host_network(
             report.ignored.push(mode.path);
             return Ok(false);
         }
-    };
-    Ok(report.apply_or_skip(&mode.path, result).is_some())
+    }
+
+    if service.get("networks").is_some() {
+        report.record_skipped(mode.error(KeyError::HostModeWithNetworks));
+        return Ok(false);
+    }
+    if ports.iter().any(needs_forwarding) {
+        report.record_skipped(mode.error(KeyError::HostModeWithPorts));
+        return Ok(false);
+    }
+
+    report.warn(
+        &mode.path,
+        "the tasks use their node's network, so every port that they listen on is open on that \
+         node",
+    );
+    report.record_applied(&mode.path);
+    Ok(true)
+}
+
+/// Returns true unless the published port is the port on which a task on the host network listens.
+fn needs_forwarding(port: &Port) -> bool {
+    port.mode != PublishMode::Host || port.published != port.target
 }
 
 /// Returns the service's network attachments, ordered by network as in Docker.
@@ -646,31 +722,12 @@ fn networks(
             ..Default::default()
         }]);
     }
-    let mut attachments: BTreeMap<String, NetworkAttachmentConfig> = BTreeMap::new();
-    match field.get("networks") {
-        None => {}
-        Some(list) if list.value.is_array() => {
-            attachments.extend(
-                list.texts()?
-                    .into_iter()
-                    .map(|name| (name, Default::default())),
-            );
-        }
-        Some(map) => {
-            for (name, network) in map.entries()? {
-                if network.value.is_object() {
-                    let ignored = ["ipv4_address", "ipv6_address", "priority", "link_local_ips"];
-                    network.check_keys(&["aliases", "driver_opts"], &ignored, report)?;
-                }
-                let attachment = attachments.entry(name.to_owned()).or_default();
-                attachment.aliases = network.optional("aliases", Field::texts)?;
-                attachment.driver_opts = network.optional("driver_opts", Field::labels)?;
-            }
-        }
-    }
+
+    let mut attachments = requested_attachments(field, report)?;
     if attachments.is_empty() {
         attachments.insert("default".to_owned(), Default::default());
     }
+
     let mut networks = Vec::new();
     for (name, mut attachment) in attachments {
         let Some(resource) = declared
@@ -681,6 +738,7 @@ fn networks(
             return Err(field.error(KeyError::UndefinedNetwork(name)));
         };
         used.networks.insert(name);
+
         if !is_predefined_network(&resource.name) {
             attachment
                 .aliases
@@ -690,37 +748,84 @@ fn networks(
         attachment.target = Some(resource.name.clone());
         networks.push(attachment);
     }
+
     networks.sort_by(|a, b| a.target.cmp(&b.target));
     Ok(networks)
 }
 
+/// Returns the entries of the service's `networks` by short name. Their targets are not set yet.
+fn requested_attachments(
+    service: &Field<'_>,
+    report: &mut LoadReport,
+) -> Result<BTreeMap<String, NetworkAttachmentConfig>, ComposeError> {
+    let mut attachments = BTreeMap::new();
+    let Some(networks) = service.get("networks") else {
+        return Ok(attachments);
+    };
+
+    if networks.value.is_array() {
+        for name in networks.texts()? {
+            attachments.insert(name, NetworkAttachmentConfig::default());
+        }
+        return Ok(attachments);
+    }
+
+    for (name, network) in networks.entries()? {
+        if network.value.is_object() {
+            let ignored = ["ipv4_address", "ipv6_address", "priority", "link_local_ips"];
+            network.check_keys(&["aliases", "driver_opts"], &ignored, report)?;
+        }
+
+        let attachment = NetworkAttachmentConfig {
+            aliases: network.optional("aliases", Field::texts)?,
+            driver_opts: network.optional("driver_opts", Field::labels)?,
+            ..Default::default()
+        };
+        attachments.insert(name.to_owned(), attachment);
+    }
+    Ok(attachments)
+}
+
+/// The valid conditions in `depends_on`. All behave the same: the deploy waits until the dependency
+/// has converged, including health checks.
 const CONDITIONS: [&str; 3] = [
     "service_started",
     "service_healthy",
     "service_completed_successfully",
 ];
 
+/// Returns the short names of the services that `service` depends on.
 fn depends_on(
-    field: &Field<'_>,
+    service: &Field<'_>,
     report: &mut LoadReport,
 ) -> Result<BTreeSet<String>, ComposeError> {
-    match field.get("depends_on") {
-        None => Ok(BTreeSet::new()),
-        Some(map) if map.value.is_object() => {
-            for (_, dependency) in map.entries()? {
-                if dependency.value.is_object() {
-                    // All conditions behave the same: the deploy waits until the dependency has
-                    // converged, including health checks.
-                    dependency.check_keys(&["condition", "restart", "required"], &[], report)?;
-                    if let Some(condition) = dependency.get("condition")
-                        && !CONDITIONS.contains(&condition.text()?.as_str())
-                    {
-                        return Err(condition.error(KeyError::InvalidCondition));
-                    }
-                }
-            }
-            Ok(map.map()?.keys().cloned().collect())
-        }
-        Some(list) => Ok(list.texts()?.into_iter().collect()),
+    let Some(dependencies) = service.get("depends_on") else {
+        return Ok(BTreeSet::new());
+    };
+    if !dependencies.value.is_object() {
+        return Ok(dependencies.texts()?.into_iter().collect());
     }
+
+    let mut names = BTreeSet::new();
+    for (name, options) in dependencies.entries()? {
+        if options.value.is_object() {
+            check_dependency_options(&options, report)?;
+        }
+        names.insert(name.to_owned());
+    }
+    Ok(names)
+}
+
+fn check_dependency_options(
+    options: &Field<'_>,
+    report: &mut LoadReport,
+) -> Result<(), ComposeError> {
+    options.check_keys(&["condition", "restart", "required"], &[], report)?;
+
+    if let Some(condition) = options.get("condition")
+        && !CONDITIONS.contains(&condition.text()?.as_str())
+    {
+        return Err(condition.error(KeyError::InvalidCondition));
+    }
+    Ok(())
 }
