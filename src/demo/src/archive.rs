@@ -13,11 +13,8 @@ pub fn append_dir(archive: &mut Builder<Vec<u8>>, name: &str) -> io::Result<()> 
 
 /// Appends a file to `archive`.
 pub fn append_file(archive: &mut Builder<Vec<u8>>, name: &str, content: &[u8]) -> io::Result<()> {
-    archive.append_data(
-        &mut header(EntryType::Regular, content.len()),
-        name,
-        content,
-    )
+    let mut header = header(EntryType::Regular, content.len());
+    archive.append_data(&mut header, name, content)
 }
 
 fn header(kind: EntryType, size: usize) -> Header {

@@ -78,8 +78,10 @@ pub async fn run(greeter: Greeter) -> anyhow::Result<i64> {
         eprintln!("greeter bad: exiting with code 1 on purpose");
         return Ok(1);
     }
+
     let mut term = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+
     let port = std::env::var("PORT")
         .ok()
         .and_then(|port| port.parse().ok())
@@ -89,9 +91,11 @@ pub async fn run(greeter: Greeter) -> anyhow::Result<i64> {
         .nodename()
         .to_string_lossy()
         .into_owned();
+
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
         .await
         .with_context(|| format!("port {port}"))?;
+
     let (signal_tx, signal_rx) = watch::channel(SignalState::Run);
     tokio::spawn(async move {
         tokio::select! {
@@ -101,14 +105,12 @@ pub async fn run(greeter: Greeter) -> anyhow::Result<i64> {
         // Fails only if the server has already exited.
         let _ = signal_tx.send(SignalState::Term);
     });
-    let (tag, delay_ms) = (greeter.tag(), std::env::var("DELAY_MS").ok());
+
+    let tag = greeter.tag();
+    let delay_ms = std::env::var("DELAY_MS").ok();
     let greeting = format!("{hello} from greeter {tag} (container {host})\n");
-    Ok(serve(
-        vec![listener],
-        Behavior::new(&tag, greeting, delay_ms.as_deref()),
-        signal_rx,
-    )
-    .await)
+    let behavior = Behavior::new(&tag, greeting, delay_ms.as_deref());
+    Ok(serve(vec![listener], behavior, signal_rx).await)
 }
 
 #[cfg(test)]

@@ -57,10 +57,12 @@ impl DemoDocker {
         let path = socket.to_string_lossy();
         let docker =
             Docker::connect_with_unix(&path, CALL_TIMEOUT_SECS, bollard::API_DEFAULT_VERSION)?;
-        let version = timeout(VERSION_TIMEOUT, docker.version())
-            .await
-            .map_err(|_| anyhow::anyhow!("no response within {} s", VERSION_TIMEOUT.as_secs()))??;
-        check_compatible(&version)?;
+
+        let Ok(response) = timeout(VERSION_TIMEOUT, docker.version()).await else {
+            bail!("no response within {} s", VERSION_TIMEOUT.as_secs());
+        };
+        check_compatible(&response?)?;
+
         Ok(Self { docker })
     }
 
@@ -71,15 +73,16 @@ impl DemoDocker {
     /// from the host.
     pub async fn prepare(&self) -> anyhow::Result<()> {
         self.load_images().await?;
-        let image = format!("{REPOSITORY}:{}", Greeter::Version(1).tag());
+
         let body = ContainerCreateBody {
-            image: Some(image),
+            image: Some(image_name(Greeter::Version(1))),
             ..Default::default()
         };
         let created = self
             .docker
             .create_container(None::<CreateContainerOptions>, body)
             .await?;
+
         let result = self.check_container(&created.id).await;
         self.remove_container(&created.id).await?;
         result
@@ -89,8 +92,11 @@ impl DemoDocker {
         self.docker
             .start_container(id, None::<StartContainerOptions>)
             .await?;
-        let result = timeout(TEST_CONTAINER_TIMEOUT, self.wait_for_greeter(id)).await;
-        result.map_err(|_| anyhow::anyhow!("its containers are not reachable from this process"))?
+
+        match timeout(TEST_CONTAINER_TIMEOUT, self.wait_for_greeter(id)).await {
+            Ok(result) => result,
+            Err(_) => bail!("its containers are not reachable from this process"),
+        }
     }
 
     async fn wait_for_greeter(&self, id: &str) -> anyhow::Result<()> {
@@ -99,57 +105,74 @@ impl DemoDocker {
                 .docker
                 .inspect_container(id, None::<InspectContainerOptions>)
                 .await?;
-            let state = container.state.as_ref();
-            if state.and_then(|state| state.running) == Some(false) {
-                bail!(
-                    "the greeter exited immediately with code {}",
-                    state.and_then(|state| state.exit_code).unwrap_or(-1)
-                );
+
+            if let Some(state) = &container.state
+                && state.running == Some(false)
+            {
+                let code = state.exit_code.unwrap_or(-1);
+                bail!("the greeter exited immediately with code {code}");
             }
+
             if let Some(ip) = address(&container)
                 && greeter_responds(ip).await.unwrap_or(false)
             {
                 return Ok(());
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Loads the images into the engine, unless it already has all of them.
     async fn load_images(&self) -> anyhow::Result<()> {
         let bundle = tokio::task::spawn_blocking(SelfBundle::from_current_process).await??;
         let archive = tokio::task::spawn_blocking(move || archive(&bundle)).await??;
-        let mut missing = false;
+
+        // Inspect every name, because loading would replace an unrelated image that has one.
+        let mut has_all_images = true;
         for (name, id) in &archive.images {
-            match self.docker.inspect_image(name).await {
-                Ok(image) if image.id.as_ref() == Some(id) => {}
-                Ok(image) => {
-                    let labels = image
-                        .config
-                        .and_then(|config| config.labels)
-                        .unwrap_or_default();
-                    ensure!(
-                        labels.get(LABEL).is_some_and(|v| v == LABEL_VALUE),
-                        "an unrelated image named {name} already exists"
-                    );
-                    missing = true;
-                }
-                Err(Error::DockerResponseServerError {
-                    status_code: 404, ..
-                }) => missing = true,
-                Err(error) => return Err(error.into()),
+            if !self.has_image(name, id).await? {
+                has_all_images = false;
             }
         }
-        if missing {
-            let options = ImportImageOptionsBuilder::default().quiet(true).build();
-            let mut progress = self
-                .docker
-                .import_image(options, bollard::body_full(archive.bytes.into()), None)
-                .boxed();
-            while let Some(line) = progress.next().await {
-                line.context("loading the greeter's images")?;
-            }
+        if has_all_images {
+            return Ok(());
+        }
+
+        let options = ImportImageOptionsBuilder::default().quiet(true).build();
+        let mut progress = self
+            .docker
+            .import_image(options, bollard::body_full(archive.bytes.into()), None)
+            .boxed();
+        while let Some(line) = progress.next().await {
+            line.context("loading the greeter's images")?;
         }
         Ok(())
+    }
+
+    /// Returns true if the image `name` exists and has this id. Fails if the name belongs to an
+    /// image that no demo created.
+    async fn has_image(&self, name: &str, id: &str) -> anyhow::Result<bool> {
+        let image = match self.docker.inspect_image(name).await {
+            Ok(image) => image,
+            Err(Error::DockerResponseServerError {
+                status_code: 404, ..
+            }) => return Ok(false),
+            Err(error) => return Err(error.into()),
+        };
+        if image.id.as_deref() == Some(id) {
+            return Ok(true);
+        }
+
+        let labels = image
+            .config
+            .and_then(|config| config.labels)
+            .unwrap_or_default();
+        ensure!(
+            labels.get(LABEL).is_some_and(|value| value == LABEL_VALUE),
+            "an unrelated image named {name} already exists"
+        );
+        Ok(false)
     }
 
     /// Removes the containers of `cluster`. Also removes the images, unless another demo still uses
@@ -161,21 +184,18 @@ impl DemoDocker {
                 removed?;
             }
         }
-        if !self
-            .containers_with_label(LABEL, LABEL_VALUE)
-            .await?
-            .is_empty()
-        {
+
+        let of_other_demos = self.containers_with_label(LABEL, LABEL_VALUE).await?;
+        if !of_other_demos.is_empty() {
             return Ok(());
         }
+
         for greeter in Greeter::ALL {
-            let name = format!("{REPOSITORY}:{}", greeter.tag());
-            ignore_missing_or_in_use(
-                self.docker
-                    .remove_image(&name, None::<RemoveImageOptions>, None)
-                    .await
-                    .map(drop),
-            )?;
+            let response = self
+                .docker
+                .remove_image(&image_name(greeter), None::<RemoveImageOptions>, None)
+                .await;
+            ignore_missing_or_in_use(response.map(drop))?;
         }
         Ok(())
     }
@@ -186,6 +206,7 @@ impl DemoDocker {
             .all(true)
             .filters(&filters)
             .build();
+
         let containers = self.docker.list_containers(Some(options)).await?;
         Ok(containers
             .into_iter()
@@ -202,25 +223,16 @@ impl DemoDocker {
     }
 }
 
+fn image_name(greeter: Greeter) -> String {
+    format!("{REPOSITORY}:{}", greeter.tag())
+}
+
 /// Checks that the engine has this binary's platform and is not a `peer` agent.
 fn check_compatible(version: &SystemVersion) -> anyhow::Result<()> {
-    let mut names = version
-        .components
-        .iter()
-        .flatten()
-        .map(|component| component.name.as_str());
-    let platform = version
-        .platform
-        .as_ref()
-        .map(|platform| platform.name.as_str());
-    ensure!(
-        !names.any(|name| name == "peer") && platform != Some("peer"),
-        "it is the socket of a peer agent"
-    );
-    let (os, arch) = (
-        version.os.as_deref().unwrap_or_default(),
-        version.arch.as_deref().unwrap_or_default(),
-    );
+    ensure!(!is_peer_agent(version), "it is the socket of a peer agent");
+
+    let os = version.os.as_deref().unwrap_or_default();
+    let arch = version.arch.as_deref().unwrap_or_default();
     ensure!(
         cfg!(target_os = "linux") && os == "linux" && arch == architecture(),
         "it runs {os}/{arch}, and this binary is for {}/{}",
@@ -230,6 +242,15 @@ fn check_compatible(version: &SystemVersion) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn is_peer_agent(version: &SystemVersion) -> bool {
+    let mut components = version.components.iter().flatten();
+    let platform = version.platform.as_ref();
+
+    components.any(|component| component.name == "peer")
+        || platform.is_some_and(|platform| platform.name == "peer")
+}
+
+/// Returns Docker's name for the architecture of this binary.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -250,6 +271,7 @@ fn address(container: &ContainerInspectResponse) -> Option<IpAddr> {
 async fn greeter_responds(ip: IpAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect((ip, PORT)).await?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
+
     let mut response = Vec::new();
     stream
         .take(MAX_GREETING_BYTES)
@@ -278,57 +300,59 @@ struct Archive {
     images: Vec<(String, String)>,
 }
 
+/// Builds the archive with the images of all variants.
 fn archive(bundle: &SelfBundle) -> anyhow::Result<Archive> {
     let layer = bundle.layer()?;
     let digest = sha256(&layer);
+
     let mut tar = tar::Builder::new(Vec::new());
     append_file(&mut tar, "layer.tar", &layer)?;
     drop(layer);
-    let (mut manifest, mut images) = (Vec::new(), Vec::new());
+
+    let mut manifest = Vec::new();
+    let mut images = Vec::new();
     for greeter in Greeter::ALL {
         let config = config(bundle, greeter, &digest).to_string();
         let id = sha256(config.as_bytes());
-        let name = format!("{REPOSITORY}:{}", greeter.tag());
-        append_file(&mut tar, &format!("{id}.json"), config.as_bytes())?;
-        manifest.push(
-            json!({"Config": format!("{id}.json"), "RepoTags": [name], "Layers": ["layer.tar"]}),
-        );
+        let config_file = format!("{id}.json");
+        append_file(&mut tar, &config_file, config.as_bytes())?;
+
+        let name = image_name(greeter);
+        manifest.push(json!({"Config": config_file, "RepoTags": [name], "Layers": ["layer.tar"]}));
         images.push((name, format!("sha256:{id}")));
     }
-    append_file(
-        &mut tar,
-        "manifest.json",
-        Value::from(manifest).to_string().as_bytes(),
-    )?;
+
+    let manifest = Value::from(manifest).to_string();
+    append_file(&mut tar, "manifest.json", manifest.as_bytes())?;
+
     Ok(Archive {
         bytes: tar.into_inner()?,
         images,
     })
 }
 
+/// Returns the image configuration of one variant. `layer` is the digest of the shared layer.
 fn config(bundle: &SelfBundle, greeter: Greeter, layer: &str) -> Value {
     const EPOCH: &str = "1970-01-01T00:00:00Z";
-    let command = |extra_args: &[&str]| -> Vec<String> {
-        let tag = greeter.tag();
-        let args = ["greeter", &tag]
-            .into_iter()
-            .chain(extra_args.iter().copied())
-            .map(str::to_owned);
-        bundle.command().into_iter().chain(args).collect()
-    };
+
+    let mut entrypoint = bundle.command();
+    entrypoint.extend(["greeter".to_owned(), greeter.tag()]);
+
     let mut container_config = json!({
-        "Entrypoint": command(&[]),
+        "Entrypoint": entrypoint,
         "User": USER,
         "ExposedPorts": {format!("{PORT}/tcp"): {}},
         "Labels": {LABEL: LABEL_VALUE},
     });
+
     if greeter == Greeter::Sick {
-        let test: Vec<String> = std::iter::once("CMD".to_owned())
-            .chain(command(&["--check"]))
-            .collect();
+        let mut test = vec!["CMD".to_owned()];
+        test.extend(entrypoint);
+        test.push("--check".to_owned());
         container_config["Healthcheck"] =
             json!({"Test": test, "Interval": 1_000_000_000, "Retries": 3});
     }
+
     json!({
         "architecture": architecture(),
         "os": "linux",

@@ -18,7 +18,9 @@ mod self_bundle;
 use anyhow::{Context, bail};
 use peer_agent::{Agent, AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshChoice};
 use peer_core::io::Timing;
+use peer_core::view::NodeView;
 use peer_engine::{AnyEngine, DemoEngine};
+use peer_model::node::{EngineState, Liveness};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -46,6 +48,7 @@ impl DemoCluster {
         if nodes == 0 || nodes > MAX_NODES {
             bail!("--nodes {nodes}: expected 1 to {MAX_NODES}");
         }
+
         let dir = temp_dir::PrivateTempDir::new()?;
         let mut demo = Self {
             agents: Vec::new(),
@@ -53,6 +56,7 @@ impl DemoCluster {
             engine: DemoEngine::new(),
             dir,
         };
+
         for number in 1..=nodes {
             let join = match demo.agents.first().and_then(Option::as_ref) {
                 Some(first) => Some(JoinTarget {
@@ -61,11 +65,13 @@ impl DemoCluster {
                 }),
                 None => None,
             };
+
             let config = demo.config(number, join)?;
             let agent = Agent::start(config.clone(), demo.engine_for(&config)).await?;
             demo.agents.push(Some(agent));
             demo.configs.push(config);
         }
+
         Ok(demo)
     }
 
@@ -79,16 +85,17 @@ impl DemoCluster {
 
     fn config(&self, number: usize, join: Option<JoinTarget>) -> anyhow::Result<AgentConfig> {
         let config = config(self.dir.path(), number)?;
-        let ip = config.publish_on;
+        let dashboard = if number == 1 {
+            DashboardChoice::Default
+        } else {
+            DashboardChoice::On(SocketAddr::new(config.publish_on, 0))
+        };
+
         Ok(AgentConfig {
             socket: config.data_dir.join("peer.sock"),
             advertise: Some(config.listen),
             join,
-            dashboard: if number == 1 {
-                DashboardChoice::Default
-            } else {
-                DashboardChoice::On(SocketAddr::new(ip, 0))
-            },
+            dashboard,
             ..config
         })
     }
@@ -99,6 +106,16 @@ impl DemoCluster {
             .get(index)
             .and_then(Option::as_ref)
             .context("that node is stopped")
+    }
+
+    /// Returns the API socket of node `index`.
+    pub fn socket(&self, index: usize) -> PathBuf {
+        self.configs[index].socket.clone()
+    }
+
+    /// Returns the directory that holds all nodes' data.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// Stops an agent abruptly, like `kill -9`.
@@ -121,7 +138,9 @@ impl DemoCluster {
             join: None,
             ..self.configs[index].clone()
         };
-        self.agents[index] = Some(Agent::start(config.clone(), self.engine_for(&config)).await?);
+
+        let agent = Agent::start(config.clone(), self.engine_for(&config)).await?;
+        self.agents[index] = Some(agent);
         Ok(())
     }
 
@@ -134,32 +153,30 @@ impl DemoCluster {
             .flatten()
             .next()
             .context("no node is running")?;
+
         let deadline = Instant::now() + FORMATION_TIMEOUT;
         loop {
-            let (alive, has_leader) = agent
+            let (ready, has_leader) = agent
                 .handle
                 .query(|core| {
-                    let ready = |n: &peer_core::view::NodeView| {
-                        n.liveness == peer_model::node::Liveness::Alive
-                            && n.description
-                                .as_ref()
-                                .is_some_and(|d| d.engine == peer_model::node::EngineState::Ready)
-                    };
-                    (
-                        core.query().nodes().iter().filter(|n| ready(n)).count(),
-                        core.query().cluster().leader.is_some(),
-                    )
+                    let nodes = core.query().nodes();
+                    let ready = nodes.iter().filter(|node| is_ready(node)).count();
+                    let has_leader = core.query().cluster().leader.is_some();
+                    (ready, has_leader)
                 })
                 .await?;
-            if alive >= count && has_leader {
+
+            if ready >= count && has_leader {
                 return Ok(());
             }
+
             if Instant::now() > deadline {
                 bail!(
-                    "{alive} of {count} nodes are ready after {} s",
+                    "{ready} of {count} nodes are ready after {} s",
                     FORMATION_TIMEOUT.as_secs()
                 );
             }
+
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -172,11 +189,19 @@ impl DemoCluster {
     }
 }
 
+/// Returns true if the node is alive and its engine is ready.
+fn is_ready(node: &NodeView) -> bool {
+    let description = node.description.as_ref();
+    node.liveness == Liveness::Alive
+        && description.is_some_and(|description| description.engine == EngineState::Ready)
+}
+
 /// Returns a loopback address for node `number`. On Linux, each node gets its own address in 127/8,
 /// so all nodes can publish the same ports.
 pub fn address(number: usize) -> IpAddr {
     let last_octet = u8::try_from(number).unwrap_or(u8::MAX);
     let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet));
+
     if TcpListener::bind((ip, 0)).is_ok() {
         ip
     } else {
@@ -216,17 +241,14 @@ pub fn config(dir: &Path, number: usize) -> anyhow::Result<AgentConfig> {
 
 /// Returns a TCP address on `ip` that is currently unused.
 pub fn free_tcp_addr(ip: IpAddr) -> anyhow::Result<SocketAddr> {
-    Ok(TcpListener::bind((ip, 0))
-        .context("no free TCP port")?
-        .local_addr()?)
+    let listener = TcpListener::bind((ip, 0)).context("no free TCP port")?;
+    Ok(listener.local_addr()?)
 }
 
 /// Returns a UDP port on `ip` that is currently unused.
 pub fn free_udp_port(ip: IpAddr) -> anyhow::Result<u16> {
-    Ok(UdpSocket::bind((ip, 0))
-        .context("no free UDP port")?
-        .local_addr()?
-        .port())
+    let socket = UdpSocket::bind((ip, 0)).context("no free UDP port")?;
+    Ok(socket.local_addr()?.port())
 }
 
 /// Private temporary directories.
@@ -243,10 +265,12 @@ pub mod temp_dir {
         pub fn new() -> anyhow::Result<Self> {
             let name = format!("peer-demo-{:08x}", random::number()? as u32);
             let path = std::env::temp_dir().join(name);
+
             // The agents' sockets and keys grant control of this user's engine.
             std::fs::DirBuilder::new().mode(0o700).create(&path)?;
             Ok(Self(path))
         }
+
         /// Returns the directory's path.
         pub fn path(&self) -> &Path {
             &self.0
@@ -257,17 +281,5 @@ pub mod temp_dir {
         fn drop(&mut self) {
             let _ = std::fs::remove_dir_all(&self.0);
         }
-    }
-}
-
-/// Path accessors for tests.
-impl DemoCluster {
-    /// Returns the API socket of node `index`.
-    pub fn socket(&self, index: usize) -> PathBuf {
-        self.configs[index].socket.clone()
-    }
-    /// Returns the directory that holds all nodes' data.
-    pub fn dir(&self) -> &Path {
-        self.dir.path()
     }
 }

@@ -25,13 +25,13 @@ impl SelfBundle {
         } else {
             libraries()?
         };
+
         let mut libraries = Vec::with_capacity(paths.len());
         for (name, path) in paths {
-            libraries.push((
-                name,
-                std::fs::read(&path).with_context(|| path.display().to_string())?,
-            ));
+            let content = std::fs::read(&path).with_context(|| path.display().to_string())?;
+            libraries.push((name, content));
         }
+
         Ok(Self { binary, libraries })
     }
 
@@ -39,27 +39,28 @@ impl SelfBundle {
     /// so the loader path built into the binary does not matter.
     pub fn command(&self) -> Vec<String> {
         let binary = "/peer".to_owned();
-        match self.libraries.first() {
-            None => vec![binary],
-            Some((loader, _)) => {
-                vec![
-                    format!("/{LIB_DIR}/{loader}"),
-                    "--library-path".to_owned(),
-                    format!("/{LIB_DIR}"),
-                    binary,
-                ]
-            }
-        }
+        let Some((loader, _)) = self.libraries.first() else {
+            return vec![binary];
+        };
+
+        vec![
+            format!("/{LIB_DIR}/{loader}"),
+            "--library-path".to_owned(),
+            format!("/{LIB_DIR}"),
+            binary,
+        ]
     }
 
     /// Returns an image layer that contains only the bundle.
     pub fn layer(&self) -> anyhow::Result<Vec<u8>> {
         let mut tar = tar::Builder::new(Vec::new());
         append_file(&mut tar, "peer", &self.binary)?;
+
         append_dir(&mut tar, LIB_DIR)?;
         for (name, content) in &self.libraries {
             append_file(&mut tar, &format!("{LIB_DIR}/{name}"), content)?;
         }
+
         Ok(tar.into_inner()?)
     }
 
@@ -77,36 +78,46 @@ impl SelfBundle {
 fn is_static() -> anyhow::Result<bool> {
     let exe = std::fs::read_link(SELF_EXE).with_context(|| SELF_EXE)?;
     let maps = std::fs::read_to_string("/proc/self/maps").context("/proc/self/maps")?;
-    let executable_maps = maps.lines().filter(|line| {
-        line.split_whitespace()
-            .nth(1)
-            .is_some_and(|permissions| permissions.contains('x'))
-    });
-    let mut files =
-        executable_maps.filter_map(|line| line.find('/').map(|at| Path::new(&line[at..])));
-    Ok(files.all(|file| file == exe))
+
+    Ok(maps
+        .lines()
+        .filter_map(executable_file)
+        .all(|file| file == exe))
+}
+
+/// Returns the file in a line of `/proc/self/maps`, if the line maps a file as executable.
+fn executable_file(line: &str) -> Option<&Path> {
+    let permissions = line.split_whitespace().nth(1)?;
+    if !permissions.contains('x') {
+        return None;
+    }
+
+    let path_start = line.find('/')?;
+    Some(Path::new(&line[path_start..]))
 }
 
 /// Lists the shared libraries like `ldd`: the loader prints them without running the program.
 fn libraries() -> anyhow::Result<Vec<(String, PathBuf)>> {
-    let mut command = Command::new(SELF_EXE);
-    command
+    let output = Command::new(SELF_EXE)
         .arg("--version")
         .env("LD_TRACE_LOADED_OBJECTS", "1")
-        .stdin(Stdio::null());
-    let output = command
+        .stdin(Stdio::null())
         .output()
         .context("cannot list this binary's shared libraries")?;
+
     parse(&String::from_utf8_lossy(&output.stdout))
 }
 
-/// Parses the loader's output, which has three kinds of lines:
+/// Returns the name and the path of the loader, and then of each library. The loader's output has
+/// three kinds of lines:
 ///
 /// - `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x…)`: a library.
 /// - `/lib64/ld-linux-x86-64.so.2 (0x…)`: the loader.
 /// - `linux-vdso.so.1 (0x…)`: provided by the kernel, not a file.
 fn parse(output: &str) -> anyhow::Result<Vec<(String, PathBuf)>> {
-    let (mut loader, mut others) = (None, Vec::new());
+    let mut loader = None;
+    let mut others = Vec::new();
+
     for line in output.lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
         match fields.as_slice() {
@@ -126,6 +137,7 @@ fn parse(output: &str) -> anyhow::Result<Vec<(String, PathBuf)>> {
             _ => {}
         }
     }
+
     let Some(loader) = loader else {
         bail!("cannot determine this binary's shared libraries")
     };
