@@ -23,7 +23,13 @@ pub enum LogFormat {
 #[derive(Debug, Default, Args)]
 pub struct LogArgs {
     /// Log format
-    #[arg(long, value_name = "text|json", value_enum, default_value_t = LogFormat::Text, hide_possible_values = true)]
+    #[arg(
+        long,
+        value_name = "text|json",
+        value_enum,
+        default_value_t = LogFormat::Text,
+        hide_possible_values = true
+    )]
     log_format: LogFormat,
     /// Log level, optionally per module, such as info,peer_core=debug [default: info; env:
     /// PEER_LOG]
@@ -58,24 +64,23 @@ fn parse_filter(text: &str) -> Result<String, FilterError> {
             });
         }
     }
-    EnvFilter::try_new(text)
-        .map(|_| text.to_owned())
-        .map_err(FilterError::Syntax)
+
+    EnvFilter::try_new(text).map_err(FilterError::Syntax)?;
+    Ok(text.to_owned())
 }
 
 /// Limits a bare `info` or `warn` to peer's own crates. Libraries then log only errors, unless a
 /// directive names them. Their warnings dump internal structures, and the agent reports the same
 /// failures in its own words.
 fn silence_libraries(directives: &str) -> String {
-    let limit = |directive: &str| match directive.trim().to_ascii_lowercase().as_str() {
-        level @ ("info" | "warn") => format!("error,peer={level}"),
-        _ => directive.to_owned(),
-    };
-    directives
-        .split(',')
-        .map(limit)
-        .collect::<Vec<_>>()
-        .join(",")
+    let mut limited = Vec::new();
+    for directive in directives.split(',') {
+        match directive.trim().to_ascii_lowercase().as_str() {
+            level @ ("info" | "warn") => limited.push(format!("error,peer={level}")),
+            _ => limited.push(directive.to_owned()),
+        }
+    }
+    limited.join(",")
 }
 
 /// Adds names to the ids in a log line and writes it to stderr. Each write must be a whole line.
@@ -88,9 +93,9 @@ impl Write for NamingWriter {
             LogFormat::Text => log_names::annotate_text(&line),
             LogFormat::Json => log_names::annotate_json(&line),
         };
-        io::stderr()
-            .write_all(line.as_bytes())
-            .map(|()| bytes.len())
+
+        io::stderr().write_all(line.as_bytes())?;
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -103,20 +108,22 @@ impl Write for NamingWriter {
 /// The filter is the first of `--log-level`, `PEER_LOG`, `RUST_LOG` and `default` that is set. Text
 /// logs omit timestamps under systemd, because the journal adds its own.
 pub fn log_to_stderr(args: &LogArgs, default: &str) {
-    let directives = args.log_level.clone();
-    let directives = directives.or_else(|| {
-        std::env::var("PEER_LOG")
-            .or_else(|_| std::env::var("RUST_LOG"))
-            .ok()
-    });
-    let filter = EnvFilter::try_new(silence_libraries(directives.as_deref().unwrap_or(default)))
+    let directives = args
+        .log_level
+        .clone()
+        .or_else(|| std::env::var("PEER_LOG").ok())
+        .or_else(|| std::env::var("RUST_LOG").ok())
+        .unwrap_or_else(|| default.to_owned());
+    let filter = EnvFilter::try_new(silence_libraries(&directives))
         .unwrap_or_else(|_| EnvFilter::new(silence_libraries(default)));
-    let format = args.log_format;
+
     // Ignore write errors. Reporting them on the same broken stderr would crash the agent.
+    let format = args.log_format;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(move || NamingWriter(format))
         .log_internal_errors(false);
+
     // This fails only if a subscriber is already installed, which then stays in use.
     let _ = match args.log_format {
         LogFormat::Json => builder

@@ -17,6 +17,7 @@ mod logging;
 mod net;
 mod start;
 
+use peer_cli::CliError;
 use std::process::ExitCode;
 
 /// The commands that do not use the API of a running agent.
@@ -31,12 +32,6 @@ enum LocalCommand {
 }
 
 fn main() -> ExitCode {
-    let run_local = |command| match command {
-        LocalCommand::Start(args) => start::start(*args),
-        LocalCommand::Demo(args) => demo::run(&args),
-        LocalCommand::Greeter(args) => demo::run_greeter(&args),
-        LocalCommand::Net(net::NetArgs {}) => net::run(),
-    };
     let check_machine: peer_cli::MachineCheck = |options| {
         Box::pin(peer_agent::check_machine(
             options.data_dir,
@@ -44,12 +39,22 @@ fn main() -> ExitCode {
             options.is_port_unused,
         ))
     };
+
     match peer_cli::run(std::env::args_os(), run_local, check_machine) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             error.print();
             ExitCode::from(error.code())
         }
+    }
+}
+
+fn run_local(command: LocalCommand) -> Result<(), CliError> {
+    match command {
+        LocalCommand::Start(args) => start::start(*args),
+        LocalCommand::Demo(args) => demo::run(&args),
+        LocalCommand::Greeter(args) => demo::run_greeter(&args),
+        LocalCommand::Net(net::NetArgs {}) => net::run(),
     }
 }
 

@@ -14,39 +14,77 @@ pub fn to_cli_error(error: anyhow::Error) -> CliError {
         // The systemd unit does not restart the agent after this exit code.
         return CliError::removed(format!("{error:#}"));
     }
-    let cli_error = CliError::new(format!("{error:#}"));
-    if let Some(error) = error.downcast_ref::<StartError>() {
-        return cli_error.hint(error.hint);
-    }
-    if let Some(DataDirError::Io { .. }) = error.downcast_ref() {
-        return CliError::new(format!("--data-dir: {error:#}")).hint(
-            "choose a directory that this user can write to with --data-dir DIR, or run as root",
-        );
-    }
-    if let Some(DataDirError::InUse { .. }) = error.downcast_ref() {
-        return CliError::new(format!("--data-dir: {error:#}"))
-            .hint("to run a second agent, give it its own --data-dir, --socket and --listen-addr");
-    }
-    if let Some(NetError::Listen {
-        error: io_error, ..
-    }) = error.downcast_ref()
-    {
-        return match io_error.kind() {
-            ErrorKind::AddrInUse => cli_error.hint("another agent may already be running; to run a second one, give it its own --listen-addr IP:PORT, --data-dir and --socket"),
-            ErrorKind::AddrNotAvailable => cli_error.hint("specify an address of this machine: --listen-addr IP[:PORT]"),
-            _ => cli_error,
-        };
-    }
-    match error.downcast_ref::<JoinError>() {
-        Some(JoinError::Unreachable { .. }) => cli_error
-            .hint("check that the agent on that node is running (run peer status there) and reachable over UDP"),
-        Some(JoinError::UnknownHost { .. }) => {
-            cli_error.hint("specify the hostname or address of a cluster node: --join HOST[:PORT]")
+
+    let message = match error.downcast_ref() {
+        Some(DataDirError::Io { .. } | DataDirError::InUse { .. }) => {
+            format!("--data-dir: {error:#}")
         }
-        Some(JoinError::OtherCluster { .. }) => cli_error.hint(TOKEN_HINT),
-        Some(_) => cli_error,
-        None if is_addr_in_use(&error) => cli_error.hint("the port is already in use: choose another port"),
-        None => cli_error,
+        _ => format!("{error:#}"),
+    };
+
+    match hint_for(&error) {
+        Some(hint) => CliError::new(message).hint(hint),
+        None => CliError::new(message),
+    }
+}
+
+/// Returns advice on how to fix `error`, if its cause is known.
+fn hint_for(error: &anyhow::Error) -> Option<&'static str> {
+    if let Some(error) = error.downcast_ref::<StartError>() {
+        return Some(error.hint);
+    }
+    if let Some(hint) = error.downcast_ref().and_then(data_dir_hint) {
+        return Some(hint);
+    }
+    if let Some(NetError::Listen { error, .. }) = error.downcast_ref() {
+        return listen_hint(error.kind());
+    }
+    if let Some(error) = error.downcast_ref::<JoinError>() {
+        return join_hint(error);
+    }
+    if is_addr_in_use(error) {
+        return Some("the port is already in use: choose another port");
+    }
+
+    None
+}
+
+fn data_dir_hint(error: &DataDirError) -> Option<&'static str> {
+    match error {
+        DataDirError::Io { .. } => Some(
+            "choose a directory that this user can write to with --data-dir DIR, or run as root",
+        ),
+        DataDirError::InUse { .. } => {
+            Some("to run a second agent, give it its own --data-dir, --socket and --listen-addr")
+        }
+        _ => None,
+    }
+}
+
+fn listen_hint(kind: ErrorKind) -> Option<&'static str> {
+    match kind {
+        ErrorKind::AddrInUse => Some(
+            "another agent may already be running; to run a second one, give it its own \
+             --listen-addr IP:PORT, --data-dir and --socket",
+        ),
+        ErrorKind::AddrNotAvailable => {
+            Some("specify an address of this machine: --listen-addr IP[:PORT]")
+        }
+        _ => None,
+    }
+}
+
+fn join_hint(error: &JoinError) -> Option<&'static str> {
+    match error {
+        JoinError::Unreachable { .. } => Some(
+            "check that the agent on that node is running (run peer status there) and reachable \
+             over UDP",
+        ),
+        JoinError::UnknownHost { .. } => {
+            Some("specify the hostname or address of a cluster node: --join HOST[:PORT]")
+        }
+        JoinError::OtherCluster { .. } => Some(TOKEN_HINT),
+        _ => None,
     }
 }
 

@@ -21,6 +21,7 @@ use peer_cli::{
 use peer_identity::{Token, TokenError};
 use peer_model::node::Availability;
 use peer_transport::interface::parse_ip_and_port;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -29,6 +30,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const DEFAULT_PORT: u16 = 7373;
+const DEFAULT_API_PORT: u16 = 2376;
 const TOKEN_ENV: &str = "PEER_TOKEN";
 const TOKEN_HINT: &str = "get a token by running this on any full node: peer token";
 
@@ -62,8 +64,14 @@ pub struct StartArgs {
     restore: RestoreArgs,
     /// Do not create a cluster; act as a standalone Docker Engine until `docker swarm init` or
     /// `docker swarm join`
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "true|false")]
-    #[arg(conflicts_with = "restore")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_name = "true|false",
+        conflicts_with = "restore"
+    )]
     standby: Option<bool>,
     /// Address advertised to other nodes (default: the address of the default route)
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
@@ -141,28 +149,33 @@ pub fn start(args: StartArgs) -> Result<(), CliError> {
         reexec_without_token_argument(token);
     }
     let autolock = args.autolock_options()?;
-    let (until_eof, trace_file) = (args.until_eof, args.trace_file.clone());
+
     log_to_stderr(&args.log, "info");
     if let Some(warning) = args.ignored_join_warning(&options) {
         tracing::warn!("{warning}");
     }
+
     let restore = args.read_backup(&options)?;
     let baseline = DataDirBaseline::record(&options.data_dir);
+
     let parent_exited = async move {
-        if until_eof {
+        if args.until_eof {
             wait_for_stdin_eof().await
         } else {
             std::future::pending().await
         }
     };
+
     let result = runtime()?.block_on(async {
         let mut config = options.resolve()?;
-        config.trace_file = trace_file;
+        config.trace_file = args.trace_file;
         config.restore = restore;
         config.autolock = autolock;
+
         baseline.check_engine(&config).await?;
         peer_agent::run(config, Box::pin(parent_exited)).await
     });
+
     if result.is_err() {
         baseline.undo();
     }
@@ -186,6 +199,7 @@ fn reexec_without_token_argument(token: &str) {
             kept_args.push(arg);
         }
     }
+
     let error = match std::env::current_exe() {
         // `exec` returns only on failure.
         Ok(exe) => Command::new(exe)
@@ -195,8 +209,10 @@ fn reexec_without_token_argument(token: &str) {
             .exec(),
         Err(error) => error,
     };
+
     eprintln!(
-        "warning: cannot remove the token from the process arguments, where other users on this machine can read it: {error}"
+        "warning: cannot remove the token from the process arguments, where other users on this \
+         machine can read it: {error}"
     );
 }
 
@@ -207,7 +223,8 @@ fn exit_result(reason: ExitReason) -> Result<(), CliError> {
         ExitReason::Left => Err(CliError::removed("")),
         // The systemd unit does not restart the agent after this exit code.
         ExitReason::Removed => Err(CliError::removed(
-            "this node was removed from the cluster; to rejoin, delete the file left-cluster in its data directory and start it with --join",
+            "this node was removed from the cluster; to rejoin, delete the file left-cluster in \
+             its data directory and start it with --join",
         )),
     }
 }
@@ -226,10 +243,10 @@ async fn wait_for_stdin_eof() {
 
 /// Creates a multi-threaded Tokio runtime.
 pub fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
+    tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .build();
-    runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))
+        .build()
+        .map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))
 }
 
 /// Defaults that depend on the user and the environment. Tests substitute their own.
@@ -255,64 +272,48 @@ impl StartArgs {
     /// Validates the flags. Options that are not given stay `None` and later take their value from
     /// the previous start.
     fn options(&self, defaults: &Defaults) -> Result<StartOptions, CliError> {
-        let data_dir = self
-            .data_dir
-            .clone()
-            .unwrap_or_else(|| defaults.data_dir.clone());
-        let data_dir = absolute("--data-dir", &data_dir)?;
+        let data_dir = self.data_dir.as_ref().unwrap_or(&defaults.data_dir);
+        let data_dir = absolute("--data-dir", data_dir)?;
+
         let default_socket = (defaults.socket)(&data_dir);
-        let socket = self.socket.as_deref().map(socket_path).transpose()?;
+        let socket = parse_if_given(&self.socket, socket_path)?;
         check_socket(socket.as_ref().unwrap_or(&default_socket))?;
-        let availability = |text: &str| {
-            text.parse::<Availability>()
-                .map_err(|reason| invalid_value("--availability", text, reason))
+
+        // A restore overrides the saved setting of an earlier start.
+        let standby = match self.standby {
+            None if self.restore.restore.is_some() => Some(false),
+            standby => standby,
         };
+
         Ok(StartOptions {
-            listen: self
-                .listen_addr
-                .as_deref()
-                .map(|text| parse_address("--listen-addr", text, DEFAULT_PORT))
-                .transpose()?,
-            advertise: self
-                .advertise_addr
-                .as_deref()
-                .map(parse_advertise_addr)
-                .transpose()?,
+            listen: parse_if_given(&self.listen_addr, parse_listen_addr)?,
+            advertise: parse_if_given(&self.advertise_addr, parse_advertise_addr)?,
             join: self.join(defaults, &data_dir)?,
-            // A restore overrides the saved setting of an earlier start.
-            standby: self
-                .standby
-                .or(self.restore.restore.as_ref().map(|_| false)),
-            engine: self.engine.as_deref().map(parse_engine).transpose()?,
+            standby,
+            engine: parse_if_given(&self.engine, parse_engine)?,
             socket,
             default_socket,
-            hostname: self.hostname.as_deref().map(parse_hostname).transpose()?,
+            hostname: parse_if_given(&self.hostname, parse_hostname)?,
             labels: self.labels()?,
-            availability: self.availability.as_deref().map(availability).transpose()?,
+            availability: parse_if_given(&self.availability, parse_availability)?,
             network: self
                 .address_pools
                 .for_new_cluster(self.network_encryption)?,
-            dashboard: self.dashboard.as_deref().map(parse_dashboard).transpose()?,
-            publish_on: self
-                .publish_addr
-                .as_deref()
-                .map(|text| parse_ip("--publish-addr", text))
-                .transpose()?,
-            mesh: self.mesh.as_deref().map(parse_mesh).transpose()?,
-            api: self.api.as_deref().map(parse_api).transpose()?,
+            dashboard: parse_if_given(&self.dashboard, parse_dashboard)?,
+            publish_on: parse_if_given(&self.publish_addr, parse_publish_addr)?,
+            mesh: parse_if_given(&self.mesh, parse_mesh)?,
+            api: parse_if_given(&self.api, parse_api)?,
             data_dir,
         })
     }
 
     fn autolock_options(&self) -> Result<AutolockOptions, CliError> {
-        let file = self
-            .unlock_key_file
-            .as_deref()
-            .map(|path| absolute("--unlock-key-file", path))
-            .transpose()?;
-        let source = file
-            .map(KeySource::File)
-            .or_else(|| self.unlock_command.clone().map(KeySource::Command));
+        let source = match (&self.unlock_key_file, &self.unlock_command) {
+            (Some(file), _) => Some(KeySource::File(absolute("--unlock-key-file", file)?)),
+            (None, Some(command)) => Some(KeySource::Command(command.clone())),
+            (None, None) => None,
+        };
+
         Ok(AutolockOptions {
             for_new_cluster: self.autolock,
             source,
@@ -325,55 +326,59 @@ impl StartArgs {
         let Some(given) = &self.restore.restore else {
             return Ok(None);
         };
-        let (path, data_dir) = (absolute("--restore", given)?, &options.data_dir);
-        if !Restore::is_needed(&path, data_dir, is_member(data_dir))
-            .map_err(|error| to_cli_error(error.into()))?
-        {
+        let path = absolute("--restore", given)?;
+
+        let data_dir = &options.data_dir;
+        let is_needed = Restore::is_needed(&path, data_dir, is_member(data_dir))
+            .map_err(|error| to_cli_error(error.into()))?;
+        if !is_needed {
             tracing::info!(
                 "--restore {} is ignored, because this node was already restored from it",
                 path.display()
             );
             return Ok(None);
         }
-        Restore::new(path, self.restore.read(given)?, &options.network)
-            .map(Some)
-            .map_err(to_cli_error)
+
+        let backup = self.restore.read(given)?;
+        let restore = Restore::new(path, backup, &options.network).map_err(to_cli_error)?;
+        Ok(Some(restore))
     }
 
-    fn labels(&self) -> Result<std::collections::BTreeMap<String, String>, CliError> {
+    fn labels(&self) -> Result<BTreeMap<String, String>, CliError> {
         self.label
             .iter()
             .map(|text| parse_pair(text).map_err(|reason| invalid_value("--label", text, reason)))
             .collect()
     }
 
+    /// Returns the node to join and the token, or `None` if this start joins no cluster.
     fn join(&self, defaults: &Defaults, data_dir: &Path) -> Result<Option<JoinTarget>, CliError> {
         let Some(host) = self.join.as_deref() else {
-            return match (&self.token, &self.token_file) {
-                (None, None) => Ok(None),
-                _ => Err(CliError::usage("--token requires --join")
-                    .hint("specify a node of the cluster: peer start --join HOST --token TOKEN")),
-            };
+            if self.token.is_some() || self.token_file.is_some() {
+                return Err(CliError::usage("--token requires --join")
+                    .hint("specify a node of the cluster: peer start --join HOST --token TOKEN"));
+            }
+            return Ok(None);
         };
         check_host(host)?;
-        match self.token(defaults)? {
-            Some(token) => Ok(Some(JoinTarget {
-                host: host.to_owned(),
-                token,
-            })),
-            // A member no longer needs the token, which may have been deleted after the first
-            // start.
-            None if is_member(data_dir) => Ok(None),
-            None => Err(match &self.token_file {
-                Some(file) => {
-                    CliError::usage(format!("--token-file {}: no such file", file.display()))
-                }
-                None => CliError::usage(
-                    "--join requires a join token: use --token, --token-file or PEER_TOKEN",
-                ),
-            }
-            .hint(TOKEN_HINT)),
+
+        if let Some(token) = self.token(defaults)? {
+            let host = host.to_owned();
+            return Ok(Some(JoinTarget { host, token }));
         }
+
+        // A member no longer needs the token, which may have been deleted after the first start.
+        if is_member(data_dir) {
+            return Ok(None);
+        }
+
+        let error = match &self.token_file {
+            Some(file) => CliError::usage(format!("--token-file {}: no such file", file.display())),
+            None => CliError::usage(
+                "--join requires a join token: use --token, --token-file or PEER_TOKEN",
+            ),
+        };
+        Err(error.hint(TOKEN_HINT))
     }
 
     /// Returns a warning if `--join` is ignored because the node is already a member and has no
@@ -382,9 +387,14 @@ impl StartArgs {
     /// A systemd unit passes `--join` on every start. Without the token, the agent cannot check
     /// that it refers to the node's current cluster.
     fn ignored_join_warning(&self, options: &StartOptions) -> Option<String> {
-        let host = self.join.as_ref().filter(|_| options.join.is_none())?;
+        let host = self.join.as_ref()?;
+        if options.join.is_some() {
+            return None;
+        }
+
         Some(format!(
-            "--join {host} is ignored because {} already belongs to a cluster member; to join another cluster, use an empty --data-dir",
+            "--join {host} is ignored because {} already belongs to a cluster member; to join \
+             another cluster, use an empty --data-dir",
             options.data_dir.display()
         ))
     }
@@ -392,30 +402,33 @@ impl StartArgs {
     /// Returns the validated join token, or `None` if none was given or the token file does not
     /// exist.
     fn token(&self, defaults: &Defaults) -> Result<Option<String>, CliError> {
-        let (flag, text) = match (&self.token, &self.token_file, &defaults.token) {
-            (Some(token), _, _) => ("--token", token.clone()),
-            (None, Some(file), _) => match std::fs::read_to_string(file) {
-                Ok(text) => ("--token-file", text),
-                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-                Err(error) => {
-                    return Err(invalid_value(
-                        "--token-file",
-                        &file.display().to_string(),
-                        error,
-                    ));
-                }
-            },
-            (None, None, Some(token)) => (TOKEN_ENV, token.clone()),
-            (None, None, None) => return Ok(None),
-        };
-        let token = text.trim();
-        // The token is a secret and must not appear in messages or logs.
-        match Token::parse(token) {
-            Ok(_) => Ok(Some(token.to_owned())),
-            // No hint here: `peer token` would show the same unsupported token.
-            Err(error @ TokenError::Version(_)) => Err(CliError::usage(format!("{flag}: {error}"))),
-            Err(error) => Err(CliError::usage(format!("{flag}: {error}")).hint(TOKEN_HINT)),
+        if let Some(token) = &self.token {
+            return validate_token("--token", token).map(Some);
         }
+
+        if let Some(file) = &self.token_file {
+            return match std::fs::read_to_string(file) {
+                Ok(text) => validate_token("--token-file", &text).map(Some),
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+                Err(error) => Err(invalid_value("--token-file", file.display(), error)),
+            };
+        }
+
+        parse_if_given(&defaults.token, |token| validate_token(TOKEN_ENV, token))
+    }
+}
+
+/// Returns the token without surrounding whitespace. `source` is the flag or variable that it came
+/// from.
+fn validate_token(source: &str, text: &str) -> Result<String, CliError> {
+    let token = text.trim();
+
+    // The token is a secret and must not appear in messages or logs.
+    match Token::parse(token) {
+        Ok(_) => Ok(token.to_owned()),
+        // No hint here: `peer token` would show the same unsupported token.
+        Err(error @ TokenError::Version(_)) => Err(CliError::usage(format!("{source}: {error}"))),
+        Err(error) => Err(CliError::usage(format!("{source}: {error}")).hint(TOKEN_HINT)),
     }
 }
 
@@ -424,7 +437,15 @@ fn is_member(data_dir: &Path) -> bool {
     data_dir.join("identity.json").exists()
 }
 
-fn invalid_value(flag: &str, value: &str, reason: impl Display) -> CliError {
+/// Parses the value of an optional flag.
+fn parse_if_given<T>(
+    value: &Option<String>,
+    parse: impl FnOnce(&str) -> Result<T, CliError>,
+) -> Result<Option<T>, CliError> {
+    value.as_deref().map(parse).transpose()
+}
+
+fn invalid_value(flag: &str, value: impl Display, reason: impl Display) -> CliError {
     CliError::usage(format!("{flag} {value}: {reason}"))
 }
 
@@ -432,8 +453,8 @@ fn absolute(flag: &str, path: &Path) -> Result<PathBuf, CliError> {
     if path.as_os_str().is_empty() {
         return Err(CliError::usage(format!("{flag}: the path is empty")));
     }
-    std::path::absolute(path)
-        .map_err(|error| invalid_value(flag, &path.display().to_string(), error))
+
+    std::path::absolute(path).map_err(|error| invalid_value(flag, path.display(), error))
 }
 
 fn socket_path(text: &str) -> Result<PathBuf, CliError> {
@@ -441,6 +462,7 @@ fn socket_path(text: &str) -> Result<PathBuf, CliError> {
         return parse_socket_path("--socket", text)
             .map_err(|_| invalid_value("--socket", text, "expected the path of a unix socket"));
     }
+
     absolute("--socket", Path::new(text))
 }
 
@@ -451,43 +473,55 @@ fn check_socket(socket: &Path) -> Result<(), CliError> {
     if socket.as_os_str().len() <= MAX_SOCKET_PATH {
         return Ok(());
     }
+
     Err(invalid_value(
         "--socket",
-        &socket.display().to_string(),
+        socket.display(),
         format!("the path exceeds the system limit of {MAX_SOCKET_PATH} bytes"),
     ))
 }
 
-fn parse_ip(flag: &str, text: &str) -> Result<IpAddr, CliError> {
+fn parse_availability(text: &str) -> Result<Availability, CliError> {
+    text.parse()
+        .map_err(|reason| invalid_value("--availability", text, reason))
+}
+
+fn parse_publish_addr(text: &str) -> Result<IpAddr, CliError> {
     text.trim_start_matches('[')
         .trim_end_matches(']')
         .parse()
-        .map_err(|_| invalid_value(flag, text, "expected an IP address"))
+        .map_err(|_| invalid_value("--publish-addr", text, "expected an IP address"))
 }
 
-/// Parses `IP[:PORT]`, `INTERFACE[:PORT]` or `:PORT`. The port defaults to `port`.
-fn parse_address(flag: &str, text: &str, port: u16) -> Result<SocketAddr, CliError> {
-    parse_flag_address(flag, text)
-        .map(|(ip, explicit_port)| SocketAddr::new(ip, explicit_port.unwrap_or(port)))
+fn parse_listen_addr(text: &str) -> Result<SocketAddr, CliError> {
+    parse_address("--listen-addr", text, DEFAULT_PORT)
+}
+
+/// Parses `IP[:PORT]`, `INTERFACE[:PORT]` or `:PORT`.
+fn parse_address(flag: &str, text: &str, default_port: u16) -> Result<SocketAddr, CliError> {
+    let (ip, port) = parse_flag_address(flag, text)?;
+    Ok(SocketAddr::new(ip, port.unwrap_or(default_port)))
 }
 
 /// Like [`parse_address`], but returns `None` if the port is omitted.
 fn parse_flag_address(flag: &str, text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
-    if let Some(port) = text
-        .strip_prefix(':')
-        .filter(|_| text.parse::<IpAddr>().is_err())
+    // An IPv6 address such as `::1` starts with a colon too.
+    if let Some(port) = text.strip_prefix(':')
+        && text.parse::<IpAddr>().is_err()
     {
-        let port: u16 = port
-            .parse()
-            .ok()
-            .filter(|port| *port > 0)
-            .ok_or_else(|| invalid_value(flag, text, "expected IP:PORT"))?;
+        let port = parse_port(port).ok_or_else(|| invalid_value(flag, text, "expected IP:PORT"))?;
         return Ok((Ipv4Addr::UNSPECIFIED.into(), Some(port)));
     }
+
     match parse_ip_and_port(text).map_err(|reason| invalid_value(flag, text, reason))? {
         (_, Some(0)) => Err(invalid_value(flag, text, "the port cannot be 0")),
         parsed => Ok(parsed),
     }
+}
+
+/// Parses a port from 1 to 65535.
+fn parse_port(text: &str) -> Option<u16> {
+    text.parse().ok().filter(|port| *port > 0)
 }
 
 /// Parses the value of `--dashboard`.
@@ -513,7 +547,7 @@ fn parse_mesh(text: &str) -> Result<MeshChoice, CliError> {
 
 fn parse_api(text: &str) -> Result<Option<SocketAddr>, CliError> {
     match text.strip_prefix("tcp://") {
-        Some(text) => parse_address("--api", text, 2376).map(Some),
+        Some(text) => parse_address("--api", text, DEFAULT_API_PORT).map(Some),
         None if text == "none" => Ok(None),
         None => Err(invalid_value(
             "--api",
@@ -533,35 +567,44 @@ fn parse_advertise_addr(text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
             "other nodes cannot reach this address: expected a unicast address of this machine",
         ));
     }
+
     Ok((ip, port))
 }
 
 /// Checks the syntax of `HOST`, `HOST:PORT`, `IP` or `[IPv6]:PORT`. The agent resolves hostnames
 /// later.
 fn check_host(text: &str) -> Result<(), CliError> {
-    let invalid = |reason: &str| Err(invalid_value("--join", text, reason));
-    if text.parse::<IpAddr>().is_ok()
-        || text
-            .parse::<SocketAddr>()
-            .is_ok_and(|address| address.port() > 0)
+    if text.parse::<IpAddr>().is_ok() {
+        return Ok(());
+    }
+    if text
+        .parse::<SocketAddr>()
+        .is_ok_and(|address| address.port() > 0)
     {
         return Ok(());
     }
-    let (host, port) = text.split_once(':').unwrap_or((text, "1"));
-    match () {
-        () if text.contains("://") => invalid("expected HOST or HOST:PORT, without a scheme"),
-        () if host.is_empty() => invalid("expected HOST or HOST:PORT"),
-        () if !port.parse::<u16>().is_ok_and(|port| port > 0) => {
-            invalid("the port must be a number from 1 to 65535")
-        }
-        () if !host
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) =>
-        {
-            invalid("invalid hostname")
-        }
-        () => Ok(()),
-    }
+
+    let (host, port) = match text.split_once(':') {
+        Some((host, port)) => (host, Some(port)),
+        None => (text, None),
+    };
+
+    let reason = if text.contains("://") {
+        "expected HOST or HOST:PORT, without a scheme"
+    } else if host.is_empty() {
+        "expected HOST or HOST:PORT"
+    } else if port.is_some_and(|port| parse_port(port).is_none()) {
+        "the port must be a number from 1 to 65535"
+    } else if !host.chars().all(is_hostname_char) {
+        "invalid hostname"
+    } else {
+        return Ok(());
+    };
+    Err(invalid_value("--join", text, reason))
+}
+
+fn is_hostname_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "-._".contains(c)
 }
 
 fn parse_engine(text: &str) -> Result<EngineChoice, CliError> {
@@ -571,20 +614,19 @@ fn parse_engine(text: &str) -> Result<EngineChoice, CliError> {
         _ => Err(invalid_value(
             "--engine",
             text,
-            "expected demo or the socket of a local Docker Engine, such as unix:///var/run/docker.sock",
+            "expected demo or the socket of a local Docker Engine, such as \
+             unix:///var/run/docker.sock",
         )),
     }
 }
 
 fn parse_hostname(text: &str) -> Result<String, CliError> {
-    let valid = !text.is_empty()
-        && text.len() <= 253
-        && text
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
-    if valid && !text.starts_with(['-', '.']) {
+    let has_valid_length = (1..=253).contains(&text.len());
+    let has_valid_chars = text.chars().all(is_hostname_char) && !text.starts_with(['-', '.']);
+    if has_valid_length && has_valid_chars {
         return Ok(text.to_owned());
     }
+
     Err(invalid_value(
         "--hostname",
         text,
