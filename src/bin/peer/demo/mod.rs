@@ -47,10 +47,12 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct DemoArgs {
     /// Number of nodes
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = |text: &str| parse_in_range(text, 1..=MAX_NODES))]
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(value_parser = |text: &str| parse_in_range(text, 1..=MAX_NODES))]
     nodes: u16,
     /// Published port of the sample service
-    #[arg(long, value_name = "PORT", default_value_t = 9000, value_parser = |text: &str| parse_in_range(text, 1..=u16::MAX))]
+    #[arg(long, value_name = "PORT", default_value_t = 9000)]
+    #[arg(value_parser = |text: &str| parse_in_range(text, 1..=u16::MAX))]
     port: u16,
     /// Container engine: a Docker Engine socket, demo (simulated containers), or auto (Docker if
     /// available)
@@ -60,14 +62,16 @@ pub struct DemoArgs {
     /// [default: 127.0.0.1:7373, or a free port]
     #[arg(long, value_name = "IP[:PORT]|none")]
     dashboard: Option<String>,
-    /// Run a guided tour: scaling, an update, a failed update, a canary release, a drain and a node crash
+    /// Run a guided tour: scaling, an update, a failed update, a canary release, a drain and a node
+    /// crash
     #[arg(long)]
     tour: bool,
     /// Kill and freeze random nodes while keeping a majority alive (requires 3 or more nodes)
     #[arg(long, conflicts_with = "tour")]
     chaos: bool,
     /// Seconds between tour steps; faults are about twice as far apart
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = |text: &str| parse_in_range(text, 0..=MAX_PACE_S))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 5)]
+    #[arg(value_parser = |text: &str| parse_in_range(text, 0..=MAX_PACE_S))]
     pace: u16,
 }
 
@@ -88,13 +92,17 @@ enum FlagError {
 }
 
 fn parse_in_range(text: &str, range: RangeInclusive<u16>) -> Result<u16, FlagError> {
-    text.parse()
-        .ok()
-        .filter(|number| range.contains(number))
-        .ok_or(FlagError::NotInRange(range))
+    match text.parse() {
+        Ok(number) if range.contains(&number) => Ok(number),
+        _ => Err(FlagError::NotInRange(range)),
+    }
 }
 
 impl DemoArgs {
+    fn has_dashboard(&self) -> bool {
+        self.dashboard.as_deref() != Some("none")
+    }
+
     fn pace(&self) -> Duration {
         Duration::from_secs(self.pace.into())
     }
@@ -126,8 +134,12 @@ fn print(line: &str) -> Result<(), CliError> {
 /// Runs `peer demo` until it fails or receives a shutdown signal.
 pub fn run(args: &DemoArgs) -> Result<(), CliError> {
     log_to_stderr(&LogArgs::default(), "error");
+
     // Validate the flag before starting anything.
-    args.dashboard.as_deref().map(parse_dashboard).transpose()?;
+    if let Some(dashboard) = &args.dashboard {
+        parse_dashboard(dashboard)?;
+    }
+
     runtime()?
         .block_on(run_until_signal(args))
         .map_err(to_cli_error)
@@ -136,14 +148,17 @@ pub fn run(args: &DemoArgs) -> Result<(), CliError> {
 async fn run_until_signal(args: &DemoArgs) -> anyhow::Result<()> {
     let mut signals = ShutdownSignals::new()?;
     let mut cluster = LocalCluster::new(args.port, args.restart_delay())?;
+
     let run_result = tokio::select! {
         run_result = cluster.run(args) => run_result,
         () = signals.recv() => Ok(()),
     };
+
     if cluster.needs_cleanup() {
         // Clean up even if stdout is closed.
         let _ = outln!("\nStopping and cleaning up.");
     }
+
     let leftover_note = if cluster.uses_docker() {
         ": some containers may remain"
     } else {
@@ -154,27 +169,31 @@ async fn run_until_signal(args: &DemoArgs) -> anyhow::Result<()> {
         // A second signal aborts the cleanup.
         () = signals.recv() => Err(anyhow::anyhow!("interrupted while cleaning up{leftover_note}")),
     };
+
     run_result.and(cleanup_result)
 }
 
 /// Listeners for SIGINT (Ctrl-C), SIGTERM and SIGHUP (terminal closed).
-struct ShutdownSignals([Signal; 3]);
+struct ShutdownSignals {
+    interrupt: Signal,
+    terminate: Signal,
+    hangup: Signal,
+}
 
 impl ShutdownSignals {
     fn new() -> anyhow::Result<Self> {
-        Ok(Self([
-            signal(SignalKind::interrupt())?,
-            signal(SignalKind::terminate())?,
-            signal(SignalKind::hangup())?,
-        ]))
+        Ok(Self {
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+            hangup: signal(SignalKind::hangup())?,
+        })
     }
 
     async fn recv(&mut self) {
-        let [int, term, hup] = &mut self.0;
         tokio::select! {
-            _ = int.recv() => {}
-            _ = term.recv() => {}
-            _ = hup.recv() => {}
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+            _ = self.hangup.recv() => {}
         }
     }
 }
@@ -198,23 +217,24 @@ pub struct GreeterArgs {
 
 /// Runs the hidden command `peer greeter`.
 pub fn run_greeter(args: &GreeterArgs) -> Result<(), CliError> {
-    if args.check && args.variant == Greeter::Sick {
-        return Err(CliError::new(
-            "the sick greeter always fails its health check",
-        ));
-    }
     if args.check {
-        return Ok(());
+        return match args.variant {
+            Greeter::Sick => Err(CliError::new(
+                "the sick greeter always fails its health check",
+            )),
+            _ => Ok(()),
+        };
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build();
-    let runtime = runtime
+        .build()
         .map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))?;
-    match runtime
+    let exit_code = runtime
         .block_on(greeter::run(args.variant))
-        .map_err(to_cli_error)?
-    {
+        .map_err(to_cli_error)?;
+
+    match exit_code {
         0 => Ok(()),
         _ => Err(CliError::silent()),
     }

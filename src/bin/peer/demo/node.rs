@@ -1,8 +1,10 @@
 //! A demo node: an agent that runs as a `peer start` child process.
 
 use anyhow::{Context, bail};
+use peer_agent::JoinTarget;
 use peer_cli::Client;
 use peer_demo::{address, free_udp_port};
+use rustix::process::{Pid, Signal};
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::ExitStatusExt;
@@ -44,7 +46,9 @@ pub struct Node {
     /// The loopback address on which the node listens and publishes ports.
     pub ip: IpAddr,
     listen: SocketAddr,
+    /// The agent's data directory.
     dir: PathBuf,
+    /// Value of `--engine`.
     engine: String,
     /// Value of `--dashboard`.
     dashboard: Option<String>,
@@ -54,12 +58,15 @@ pub struct Node {
     process: Option<Process>,
 }
 
+/// A started agent process.
 struct Process {
     pid: u32,
     /// The agent's stdin. The pipe closes when the demo exits for any reason, which stops the
     /// agent.
     _stdin: Option<ChildStdin>,
+    /// Cancelling this token kills the process.
     kill: CancellationToken,
+    /// The task that owns the child. It finishes when the process has exited.
     monitor: JoinHandle<()>,
 }
 
@@ -76,16 +83,16 @@ impl Node {
         let name = format!("node{}", index + 1);
         let ip = address(index + 1);
         let listen = SocketAddr::new(ip, free_udp_port(ip)?);
-        let (dir, log) = (dir.join(&name), dir.join(format!("{name}.log")));
+
         Ok(Self {
             index,
-            name,
             ip,
             listen,
-            dir,
+            dir: dir.join(&name),
             engine: engine.to_owned(),
             dashboard,
-            log,
+            log: dir.join(format!("{name}.log")),
+            name,
             exits,
             process: None,
         })
@@ -115,50 +122,49 @@ impl Node {
         self.listen.to_string()
     }
 
-    /// Starts the agent and waits until it responds. `join` is the host and token of the cluster to
-    /// join.
-    pub async fn start(&mut self, join: Option<(&str, &str)>) -> anyhow::Result<()> {
+    /// Starts the agent and waits until it responds.
+    pub async fn start(&mut self, join: Option<&JoinTarget>) -> anyhow::Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
-        let mut command = Command::new(std::env::current_exe()?);
-        command.args([
-            "start",
-            "--until-eof",
-            "--engine",
-            &self.engine,
-            "--hostname",
-            &self.name,
-        ]);
-        command
-            .arg("--data-dir")
-            .arg(&self.dir)
-            .arg("--socket")
-            .arg(self.socket());
-        for flag in ["--listen-addr", "--advertise-addr"] {
-            command.args([flag, &self.listen.to_string()]);
-        }
-        command.args([
-            "--publish-addr",
-            &self.ip.to_string(),
-            "--mesh",
-            "userspace",
-        ]);
-        if let Some(dashboard) = &self.dashboard {
-            command.args(["--dashboard", dashboard]);
-        }
-        if let Some((host, token)) = join {
-            command.args(["--join", host]).env("PEER_TOKEN", token);
-        }
+
         // Use a separate process group, so that Ctrl-C reaches only the demo process.
-        command
+        let child = self
+            .start_command(join)?
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
-            .stderr(log);
-        let child = command.spawn().context("starting an agent")?;
+            .stderr(log)
+            .spawn()
+            .context("starting an agent")?;
         self.process = Some(Process::watch(child, self.index, self.exits.clone())?);
+
         self.wait_until_ready()
             .await
             .with_context(|| self.name.clone())
+    }
+
+    /// Returns the `peer start` command for this node.
+    fn start_command(&self, join: Option<&JoinTarget>) -> anyhow::Result<Command> {
+        let listen = self.listen.to_string();
+
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["start", "--until-eof"]);
+        command.args(["--engine", &self.engine]);
+        command.args(["--hostname", &self.name]);
+        command.arg("--data-dir").arg(&self.dir);
+        command.arg("--socket").arg(self.socket());
+        command.args(["--listen-addr", &listen]);
+        command.args(["--advertise-addr", &listen]);
+        command.args(["--publish-addr", &self.ip.to_string()]);
+        command.args(["--mesh", "userspace"]);
+
+        if let Some(dashboard) = &self.dashboard {
+            command.args(["--dashboard", dashboard]);
+        }
+        if let Some(target) = join {
+            command.args(["--join", &target.host]);
+            command.env("PEER_TOKEN", &target.token);
+        }
+        Ok(command)
     }
 
     /// Restarts a killed agent. It loads its identity from its data directory.
@@ -169,26 +175,22 @@ impl Node {
     async fn wait_until_ready(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         while self.client().get_text("/peer/status").await.is_err() {
-            let exited = self
-                .process
-                .as_ref()
-                .is_none_or(|process| process.monitor.is_finished());
-            if exited || Instant::now() > deadline {
-                let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-                let lines: Vec<&str> = log.lines().collect();
-                let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-                bail!(
-                    "the agent {}:\n{tail}",
-                    if exited {
-                        "exited"
-                    } else {
-                        "is not responding"
-                    }
-                );
+            if self.pid().is_none() {
+                bail!("the agent exited:\n{}", self.log_tail());
             }
+            if Instant::now() > deadline {
+                bail!("the agent is not responding:\n{}", self.log_tail());
+            }
+
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    fn log_tail(&self) -> String {
+        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
     }
 
     /// Kills the agent. No graceful shutdown is needed, because its state is about to be deleted.
@@ -201,7 +203,17 @@ impl Node {
     }
 }
 
+/// Sends a signal to a process.
+pub fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
+    let pid = i32::try_from(pid)
+        .ok()
+        .and_then(Pid::from_raw)
+        .context("invalid process id")?;
+    Ok(rustix::process::kill_process(pid, signal)?)
+}
+
 impl Process {
+    /// Starts the task that monitors `child`. It reports any exit that `kill` did not request.
     fn watch(
         mut child: Child,
         index: usize,
@@ -209,6 +221,7 @@ impl Process {
     ) -> anyhow::Result<Self> {
         let pid = child.id().context("the agent exited immediately")?;
         let stdin = child.stdin.take();
+
         let kill = CancellationToken::new();
         let kill_requested = kill.clone();
         let monitor = tokio::spawn(async move {
@@ -223,6 +236,7 @@ impl Process {
                 () = kill_requested.cancelled() => drop(child.kill().await),
             }
         });
+
         Ok(Self {
             pid,
             _stdin: stdin,
