@@ -23,33 +23,36 @@ impl LeaderHistory {
         self.last
     }
 
-    /// Records that node `n` acquired the lease in `term`, and checks L1 and L2. `others` lists the
+    /// Records that `node` acquired the lease in `term`, and checks L1 and L2. `others` lists the
     /// nodes whose own lease is still valid at this instant.
     pub fn check_acquired(
         &mut self,
-        n: usize,
+        node: usize,
         term: Term,
         others: impl IntoIterator<Item = (usize, Term)>,
     ) -> Option<Violation> {
-        let other = others.into_iter().find(|(o, _)| *o != n);
-        let before = self.last.replace((term, n));
-        if let Some((other, other_term)) = other {
+        let other_leader = others.into_iter().find(|(other, _)| *other != node);
+        let previous = self.last.replace((term, node));
+
+        if let Some((other, other_term)) = other_leader {
             let text = format!(
-                "two leaders at once: n{n} in term {} and n{other} in term {}",
+                "two leaders at once: n{node} in term {} and n{other} in term {}",
                 term.round, other_term.round
             );
             return Some(Violation::new("L1", text));
         }
-        let (last, last_leader) = before?;
-        (term < last || (term == last && last_leader != n)).then(|| {
-            Violation::new(
-                "L2",
-                format!(
-                    "n{n} leads in term {} after n{last_leader} led in term {}",
-                    term.round, last.round
-                ),
-            )
-        })
+
+        let (last_term, last_leader) = previous?;
+        let is_renewal = term == last_term && node == last_leader;
+        if term > last_term || is_renewal {
+            return None;
+        }
+
+        let text = format!(
+            "n{node} leads in term {} after n{last_leader} led in term {}",
+            term.round, last_term.round
+        );
+        Some(Violation::new("L2", text))
     }
 }
 
@@ -64,23 +67,19 @@ impl VoterSetHistory {
     /// across epochs: an operator forces a new epoch and is responsible for the old voters.
     pub fn check_committed(&mut self, new: &VoterSet) -> Option<Violation> {
         let last = self.last.replace(new.clone())?;
-        let (before, after) = (last.id, new.id);
-        if after <= before {
-            return Some(Violation::new(
-                "L6",
-                format!("voter set committed out of order: {new:?} after {last:?}"),
-            ));
+
+        if new.id <= last.id {
+            let text = format!("voter set committed out of order: {new:?} after {last:?}");
+            return Some(Violation::new("L6", text));
         }
-        (after.epoch == before.epoch && !majorities_intersect(&last.voters, &new.voters)).then(
-            || {
-                Violation::new(
-                    "L6",
-                    format!(
-                        "consecutive voter sets have disjoint majorities: {last:?}, then {new:?}"
-                    ),
-                )
-            },
-        )
+
+        if new.id.epoch == last.id.epoch && !majorities_intersect(&last.voters, &new.voters) {
+            let text =
+                format!("consecutive voter sets have disjoint majorities: {last:?}, then {new:?}");
+            return Some(Violation::new("L6", text));
+        }
+
+        None
     }
 
     /// Returns whether the committed voter set has different members than `first`.
@@ -94,22 +93,27 @@ impl VoterSetHistory {
 /// The grants and promises of one voter across all its generations, to check L3.
 #[derive(Debug, Default)]
 pub struct GrantHistory {
-    /// The latest grant: its ballot, its expiry in true time, and the voter's generation when it
-    /// was given.
-    last_grant: Option<(Term, u64, u32)>,
+    /// The latest grant, unless it was released.
+    last_grant: Option<Grant>,
     /// The promise that the voter last reported in its state.
     promised: Option<Term>,
     /// The highest promise that the voter has sent.
     sent: Option<Term>,
 }
 
+/// A grant that a voter has given.
+#[derive(Debug, Clone, Copy)]
+struct Grant {
+    ballot: Term,
+    /// The expiry, in true time.
+    until: u64,
+    /// The voter's generation when it gave the grant.
+    generation: u32,
+}
+
 impl GrantHistory {
-    /// Records the grant and the promise that the voter reports at `now`, and checks L3.
-    ///
-    /// If the generation that gave a grant stops reporting it, the grant was released. If a later
-    /// generation does not report it, the voter has forgotten it, and it still binds the voter.
-    /// Accepting a proposal does not count as a promise: the proposer has already shown that a
-    /// majority promised after all earlier leases expired.
+    /// Records the grant and the promise that the voter reports at `now`, and checks L3. `grant` is
+    /// a ballot and its expiry in true time.
     pub fn observe(
         &mut self,
         voter: usize,
@@ -118,42 +122,68 @@ impl GrantHistory {
         grant: Option<(Term, u64)>,
         promised: Term,
     ) -> Option<Violation> {
-        let before = self.promised.replace(promised);
-        let proposed = grant.is_some_and(|(ballot, _)| ballot == promised);
-        let conflicting_grant = self
-            .last_grant
-            .filter(|(granted, until, _)| *until > now && granted.node != promised.node);
-        match grant {
-            Some((ballot, until)) => self.last_grant = Some((ballot, until, generation)),
-            None if self
-                .last_grant
-                .is_some_and(|(_, _, grant_generation)| grant_generation == generation) =>
-            {
-                self.last_grant = None
-            }
-            None => {}
+        let earlier_grant = self.last_grant;
+        let earlier_promise = self.promised.replace(promised);
+        self.record_grant(grant, generation);
+
+        // Only a new promise can violate the invariant.
+        if promised <= earlier_promise? {
+            return None;
         }
-        let (granted, ..) = conflicting_grant
-            .filter(|_| before.is_some_and(|before| before < promised) && !proposed)?;
+
+        // Accepting a proposal does not count as a promise: the proposer has already shown that a
+        // majority promised after all earlier leases expired.
+        if grant.is_some_and(|(ballot, _)| ballot == promised) {
+            return None;
+        }
+
+        let earlier_grant = earlier_grant?;
+        if earlier_grant.until <= now || earlier_grant.ballot.node == promised.node {
+            return None;
+        }
+
         let text = format!(
             "n{voter} promised round {} while its grant for round {} is still valid",
-            promised.round, granted.round
+            promised.round, earlier_grant.ballot.round
         );
         Some(Violation::new("L3", text))
     }
 
+    /// Records the grant that the voter reports in `generation`.
+    fn record_grant(&mut self, reported: Option<(Term, u64)>, generation: u32) {
+        if let Some((ballot, until)) = reported {
+            self.last_grant = Some(Grant {
+                ballot,
+                until,
+                generation,
+            });
+            return;
+        }
+
+        // If the generation that gave a grant stops reporting it, the grant was released. If a
+        // later generation does not report it, the voter has forgotten it, but is still bound.
+        if self
+            .last_grant
+            .is_some_and(|grant| grant.generation == generation)
+        {
+            self.last_grant = None;
+        }
+    }
+
     /// Records that the voter sent a promise, and checks that it is not lower than an earlier one.
     pub fn check_promise_sent(&mut self, voter: usize, ballot: Term) -> Option<Violation> {
-        let before = self
-            .sent
-            .replace(self.sent.map_or(ballot, |sent| sent.max(ballot)))?;
-        let text = || {
-            format!(
+        if let Some(highest) = self.sent
+            && highest > ballot
+        {
+            let text = format!(
                 "n{voter} promised round {} after it promised round {}",
-                ballot.round, before.round
-            )
-        };
-        (before > ballot).then(|| Violation::new("L3", text()))
+                ballot.round, highest.round
+            );
+            return Some(Violation::new("L3", text));
+        }
+
+        self.sent = Some(ballot);
+        None
     }
 
     /// Forgets the voter's promises because its disk was restored from a snapshot or lost. The

@@ -12,13 +12,21 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The generations of other nodes that one node (the observer) has seen since its process started.
 #[derive(Debug, Default)]
 pub struct GenerationHistory {
+    /// The latest generation that the observer has reported for each node.
     latest: BTreeMap<NodeId, u64>,
-    /// For each node marked down: the observer's own generation at that time, and the generation
-    /// that it marked down. An observer that was partitioned or paused rejoins with a new
-    /// generation, which correctly cancels its earlier decisions.
-    marked_down: BTreeMap<NodeId, (u64, u64)>,
+    marked_down: BTreeMap<NodeId, DownDecision>,
+    /// The generation of each node that is currently suspect.
     suspected: BTreeMap<NodeId, u64>,
     seen_up: BTreeSet<NodeId>,
+}
+
+/// The observer's latest decision that a node is down.
+#[derive(Debug)]
+struct DownDecision {
+    /// The observer's own generation at that time.
+    own_generation: u64,
+    /// The generation that it marked down.
+    generation: u64,
 }
 
 impl GenerationHistory {
@@ -26,27 +34,30 @@ impl GenerationHistory {
     /// the latest generation that has really started.
     pub fn observe(&mut self, node: NodeId, generation: u64, actual: u64) -> Option<Violation> {
         if generation > actual {
-            return Some(Violation::new(
-                "M3",
-                format!(
-                    "reports generation {generation} of {node:?}, whose latest generation is {actual}"
-                ),
-            ));
+            let text = format!(
+                "reports generation {generation} of {node:?}, whose latest generation is {actual}"
+            );
+            return Some(Violation::new("M3", text));
         }
+
         let latest = self.latest.entry(node).or_insert(generation);
         if *latest > generation {
-            return Some(Violation::new(
-                "M1",
-                format!("reports generation {generation} of {node:?} after generation {latest}"),
-            ));
+            let text =
+                format!("reports generation {generation} of {node:?} after generation {latest}");
+            return Some(Violation::new("M1", text));
         }
+
         *latest = generation;
         None
     }
 
     /// Records that the observer, in `own_generation`, marked this generation of `node` down.
     pub fn mark_down(&mut self, own_generation: u64, node: NodeId, generation: u64) {
-        self.marked_down.insert(node, (own_generation, generation));
+        let decision = DownDecision {
+            own_generation,
+            generation,
+        };
+        self.marked_down.insert(node, decision);
     }
 
     /// Checks M2 when the observer reports this generation of `node` as up.
@@ -56,14 +67,22 @@ impl GenerationHistory {
         node: NodeId,
         generation: u64,
     ) -> Option<Violation> {
-        let (own_generation_then, down_generation) = *self.marked_down.get(&node)?;
-        let text = || {
-            format!(
-                "{node:?} is up in generation {generation} after generation {down_generation} was marked down"
-            )
-        };
-        (own_generation_then == own_generation && generation <= down_generation)
-            .then(|| Violation::new("M2", text()))
+        let decision = self.marked_down.get(&node)?;
+
+        // An observer that was partitioned or paused rejoins with a new generation, which correctly
+        // cancels its earlier decisions.
+        if decision.own_generation != own_generation {
+            return None;
+        }
+        if generation > decision.generation {
+            return None;
+        }
+
+        let text = format!(
+            "{node:?} is up in generation {generation} after generation {} was marked down",
+            decision.generation
+        );
+        Some(Violation::new("M2", text))
     }
 
     /// Records that the observer has seen `node` up.

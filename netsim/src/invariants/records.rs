@@ -20,14 +20,12 @@ pub type Version = (bool, Stamp);
 
 /// Returns the version of a record with this value and stamp.
 pub fn version(value: Option<&Value>, stamp: Stamp) -> Version {
-    (
-        matches!(value, Some(Value::NodeSpec(spec)) if spec.removed),
-        stamp,
-    )
+    let is_removal = matches!(value, Some(Value::NodeSpec(spec)) if spec.removed);
+    (is_removal, stamp)
 }
 
-/// Returns the version of a record. Unlike [`version`], it also recognizes the tombstones of a removed
-/// node as final.
+/// Returns the version of a record. Unlike [`version`], it also recognizes the tombstones of a
+/// removed node as final.
 pub fn version_of(record: &Record) -> Version {
     (record.is_final(), record.stamp)
 }
@@ -35,7 +33,9 @@ pub fn version_of(record: &Record) -> Version {
 /// The latest version of each key seen on one node: either in memory during one generation, or on
 /// its disk.
 #[derive(Debug, Default)]
-pub struct VersionHistory(IndexMap<Key, KeyState, FixedState>);
+pub struct VersionHistory {
+    keys: IndexMap<Key, KeyState, FixedState>,
+}
 
 #[derive(Debug)]
 struct KeyState {
@@ -43,58 +43,49 @@ struct KeyState {
     /// Whether this version is a tombstone. It may be collected, but older versions must not
     /// reappear.
     tombstone: bool,
+    /// Whether the key has disappeared from the node, and that has been checked.
     collected: bool,
 }
 
 impl VersionHistory {
     /// Records the node's current version of `key`, and checks that it has not decreased (S2, S4).
     pub fn observe(&mut self, key: &Key, current: Version, tombstone: bool) -> Option<Violation> {
-        let Some(state) = self.0.get_mut(key) else {
-            self.0.insert(
-                key.clone(),
-                KeyState {
-                    version: current,
-                    tombstone,
-                    collected: false,
-                },
-            );
-            return None;
-        };
-        let before = state.version;
-        if before > current {
-            let invariant = if state.tombstone && !tombstone {
-                "S4"
-            } else {
-                "S2"
-            };
-            return Some(Violation::new(
-                invariant,
-                format!("{key:?} went from {before:?} to {current:?}"),
-            ));
-        }
-        *state = KeyState {
+        let new_state = KeyState {
             version: current,
             tombstone,
             collected: false,
         };
+        let Some(state) = self.keys.get_mut(key) else {
+            self.keys.insert(key.clone(), new_state);
+            return None;
+        };
+
+        if state.version > current {
+            let has_reappeared = state.tombstone && !tombstone;
+            let invariant = if has_reappeared { "S4" } else { "S2" };
+            let text = format!("{key:?} went from {:?} to {current:?}", state.version);
+            return Some(Violation::new(invariant, text));
+        }
+
+        *state = new_state;
         None
     }
 
-    /// Like [`VersionHistory::observe`], for a whole record. `is_released` returns true if a release
-    /// allows the record to follow a version with the given stamp.
+    /// Like [`VersionHistory::observe`], for a whole record. `is_released` returns true if a
+    /// release allows the record to follow a version with the given stamp.
     pub fn observe_record(
         &mut self,
         record: &Record,
         is_released: impl Fn(Stamp) -> bool,
     ) -> Option<Violation> {
-        if let Some(state) = self
-            .0
-            .get_mut(&record.key)
-            .filter(|state| is_released(state.version.1))
+        let version = version_of(record);
+        if let Some(state) = self.keys.get_mut(&record.key)
+            && is_released(state.stamp())
         {
-            state.version = version_of(record);
+            state.version = version;
         }
-        self.observe(&record.key, version_of(record), record.value.is_none())
+
+        self.observe(&record.key, version, record.value.is_none())
     }
 
     /// Checks that `key`, which the node no longer has, was allowed to disappear. See
@@ -105,10 +96,12 @@ impl VersionHistory {
         last_deletion: Option<Stamp>,
         may_collect: impl Fn(Stamp) -> bool,
     ) -> Option<Violation> {
-        self.0
-            .get_mut(key)
-            .filter(|state| !state.collected)?
-            .mark_collected(key, last_deletion, may_collect)
+        let state = self.keys.get_mut(key)?;
+        if state.collected {
+            return None;
+        }
+
+        state.mark_collected(key, last_deletion, may_collect)
     }
 
     /// Checks that every key that the node no longer has was deleted (S2), and that its tombstone
@@ -122,11 +115,11 @@ impl VersionHistory {
         last_deletion: impl Fn(&Key) -> Option<Stamp>,
         may_collect: impl Fn(Stamp) -> bool,
     ) -> Option<Violation> {
-        for (key, state) in self
-            .0
-            .iter_mut()
-            .filter(|(key, state)| !state.collected && !is_present(key))
-        {
+        for (key, state) in &mut self.keys {
+            if state.collected || is_present(key) {
+                continue;
+            }
+
             let violation = state.mark_collected(key, last_deletion(key), &may_collect);
             if violation.is_some() {
                 return violation;
@@ -137,7 +130,7 @@ impl VersionHistory {
 
     /// Returns the number of keys that were seen and have not been collected.
     pub fn len(&self) -> usize {
-        self.0.values().filter(|state| !state.collected).count()
+        self.keys.values().filter(|state| !state.collected).count()
     }
 
     /// Returns whether every key that was seen has been collected.
@@ -148,39 +141,44 @@ impl VersionHistory {
     /// Forgets all versions. Call this when the process ends, because it may lose what was only in
     /// memory.
     pub fn clear(&mut self) {
-        self.0.clear();
+        self.keys.clear();
     }
 }
 
 impl KeyState {
+    fn stamp(&self) -> Stamp {
+        let (_is_final, stamp) = self.version;
+        stamp
+    }
+
+    /// Checks that `key` was allowed to disappear, and records that it has.
     fn mark_collected(
         &mut self,
         key: &Key,
         last_deletion: Option<Stamp>,
         may_collect: impl Fn(Stamp) -> bool,
     ) -> Option<Violation> {
-        let Some(stamp) = last_deletion.filter(|stamp| *stamp >= self.version.1) else {
-            return Some(Violation::new(
-                "S2",
-                format!(
-                    "{key:?} disappeared without a deletion: last version {:?}, last deletion {last_deletion:?}",
-                    self.version
-                ),
-            ));
+        let Some(deleted_at) = last_deletion.filter(|stamp| *stamp >= self.stamp()) else {
+            let text = format!(
+                "{key:?} disappeared without a deletion: last version {:?}, last deletion \
+                 {last_deletion:?}",
+                self.version
+            );
+            return Some(Violation::new("S2", text));
         };
+
         // If the node had a tombstone, check the age of that one. A later tombstone may not have
         // reached this node yet.
         let stamp = if self.tombstone {
-            self.version.1
+            self.stamp()
         } else {
-            stamp
+            deleted_at
         };
         if !may_collect(stamp) {
-            return Some(Violation::new(
-                "S4",
-                format!("the tombstone of {key:?} was collected too early"),
-            ));
+            let text = format!("the tombstone of {key:?} was collected too early");
+            return Some(Violation::new("S4", text));
         }
+
         *self = KeyState {
             version: self.version.max((false, stamp)),
             tombstone: true,
@@ -193,29 +191,29 @@ impl KeyState {
 /// Checks S6: a node stores no timestamp later than `limit`, which is the highest time that its
 /// clock has shown plus the allowed drift.
 pub fn check_timestamp_bound(key: &Key, stamp: Stamp, limit: WallTime) -> Option<Violation> {
-    let ahead = stamp.hlc.wall().since(limit);
-    let text = || {
-        format!(
-            "{key:?} has a timestamp {} s beyond the allowed clock drift",
-            ahead.as_secs()
-        )
-    };
-    (stamp.hlc.wall() > limit).then(|| Violation::new("S6", text()))
+    let written_at = stamp.hlc.wall();
+    if written_at <= limit {
+        return None;
+    }
+
+    let ahead = written_at.since(limit).as_secs();
+    let text = format!("{key:?} has a timestamp {ahead} s beyond the allowed clock drift");
+    Some(Violation::new("S6", text))
 }
 
 /// Checks P3 for two consecutive versions of a task's status.
 pub fn check_status_progress(old: &TaskStatus, new: &TaskStatus) -> Option<Violation> {
-    let text = || {
-        let (before, after) = (
-            (old.attempt, old.phase.as_str()),
-            (new.attempt, new.phase.as_str()),
-        );
-        format!(
-            "the status of {:?} went from {before:?} to {after:?}",
-            new.task
-        )
-    };
-    (old.node == new.node && !status_moves_forward(old, new)).then(|| Violation::new("P3", text()))
+    if old.node != new.node || status_moves_forward(old, new) {
+        return None;
+    }
+
+    let before = (old.attempt, old.phase.as_str());
+    let after = (new.attempt, new.phase.as_str());
+    let text = format!(
+        "the status of {:?} went from {before:?} to {after:?}",
+        new.task
+    );
+    Some(Violation::new("P3", text))
 }
 
 /// Returns whether the `stored` version is the write acknowledged as `index`, or a later one.

@@ -11,7 +11,7 @@ use peer_model::ids::{ServiceId, TaskId};
 use peer_model::invariants::rollout_moves_forward;
 use peer_model::record::{RevisionId, Stamp};
 use peer_model::rollout::Rollout;
-use peer_model::spec::{self, Order, UpdateConfig};
+use peer_model::spec::{self, Order, ServiceSpec, UpdateConfig};
 use peer_model::task::{DesiredState, Slot, Task};
 use peer_model::volume::VOLUME_STOP_REASON;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,30 +45,36 @@ pub fn check_rollout_progress(
     let mut candidates = known
         .iter()
         .filter(|(at, _)| (from..stamp).contains(at))
-        .peekable();
-    let (_, old) = candidates.peek()?;
-    let text = || {
-        let (before, after) = ((old.state, &old.failed), (new.state, &new.failed));
-        format!("a rollout went from {before:?} to {after:?}")
-    };
-    candidates
-        .all(|(_, old)| !rollout_moves_forward(old, new))
-        .then(|| Violation::new("U3", text()))
+        .map(|(_, rollout)| rollout);
+
+    let first = candidates.clone().next()?;
+    if candidates.any(|old| rollout_moves_forward(old, new)) {
+        return None;
+    }
+
+    let before = (first.state, &first.failed);
+    let after = (new.state, &new.failed);
+    let text = format!("a rollout went from {before:?} to {after:?}");
+    Some(Violation::new("U3", text))
 }
 
 /// Returns whether this task is stopped in order to be replaced. Always false for a task of a
 /// global service. The caller must check that the service still exists.
 pub fn is_replaced(task: &Task) -> bool {
+    let is_global = matches!(task.slot, Slot::Node(_));
+    if is_global || loses_slot(task) {
+        return false;
+    }
+
     !NON_REPLACEMENT_REASONS.contains(&task.message.as_str())
-        && !loses_slot(task)
-        && !matches!(task.slot, Slot::Node(_))
 }
 
 /// Returns whether this task is stopped because its slot is removed. That includes a stable slot in
 /// whose place a promoted canary slot stays.
 fn loses_slot(task: &Task) -> bool {
-    SLOT_REMOVED_REASONS.contains(&task.message.as_str())
-        || task.desired == DesiredState::Remove && task.message == "replaced by update"
+    let yields_to_canary =
+        task.desired == DesiredState::Remove && task.message == "replaced by update";
+    yields_to_canary || SLOT_REMOVED_REASONS.contains(&task.message.as_str())
 }
 
 /// The most permissive update policy among all revisions of a service.
@@ -80,6 +86,36 @@ struct Policy {
     start_first: bool,
     /// Whether every revision uses start-first during a drain.
     drains_start_first: bool,
+}
+
+impl Policy {
+    /// Returns the policy of a single revision.
+    fn of(spec: &ServiceSpec) -> Self {
+        let start_first = spec.update.order == Some(Order::StartFirst)
+            && spec.rollback.order == Some(Order::StartFirst)
+            && !spec.binds_volumes();
+
+        Self {
+            parallelism: parallelism(&spec.update).max(parallelism(&spec.rollback)),
+            start_first,
+            drains_start_first: start_first || spec.tolerates_extra_replica(),
+        }
+    }
+
+    /// Extends this policy, so that it also allows everything that `other` allows.
+    fn merge(&mut self, other: Self) {
+        self.parallelism = self.parallelism.max(other.parallelism);
+        self.start_first &= other.start_first;
+        self.drains_start_first &= other.drains_start_first;
+    }
+}
+
+/// Returns the number of slots that may be replaced at the same time. Zero in a spec means all.
+fn parallelism(config: &UpdateConfig) -> u64 {
+    match config.parallelism {
+        0 => u64::MAX,
+        limit => u64::from(limit),
+    }
 }
 
 /// Tracks the disruption budget of each service, to check U1, U2 and D2.
@@ -103,36 +139,20 @@ impl DisruptionBudgets {
         let Ok(parsed) = spec::parse(spec_json) else {
             return;
         };
-        let effective_parallelism = |c: &UpdateConfig| {
-            if c.parallelism == 0 {
-                u64::MAX
-            } else {
-                u64::from(c.parallelism)
-            }
-        };
-        let parallelism =
-            effective_parallelism(&parsed.update).max(effective_parallelism(&parsed.rollback));
-        let always_starts_first = [parsed.update.order, parsed.rollback.order]
-            == [Some(Order::StartFirst); 2]
-            && !parsed.binds_volumes();
-        let initial = Policy {
-            parallelism: 0,
-            start_first: true,
-            drains_start_first: true,
-        };
-        let policy = self.policies.entry(service).or_insert(initial);
-        policy.parallelism = policy.parallelism.max(parallelism);
-        policy.start_first &= always_starts_first;
-        policy.drains_start_first &= always_starts_first || parsed.tolerates_extra_replica();
+
+        let policy = Policy::of(&parsed);
+        self.policies.entry(service).or_insert(policy).merge(policy);
         self.known_revisions.insert(revision);
     }
 
     /// Returns whether `task` is being drained, and its service uses start-first for drains but not
     /// for updates.
     pub fn starts_first_only_for_drain(&self, task: &Task) -> bool {
-        let policy = self.policies.get(&task.service);
-        task.message == DRAIN_REASON
-            && policy.is_some_and(|p| p.drains_start_first && !p.start_first)
+        let Some(policy) = self.policies.get(&task.service) else {
+            return false;
+        };
+
+        task.message == DRAIN_REASON && policy.drains_start_first && !policy.start_first
     }
 
     /// Records that the last serving task of a slot is stopped for replacement, and checks U1, U2
@@ -146,46 +166,61 @@ impl DisruptionBudgets {
         let Some(policy) = self.policies.get(&task.service).copied() else {
             return Vec::new();
         };
-        let parallelism = policy.parallelism;
-        let is_slot_removed = task
-            .replaces
-            .iter()
-            .chain([&task.id])
-            .any(|id| self.in_removed_slot.contains(id));
-        if is_slot_removed {
+        if self.is_in_removed_slot(task) {
             return Vec::new();
         }
+
         let mut violations = Vec::new();
-        if policy.start_first || policy.drains_start_first && task.message == DRAIN_REASON {
+        let is_drain = task.message == DRAIN_REASON;
+        if policy.start_first || (is_drain && policy.drains_start_first) {
             let text = format!(
                 "{:?} was stopped although it is the last serving task of {:?}: {}",
                 task.id, task.slot, task.message
             );
             violations.push(Violation::new("U2", text));
         }
+
         self.disrupted.insert((task.service, task.slot), now);
         self.prune(is_disruption_over);
+        if let Some(violation) = self.check_budget(task, policy.parallelism) {
+            violations.push(violation);
+        }
+
+        violations
+    }
+
+    /// Returns whether `task`, or the task that it replaces, is in a slot that was removed.
+    fn is_in_removed_slot(&self, task: &Task) -> bool {
+        self.in_removed_slot.contains(&task.id)
+            || task
+                .replaces
+                .is_some_and(|replaced| self.in_removed_slot.contains(&replaced))
+    }
+
+    /// Checks U1 and D2 after the stop of `task`: at most `budget` slots of its service are
+    /// disrupted.
+    fn check_budget(&self, task: &Task, budget: u64) -> Option<Violation> {
         let disrupted_slots: Vec<_> = self
             .disrupted
             .iter()
-            .filter(|((s, _), _)| *s == task.service)
+            .filter(|((service, _), _)| *service == task.service)
             .collect();
         let slots = disrupted_slots.len() as u64;
-        if parallelism > 0 && slots > parallelism {
-            let text = format!(
-                "{slots} slots of one service are stopped for replacement, but the budget is {parallelism}: {}; {disrupted_slots:?}",
-                task.message
-            );
-            violations.push(Violation::new(
-                if task.message == DRAIN_REASON {
-                    "D2"
-                } else {
-                    "U1"
-                },
-                text,
-            ));
+        if slots <= budget {
+            return None;
         }
-        violations
+
+        let invariant = if task.message == DRAIN_REASON {
+            "D2"
+        } else {
+            "U1"
+        };
+        let text = format!(
+            "{slots} slots of one service are stopped for replacement, but the budget is {budget}: \
+             {}; {disrupted_slots:?}",
+            task.message
+        );
+        Some(Violation::new(invariant, text))
     }
 
     /// Records that `task` stops without a replacement, which ends the disruption of its slot.
@@ -201,9 +236,13 @@ impl DisruptionBudgets {
 
     /// Records the removal of `task`'s slot, if the task's message reports one.
     pub fn record_removed_slot(&mut self, task: &Task) {
-        if loses_slot(task) {
-            self.in_removed_slot
-                .extend(task.replaces.into_iter().chain([task.id]));
+        if !loses_slot(task) {
+            return;
+        }
+
+        self.in_removed_slot.insert(task.id);
+        if let Some(replaced) = task.replaces {
+            self.in_removed_slot.insert(replaced);
         }
     }
 

@@ -16,39 +16,42 @@ use peer_model::spec::{NodeAttribute, Protocol, ServiceSpec};
 use peer_model::task::Task;
 use std::collections::BTreeSet;
 
-/// Checks P2 and P5 for a task that runs on node `n`. `container_nodes` lists the node of each
+/// Checks P2 and P5 for a task that runs on `node`. `container_nodes` lists the node of each
 /// running container of the task, including this one.
 pub fn check_single_container(
     task: TaskId,
-    n: usize,
+    node: usize,
     container_nodes: impl IntoIterator<Item = usize>,
 ) -> Option<Violation> {
     let (here, elsewhere): (Vec<usize>, Vec<usize>) = container_nodes
         .into_iter()
-        .partition(|container_node| *container_node == n);
+        .partition(|container_node| *container_node == node);
+
     if here.len() > 1 {
-        return Some(Violation::new(
-            "P5",
-            format!("n{n} runs {} containers of task {task:?}", here.len()),
-        ));
+        let text = format!("n{node} runs {} containers of task {task:?}", here.len());
+        return Some(Violation::new("P5", text));
     }
-    let other = elsewhere.first()?;
-    Some(Violation::new(
-        "P2",
-        format!("task {task:?} runs on n{n} and on n{other}"),
-    ))
+
+    if let Some(other) = elsewhere.first() {
+        let text = format!("task {task:?} runs on n{node} and on n{other}");
+        return Some(Violation::new("P2", text));
+    }
+
+    None
 }
 
-/// Checks P8 after a container of `task` started on node `n` in an at-most-once slot. `others`
-/// lists the task and the node of each running container in that slot.
+/// Checks P8 after a container of `task` started on `node` in an at-most-once slot. `others` lists
+/// the task and the node of each running container in that slot.
 pub fn check_at_most_once(
     task: TaskId,
-    n: usize,
+    node: usize,
     others: impl IntoIterator<Item = (TaskId, usize)>,
 ) -> Option<Violation> {
-    let (other, container_node) = others.into_iter().find(|(other, _)| *other != task)?;
+    let (other, other_node) = others.into_iter().find(|(other, _)| *other != task)?;
+
     let text = format!(
-        "task {task:?} started on n{n} while {other:?} of the same at-most-once slot runs on n{container_node}"
+        "task {task:?} started on n{node} while {other:?} of the same at-most-once slot runs on \
+         n{other_node}"
     );
     Some(Violation::new("P8", text))
 }
@@ -64,17 +67,23 @@ pub fn uses_paused_revision(
     current: Option<RevisionId>,
     spec: impl Fn(RevisionId) -> Option<ServiceSpec>,
 ) -> bool {
-    let differ = |from, to| match (spec(from), spec(to)) {
-        (Some(from), Some(to)) => to.needs_replacement(&from),
-        (from, _) => from.is_some(),
+    let Some(rollout) = rollout else {
+        return false;
     };
-    rollout.is_some_and(|r| {
-        r.state.is_paused()
-            && Some(r.to) == current
-            && task.revision == r.to
-            && r.from
-                .is_some_and(|from| from != r.to && differ(from, r.to))
-    })
+    if !rollout.state.is_paused() || Some(rollout.to) != current || task.revision != rollout.to {
+        return false;
+    }
+
+    // Without another revision to use, the task has no alternative.
+    let Some(previous) = rollout.from.filter(|from| *from != rollout.to) else {
+        return false;
+    };
+
+    match (spec(previous), spec(rollout.to)) {
+        (None, _) => false,
+        (Some(_), None) => true,
+        (Some(previous), Some(paused)) => paused.needs_replacement(&previous),
+    }
 }
 
 /// Returns whether `task` replaces a task of the rollout's target revision with the previous
@@ -88,32 +97,31 @@ pub fn reverts_without_rollback(
     let (Some(replaced), Some(rollout)) = (replaced, rollout) else {
         return false;
     };
-    Some(rollout.to) == current
-        && !rollout.state.is_rollback()
-        && !rollout.state.is_paused()
-        && rollout.from == Some(task.revision)
-        && replaced.revision == rollout.to
-        && rollout.from != Some(rollout.to)
+
+    // The rollout is outdated, or it is expected to use the previous revision.
+    if Some(rollout.to) != current || rollout.state.is_rollback() || rollout.state.is_paused() {
+        return false;
+    }
+
+    let uses_previous_revision = rollout.from == Some(task.revision) && task.revision != rollout.to;
+    uses_previous_revision && replaced.revision == rollout.to
 }
 
 /// Returns the first hostname constraint that the node does not satisfy. Simulated services use no
 /// other constraints.
 pub fn unmet_constraint(spec: &ServiceSpec, hostname: &str) -> Option<String> {
-    let hostname_constraints = spec
-        .task
-        .placement
-        .constraints
-        .iter()
-        .filter(|c| c.attribute == NodeAttribute::Hostname);
-    let mut unmet =
-        hostname_constraints.filter(|c| c.value.eq_ignore_ascii_case(hostname) != c.equal);
-    unmet.next().map(|c| {
-        format!(
-            "node.hostname {} {}",
-            if c.equal { "==" } else { "!=" },
-            c.value
-        )
-    })
+    for constraint in &spec.task.placement.constraints {
+        if constraint.attribute != NodeAttribute::Hostname {
+            continue;
+        }
+
+        let is_equal = constraint.value.eq_ignore_ascii_case(hostname);
+        if is_equal != constraint.equal {
+            let operator = if constraint.equal { "==" } else { "!=" };
+            return Some(format!("node.hostname {operator} {}", constraint.value));
+        }
+    }
+    None
 }
 
 /// The resources and host ports that the tasks of one node reserve.
@@ -130,8 +138,10 @@ impl Reservations {
     pub fn add(&mut self, spec: &ServiceSpec) {
         self.nano_cpus += spec.task.resources.reserve_nano_cpus;
         self.memory += spec.task.resources.reserve_memory;
-        for port in spec.host_ports().filter(|p| p.published != 0) {
-            if !self.ports.insert((port.protocol, port.published)) {
+
+        for port in spec.host_ports().filter(|port| port.published != 0) {
+            let is_new = self.ports.insert((port.protocol, port.published));
+            if !is_new {
                 self.duplicate_port = Some(port.published);
             }
         }
@@ -143,17 +153,22 @@ impl Reservations {
         if let Some(port) = self.duplicate_port {
             return Some(("E2", format!("two tasks bind host port {port}")));
         }
-        let exceeds = |unit: &str, reserved: u64, capacity: u64| {
-            (reserved > capacity && capacity > 0).then(|| {
-                (
-                    "P4",
-                    format!("{reserved} {unit} are reserved, but the capacity is {capacity}"),
-                )
-            })
-        };
-        exceeds("nano CPUs", self.nano_cpus, nano_cpus)
-            .or_else(|| exceeds("bytes", self.memory, memory))
+
+        let text = describe_excess("nano CPUs", self.nano_cpus, nano_cpus)
+            .or_else(|| describe_excess("bytes", self.memory, memory))?;
+        Some(("P4", text))
     }
+}
+
+/// Returns a message if more than a known `capacity` is reserved.
+fn describe_excess(unit: &str, reserved: u64, capacity: u64) -> Option<String> {
+    if capacity == 0 || reserved <= capacity {
+        return None;
+    }
+
+    Some(format!(
+        "{reserved} {unit} are reserved, but the capacity is {capacity}"
+    ))
 }
 
 #[cfg(test)]
