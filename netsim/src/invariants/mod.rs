@@ -25,4 +25,9 @@ impl Violation {
     pub fn new(invariant: &'static str, message: String) -> Self {
         Self { invariant, message }
     }
+
+    /// Prefixes the message with the index of the node on which the violation was found.
+    fn on_node(self, node: usize) -> Self {
+        Self::new(self.invariant, format!("n{node}: {}", self.message))
+    }
 }

@@ -6,7 +6,7 @@ use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
-use peer_model::task::{Task, TaskPhase, TaskStatus};
+use peer_model::task::{Slot, Task, TaskPhase, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A record as one node stores it.
@@ -80,17 +80,16 @@ impl NodeState {
                 value,
                 ..
             } => {
-                let version = version(value.as_deref(), *stamp);
-                self.records.insert(
-                    key.clone(),
-                    StoredRecord {
-                        version,
-                        tombstone: *tombstone,
-                        value: value.clone(),
-                    },
-                );
+                let record = StoredRecord {
+                    version: version(value.as_deref(), *stamp),
+                    tombstone: *tombstone,
+                    value: value.clone(),
+                };
+                self.records.insert(key.clone(), record);
             }
-            TraceEvent::RecordPurged { key } => drop(self.records.remove(key)),
+            TraceEvent::RecordPurged { key } => {
+                self.records.remove(key);
+            }
             TraceEvent::RoutesApplied { tasks } => self.routed.clone_from(tasks),
             TraceEvent::SizeLimitReached => self.is_truncated = true,
             TraceEvent::WriteAccepted { .. }
@@ -99,7 +98,8 @@ impl NodeState {
         }
     }
 
-    fn value(&self, key: &Key) -> Option<&Value> {
+    /// Returns the value of the record with this key.
+    pub(super) fn value(&self, key: &Key) -> Option<&Value> {
         self.records.get(key)?.value.as_deref()
     }
 
@@ -111,94 +111,86 @@ impl NodeState {
 
     /// Returns the task with this id.
     pub fn task(&self, id: TaskId) -> Option<&Task> {
-        self.value(&Key::Task(id)).and_then(|v| {
-            if let Value::Task(task) = v {
-                Some(task)
-            } else {
-                None
-            }
-        })
+        match self.value(&Key::Task(id))? {
+            Value::Task(task) => Some(task),
+            _ => None,
+        }
     }
 
     /// Returns all tasks.
     pub fn tasks(&self) -> impl Iterator<Item = &Task> {
-        self.values().filter_map(|v| {
-            if let Value::Task(task) = v {
-                Some(task)
-            } else {
-                None
-            }
+        self.values().filter_map(|value| match value {
+            Value::Task(task) => Some(task),
+            _ => None,
         })
+    }
+
+    /// Returns the tasks in one slot of a service.
+    pub(super) fn tasks_in_slot(
+        &self,
+        service: ServiceId,
+        slot: Slot,
+    ) -> impl Iterator<Item = &Task> {
+        self.tasks()
+            .filter(move |task| task.service == service && task.slot == slot)
     }
 
     /// Returns the status of a task.
     pub fn status(&self, id: TaskId) -> Option<&TaskStatus> {
-        let status = self.value(&Key::TaskStatus(id))?;
-        if let Value::TaskStatus(status) = status {
-            Some(status)
-        } else {
-            None
+        match self.value(&Key::TaskStatus(id))? {
+            Value::TaskStatus(status) => Some(status),
+            _ => None,
         }
     }
 
     /// Returns whether the task's status is `running`.
     pub fn is_reported_running(&self, id: TaskId) -> bool {
         self.status(id)
-            .is_some_and(|s| s.phase == TaskPhase::Running)
+            .is_some_and(|status| status.phase == TaskPhase::Running)
     }
 
     /// Returns all services.
     pub fn services(&self) -> impl Iterator<Item = &Service> {
-        self.values().filter_map(|v| {
-            if let Value::Service(service) = v {
-                Some(service)
-            } else {
-                None
-            }
+        self.values().filter_map(|value| match value {
+            Value::Service(service) => Some(service),
+            _ => None,
         })
     }
 
     /// Returns the service with this id.
     pub fn service(&self, id: ServiceId) -> Option<&Service> {
-        let service = self.value(&Key::Service(id))?;
-        if let Value::Service(service) = service {
-            Some(service)
-        } else {
-            None
+        match self.value(&Key::Service(id))? {
+            Value::Service(service) => Some(service),
+            _ => None,
         }
     }
 
     /// Returns the rollout of a service.
     pub fn rollout(&self, id: ServiceId) -> Option<&Rollout> {
-        let rollout = self.value(&Key::Rollout(id))?;
-        if let Value::Rollout(rollout) = rollout {
-            Some(rollout)
-        } else {
-            None
+        match self.value(&Key::Rollout(id))? {
+            Value::Rollout(rollout) => Some(rollout),
+            _ => None,
         }
     }
 
     /// Returns the JSON spec of a service revision.
     pub fn spec_json(&self, service: ServiceId, revision: RevisionId) -> Option<&str> {
-        let revision = self.value(&Key::Revision(service, revision))?;
-        if let Value::Revision(revision) = revision {
-            Some(&revision.spec_json)
-        } else {
-            None
+        match self.value(&Key::Revision(service, revision))? {
+            Value::Revision(revision) => Some(&revision.spec_json),
+            _ => None,
         }
     }
 
     /// Returns the first key whose version differs between the two nodes.
     pub fn first_difference(&self, other: &Self) -> Option<Key> {
-        let keys = self.records.keys().chain(other.records.keys());
-        let version = |state: &Self, key: &Key| {
-            state
-                .records
-                .get(key)
-                .map(|stored| (stored.version, stored.tombstone))
-        };
-        keys.into_iter()
-            .find(|key| version(self, key) != version(other, key))
+        let mut keys = self.records.keys().chain(other.records.keys());
+        keys.find(|key| self.version_of(key) != other.version_of(key))
             .cloned()
+    }
+
+    /// Returns the version of a record, and whether it is a tombstone.
+    fn version_of(&self, key: &Key) -> Option<(Version, bool)> {
+        let stored = self.records.get(key)?;
+        Some((stored.version, stored.tombstone))
     }
 }

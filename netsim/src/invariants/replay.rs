@@ -2,7 +2,7 @@
 //! invariants.
 
 use super::node_state::NodeState;
-use super::records::{VersionHistory, check_status_progress, covers};
+use super::records::{self, VersionHistory, check_status_progress, covers};
 use super::rollout::{DisruptionBudgets, is_replaced};
 use super::tasks::uses_paused_revision;
 use super::{Violation, lease::LeaderHistory};
@@ -19,6 +19,13 @@ const MAX_VIOLATIONS: usize = 50;
 /// How often finished disruptions are removed from the budgets.
 const PRUNE_INTERVAL_US: u64 = 1_000_000;
 
+/// The author and the timestamp of a write, which together identify it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WriteId {
+    author: NodeId,
+    hlc: Hlc,
+}
+
 /// The result of replaying the traces of all nodes.
 #[derive(Debug, Default)]
 pub struct Replay {
@@ -28,22 +35,25 @@ pub struct Replay {
     restored: BTreeSet<usize>,
     /// The reconstructed state of each node.
     pub nodes: Vec<NodeState>,
+    /// The versions that each node has stored in its current generation.
     versions: Vec<VersionHistory>,
     leaders: LeaderHistory,
     budgets: DisruptionBudgets,
+    /// When finished disruptions were last removed from `budgets`, in microseconds.
     pruned_at: u64,
+    /// The tasks that any node has stored so far.
     known_tasks: BTreeSet<TaskId>,
     /// The node to which each task was first assigned.
     task_nodes: BTreeMap<TaskId, NodeId>,
     /// Tasks that are being stopped permanently. They no longer serve, even if their status is
     /// still `running`.
     stopping: BTreeSet<TaskId>,
-    /// The keys that each write changed, by author and timestamp.
-    written: BTreeMap<(NodeId, Hlc), BTreeSet<Key>>,
-    /// The author and timestamp of each write that must not be lost.
-    acknowledged: BTreeSet<(NodeId, Hlc)>,
+    /// The keys that each write changed.
+    written: BTreeMap<WriteId, BTreeSet<Key>>,
+    /// The writes that must not be lost.
+    acknowledged: BTreeSet<WriteId>,
     /// The pending writes that their nodes reported as lost.
-    conflicts: BTreeSet<(NodeId, Hlc)>,
+    conflicts: BTreeSet<WriteId>,
     /// The start of each term: wall-clock milliseconds, the leader's node index, and the term.
     pub terms: Vec<(u64, usize, Term)>,
     /// Number of running tasks that were stopped deliberately during fault-free periods.
@@ -75,19 +85,18 @@ impl Replay {
             replay.nodes.push(NodeState::default());
             replay.versions.push(VersionHistory::default());
         }
-        let mut order: Vec<(u64, usize, usize)> = Vec::new();
-        for (n, entries) in traces.iter().enumerate() {
-            order.extend(
-                entries
-                    .iter()
-                    .enumerate()
-                    .map(|(i, entry)| (entry.at, n, i)),
-            );
+
+        let mut merged: Vec<(usize, &TraceEntry)> = Vec::new();
+        for (node, trace) in traces.iter().enumerate() {
+            merged.extend(trace.iter().map(|entry| (node, entry)));
         }
-        order.sort_unstable();
-        for (_, n, i) in order {
-            replay.step(n, &traces[n][i]);
+
+        // The sort is stable, so a node's entries with the same time keep their order.
+        merged.sort_by_key(|(_, entry)| entry.at);
+        for (node, entry) in merged {
+            replay.step(node, entry);
         }
+
         replay
     }
 
@@ -96,10 +105,8 @@ impl Replay {
         self.acknowledged.len()
     }
 
-    fn report(&mut self, entry: &TraceEntry, violation: Option<Violation>) {
-        if let Some(violation) = violation
-            && self.violations.len() < MAX_VIOLATIONS
-        {
+    fn report(&mut self, entry: &TraceEntry, violation: Violation) {
+        if self.violations.len() < MAX_VIOLATIONS {
             self.violations.push((entry.wall.0, violation));
         }
     }
@@ -110,36 +117,32 @@ impl Replay {
             .any(|range| range.contains(&entry.wall.0))
     }
 
-    fn step(&mut self, n: usize, entry: &TraceEntry) {
+    /// Checks one entry of the trace of `node`, and applies it to that node's state.
+    fn step(&mut self, node: usize, entry: &TraceEntry) {
+        // Each event is checked against the state before it.
         for event in &entry.events {
-            self.check_event(n, entry, event);
-            self.nodes[n].apply(entry, event);
+            self.check_event(node, entry, event);
+            self.nodes[node].apply(entry, event);
         }
-        self.check_new_tasks(n, entry);
+        self.check_new_tasks(node, entry);
+
         if entry.at >= self.pruned_at + PRUNE_INTERVAL_US {
             self.pruned_at = entry.at;
-            let mut budgets = std::mem::take(&mut self.budgets);
-            budgets.prune(|service, slot| self.is_disruption_over(service, slot));
-            self.budgets = budgets;
+            self.budgets.prune(|service, slot| {
+                is_disruption_over(&self.nodes, &self.stopping, service, slot)
+            });
         }
     }
 
-    fn check_event(&mut self, n: usize, entry: &TraceEntry, event: &TraceEvent) {
+    fn check_event(&mut self, node: usize, entry: &TraceEntry, event: &TraceEvent) {
         let violation = match event {
-            TraceEvent::Boot { node, promised, .. } => {
-                self.versions[n].clear();
-                let sent = self.nodes[n]
-                    .promised
-                    .filter(|_| self.nodes[n].id == Some(*node) && !self.restored.contains(&n));
-                sent.filter(|sent| promised < sent).map(|sent| {
-                    let (disk, sent) = (promised.round, sent.round);
-                    Violation::new(
-                        "L4",
-                        format!("n{n} promised round {sent}, but its disk has round {disk} after a restart"),
-                    )
-                })
+            TraceEvent::Boot {
+                node: id, promised, ..
+            } => {
+                self.versions[node].clear();
+                self.check_promise_survived(node, *id, *promised)
             }
-            TraceEvent::LeaseHeld { term, .. } => self.check_leader(n, entry, *term),
+            TraceEvent::LeaseHeld { term, .. } => self.check_leader(node, entry, *term),
             TraceEvent::Record {
                 key,
                 stamp,
@@ -147,74 +150,103 @@ impl Replay {
                 tombstone,
                 value,
             } => {
-                self.written
-                    .entry((write.author, write.hlc))
-                    .or_default()
-                    .insert(key.clone());
-                self.check_record(n, key, *stamp, *tombstone, value.as_deref())
+                let write = WriteId {
+                    author: write.author,
+                    hlc: write.hlc,
+                };
+                self.written.entry(write).or_default().insert(key.clone());
+                self.check_record(node, key, *stamp, *tombstone, value.as_deref())
             }
-            TraceEvent::RecordPurged { key } => Some(Violation::new(
-                "S2",
-                format!("n{n}: {key:?} disappeared without leaving a tombstone"),
-            )),
+            TraceEvent::RecordPurged { key } => {
+                let text = format!("{key:?} disappeared without leaving a tombstone");
+                Some(Violation::new("S2", text).on_node(node))
+            }
             TraceEvent::WriteAccepted { index, pending } => {
                 // A pending write is only on the disk of the node that accepted it, so a disk
                 // rollback may lose it.
-                if let Some(id) = self.nodes[n]
-                    .id
-                    .filter(|_| !pending || !self.restored.contains(&n))
-                {
-                    self.acknowledged.insert((id, *index));
+                let may_be_lost = *pending && self.restored.contains(&node);
+                if !may_be_lost && let Some(write) = self.write_of(node, *index) {
+                    self.acknowledged.insert(write);
                 }
                 None
             }
             TraceEvent::WriteConflict { index } => {
-                self.conflicts
-                    .extend(self.nodes[n].id.map(|id| (id, *index)));
-                None
-            }
-            TraceEvent::StopRequested { task } => {
-                for violation in self.check_stop(n, entry, *task) {
-                    self.report(entry, Some(violation));
+                if let Some(write) = self.write_of(node, *index) {
+                    self.conflicts.insert(write);
                 }
                 None
             }
-            TraceEvent::SizeLimitReached => Some(Violation::new(
-                "trace",
-                format!("the trace of n{n} is full: later events were not checked"),
-            )),
+            TraceEvent::StopRequested { task } => {
+                self.check_stop(node, entry, *task);
+                None
+            }
+            TraceEvent::SizeLimitReached => {
+                let text = format!("the trace of n{node} is full: later events were not checked");
+                Some(Violation::new("trace", text))
+            }
             TraceEvent::LeaseLost { .. }
             | TraceEvent::Promised { .. }
             | TraceEvent::RoutesApplied { .. } => None,
         };
-        self.report(entry, violation);
-    }
 
-    fn check_leader(&mut self, n: usize, entry: &TraceEntry, term: Term) -> Option<Violation> {
-        if self.nodes[n].lease.is_none_or(|lease| lease.term != term) {
-            self.terms.push((entry.wall.0, n, term));
+        if let Some(violation) = violation {
+            self.report(entry, violation);
         }
-        let valid_lease = |(o, state): (usize, &NodeState)| {
-            Some((
-                o,
-                state
-                    .lease
-                    .filter(|lease| o != n && lease.until > entry.at)?
-                    .term,
-            ))
-        };
-        let others: Vec<(usize, Term)> = self
-            .nodes
-            .iter()
-            .enumerate()
-            .filter_map(valid_lease)
-            .collect();
-        self.leaders.check_acquired(n, term, others)
     }
 
+    /// Returns the id of the write that `node` made at `hlc`, or `None` before the node's first
+    /// boot.
+    fn write_of(&self, node: usize, hlc: Hlc) -> Option<WriteId> {
+        let author = self.nodes[node].id?;
+        Some(WriteId { author, hlc })
+    }
+
+    /// Checks L4 when `node` boots as `id`: its disk has the highest promise that it has sent.
+    fn check_promise_survived(&self, node: usize, id: NodeId, on_disk: Term) -> Option<Violation> {
+        // A node with a new id or a restored disk cannot have the old promise.
+        let state = &self.nodes[node];
+        if state.id != Some(id) || self.restored.contains(&node) {
+            return None;
+        }
+
+        let sent = state.promised?;
+        if on_disk >= sent {
+            return None;
+        }
+
+        let text = format!(
+            "n{node} promised round {}, but its disk has round {} after a restart",
+            sent.round, on_disk.round
+        );
+        Some(Violation::new("L4", text))
+    }
+
+    /// Checks L1 and L2 when `node` acquires or renews the lease.
+    fn check_leader(&mut self, node: usize, entry: &TraceEntry, term: Term) -> Option<Violation> {
+        let is_renewal = self.nodes[node]
+            .lease
+            .is_some_and(|lease| lease.term == term);
+        if !is_renewal {
+            self.terms.push((entry.wall.0, node, term));
+        }
+
+        let mut other_leaders = Vec::new();
+        for (other, state) in self.nodes.iter().enumerate() {
+            if other != node
+                && let Some(lease) = state.lease
+                && lease.until > entry.at
+            {
+                other_leaders.push((other, lease.term));
+            }
+        }
+
+        self.leaders.check_acquired(node, term, other_leaders)
+    }
+
+    /// Checks S2, S4, P3 and P2 when `node` stores a record. Returns the first violation.
     fn check_record(
         &mut self,
-        n: usize,
+        node: usize,
         key: &Key,
         stamp: Stamp,
         tombstone: bool,
@@ -224,197 +256,237 @@ impl Replay {
             self.budgets
                 .add_revision(revision.service, revision.id, &revision.spec_json);
         }
-        let move_violation = match value {
-            Some(Value::Task(task)) => task.node.and_then(|node| {
-                let first_node = *self.task_nodes.entry(task.id).or_insert(node);
-                let text = format!(
-                    "n{n} has {:?} on {node:?}, which was on {first_node:?}",
-                    task.id
-                );
-                (first_node != node).then(|| Violation::new("P2", text))
-            }),
-            _ => None,
-        };
-        let version_violation =
-            self.versions[n].observe(key, super::records::version(value, stamp), tombstone);
-        let status_violation = match (
-            value,
-            self.nodes[n]
-                .records
-                .get(key)
-                .and_then(|stored| stored.value.as_deref()),
-        ) {
+
+        let version = records::version(value, stamp);
+        let version_violation = self.versions[node].observe(key, version, tombstone);
+
+        let value_violation = match (value, self.nodes[node].value(key)) {
             (Some(Value::TaskStatus(new)), Some(Value::TaskStatus(old))) => {
-                check_status_progress(old, new)
+                check_status_progress(old, new).map(|violation| violation.on_node(node))
             }
+            (Some(Value::Task(task)), _) => self.check_assignment(node, task),
             _ => None,
         };
+
         version_violation
-            .or(status_violation)
-            .map(
-                |Violation {
-                     invariant,
-                     message: text,
-                 }| Violation::new(invariant, format!("n{n}: {text}")),
-            )
-            .or(move_violation)
+            .map(|violation| violation.on_node(node))
+            .or(value_violation)
     }
 
-    /// Checks E1 and the disruption budget when node `n` stops a task's container.
-    fn check_stop(&mut self, n: usize, entry: &TraceEntry, id: TaskId) -> Vec<Violation> {
-        let state = &self.nodes[n];
-        let Some(task) = state.task(id).cloned() else {
-            return Vec::new();
-        };
-        if task.desired.is_live() || !self.stopping.insert(id) || !state.is_reported_running(id) {
-            return Vec::new();
+    /// Checks P2 when `node` stores `task`: a task never moves from its first node.
+    fn check_assignment(&mut self, node: usize, task: &Task) -> Option<Violation> {
+        let assigned = task.node?;
+        let first_assigned = *self.task_nodes.entry(task.id).or_insert(assigned);
+        if assigned == first_assigned {
+            return None;
         }
-        let fault_free = self.is_fault_free(entry);
-        let mut violations = Vec::new();
-        if fault_free {
-            self.planned_stops += 1;
-            let routing_node = self
-                .nodes
-                .iter()
-                .position(|state| state.routed.contains(&id));
-            violations.extend(routing_node.map(|other| {
-                Violation::new(
-                    "E1",
-                    format!(
-                        "n{n} stops {id:?} while n{other} still routes to it: {}",
-                        task.message
-                    ),
-                )
-            }));
-        }
-        let replaced = is_replaced(&task) && state.service(task.service).is_some();
-        if !is_replaced(&task) {
-            self.budgets.mark_not_replaced(&task);
-        }
-        let takes_over = |t: &Task| {
-            let same = t.id != id && t.service == task.service && t.slot == task.slot;
-            same && t.desired.is_live() && state.is_reported_running(t.id)
-        };
-        if !replaced || state.tasks().any(takes_over) || self.is_served(task.service, task.slot) {
-            return violations;
-        }
-        let mut budgets = std::mem::take(&mut self.budgets);
-        let budget_violations = budgets.check_stop(&task, entry.at, |service, slot| {
-            self.is_disruption_over(service, slot)
-        });
-        self.budgets = budgets;
-        if fault_free {
-            violations.extend(budget_violations.into_iter().map(
-                |Violation {
-                     invariant,
-                     message: text,
-                 }| Violation::new(invariant, format!("n{n}: {text}")),
-            ));
-        }
-        violations
+
+        let text = format!(
+            "n{node} has {:?} on {assigned:?}, which was on {first_assigned:?}",
+            task.id
+        );
+        Some(Violation::new("P2", text))
     }
 
-    /// Returns whether a task of this slot is running, according to the task's own node.
-    fn is_served(&self, service: ServiceId, slot: Slot) -> bool {
-        self.nodes.iter().any(|state| {
-            state.tasks().any(|t| {
-                t.service == service
-                    && t.slot == slot
-                    && t.node.is_some()
-                    && t.node == state.id
-                    && state.is_reported_running(t.id)
-                    && !self.stopping.contains(&t.id)
-            })
+    /// Checks E1 and the disruption budget when `node` stops a task's container.
+    fn check_stop(&mut self, node: usize, entry: &TraceEntry, id: TaskId) {
+        let Some(task) = self.nodes[node].task(id).cloned() else {
+            return;
+        };
+
+        // Only the first permanent stop of a running task is a planned stop.
+        if task.desired.is_live() {
+            return;
+        }
+        let is_first_stop = self.stopping.insert(id);
+        if !is_first_stop || !self.nodes[node].is_reported_running(id) {
+            return;
+        }
+
+        // The budgets must also record the stops during a fault, but a fault excuses violations.
+        let budget_violations = self.check_budget(node, entry, &task);
+        if !self.is_fault_free(entry) {
+            return;
+        }
+
+        self.planned_stops += 1;
+        if let Some(violation) = self.check_deregistered(node, &task) {
+            self.report(entry, violation);
+        }
+        for violation in budget_violations {
+            self.report(entry, violation.on_node(node));
+        }
+    }
+
+    /// Checks E1 when `node` stops `task`: no node routes traffic to the task any more.
+    fn check_deregistered(&self, node: usize, task: &Task) -> Option<Violation> {
+        let other = self
+            .nodes
+            .iter()
+            .position(|state| state.routed.contains(&task.id))?;
+
+        let text = format!(
+            "n{node} stops {:?} while n{other} still routes to it: {}",
+            task.id, task.message
+        );
+        Some(Violation::new("E1", text))
+    }
+
+    /// Records the planned stop of `task` on `node` in the budgets, and checks U1, U2 and D2.
+    fn check_budget(&mut self, node: usize, entry: &TraceEntry, task: &Task) -> Vec<Violation> {
+        if !is_replaced(task) {
+            self.budgets.mark_not_replaced(task);
+            return Vec::new();
+        }
+
+        let state = &self.nodes[node];
+        if state.service(task.service).is_none() {
+            return Vec::new();
+        }
+
+        // The stop disrupts nothing if another task serves the slot.
+        if has_running_successor(state, task)
+            || is_served(&self.nodes, &self.stopping, task.service, task.slot)
+        {
+            return Vec::new();
+        }
+
+        self.budgets.check_stop(task, entry.at, |service, slot| {
+            is_disruption_over(&self.nodes, &self.stopping, service, slot)
         })
     }
 
-    /// Returns whether a slot no longer counts against the disruption budget: it is served again,
-    /// is no longer desired, or its replacement has failed or has no node.
-    fn is_disruption_over(&self, service: ServiceId, slot: Slot) -> bool {
-        self.is_served(service, slot)
-            || self.nodes.iter().any(|state| {
-                let is_in_slot =
-                    |t: &&Task| t.service == service && t.slot == slot && t.desired.is_live();
-                let failed = |t: &Task| {
-                    t.node.is_none()
-                        || state
-                            .status(t.id)
-                            .is_some_and(|s| s.ever_failed() || s.has_ended())
-                };
-                let mut live = state.tasks().filter(is_in_slot).peekable();
-                live.peek().is_none() || live.any(failed)
-            })
-    }
-
-    /// Checks the tasks that node `n` has just created against that node's own state (U3).
-    fn check_new_tasks(&mut self, n: usize, entry: &TraceEntry) {
-        let state = &self.nodes[n];
-        let mut written_tasks = Vec::new();
-        let mut violations = Vec::new();
-        for event in &entry.events {
-            let TraceEvent::Record {
-                stamp,
-                value: Some(value),
-                ..
-            } = event
-            else {
-                continue;
-            };
-            let Value::Task(task) = value.as_ref() else {
-                continue;
-            };
-            written_tasks.push(task.id);
+    /// Checks the tasks that `node` has just created against that node's own state (U3).
+    fn check_new_tasks(&mut self, node: usize, entry: &TraceEntry) {
+        for (stamp, task) in written_tasks(entry) {
+            let state = &self.nodes[node];
             let is_own_assignment =
                 Some(stamp.author) == state.id && task.node.is_some() && task.desired.is_live();
             if !is_own_assignment || self.known_tasks.contains(&task.id) {
                 continue;
             }
-            let (rollout, service) = (state.rollout(task.service), state.service(task.service));
+
+            let rollout = state.rollout(task.service);
+            let current = state.service(task.service).map(|service| service.current);
             let spec = |revision| spec::parse(state.spec_json(task.service, revision)?).ok();
-            if uses_paused_revision(task, rollout, service.map(|s| s.current), spec) {
+            if uses_paused_revision(task, rollout, current, spec) {
                 let text = format!(
-                    "n{n} created {:?} from a revision whose rollout is paused",
+                    "n{node} created {:?} from a revision whose rollout is paused",
                     task.id
                 );
-                violations.push(Violation::new("U3", text));
+                self.report(entry, Violation::new("U3", text));
             }
         }
-        self.known_tasks.extend(written_tasks);
-        for violation in violations {
-            self.report(entry, Some(violation));
-        }
+
+        self.known_tasks
+            .extend(written_tasks(entry).map(|(_, task)| task.id));
     }
 
     /// Checks the final state: all nodes have the same records (S1), including every acknowledged
     /// write (S3).
     pub fn check_final_state(&self) -> Vec<Violation> {
         let mut violations = Vec::new();
-        for (n, state) in self.nodes.iter().enumerate() {
-            if let Some(key) = self
-                .nodes
-                .first()
-                .and_then(|first| first.first_difference(state))
-            {
-                violations.push(Violation::new(
-                    "S1",
-                    format!("n0 and n{n} differ in {key:?}"),
-                ));
+        for (node, state) in self.nodes.iter().enumerate() {
+            if let Some(key) = self.nodes[0].first_difference(state) {
+                let text = format!("n0 and n{node} differ in {key:?}");
+                violations.push(Violation::new("S1", text));
             }
-            for (author, index) in self.acknowledged.difference(&self.conflicts) {
-                for key in self.written.get(&(*author, *index)).into_iter().flatten() {
-                    let stored = state.records.get(key).map(|stored| stored.version);
-                    if !covers(stored, *index) {
-                        let text = format!(
-                            "n{n} has {stored:?} of {key:?}, but {index:?} was acknowledged"
-                        );
-                        violations.push(Violation::new("S3", text));
-                    }
-                }
-            }
+            violations.extend(self.check_acknowledged_writes(node));
         }
+
         violations.truncate(MAX_VIOLATIONS);
         violations
     }
+
+    /// Checks S3 on one node. A pending write that was reported as lost may be missing.
+    fn check_acknowledged_writes(&self, node: usize) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        for write in self.acknowledged.difference(&self.conflicts) {
+            for key in self.written.get(write).into_iter().flatten() {
+                let stored = self.nodes[node]
+                    .records
+                    .get(key)
+                    .map(|stored| stored.version);
+                if !covers(stored, write.hlc) {
+                    let text = format!(
+                        "n{node} has {stored:?} of {key:?}, but {:?} was acknowledged",
+                        write.hlc
+                    );
+                    violations.push(Violation::new("S3", text));
+                }
+            }
+        }
+        violations
+    }
+}
+
+/// Returns the tasks that a node stores in `entry`, each with the stamp of its record.
+fn written_tasks(entry: &TraceEntry) -> impl Iterator<Item = (Stamp, &Task)> {
+    entry.events.iter().filter_map(|event| match event {
+        TraceEvent::Record { stamp, value, .. } => match value.as_deref()? {
+            Value::Task(task) => Some((*stamp, task)),
+            _ => None,
+        },
+        _ => None,
+    })
+}
+
+/// Returns whether another task in the slot of `task` is desired and running, according to `state`.
+fn has_running_successor(state: &NodeState, task: &Task) -> bool {
+    state
+        .tasks_in_slot(task.service, task.slot)
+        .filter(|other| other.id != task.id)
+        .any(|other| other.desired.is_live() && state.is_reported_running(other.id))
+}
+
+/// Returns whether a task of this slot is running, according to the task's own node. The tasks in
+/// `stopping` do not count.
+fn is_served(
+    nodes: &[NodeState],
+    stopping: &BTreeSet<TaskId>,
+    service: ServiceId,
+    slot: Slot,
+) -> bool {
+    for state in nodes {
+        for task in state.tasks_in_slot(service, slot) {
+            let is_own_task = task.node.is_some() && task.node == state.id;
+            if is_own_task && state.is_reported_running(task.id) && !stopping.contains(&task.id) {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Returns whether a slot no longer counts against the disruption budget: it is served again, or
+/// some node has a state in which the slot will not be served.
+fn is_disruption_over(
+    nodes: &[NodeState],
+    stopping: &BTreeSet<TaskId>,
+    service: ServiceId,
+    slot: Slot,
+) -> bool {
+    is_served(nodes, stopping, service, slot)
+        || nodes
+            .iter()
+            .any(|state| expects_no_replacement(state, service, slot))
+}
+
+/// Returns whether the slot is no longer desired, or its replacement has failed or has no node.
+fn expects_no_replacement(state: &NodeState, service: ServiceId, slot: Slot) -> bool {
+    let desired: Vec<&Task> = state
+        .tasks_in_slot(service, slot)
+        .filter(|task| task.desired.is_live())
+        .collect();
+    if desired.is_empty() {
+        return true;
+    }
+
+    desired.iter().any(|task| {
+        let status = state.status(task.id);
+        let has_failed = status.is_some_and(|status| status.ever_failed() || status.has_ended());
+        task.node.is_none() || has_failed
+    })
 }
 
 #[cfg(test)]
