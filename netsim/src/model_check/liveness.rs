@@ -16,62 +16,92 @@ const MAX_GRANT_DURATIONS: u32 = 5;
 
 /// Returns true if a fault-free run from the state `from` elects a leader within the time limit.
 pub fn elects_leader(model: &LeaseModel, from: &State) -> bool {
-    let mut nodes: Vec<NodeState> = from
-        .nodes
-        .iter()
-        .map(|node_state| NodeState::clone(node_state))
-        .collect();
-    let members: BTreeMap<NodeId, Liveness> = (0..nodes.len())
-        .map(|n| (node_id(n), Liveness::Alive))
-        .collect();
-    let mut messages = VecDeque::new();
-    for node in 0..nodes.len() {
-        let now = nodes[node].now;
-        nodes[node].lease.set_members(&members, now);
-        collect_messages(&mut nodes, node, &mut messages);
-    }
-    let steps = model
-        .scenario
-        .timing
-        .grant_duration
-        .as_micros()
-        .div_ceil(STEP.as_micros());
-    for _ in 0..u32::try_from(steps)
-        .unwrap_or(u32::MAX)
-        .saturating_mul(MAX_GRANT_DURATIONS)
-    {
-        for node in 0..nodes.len() {
-            let now = nodes[node].now;
-            if nodes[node].lease.deadline().is_some_and(|at| at <= now) {
-                nodes[node].lease.handle_deadline(now);
-                collect_messages(&mut nodes, node, &mut messages);
-            }
-            while let Some(Envelope {
-                from, to, message, ..
-            }) = messages.pop_front()
-            {
-                let now = nodes[to].now;
-                nodes[to].lease.handle(node_id(from), message, now);
-                collect_messages(&mut nodes, to, &mut messages);
-            }
-        }
-        if nodes
-            .iter()
-            .any(|node_state| node_state.lease.held_term(node_state.now).is_some())
-        {
+    let mut cluster = FaultFreeCluster::new(from);
+
+    let grant_duration = model.scenario.timing.grant_duration;
+    let steps_per_grant = grant_duration.as_micros().div_ceil(STEP.as_micros());
+    for _ in 0..steps_per_grant * u128::from(MAX_GRANT_DURATIONS) {
+        cluster.handle_deadlines();
+        if cluster.has_leader() {
             return true;
         }
-        for node_state in &mut nodes {
-            node_state.now = node_state.now + STEP;
-        }
+        cluster.advance_clocks();
     }
     false
 }
 
-fn collect_messages(nodes: &mut [NodeState], node: usize, messages: &mut VecDeque<Envelope>) {
-    while let Some(output) = nodes[node].lease.poll_output() {
-        if let Output::Send { to, message } = output {
-            messages.push_back(Envelope::new(node, index(to), message));
+/// The nodes of a state, connected by a network that delivers every new message at once.
+struct FaultFreeCluster {
+    nodes: Vec<NodeState>,
+    in_flight: VecDeque<Envelope>,
+}
+
+impl FaultFreeCluster {
+    /// Copies the nodes of `state`, and lets each of them see all members as alive.
+    fn new(state: &State) -> Self {
+        let mut cluster = Self {
+            nodes: state
+                .nodes
+                .iter()
+                .map(|node| NodeState::clone(node))
+                .collect(),
+            in_flight: VecDeque::new(),
+        };
+
+        let members: BTreeMap<NodeId, Liveness> = (0..state.nodes.len())
+            .map(|node| (node_id(node), Liveness::Alive))
+            .collect();
+        for node in 0..state.nodes.len() {
+            let node_state = &mut cluster.nodes[node];
+            node_state.lease.set_members(&members, node_state.now);
+            cluster.collect_messages(node);
+        }
+
+        cluster
+    }
+
+    /// Lets each node in turn handle its deadline if that is due. All messages are delivered before
+    /// the next node's turn.
+    fn handle_deadlines(&mut self) {
+        for node in 0..self.nodes.len() {
+            let node_state = &mut self.nodes[node];
+            if node_state.is_deadline_due() {
+                node_state.lease.handle_deadline(node_state.now);
+                self.collect_messages(node);
+            }
+            self.deliver_messages();
+        }
+    }
+
+    fn deliver_messages(&mut self) {
+        while let Some(envelope) = self.in_flight.pop_front() {
+            let receiver = &mut self.nodes[envelope.to];
+            receiver
+                .lease
+                .handle(node_id(envelope.from), envelope.message, receiver.now);
+            self.collect_messages(envelope.to);
+        }
+    }
+
+    /// Moves the messages that `node` has sent into the network, and drops its other outputs.
+    fn collect_messages(&mut self, node: usize) {
+        while let Some(output) = self.nodes[node].lease.poll_output() {
+            if let Output::Send { to, message } = output {
+                self.in_flight
+                    .push_back(Envelope::new(node, index(to), message));
+            }
+        }
+    }
+
+    fn has_leader(&self) -> bool {
+        self.nodes
+            .iter()
+            .any(|node| node.lease.held_term(node.now).is_some())
+    }
+
+    fn advance_clocks(&mut self) {
+        for node in &mut self.nodes {
+            node.now = node.now + STEP;
         }
     }
 }

@@ -12,6 +12,7 @@ use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::record::Term;
 use peer_model::time::MonoTime;
+use peer_model::voter_set::VoterSet;
 use peer_model::wire::message::LeaseMessage;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,6 +30,7 @@ pub struct NodeState {
     pub disk: DurableState,
     /// The term, if this node currently holds the lease.
     pub held_term: Option<Term>,
+    /// The fingerprint at the current time.
     hash: u64,
     /// The hash after one and after two clock steps without any event.
     future_hashes: [u64; 2],
@@ -46,19 +48,13 @@ impl NodeState {
         generation: u8,
         now: MonoTime,
     ) -> Self {
-        let id = node_id(node);
-        let views = &scenario.views[node];
-        let mut members: BTreeMap<NodeId, Liveness> = views
-            .iter()
-            .enumerate()
-            .map(|(other, state)| (node_id(other), *state))
-            .collect();
+        let is_first_start = generation == 0;
         let seed = u64::from(generation);
         let mut lease = Lease::new(
-            id,
+            node_id(node),
             scenario.timing,
             disk.clone(),
-            generation == 0,
+            is_first_start,
             seed,
             now,
         )
@@ -66,13 +62,23 @@ impl NodeState {
         if !scenario.allow_reconfig {
             lease.forbid_changes();
         }
+
+        let mut members: BTreeMap<NodeId, Liveness> = scenario.views[node]
+            .iter()
+            .enumerate()
+            .map(|(other, liveness)| (node_id(other), *liveness))
+            .collect();
         lease.set_members(&members, now);
+
+        // The lease treats a member that disappears from the list as removed.
         if scenario.down_nodes_are_removed {
             members.retain(|_, liveness| *liveness != Liveness::Down);
             lease.set_members(&members, now);
         }
+
         // This call comes last, so that the first election is scheduled with the membership view.
         let lease = lease.without_optional_delays(now);
+
         let mut node_state = Self {
             lease,
             now,
@@ -95,10 +101,12 @@ impl NodeState {
         ];
     }
 
+    /// Returns a hash of everything that affects the node's behaviour from `now` on.
     fn fingerprint(&self, now: MonoTime) -> u64 {
         let mut hasher = Digest::default();
         self.lease.fingerprint(now, STEP, &mut hasher);
         self.lease.held_term(now).hash(&mut hasher);
+
         let DurableState {
             promised,
             voter_set,
@@ -108,6 +116,11 @@ impl NodeState {
         } = &self.disk;
         (promised, voter_set.id, round_used, promise_floor, restored).hash(&mut hasher);
         hasher.finish()
+    }
+
+    /// Returns true if the lease has a deadline that has passed on this node's clock.
+    pub fn is_deadline_due(&self) -> bool {
+        self.lease.deadline().is_some_and(|at| at <= self.now)
     }
 
     /// Returns true if advancing the clock by one step and by two steps gives different states.
@@ -121,6 +134,7 @@ impl NodeState {
         if self.future_hashes[usize::from(fast)] == self.hash {
             return None;
         }
+
         let mut advanced = self.clone();
         advanced.now = advanced.now + if fast { STEP * 2 } else { STEP };
         advanced.refresh_cache();
@@ -150,6 +164,7 @@ impl Envelope {
     pub fn new(from: usize, to: usize, message: LeaseMessage) -> Self {
         let mut hasher = Digest::default();
         (from, to, &message).hash(&mut hasher);
+
         let hash = hasher.finish();
         Self {
             from,
@@ -162,82 +177,61 @@ impl Envelope {
 
 impl fmt::Display for Envelope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            from, to, message, ..
-        } = self;
-        write!(f, "n{from} to n{to}: {}", MessageDisplay(message))
+        let message = format_message(&self.message);
+        write!(f, "n{} to n{}: {message}", self.from, self.to)
     }
 }
 
-struct MessageDisplay<'a>(&'a LeaseMessage);
-
-impl fmt::Display for MessageDisplay<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            LeaseMessage::Prepare { ballot, voter_set } => {
-                write!(
-                    f,
-                    "prepare {} under {}",
-                    format_term(*ballot),
-                    format_voter_set(voter_set)
-                )
-            }
-            LeaseMessage::Promise { ballot } => write!(f, "promise {}", format_term(*ballot)),
-            LeaseMessage::StaleVoterSet { voter_set } => {
-                write!(
-                    f,
-                    "rejected: newer voter set {}",
-                    format_voter_set(voter_set)
-                )
-            }
-            LeaseMessage::Rejected {
-                promised,
-                holder,
-                remaining_ms,
-            } => {
-                let grant = holder
-                    .map(|leader| format!(", granted to n{} for {remaining_ms} ms", index(leader)));
-                write!(
-                    f,
-                    "rejected: promised {}{}",
-                    format_term(*promised),
-                    grant.unwrap_or_default()
-                )
-            }
-            LeaseMessage::Propose {
-                ballot,
-                seq,
-                voter_set,
-            } => {
-                write!(
-                    f,
-                    "propose {} #{seq} under {}",
-                    format_term(*ballot),
-                    format_voter_set(voter_set)
-                )
-            }
-            LeaseMessage::Accepted { ballot, seq } => {
-                write!(f, "accepted {} #{seq}", format_term(*ballot))
-            }
-            LeaseMessage::Renew { round, seq, .. } => write!(f, "renew round {round} #{seq}"),
-            LeaseMessage::Renewed { round, seq } => write!(f, "renewed round {round} #{seq}"),
-            LeaseMessage::Release { ballot } => write!(f, "release {}", format_term(*ballot)),
-            LeaseMessage::RecoveryRequest { .. } => write!(f, "recovery request"),
-            LeaseMessage::RecoveryResponse {
-                promised,
-                voter_set,
-                state,
-                ..
-            } => {
-                let suffix = format!(", {state:?}");
-                write!(
-                    f,
-                    "promised {} under {}{suffix}",
-                    format_term(*promised),
-                    format_voter_set(voter_set)
-                )
-            }
+fn format_message(message: &LeaseMessage) -> String {
+    match message {
+        LeaseMessage::Prepare { ballot, voter_set } => {
+            format!(
+                "prepare {} under {}",
+                format_term(*ballot),
+                format_voter_set(voter_set)
+            )
         }
+        LeaseMessage::Promise { ballot } => format!("promise {}", format_term(*ballot)),
+        LeaseMessage::StaleVoterSet { voter_set } => {
+            format!("rejected: newer voter set {}", format_voter_set(voter_set))
+        }
+        LeaseMessage::Rejected {
+            promised,
+            holder,
+            remaining_ms,
+        } => {
+            let grant = match holder {
+                Some(leader) => format!(", granted to n{} for {remaining_ms} ms", index(*leader)),
+                None => String::new(),
+            };
+            format!("rejected: promised {}{grant}", format_term(*promised))
+        }
+        LeaseMessage::Propose {
+            ballot,
+            seq,
+            voter_set,
+        } => format!(
+            "propose {} #{seq} under {}",
+            format_term(*ballot),
+            format_voter_set(voter_set)
+        ),
+        LeaseMessage::Accepted { ballot, seq } => {
+            format!("accepted {} #{seq}", format_term(*ballot))
+        }
+        LeaseMessage::Renew { round, seq, .. } => format!("renew round {round} #{seq}"),
+        LeaseMessage::Renewed { round, seq } => format!("renewed round {round} #{seq}"),
+        LeaseMessage::Release { ballot } => format!("release {}", format_term(*ballot)),
+        LeaseMessage::RecoveryRequest { .. } => "recovery request".to_owned(),
+        LeaseMessage::RecoveryResponse {
+            promised,
+            voter_set,
+            state,
+            ..
+        } => format!(
+            "promised {} under {}, {state:?}",
+            format_term(*promised),
+            format_voter_set(voter_set)
+        ),
     }
 }
 
@@ -250,12 +244,13 @@ pub fn format_term(ballot: Term) -> String {
     }
 }
 
-fn format_voter_set(voter_set: &peer_model::voter_set::VoterSet) -> String {
+fn format_voter_set(voter_set: &VoterSet) -> String {
     let voters: Vec<String> = voter_set
         .voters
         .iter()
-        .map(|v| format!("n{}", index(*v)))
+        .map(|voter| format!("n{}", index(*voter)))
         .collect();
+
     format!(
         "({} v{}: {})",
         format_term(voter_set.id.term),
@@ -306,8 +301,16 @@ impl State {
     /// Returns the initial state of `scenario`.
     pub fn initial(scenario: &Scenario) -> Self {
         let disk = DurableState::new(scenario.initial_voters.clone());
-        let nodes = (0..scenario.nodes)
-            .map(|n| Arc::new(NodeState::start(scenario, n, disk.clone(), 0, START_TIME)));
+        let nodes = (0..scenario.nodes).map(|node| {
+            Arc::new(NodeState::start(
+                scenario,
+                node,
+                disk.clone(),
+                0,
+                START_TIME,
+            ))
+        });
+
         Self {
             nodes: nodes.collect(),
             messages: Vec::new(),
@@ -320,13 +323,16 @@ impl State {
 
     /// Adds a message to the network. Returns false if an identical message is already there.
     pub fn add_message(&mut self, envelope: Envelope) -> bool {
-        let position = self
+        match self
             .messages
-            .binary_search_by_key(&envelope.hash, |sent| sent.hash);
-        if let Err(position) = position {
-            self.messages.insert(position, Arc::new(envelope));
+            .binary_search_by_key(&envelope.hash, |sent| sent.hash)
+        {
+            Ok(_) => false,
+            Err(position) => {
+                self.messages.insert(position, Arc::new(envelope));
+                true
+            }
         }
-        position.is_err()
     }
 
     /// Returns true if delivering `envelope` can have no effect in this or any later state.
@@ -339,8 +345,8 @@ impl State {
     /// - A recovering node uses only responses with its own nonce, and each generation has a
     ///   different nonce.
     pub fn is_obsolete(&self, envelope: &Envelope, deliver_rejections: bool) -> bool {
-        let node_state = &self.nodes[envelope.to];
-        let (lease, disk) = (&node_state.lease, &node_state.disk);
+        let NodeState { lease, disk, .. } = &*self.nodes[envelope.to];
+
         match &envelope.message {
             LeaseMessage::Promise { ballot } => {
                 let awaited = lease.ballot() == Some(*ballot) && lease.proposing_ballot().is_none();
@@ -369,40 +375,38 @@ impl State {
     pub fn drop_obsolete_messages(&mut self, node: usize, deliver_rejections: bool) {
         let mut messages = std::mem::take(&mut self.messages);
         messages.retain(|envelope| {
-            (envelope.to != node && envelope.from != node)
-                || !self.is_obsolete(envelope, deliver_rejections)
+            let involves_node = envelope.to == node || envelope.from == node;
+            let is_dropped = involves_node && self.is_obsolete(envelope, deliver_rejections);
+            !is_dropped
         });
         self.messages = messages;
     }
 
-    fn hash_into(&self, hasher: &mut impl Hasher) {
+    fn digest(&self) -> u64 {
+        let mut hasher = Digest::default();
+        self.hash(&mut hasher);
+        hasher.finish()
+    }
+}
+
+impl Hash for State {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         for node in &self.nodes {
             node.hash.hash(hasher);
         }
         for envelope in &self.messages {
             envelope.hash.hash(hasher);
         }
-        (
-            self.usage,
-            &self.leaders,
-            &self.voter_sets,
-            self.violation.is_some(),
-        )
-            .hash(hasher);
-    }
-}
 
-impl Hash for State {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.hash_into(hasher);
+        self.usage.hash(hasher);
+        self.leaders.hash(hasher);
+        self.voter_sets.hash(hasher);
+        self.violation.is_some().hash(hasher);
     }
 }
 
 impl PartialEq for State {
     fn eq(&self, other: &Self) -> bool {
-        let [mut a, mut b] = [Digest::default(), Digest::default()];
-        self.hash_into(&mut a);
-        other.hash_into(&mut b);
-        a.finish() == b.finish()
+        self.digest() == other.digest()
     }
 }
