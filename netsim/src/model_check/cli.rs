@@ -1,7 +1,7 @@
 //! The `netsim model` command.
 
 use super::random_walk::run_walks;
-use super::scenarios::{elections_with_restart, exhaustive, large, replacement};
+use super::scenarios::{exhaustive, large, named};
 use super::{Scenario, SearchLimits, search};
 use anyhow::{Result, ensure};
 use std::time::Duration;
@@ -61,6 +61,19 @@ impl Cli {
         bounds.restarts = self.restarts.unwrap_or(bounds.restarts);
         scenario
     }
+
+    /// Returns true if `--voters` selects the scenarios that cannot be searched exhaustively.
+    fn runs_large_group(&self) -> bool {
+        self.scenario.is_none() && self.voters == 5
+    }
+
+    fn scenarios(&self) -> Vec<Scenario> {
+        match &self.scenario {
+            Some(name) => named(name),
+            None if self.runs_large_group() => large(),
+            None => exhaustive(),
+        }
+    }
 }
 
 /// Runs the selected scenarios and prints their reports. Returns true if no invariant was violated.
@@ -68,48 +81,37 @@ impl Cli {
 /// Fails if `--voters` is invalid or the scenario does not exist.
 pub fn run(cli: &Cli) -> Result<bool> {
     ensure!(matches!(cli.voters, 3 | 5), "--voters must be 3 or 5");
-    let (scenarios, secs, walks) = match (&cli.scenario, cli.voters) {
-        (Some(_), _) => (
-            exhaustive()
-                .into_iter()
-                .chain([elections_with_restart(), replacement()])
-                .chain(large())
-                .collect(),
-            cli.secs,
-            cli.walks,
-        ),
-        (None, 3) => (exhaustive(), cli.secs, cli.walks),
-        (None, _) => (large(), cli.secs.or(Some(60)), cli.walks.or(Some(u64::MAX))),
+    let scenarios = cli.scenarios();
+    ensure!(!scenarios.is_empty(), "no such scenario");
+
+    // By default, the large scenarios are searched and then walked until the time limit.
+    let mut secs = cli.secs;
+    let mut walks = cli.walks;
+    if cli.runs_large_group() {
+        secs.get_or_insert(60);
+        walks.get_or_insert(u64::MAX);
+    }
+    let limits = SearchLimits {
+        depth: cli.depth,
+        time_limit: secs.map(Duration::from_secs),
+        threads: cli.jobs,
     };
-    let selected: Vec<Scenario> = scenarios
-        .into_iter()
-        .filter(|s| cli.scenario.as_ref().is_none_or(|name| name == s.name))
-        .collect();
-    ensure!(!selected.is_empty(), "no such scenario");
-    let time_limit = secs.map(Duration::from_secs);
+
     let mut passed = true;
-    for scenario in selected {
+    for scenario in scenarios {
         let scenario = cli.override_bounds(scenario);
         println!(
             "{}: {}; {:?}",
             scenario.name, scenario.description, scenario.bounds
         );
-        let report = search(
-            scenario.clone(),
-            SearchLimits {
-                depth: cli.depth,
-                time_limit,
-                threads: cli.jobs,
-            },
-        );
+
+        let report = search(scenario.clone(), limits);
         println!("{report}");
         passed &= report.violation.is_none();
+
         if let Some(walks) = walks {
-            let walk_report = run_walks(
-                scenario,
-                cli.seed..cli.seed.saturating_add(walks),
-                time_limit,
-            );
+            let seeds = cli.seed..cli.seed.saturating_add(walks);
+            let walk_report = run_walks(scenario, seeds, limits.time_limit);
             println!("{walk_report}");
             passed &= walk_report.violation.is_none();
         }

@@ -33,18 +33,18 @@ pub fn needs_model_checker(bug: Bug) -> bool {
 ///
 /// Tries the reduced bounds first, then the full bounds, then random walks.
 pub fn find_violation(scenario: &str) -> Option<(&'static str, usize)> {
-    let search_result = quick()
+    let searchable = quick()
         .into_iter()
         .chain(exhaustive())
-        .chain([elections_with_restart(), replacement()])
-        .filter(|s| s.name == scenario)
-        .find_map(|s| {
-            let (invariant, trace) = search(s, SearchLimits::default()).violation?;
-            Some((invariant, trace.len()))
-        });
-    search_result.or_else(|| {
-        let scenario = large().into_iter().find(|s| s.name == scenario)?;
-        let (_, invariant, trace) = run_walks(scenario, 0..5_000, None).violation?;
-        Some((invariant, trace.len()))
-    })
+        .chain([elections_with_restart(), replacement()]);
+    for candidate in searchable.filter(|candidate| candidate.name == scenario) {
+        let report = search(candidate, SearchLimits::default());
+        if let Some((invariant, trace)) = report.violation {
+            return Some((invariant, trace.len()));
+        }
+    }
+
+    let large = large().into_iter().find(|large| large.name == scenario)?;
+    let (_seed, invariant, trace) = run_walks(large, 0..5_000, None).violation?;
+    Some((invariant, trace.len()))
 }

@@ -110,11 +110,15 @@ impl LeaseModel {
         }
     }
 
+    /// Returns true, and records it, if the time limit ends the search.
     fn is_timed_out(&self) -> bool {
-        let expired = !self.finished.load(Ordering::Relaxed)
-            && self
-                .deadline
-                .is_some_and(|deadline| Instant::now() >= deadline);
+        if self.finished.load(Ordering::Relaxed) {
+            return false;
+        }
+
+        let expired = self
+            .deadline
+            .is_some_and(|deadline| Instant::now() >= deadline);
         if expired {
             self.timed_out.store(true, Ordering::Relaxed);
         }
@@ -165,6 +169,7 @@ impl fmt::Display for Report {
             exhaustive,
             ..
         } = self;
+
         let coverage = if *exhaustive {
             "exhaustive"
         } else {
@@ -175,15 +180,18 @@ impl fmt::Display for Report {
             f,
             "{scenario}: {states} states, {steps} steps, depth {depth}, {secs:.1} s, {coverage}"
         )?;
+
         for name in &self.unreached {
             write!(f, "\n  NEVER {name}")?;
         }
+
         if let Some((invariant, trace)) = &self.violation {
             write!(f, "\n  VIOLATION of {invariant:?}, {} steps:", trace.len())?;
             for line in trace {
                 write!(f, "\n    {line}")?;
             }
         }
+
         Ok(())
     }
 }
@@ -193,6 +201,7 @@ pub fn search(scenario: Scenario, limits: SearchLimits) -> Report {
     let name = scenario.name;
     let started_at = Instant::now();
     let model = LeaseModel::new(scenario, limits.time_limit);
+
     let mut builder = model
         .checker()
         .threads(limits.threads.max(1))
@@ -201,29 +210,36 @@ pub fn search(scenario: Scenario, limits: SearchLimits) -> Report {
         builder = builder.target_max_depth(depth);
     }
     let checker = builder.spawn_bfs().join();
-    checker.model().finished.store(true, Ordering::Relaxed);
-    let timed_out = checker.model().timed_out.load(Ordering::Relaxed);
+
+    let model = checker.model();
+    model.finished.store(true, Ordering::Relaxed);
+    let timed_out = model.timed_out.load(Ordering::Relaxed);
+
     let mut discoveries = checker.discoveries();
     let mut unreached = Vec::new();
     let mut violation = None;
-    for property in checker.model().properties() {
-        let discovery = discoveries.remove(property.name);
-        if !property.expectation.discovery_is_failure() {
-            unreached.extend(discovery.is_none().then_some(property.name));
-        } else if let Some(path) = discovery {
-            violation.get_or_insert((property.name, transitions::format_trace(path.into_vec())));
+    for property in model.properties() {
+        let is_invariant = property.expectation.discovery_is_failure();
+        match discoveries.remove(property.name) {
+            Some(path) if is_invariant && violation.is_none() => {
+                violation = Some((property.name, transitions::format_trace(path.into_vec())));
+            }
+            None if !is_invariant => unreached.push(property.name),
+            _ => {}
         }
     }
+
     let depth = checker.max_depth();
+    let reached_depth_limit = limits.depth.is_some_and(|limit| depth >= limit);
+    let ended_early = timed_out || reached_depth_limit || violation.is_some();
+
     Report {
         scenario: name,
         states: checker.unique_state_count(),
         steps: checker.state_count(),
         depth,
         elapsed: started_at.elapsed(),
-        exhaustive: !timed_out
-            && violation.is_none()
-            && limits.depth.is_none_or(|limit| depth < limit),
+        exhaustive: !ended_early,
         violation,
         unreached,
     }

@@ -1,9 +1,8 @@
 //! The properties to check: invariants, and states that must be reachable.
 
-use super::state::{State, node_id};
+use super::state::{NodeState, State, node_id};
 use super::{LeaseModel, Scenario, liveness};
 use crate::hash::Hash as Digest;
-use peer_model::ids::NodeId;
 use stateright::Property;
 use std::hash::{Hash, Hasher};
 
@@ -40,18 +39,21 @@ pub fn all(scenario: &Scenario) -> Vec<Property<LeaseModel>> {
             state.leaders.last().is_some()
         }),
     ];
+
     if scenario.bounds.elections > 1 {
         all.push(Property::sometimes(
             "a second leader is elected",
             |_, state: &State| has_second_leader(state),
         ));
     }
+
     if scenario.bounds.elections > 1 && scenario.bounds.restarts > 0 {
         all.push(Property::sometimes(
             "a second leader is elected after a restart",
             |_, state: &State| state.usage.had_leader_before_restart && has_second_leader(state),
         ));
     }
+
     if scenario.allow_reconfig {
         all.push(Property::sometimes(
             "a changed voter set is committed",
@@ -62,9 +64,11 @@ pub fn all(scenario: &Scenario) -> Vec<Property<LeaseModel>> {
             },
         ));
     }
+
     all
 }
 
+/// Returns true unless a transition on the path to `state` violated the invariant with this id.
 fn satisfies(state: &State, invariant: &str) -> bool {
     state
         .violation
@@ -73,11 +77,8 @@ fn satisfies(state: &State, invariant: &str) -> bool {
 }
 
 fn has_second_leader(state: &State) -> bool {
-    state.usage.elections > 1
-        && state
-            .nodes
-            .iter()
-            .any(|node_state| node_state.held_term.is_some_and(|term| term.round > 1))
+    let mut held_terms = state.nodes.iter().filter_map(|node| node.held_term);
+    state.usage.elections > 1 && held_terms.any(|term| term.round > 1)
 }
 
 /// Counts the proposers that could still be accepted by a majority of their own voter set, based on
@@ -85,27 +86,30 @@ fn has_second_leader(state: &State) -> bool {
 ///
 /// A majority of promises to one proposer must rule out all others, whichever voter set they use.
 fn proposers_that_can_win(state: &State) -> usize {
-    let can_win = |node_state: &super::state::NodeState| {
-        let Some(ballot) = node_state.lease.proposing_ballot() else {
-            return false;
-        };
-        let voter_set = node_state.lease.voter_set();
-        let accepts =
-            |(n, voter): (usize, &std::sync::Arc<super::state::NodeState>)| -> Option<NodeId> {
-                let disk = &voter.disk;
-                (disk.promised <= ballot && disk.voter_set.id <= voter_set.id).then(|| node_id(n))
-            };
-        let accepting_voters: Vec<NodeId> =
-            state.nodes.iter().enumerate().filter_map(accepts).collect();
-        voter_set.is_majority(&accepting_voters)
-    };
     state
         .nodes
         .iter()
-        .filter(|node_state| can_win(node_state))
+        .filter(|node| can_win(node, state))
         .count()
 }
 
+/// Returns true if `proposer` is proposing, and a majority of its voter set could still accept.
+fn can_win(proposer: &NodeState, state: &State) -> bool {
+    let Some(ballot) = proposer.lease.proposing_ballot() else {
+        return false;
+    };
+    let voter_set = proposer.lease.voter_set();
+
+    let mut could_accept = Vec::new();
+    for (index, voter) in state.nodes.iter().enumerate() {
+        if voter.disk.promised <= ballot && voter.disk.voter_set.id <= voter_set.id {
+            could_accept.push(node_id(index));
+        }
+    }
+    voter_set.is_majority(&could_accept)
+}
+
+/// Returns true if `state` is one of the states in which liveness is checked.
 fn is_sampled(state: &State) -> bool {
     let mut hasher = Digest::default();
     state.hash(&mut hasher);

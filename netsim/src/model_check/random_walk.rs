@@ -5,7 +5,7 @@
 //! state.
 
 use super::transitions::{Action, format_trace};
-use super::{LeaseModel, Scenario, liveness};
+use super::{LeaseModel, Scenario, State, liveness};
 use crate::rng::Rng;
 use stateright::{Expectation, Model};
 use std::fmt;
@@ -45,11 +45,13 @@ impl fmt::Display for WalkReport {
             elapsed,
             violation,
         } = self;
+
         let secs = elapsed.as_secs_f64();
         write!(
             f,
             "{scenario}: {walks} random walks, {steps} steps, {terms} terms, {secs:.1} s"
         )?;
+
         if let Some((seed, invariant, trace)) = violation {
             write!(
                 f,
@@ -60,6 +62,7 @@ impl fmt::Display for WalkReport {
                 write!(f, "\n    {line}")?;
             }
         }
+
         Ok(())
     }
 }
@@ -81,21 +84,25 @@ pub fn run_walks(
         elapsed: Duration::ZERO,
         violation: None,
     };
+
     for seed in seeds {
         if time_limit.is_some_and(|time_limit| started_at.elapsed() >= time_limit) {
             break;
         }
+
         report.walks += 1;
-        let violated = run_walk(&model, seed, &mut report);
-        report.violation = violated.map(|(invariant, trace)| (seed, invariant, trace));
-        if report.violation.is_some() {
+        if let Some((invariant, trace)) = run_walk(&model, seed, &mut report) {
+            report.violation = Some((seed, invariant, trace));
             break;
         }
     }
+
     report.elapsed = started_at.elapsed();
     report
 }
 
+/// Runs one walk, and adds its steps and terms to `report`. Returns the violated invariant and the
+/// trace, if there is a violation.
 fn run_walk(
     model: &LeaseModel,
     seed: u64,
@@ -105,76 +112,91 @@ fn run_walk(
     let properties = model.properties();
     let mut state = model.init_states().pop()?;
     let mut path = Vec::new();
+
     for _ in 0..MAX_WALK_LENGTH {
-        let mut actions = Vec::new();
-        model.actions(&state, &mut actions);
-        let Some((action, next)) = (0..MAX_ACTION_ATTEMPTS).find_map(|_| {
-            let action = pick_action(&actions, &mut rng)?;
-            Some((action, model.next_state(&state, action)?))
-        }) else {
+        let Some((action, next)) = random_transition(model, &state, &mut rng) else {
             break;
         };
+
         report.steps += 1;
-        report.terms += u64::from(next.leaders != state.leaders);
-        path.push((std::mem::replace(&mut state, next), Some(action)));
-        let violated = properties.iter().find(|invariant| {
-            invariant.expectation == Expectation::Always && !(invariant.condition)(model, &state)
-        });
+        if next.leaders != state.leaders {
+            report.terms += 1;
+        }
+        path.push((state, Some(action)));
+        state = next;
+
+        let violated = properties
+            .iter()
+            .filter(|property| property.expectation == Expectation::Always)
+            .find(|invariant| !(invariant.condition)(model, &state));
         if let Some(invariant) = violated {
             path.push((state, None));
             return Some((invariant.name, format_trace(path)));
         }
     }
+
+    // The liveness property checks only a sample of the states. Always check the last one.
     if liveness::elects_leader(model, &state) {
         return None;
     }
+
     path.push((state, None));
     Some((super::properties::LIVENESS, format_trace(path)))
+}
+
+/// Returns a random action that changes `state`, and the next state.
+fn random_transition(model: &LeaseModel, state: &State, rng: &mut Rng) -> Option<(Action, State)> {
+    let mut actions = Vec::new();
+    model.actions(state, &mut actions);
+
+    for _ in 0..MAX_ACTION_ATTEMPTS {
+        if let Some(action) = pick_action(&actions, rng)
+            && let Some(next) = model.next_state(state, action)
+        {
+            return Some((action, next));
+        }
+    }
+    None
+}
+
+/// A group of actions that share one probability.
+#[derive(PartialEq, Eq)]
+enum ActionKind {
+    Tick,
+    Wake,
+    /// A restart between two events, or a crash while a node handles a deadline.
+    Restart,
+    CrashDuringDelivery,
+    Delivery,
+}
+
+impl ActionKind {
+    fn of(action: Action) -> Self {
+        match action {
+            Action::Tick { .. } => Self::Tick,
+            Action::Wake { crash_point, .. } if crash_point.is_none() => Self::Wake,
+            Action::Wake { .. } | Action::Restart { .. } => Self::Restart,
+            Action::Deliver { crash_point, .. } if crash_point.is_none() => Self::Delivery,
+            Action::Deliver { .. } => Self::CrashDuringDelivery,
+        }
+    }
 }
 
 /// Picks the kind of action first and then an action of that kind. Otherwise deliveries, which are
 /// by far the most numerous, would dominate.
 fn pick_action(actions: &[Action], rng: &mut Rng) -> Option<Action> {
-    let kind: fn(&Action) -> bool = match rng.below(40) {
-        0..3 => |action| matches!(action, Action::Tick { .. }),
-        3..6 => |action| {
-            matches!(
-                action,
-                Action::Wake {
-                    crash_point: None,
-                    ..
-                }
-            )
-        },
-        6 => |action| {
-            matches!(
-                action,
-                Action::Restart { .. }
-                    | Action::Wake {
-                        crash_point: Some(_),
-                        ..
-                    }
-            )
-        },
-        7 => |action| {
-            matches!(
-                action,
-                Action::Deliver {
-                    crash_point: Some(_),
-                    ..
-                }
-            )
-        },
-        _ => |action| {
-            matches!(
-                action,
-                Action::Deliver {
-                    crash_point: None,
-                    ..
-                }
-            )
-        },
+    let kind = match rng.below(40) {
+        0..3 => ActionKind::Tick,
+        3..6 => ActionKind::Wake,
+        6 => ActionKind::Restart,
+        7 => ActionKind::CrashDuringDelivery,
+        _ => ActionKind::Delivery,
     };
-    let of_kind: Vec<Action> = actions.iter().copied().filter(kind).collect();
+
+    let of_kind: Vec<Action> = actions
+        .iter()
+        .copied()
+        .filter(|action| ActionKind::of(*action) == kind)
+        .collect();
     rng.pick(&of_kind).copied()
 }

@@ -45,29 +45,20 @@ fn initial_voter_set(voters: impl IntoIterator<Item = usize>) -> VoterSet {
 /// Returns views in which each node sees all others as down, so that no candidate waits for
 /// another.
 fn all_others_down(nodes: usize) -> Vec<Vec<Liveness>> {
-    (0..nodes)
-        .map(|observer| {
-            (0..nodes)
-                .map(|other| if other == observer { Alive } else { Down })
-                .collect()
-        })
-        .collect()
+    let mut views = vec![vec![Down; nodes]; nodes];
+    for (observer, view) in views.iter_mut().enumerate() {
+        view[observer] = Alive;
+    }
+    views
 }
 
 /// Returns views in which all nodes are alive, except for the given (observer, target) pairs.
 fn views_with_down(nodes: usize, down: &[(usize, usize)]) -> Vec<Vec<Liveness>> {
-    let view_of = |observer: usize| {
-        (0..nodes)
-            .map(move |other| {
-                if down.contains(&(observer, other)) {
-                    Down
-                } else {
-                    Alive
-                }
-            })
-            .collect()
-    };
-    (0..nodes).map(view_of).collect()
+    let mut views = vec![vec![Alive; nodes]; nodes];
+    for &(observer, target) in down {
+        views[observer][target] = Down;
+    }
+    views
 }
 
 /// The base bounds, which allow no elections, restarts or drift.
@@ -79,6 +70,7 @@ const BASE_BOUNDS: Bounds = Bounds {
     restarts: 0,
 };
 
+/// Returns a scenario in which all nodes are voters, and the voter set never changes.
 fn with_fixed_voters(
     name: &'static str,
     description: &'static str,
@@ -100,6 +92,8 @@ fn with_fixed_voters(
     }
 }
 
+/// Returns a scenario in which the leader may change the voter set. There is one node for each of
+/// `views`, and the first `voters` nodes start as voters.
 fn with_reconfig(
     name: &'static str,
     description: &'static str,
@@ -180,13 +174,15 @@ pub fn exhaustive() -> Vec<Scenario> {
         ),
         Scenario {
             name: "removal",
-            description: "three voters and a spare; the leader sees another voter as removed and drops it",
+            description: "three voters and a spare; the leader sees another voter as removed and \
+                          drops it",
             down_nodes_are_removed: true,
             ..replacement()
         },
         with_removals(
             "shrinking",
-            "three voters and no spare; the leader sees another voter as removed and shrinks the set to itself",
+            "three voters and no spare; the leader sees another voter as removed and shrinks the \
+             set to itself",
             &[(0, 1), (1, 2), (2, 0)],
             Bounds {
                 elections: 1,
@@ -197,7 +193,8 @@ pub fn exhaustive() -> Vec<Scenario> {
         ),
         with_removals(
             "stale-voter-set",
-            "three voters and no spare; a voter that was removed campaigns with its outdated voter set",
+            "three voters and no spare; a voter that was removed campaigns with its outdated voter \
+             set",
             &[(0, 1)],
             Bounds {
                 elections: 2,
@@ -215,7 +212,8 @@ pub fn exhaustive() -> Vec<Scenario> {
 pub fn replacement() -> Scenario {
     with_reconfig(
         "replacement",
-        "three voters and a spare; the leader sees another voter as down and proposes to replace it",
+        "three voters and a spare; the leader sees another voter as down and proposes to replace \
+         it",
         3,
         views_with_down(4, &[(0, 2), (1, 0), (2, 1), (3, 0)]),
         Bounds {
@@ -247,23 +245,30 @@ pub fn elections_with_restart() -> Scenario {
 
 /// Returns the exhaustive scenarios with reduced bounds, which are faster to search.
 pub fn quick() -> Vec<Scenario> {
-    let reduce_bounds = |mut scenario: Scenario| {
+    let mut scenarios = exhaustive();
+    for scenario in &mut scenarios {
         let bounds = &mut scenario.bounds;
         match scenario.name {
             "elections" => {
-                *bounds = Bounds {
-                    elections: 2,
-                    candidates: 2,
-                    ..*bounds
-                }
+                bounds.elections = 2;
+                bounds.candidates = 2;
             }
             "renewals" => bounds.candidates = 1,
             "stale-voter-set" => bounds.elections = 1,
             _ => {}
         }
-        scenario
-    };
-    exhaustive().into_iter().map(reduce_bounds).collect()
+    }
+    scenarios
+}
+
+/// Returns the scenario with this name and its full bounds, or no scenario if the name is unknown.
+pub(super) fn named(name: &str) -> Vec<Scenario> {
+    exhaustive()
+        .into_iter()
+        .chain([elections_with_restart(), replacement()])
+        .chain(large())
+        .filter(|scenario| scenario.name == name)
+        .collect()
 }
 
 /// Returns the scenarios that are too large to search exhaustively. They are used for time-limited
@@ -276,37 +281,40 @@ pub fn large() -> Vec<Scenario> {
         proposals: 6,
         restarts: 3,
     };
-    let with_rejections = |scenario: Scenario| Scenario {
-        deliver_rejections: true,
-        ..scenario
-    };
-    vec![
-        with_rejections(with_fixed_voters("five-voters", "five voters", 5, wide)),
-        with_rejections(with_reconfig(
+
+    let mut scenarios = vec![
+        with_fixed_voters("five-voters", "five voters", 5, wide),
+        with_reconfig(
             "five-voters-replacement",
             "five voters and a spare; each leader sees another voter as down",
             5,
             views_with_down(6, &[(0, 2), (1, 0), (2, 1), (3, 0), (4, 3), (5, 1)]),
             wide,
-        )),
-        with_rejections(with_reconfig(
+        ),
+        with_reconfig(
             "three-voters-replacement",
             "three voters and two spares; each leader sees another voter as down",
             3,
             views_with_down(5, &[(0, 2), (1, 0), (2, 1), (3, 0), (4, 1)]),
             wide,
-        )),
-        with_rejections(with_removals(
+        ),
+        with_removals(
             "three-voters-shrinking",
-            "three voters and no spare; each leader sees another voter as removed and shrinks the set to itself",
+            "three voters and no spare; each leader sees another voter as removed and shrinks the \
+             set to itself",
             &[(0, 2), (1, 0), (2, 1)],
             wide,
-        )),
-        with_rejections(with_fixed_voters(
+        ),
+        with_fixed_voters(
             "three-voters",
             "three voters, with bounds that are too wide for an exhaustive search",
             3,
             wide,
-        )),
-    ]
+        ),
+    ];
+
+    for scenario in &mut scenarios {
+        scenario.deliver_rejections = true;
+    }
+    scenarios
 }
