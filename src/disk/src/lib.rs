@@ -25,8 +25,8 @@ use overlay::Overlay;
 use peer_core::io::PersistId;
 use peer_identity::data_dir::{create_private_file, sync_dir};
 use redb::{
-    Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition,
-    TableError,
+    Database, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable, StorageError,
+    TableDefinition, TableError,
 };
 use std::collections::BTreeMap;
 use std::fs;
@@ -90,7 +90,11 @@ pub enum DiskError {
         reason: String,
     },
     /// The file was written in a newer format. It was not modified.
-    #[error("{} has version {found}, but this build reads only version {VERSION}: upgrade peer on this node", path.display())]
+    #[error(
+        "{} has version {found}, but this build reads only version {VERSION}: upgrade peer on \
+         this node",
+        path.display()
+    )]
     NewerVersion {
         /// The state file.
         path: PathBuf,
@@ -99,7 +103,8 @@ pub enum DiskError {
     },
     /// The file was written in an older format, which cannot be converted. It was not modified.
     #[error(
-        "{} has the older version {found}, but this build reads only version {VERSION}: run the peer release that wrote it, or start with a fresh data directory",
+        "{} has the older version {found}, but this build reads only version {VERSION}: run the \
+         peer release that wrote it, or start with a fresh data directory",
         path.display()
     )]
     OlderVersion {
@@ -114,6 +119,22 @@ pub enum DiskError {
         /// The state file.
         path: PathBuf,
     },
+}
+
+impl DiskError {
+    fn io(path: &Path, error: io::Error) -> Self {
+        Self::Io {
+            path: path.to_owned(),
+            error,
+        }
+    }
+
+    fn corrupt(path: &Path, reason: impl ToString) -> Self {
+        Self::Corrupt {
+            path: path.to_owned(),
+            reason: reason.to_string(),
+        }
+    }
 }
 
 /// The only handle to the writer thread. Dropping it waits for the queued writes.
@@ -144,14 +165,15 @@ impl Disk {
         if !exists(&path)? {
             create(&path, &Contents::new())?;
         }
+
         let contents = verify_and_read(&path)?;
         let database = open_file(&path)?;
+
         let reopen = Box::new(move |mode| match mode {
             ReopenMode::SameFile => open_file(&path),
             ReopenMode::Rebuild => rebuild(&path),
         });
-        let disk = Self::start(database, reopen, report)
-            .map_err(|(path, error)| DiskError::Io { path, error })?;
+        let disk = Self::start(database, reopen, report)?;
         Ok((disk, contents))
     }
 
@@ -181,11 +203,12 @@ impl Disk {
         }
     }
 
+    /// Starts the writer thread.
     fn start(
         database: Database,
         reopen: Opener,
         report: impl FnMut(DiskEvent) + Send + 'static,
-    ) -> Result<Self, (PathBuf, io::Error)> {
+    ) -> Result<Self, DiskError> {
         let (queue, jobs) = mpsc::channel();
         let mut writer = Writer {
             database: Some(database),
@@ -193,10 +216,12 @@ impl Disk {
             reopen_mode: ReopenMode::SameFile,
             has_gap: false,
         };
+
         let writer = std::thread::Builder::new()
             .name("peer-disk".to_owned())
             .spawn(move || writer.run(&jobs, report))
-            .map_err(|e| (PathBuf::from("the disk writer thread"), e))?;
+            .map_err(|error| DiskError::io(Path::new("the disk writer thread"), error))?;
+
         Ok(Self {
             queue: Some(queue),
             writer: Some(writer),
@@ -206,7 +231,9 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        self.queue.take();
+        // The writer thread exits once its queue is closed and empty.
+        drop(self.queue.take());
+
         if let Some(writer) = self.writer.take() {
             // A panic of the writer thread has already been printed to stderr.
             let _ = writer.join();
@@ -237,7 +264,9 @@ enum CommitError {
 
 type Opener = Box<dyn FnMut(ReopenMode) -> Result<Database, DiskError> + Send>;
 
+/// The state of the writer thread.
 struct Writer {
+    /// `None` after a failed commit, until the next commit reopens the file.
     database: Option<Database>,
     reopen: Opener,
     reopen_mode: ReopenMode,
@@ -246,24 +275,17 @@ struct Writer {
 }
 
 impl Writer {
+    /// Commits and reports jobs until the queue is closed.
     fn run(&mut self, jobs: &mpsc::Receiver<Job>, mut report: impl FnMut(DiskEvent)) {
         while let Ok(first) = jobs.recv() {
             let mut group = collect_group(first, jobs);
             if self.has_gap {
-                let first_retry = group
-                    .iter()
-                    .position(|job| job.is_retry)
-                    .unwrap_or(group.len());
-                for Job { id, .. } in group.drain(..first_retry) {
-                    report(DiskEvent::Failed {
-                        id,
-                        reason: "an earlier write failed".to_owned(),
-                    });
-                }
+                fail_jobs_before_retry(&mut group, &mut report);
             }
             if group.is_empty() {
                 continue;
             }
+
             let result = self.commit(&group);
             self.has_gap = result.is_err();
             if let Err(reason) = &result {
@@ -272,14 +294,16 @@ impl Writer {
                     "cannot write the state file: {reason}"
                 );
             }
+
             for Job { id, .. } in group {
-                report(match &result {
+                let event = match &result {
                     Ok(()) => DiskEvent::Done(id),
                     Err(reason) => DiskEvent::Failed {
                         id,
                         reason: reason.to_string(),
                     },
-                });
+                };
+                report(event);
             }
         }
     }
@@ -291,6 +315,7 @@ impl Writer {
             Some(database) => database,
             None => (self.reopen)(self.reopen_mode).map_err(CommitError::Reopen)?,
         };
+
         let attempt = catch_unwind(AssertUnwindSafe(|| apply(&database, group)));
         match attempt {
             Ok(Ok(())) => {
@@ -318,6 +343,23 @@ impl Writer {
     }
 }
 
+/// Removes the jobs before the first retry from `group`, and reports them as failed. The retry
+/// repeats their writes.
+fn fail_jobs_before_retry(group: &mut Vec<Job>, report: &mut impl FnMut(DiskEvent)) {
+    let first_retry = group
+        .iter()
+        .position(|job| job.is_retry)
+        .unwrap_or(group.len());
+
+    for Job { id, .. } in group.drain(..first_retry) {
+        report(DiskEvent::Failed {
+            id,
+            reason: "an earlier write failed".to_owned(),
+        });
+    }
+}
+
+/// Returns `first` and the jobs that are already queued, up to the limits of a group.
 fn collect_group(first: Job, jobs: &mpsc::Receiver<Job>) -> Vec<Job> {
     let mut bytes = first.bytes();
     let mut group = vec![first];
@@ -326,6 +368,7 @@ fn collect_group(first: Job, jobs: &mpsc::Receiver<Job>) -> Vec<Job> {
         bytes += job.bytes();
         group.push(job);
     }
+
     group
 }
 
@@ -338,6 +381,7 @@ impl Job {
     }
 }
 
+/// Writes all jobs of `group` in one transaction.
 fn apply(database: &Database, group: &[Job]) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
     {
@@ -377,10 +421,8 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
 }
 
 fn exists(path: &Path) -> Result<bool, DiskError> {
-    path.try_exists().map_err(|error| DiskError::Io {
-        path: path.to_owned(),
-        error,
-    })
+    path.try_exists()
+        .map_err(|error| DiskError::io(path, error))
 }
 
 fn builder() -> redb::Builder {
@@ -396,22 +438,20 @@ fn open_file(path: &Path) -> Result<Database, DiskError> {
 /// Creates the file under a temporary name and renames it. A crash while redb initializes a file
 /// would leave it unreadable.
 fn create(path: &Path, contents: &Contents) -> Result<(), DiskError> {
-    let io_error = |error| DiskError::Io {
-        path: path.to_owned(),
-        error,
-    };
+    let io_error = |error| DiskError::io(path, error);
+
     let temporary = path.with_extension("redb.new");
     let file = create_private_file(&temporary).map_err(io_error)?;
     let database = builder()
         .create(&temporary)
         .map_err(|e| to_disk_error(&temporary, e))?;
-    initialize(&database, contents).map_err(|e| DiskError::Io {
-        path: temporary.clone(),
-        error: io::Error::other(e),
-    })?;
+    initialize(&database, contents)
+        .map_err(|error| DiskError::io(&temporary, io::Error::other(error)))?;
+
     drop(database);
     file.sync_all().map_err(io_error)?;
     fs::rename(&temporary, path).map_err(io_error)?;
+
     // A bare file name has an empty parent.
     let parent = path
         .parent()
@@ -420,21 +460,25 @@ fn create(path: &Path, contents: &Contents) -> Result<(), DiskError> {
     sync_dir(parent).map_err(io_error)
 }
 
+/// Writes the format, the version and `contents` to a new database.
 fn initialize(database: &Database, contents: &Contents) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
     {
         let mut meta = transaction.open_table(META)?;
         meta.insert(FORMAT_KEY, FORMAT)?;
         meta.insert(VERSION_KEY, VERSION.to_le_bytes().as_slice())?;
+
         let mut table = transaction.open_table(KV)?;
         for (key, value) in contents {
             table.insert(key.as_slice(), value.as_slice())?;
         }
     }
+
     transaction.commit()?;
     Ok(())
 }
 
+/// Replaces the file with a fresh copy of its contents. See [`ReopenMode::Rebuild`].
 fn rebuild(path: &Path) -> Result<Database, DiskError> {
     let contents = verify_and_read(path)?;
     create(path, &contents)?;
@@ -444,18 +488,11 @@ fn rebuild(path: &Path) -> Result<Database, DiskError> {
 
 /// Repairs the file in memory, checks it and returns its contents. Does not modify the file.
 fn verify_and_read(path: &Path) -> Result<Contents, DiskError> {
-    let io_error = |error| DiskError::Io {
-        path: path.to_owned(),
-        error,
-    };
-    let corrupt = |reason: String| DiskError::Corrupt {
-        path: path.to_owned(),
-        reason,
-    };
-    let overlay = Overlay::open(path).map_err(io_error)?;
+    let overlay = Overlay::open(path).map_err(|error| DiskError::io(path, error))?;
     if overlay.is_empty() {
-        return Err(corrupt("the file is empty".to_owned()));
+        return Err(DiskError::corrupt(path, "the file is empty"));
     }
+
     // redb reports most corruption as an error, but sometimes panics.
     let attempt = catch_unwind(AssertUnwindSafe(|| {
         let mut builder = builder();
@@ -465,55 +502,64 @@ fn verify_and_read(path: &Path) -> Result<Contents, DiskError> {
             .map_err(|e| to_disk_error(path, e))?;
         read(path, &database)
     }));
-    attempt.unwrap_or_else(|panic| Err(corrupt(format!("damaged: {}", panic_text(&*panic)))))
+
+    attempt.unwrap_or_else(|panic| {
+        let reason = format!("damaged: {}", panic_text(&*panic));
+        Err(DiskError::corrupt(path, reason))
+    })
 }
 
+/// Checks the format and the version of `database`, and returns its contents.
 fn read(path: &Path, database: &Database) -> Result<Contents, DiskError> {
-    let corrupt = |reason: String| DiskError::Corrupt {
-        path: path.to_owned(),
-        reason,
-    };
-    let transaction = database.begin_read().map_err(|e| corrupt(e.to_string()))?;
-    let meta = match transaction.open_table(META) {
-        Ok(meta) => meta,
-        Err(TableError::Storage(e)) => return Err(corrupt(e.to_string())),
-        Err(_) => return Err(corrupt("a redb database of another program".to_owned())),
-    };
-    let value = |key| match meta.get(key) {
-        Ok(value) => Ok(value.map(|v| v.value().to_vec())),
-        Err(e) => Err(corrupt(e.to_string())),
-    };
-    if value(FORMAT_KEY)?.as_deref() != Some(FORMAT) {
-        return Err(corrupt("a redb database of another program".to_owned()));
-    }
-    let version = value(VERSION_KEY)?
-        .and_then(|v| v.try_into().ok())
-        .map(u32::from_le_bytes);
-    match version {
-        Some(VERSION) => {}
-        Some(found) if found < VERSION => {
-            return Err(DiskError::OlderVersion {
-                path: path.to_owned(),
-                found,
-            });
-        }
-        Some(found) => {
-            return Err(DiskError::NewerVersion {
-                path: path.to_owned(),
-                found,
-            });
-        }
-        None => return Err(corrupt("the format version is missing".to_owned())),
-    }
+    let transaction = database
+        .begin_read()
+        .map_err(|e| DiskError::corrupt(path, e))?;
+    check_format(path, &transaction)?;
+
     let table = transaction
         .open_table(KV)
-        .map_err(|e| corrupt(e.to_string()))?;
+        .map_err(|e| DiskError::corrupt(path, e))?;
     let mut contents = Contents::new();
-    for entry in table.iter().map_err(|e| corrupt(e.to_string()))? {
-        let (key, value) = entry.map_err(|e| corrupt(e.to_string()))?;
+    for entry in table.iter().map_err(|e| DiskError::corrupt(path, e))? {
+        let (key, value) = entry.map_err(|e| DiskError::corrupt(path, e))?;
         contents.insert(key.value().to_vec(), value.value().to_vec());
     }
     Ok(contents)
+}
+
+/// Fails unless the database is a state file of this build's [`VERSION`].
+fn check_format(path: &Path, transaction: &ReadTransaction) -> Result<(), DiskError> {
+    const OTHER_PROGRAM: &str = "a redb database of another program";
+
+    let meta = match transaction.open_table(META) {
+        Ok(meta) => meta,
+        Err(TableError::Storage(error)) => return Err(DiskError::corrupt(path, error)),
+        Err(_) => return Err(DiskError::corrupt(path, OTHER_PROGRAM)),
+    };
+
+    let format = meta
+        .get(FORMAT_KEY)
+        .map_err(|e| DiskError::corrupt(path, e))?;
+    if format.is_none_or(|format| format.value() != FORMAT) {
+        return Err(DiskError::corrupt(path, OTHER_PROGRAM));
+    }
+
+    let version = meta
+        .get(VERSION_KEY)
+        .map_err(|e| DiskError::corrupt(path, e))?;
+    let version_bytes = version.and_then(|version| version.value().try_into().ok());
+    match version_bytes.map(u32::from_le_bytes) {
+        Some(VERSION) => Ok(()),
+        Some(found) if found < VERSION => Err(DiskError::OlderVersion {
+            path: path.to_owned(),
+            found,
+        }),
+        Some(found) => Err(DiskError::NewerVersion {
+            path: path.to_owned(),
+            found,
+        }),
+        None => Err(DiskError::corrupt(path, "the format version is missing")),
+    }
 }
 
 fn to_disk_error(path: &Path, error: DatabaseError) -> DiskError {

@@ -34,6 +34,7 @@ impl Overlay {
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
+
         Ok(Self {
             file,
             state: Mutex::new(State {
@@ -53,10 +54,12 @@ impl Overlay {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns a copy of a page. Bytes that were not written and are not in the file are zero.
     fn page(&self, state: &State, number: u64) -> io::Result<Box<[u8; PAGE_SIZE as usize]>> {
         if let Some(page) = state.written.get(&number) {
             return Ok(page.clone());
         }
+
         let mut page = Box::new([0; PAGE_SIZE as usize]);
         let start = number * PAGE_SIZE;
         let available = state.file_len.saturating_sub(start).min(PAGE_SIZE) as usize;
@@ -70,14 +73,16 @@ fn pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, std::ops::Range<
     let end = offset.saturating_add(len as u64);
     let mut position = offset;
     std::iter::from_fn(move || {
-        (position < end).then(|| {
-            let number = position / PAGE_SIZE;
-            let stop = end.min((number + 1).saturating_mul(PAGE_SIZE));
-            let range =
-                (position - number * PAGE_SIZE) as usize..(stop - number * PAGE_SIZE) as usize;
-            position = stop;
-            (number, range)
-        })
+        if position >= end {
+            return None;
+        }
+
+        let number = position / PAGE_SIZE;
+        let page_start = number * PAGE_SIZE;
+        let stop = end.min((number + 1).saturating_mul(PAGE_SIZE));
+        let range = (position - page_start) as usize..(stop - page_start) as usize;
+        position = stop;
+        Some((number, range))
     })
 }
 
@@ -88,12 +93,11 @@ impl StorageBackend for Overlay {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let state = self.state();
-        if offset
-            .checked_add(out.len() as u64)
-            .is_none_or(|end| end > state.len)
-        {
+        let end = offset.checked_add(out.len() as u64);
+        if end.is_none_or(|end| end > state.len) {
             return Err(ErrorKind::UnexpectedEof.into());
         }
+
         let mut rest = out;
         for (number, range) in pages(offset, rest.len()) {
             let (part, after) = rest.split_at_mut(range.len());
@@ -107,11 +111,14 @@ impl StorageBackend for Overlay {
         let mut state = self.state();
         if len < state.len {
             state.file_len = state.file_len.min(len);
+
+            // Drop the pages after the new end, and clear the rest of the last page.
             state.written.split_off(&len.div_ceil(PAGE_SIZE));
             if let Some(last) = state.written.get_mut(&(len / PAGE_SIZE)) {
                 last[(len % PAGE_SIZE) as usize..].fill(0);
             }
         }
+
         state.len = len;
         Ok(())
     }
