@@ -45,9 +45,11 @@ fn monotonic_us() -> u64 {
     const CLOCK: rustix::time::ClockId = rustix::time::ClockId::Boottime;
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
     const CLOCK: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
+
     let reading = rustix::time::clock_gettime(CLOCK);
     let seconds = u64::try_from(reading.tv_sec).unwrap_or(0);
     let nanos = u64::try_from(reading.tv_nsec).unwrap_or(0);
+
     seconds
         .saturating_mul(1_000_000)
         .saturating_add(nanos / 1_000)
@@ -58,12 +60,13 @@ fn monotonic_us() -> u64 {
 pub fn aligned_interval(period: Duration) -> Interval {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
     let origin = *ORIGIN.get_or_init(Instant::now);
-    let periods = origin.elapsed().as_millis() / period.as_millis().max(1) + 1;
-    let mut ticks = interval_at(
-        origin + period * u32::try_from(periods).unwrap_or(u32::MAX),
-        period,
-    );
+
+    let next_period = origin.elapsed().as_millis() / period.as_millis().max(1) + 1;
+    let first_tick = origin + period * u32::try_from(next_period).unwrap_or(u32::MAX);
+
+    let mut ticks = interval_at(first_tick, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
     ticks
 }
 

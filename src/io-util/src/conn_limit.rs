@@ -51,10 +51,16 @@ impl ConnectionLimiter {
     pub fn try_acquire(self: &Arc<Self>, source: IpAddr) -> Option<ConnectionSlot> {
         let source = source_network(source);
         let mut slots = self.slots();
-        if slots.count >= self.capacity && !slots.evict_one() {
-            return None;
+
+        if slots.count >= self.capacity {
+            let has_evicted = slots.evict_one();
+            if !has_evicted {
+                return None;
+            }
         }
-        let (id, evicted) = (slots.next_id, CancellationToken::new());
+
+        let id = slots.next_id;
+        let evicted = CancellationToken::new();
         slots.next_id += 1;
         slots.count += 1;
         slots
@@ -62,6 +68,7 @@ impl ConnectionLimiter {
             .entry(source)
             .or_default()
             .insert(id, evicted.clone());
+
         Some(ConnectionSlot {
             limiter: self.clone(),
             source,
@@ -88,26 +95,31 @@ impl SlotTable {
             .by_source
             .iter()
             .max_by_key(|(_, connections)| connections.len());
-        let oldest = largest_source
-            .filter(|(_, connections)| connections.len() >= EVICTION_THRESHOLD)
-            .and_then(|(source, connections)| {
-                let (id, _) = connections.first_key_value()?;
-                Some((*source, *id))
-            });
-        if let Some((source, id)) = oldest {
-            self.remove(source, id);
+        let Some((&source, connections)) = largest_source else {
+            return false;
+        };
+        if connections.len() < EVICTION_THRESHOLD {
+            return false;
         }
-        oldest.is_some()
+
+        let Some((&oldest_id, _)) = connections.first_key_value() else {
+            return false;
+        };
+        self.remove(source, oldest_id);
+        true
     }
 
+    /// Frees a slot and cancels its eviction token. Does nothing if it was already evicted.
     fn remove(&mut self, source: IpAddr, id: u64) {
         let Some(connections) = self.by_source.get_mut(&source) else {
             return;
         };
+
         if let Some(evicted) = connections.remove(&id) {
             evicted.cancel();
             self.count -= 1;
         }
+
         if connections.is_empty() {
             self.by_source.remove(&source);
         }

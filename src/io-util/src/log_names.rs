@@ -39,6 +39,7 @@ pub fn refresh(names: Vec<(String, String)>) {
         .into_iter()
         .map(|(id, name)| (id, sanitize(&name)))
         .collect();
+
     let mut table = NAMES.write().unwrap_or_else(PoisonError::into_inner);
     table.previous = std::mem::replace(&mut table.current, names);
 }
@@ -50,11 +51,12 @@ pub fn contains(id: impl Display) -> bool {
 
 /// Appends the name, in parentheses, to each id in a line of text.
 pub fn annotate_text(line: &str) -> String {
-    let annotate = |(word, rest): (&str, &str)| match lookup(word) {
-        Some(name) => format!("{word} ({name}){rest}"),
-        None => format!("{word}{rest}"),
-    };
-    words(line).map(annotate).collect()
+    words(line)
+        .map(|(word, separator)| match lookup(word) {
+            Some(name) => format!("{word} ({name}){separator}"),
+            None => format!("{word}{separator}"),
+        })
+        .collect()
 }
 
 /// Adds the member `names`, which maps ids to names, to a line that holds one JSON object.
@@ -66,6 +68,7 @@ pub fn annotate_json(line: &str) -> String {
         .iter()
         .map(|(id, name)| format!(r#""{id}":"{name}""#))
         .collect();
+
     match line.rsplit_once('}') {
         Some((object, end)) if !members.is_empty() => {
             format!(r#"{object},"names":{{{}}}}}{end}"#, members.join(","))
@@ -78,6 +81,7 @@ fn lookup(word: &str) -> Option<String> {
     if word.len() != ID_TEXT_LEN {
         return None;
     }
+
     let table = NAMES.read().unwrap_or_else(PoisonError::into_inner);
     table
         .current
@@ -90,31 +94,41 @@ fn lookup(word: &str) -> Option<String> {
 /// separator. A path, a container name and a change id are one word each, so they stay intact.
 fn words(mut line: &str) -> impl Iterator<Item = (&str, &str)> {
     std::iter::from_fn(move || {
-        let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_./".contains(c);
-        let (word, rest) = line.split_at(line.find(is_separator).unwrap_or(line.len()));
-        let colour_code_len = rest
-            .strip_prefix('\x1b')
-            .and_then(|code| Some(code.find('m')? + 2));
-        let separator;
-        (separator, line) = rest.split_at(
-            colour_code_len
-                .or(rest.chars().next().map(char::len_utf8))
-                .unwrap_or(0),
-        );
-        (!word.is_empty() || !separator.is_empty()).then_some((word, separator))
+        if line.is_empty() {
+            return None;
+        }
+
+        let word_len = line.find(is_separator).unwrap_or(line.len());
+        let (word, after_word) = line.split_at(word_len);
+        let (separator, rest) = after_word.split_at(separator_len(after_word));
+        line = rest;
+        Some((word, separator))
     })
+}
+
+fn is_separator(c: char) -> bool {
+    !c.is_ascii_alphanumeric() && !"-_./".contains(c)
+}
+
+/// Returns the length in bytes of the separator at the start of `text`: a whole colour code, which
+/// runs from ESC to `m`, or else one character.
+fn separator_len(text: &str) -> usize {
+    if text.starts_with('\x1b')
+        && let Some(code_end) = text.find('m')
+    {
+        return code_end + 1;
+    }
+
+    text.chars().next().map_or(0, char::len_utf8)
 }
 
 /// Names come from other nodes. The result needs no escaping in text or in JSON.
 fn sanitize(name: &str) -> String {
-    let safe = |c: char| {
-        if c.is_alphanumeric() || "-_.:[]".contains(c) {
-            c
-        } else {
-            '?'
-        }
-    };
-    name.chars().take(MAX_NAME_CHARS).map(safe).collect()
+    let is_safe = |c: char| c.is_alphanumeric() || "-_.:[]".contains(c);
+    name.chars()
+        .take(MAX_NAME_CHARS)
+        .map(|c| if is_safe(c) { c } else { '?' })
+        .collect()
 }
 
 #[cfg(test)]

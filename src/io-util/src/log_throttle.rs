@@ -16,15 +16,16 @@ impl LogThrottle {
 
     /// Counts one message and returns true if it may be logged. Allows 20 messages per 10 seconds.
     pub fn allow(&mut self, now: Instant) -> bool {
-        if self
+        let is_window_over = self
             .window_start
-            .is_none_or(|window_start| now >= window_start + Self::WINDOW)
-        {
+            .is_none_or(|window_start| now >= window_start + Self::WINDOW);
+        if is_window_over {
             *self = Self {
                 window_start: Some(now),
                 count: 0,
             };
         }
+
         self.count += 1;
         self.count <= Self::MAX_PER_WINDOW
     }
