@@ -11,8 +11,9 @@ use super::state::{MAX_HANDSHAKES, NetState};
 use super::{dial, join_server, quic_config, tls};
 use peer_identity::{Credential, Untrusted};
 use peer_io_util::conn_limit::ConnectionSlot;
+use peer_model::ids::NodeId;
 use quinn::crypto::rustls::HandshakeData;
-use quinn::{Connection, Incoming};
+use quinn::{Connection, Incoming, VarInt};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::time::timeout;
@@ -20,29 +21,34 @@ use tokio::time::timeout;
 /// Accepts connections until the endpoint is closed.
 pub async fn run(state: Arc<NetState>) {
     while let Some(incoming) = state.endpoint.accept().await {
+        // Under load, a client must first prove with a QUIC retry that its address is not forged.
         let under_load = state.handshake_limiter.available() < MAX_HANDSHAKES / 2;
         if under_load && incoming.may_retry() && !incoming.remote_address_validated() {
             // This cannot fail, because `may_retry` returned true.
             let _ = incoming.retry();
             continue;
         }
-        match state
-            .handshake_limiter
-            .try_acquire(incoming.remote_address().ip())
-        {
+
+        let source = incoming.remote_address().ip();
+        match state.handshake_limiter.try_acquire(source) {
             Some(slot) => state.spawn(handle_incoming(state.clone(), incoming, slot)),
             None => incoming.refuse(),
         }
     }
 }
 
+/// Performs the TLS handshake, and then serves the connection as a member's or as a join.
 async fn handle_incoming(state: Arc<NetState>, incoming: Incoming, slot: ConnectionSlot) {
     let from = dial::canonical(incoming.remote_address());
     let conn = tokio::select! {
-        () = slot.evicted() => return tracing::debug!(%from, "handshake evicted by the connection limiter"),
+        () = slot.evicted() => {
+            tracing::debug!(%from, "handshake evicted by the connection limiter");
+            return;
+        }
         conn = handshake(&state, incoming, from) => conn,
     };
     let Some(conn) = conn else { return };
+
     match negotiated_protocol(&conn).as_deref() {
         Some(tls::ALPN_MEMBER) => {
             tokio::select! {
@@ -51,6 +57,7 @@ async fn handle_incoming(state: Arc<NetState>, incoming: Incoming, slot: Connect
             }
         }
         Some(tls::ALPN_JOIN) => {
+            // Joins have their own limiter.
             drop(slot);
             join_server::serve(state, conn, from).await;
         }
@@ -62,11 +69,16 @@ async fn handle_incoming(state: Arc<NetState>, incoming: Incoming, slot: Connect
 async fn handshake(state: &NetState, incoming: Incoming, from: SocketAddr) -> Option<Connection> {
     let connecting = async { incoming.accept()?.await };
     match timeout(state.timing.handshake, connecting).await {
-        Ok(Ok(conn)) => return Some(conn),
-        Ok(Err(e)) => state.log_rejection(from, &close_reason::classify(&e).to_string()),
-        Err(_) => tracing::debug!(%from, "handshake timed out"),
+        Ok(Ok(conn)) => Some(conn),
+        Ok(Err(error)) => {
+            state.log_rejection(from, &close_reason::classify(&error).to_string());
+            None
+        }
+        Err(_) => {
+            tracing::debug!(%from, "handshake timed out");
+            None
+        }
     }
-    None
 }
 
 fn negotiated_protocol(conn: &Connection) -> Option<Vec<u8>> {
@@ -80,67 +92,78 @@ fn negotiated_protocol(conn: &Connection) -> Option<Vec<u8>> {
 async fn accept_member(state: &Arc<NetState>, conn: Connection, from: SocketAddr) {
     let Some(credential) = tls::peer_credential(&conn) else {
         state.log_rejection(from, "the client presented no certificate");
-        return close(&conn, close_reason::NO_CERTIFICATE);
+        close(&conn, close_reason::NO_CERTIFICATE);
+        return;
     };
+
     let node = credential.node();
     if let Err(reason) = state.authorize(&credential).await {
         state.log_rejection(from, &reason.to_string());
-        let record = state.roster().removal_record(node).map(<[u8]>::to_vec);
-        let Some(record) = record.filter(|_| reason == Untrusted::Removed) else {
-            return close(&conn, close_reason::NOT_A_MEMBER);
-        };
-        // If the record does not arrive, the node dials again.
-        let _ = timeout(
-            state.timing.handshake,
-            dial::send_rejection(&conn, &Hello::Removed { record }),
-        )
-        .await;
-        return close(&conn, close_reason::BANNED);
+        reject_non_member(state, &conn, node, reason).await;
+        return;
     }
+
     if state.is_closing() {
-        return close(&conn, close_reason::STOPPING);
+        close(&conn, close_reason::STOPPING);
+        return;
     }
+
     quic_config::raise_to_member_limits(&conn);
-    match timeout(state.timing.handshake, dial::read_hello(&conn)).await {
-        Ok(Ok(Hello::Duplicate)) => {
+    let Some(hello) = receive_hello(state, &conn, node, from).await else {
+        close(&conn, close_reason::PROTOCOL_VIOLATION);
+        return;
+    };
+
+    match hello {
+        Hello::Duplicate => {
             state.duplicates().record(node, from);
-            return close(&conn, close_reason::DUPLICATE_NODE);
+            close(&conn, close_reason::DUPLICATE_NODE);
         }
-        Ok(Ok(Hello::Member { .. })) if node == state.local_id => {
+        Hello::Member { .. } if node == state.local_id => {
             state.log_rejection(from, "the client presented this node's own certificate");
+            close(&conn, close_reason::PROTOCOL_VIOLATION);
         }
-        Ok(Ok(Hello::Member {
+        Hello::Member {
             instance,
             uptime_ms,
             protocol,
-        })) => {
+        } => {
             if let Err(error) = state.protocol.negotiate(protocol) {
                 state.log_rejection(from, &error.to_string());
                 // The client finds the same error in this node's hello.
-                let _ = timeout(
-                    state.timing.handshake,
-                    dial::send_rejection(&conn, &Hello::member(state)),
-                )
-                .await;
-                return close(&conn, close_reason::INCOMPATIBLE);
+                let hello = Hello::member(state);
+                reject(state, &conn, &hello, close_reason::INCOMPATIBLE).await;
+                return;
             }
-            return respond(
-                state,
-                conn,
-                credential,
-                Instance::new(instance, uptime_ms),
-                from,
-            )
-            .await;
+
+            let instance = Instance::new(instance, uptime_ms);
+            respond(state, conn, credential, instance, from).await;
         }
         // Only the side that accepts a connection sends these.
-        Ok(Ok(Hello::Removed { .. } | Hello::Refused { .. })) => {}
-        Ok(Err(reason)) => {
-            tracing::debug!(%from, %node, "hello exchange with a member failed: {reason}")
+        Hello::Removed { .. } | Hello::Refused { .. } => {
+            close(&conn, close_reason::PROTOCOL_VIOLATION)
         }
-        Err(_) => tracing::debug!(%from, %node, "timed out waiting for a member's hello"),
     }
-    close(&conn, close_reason::PROTOCOL_VIOLATION);
+}
+
+/// Returns the client's hello, or logs why it did not arrive.
+async fn receive_hello(
+    state: &NetState,
+    conn: &Connection,
+    node: NodeId,
+    from: SocketAddr,
+) -> Option<Hello> {
+    match timeout(state.timing.handshake, dial::read_hello(conn)).await {
+        Ok(Ok(hello)) => Some(hello),
+        Ok(Err(reason)) => {
+            tracing::debug!(%from, %node, "hello exchange with a member failed: {reason}");
+            None
+        }
+        Err(_) => {
+            tracing::debug!(%from, %node, "timed out waiting for a member's hello");
+            None
+        }
+    }
 }
 
 /// Grants a member's request for a link, unless an older agent runs as the same node.
@@ -152,18 +175,35 @@ async fn respond(
     from: SocketAddr,
 ) {
     let node = credential.node();
-    let time_limit = state.timing.handshake;
     if let Some(active) = duplicates::find_older_instance(state, node, instance, from).await {
-        // If the refusal does not arrive, the agent dials again.
-        let _ = timeout(
-            time_limit,
-            dial::send_rejection(&conn, &Hello::Refused { active }),
-        )
-        .await;
-        return close(&conn, close_reason::DUPLICATE_NODE);
+        let hello = Hello::Refused { active };
+        reject(state, &conn, &hello, close_reason::DUPLICATE_NODE).await;
+        return;
     }
-    match timeout(time_limit, dial::send_hello(&conn, &Hello::member(state))).await {
+
+    let hello = Hello::member(state);
+    match timeout(state.timing.handshake, dial::send_hello(&conn, &hello)).await {
         Ok(Ok(())) => state.register(conn, credential, node, instance),
         Ok(Err(_)) | Err(_) => close(&conn, close_reason::PROTOCOL_VIOLATION),
     }
+}
+
+/// Closes the connection of a node that is not authorized. A banned node first receives its removal
+/// record.
+async fn reject_non_member(state: &NetState, conn: &Connection, node: NodeId, reason: Untrusted) {
+    let record = state.roster().removal_record(node).map(<[u8]>::to_vec);
+    match record {
+        Some(record) if reason == Untrusted::Removed => {
+            let hello = Hello::Removed { record };
+            reject(state, conn, &hello, close_reason::BANNED).await;
+        }
+        _ => close(conn, close_reason::NOT_A_MEMBER),
+    }
+}
+
+/// Sends a hello that explains a rejection, and then closes the connection with `code`.
+async fn reject(state: &NetState, conn: &Connection, hello: &Hello, code: VarInt) {
+    // If the hello does not arrive, the client dials again.
+    let _ = timeout(state.timing.handshake, dial::send_rejection(conn, hello)).await;
+    close(conn, code);
 }

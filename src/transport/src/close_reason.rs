@@ -21,7 +21,8 @@ pub const PROTOCOL_VIOLATION: VarInt = VarInt::from_u32(6);
 pub const BUSY: VarInt = VarInt::from_u32(7);
 /// The join exchange has ended.
 pub const JOIN_FINISHED: VarInt = VarInt::from_u32(8);
-
+/// The remote agent's port is closed.
+pub const PORT_CLOSED: VarInt = VarInt::from_u32(9);
 /// An older agent process runs with the same node id.
 pub const DUPLICATE_NODE: VarInt = VarInt::from_u32(10);
 /// The closing node's address has changed.
@@ -30,9 +31,6 @@ pub const ADDRESS_CHANGED: VarInt = VarInt::from_u32(11);
 pub const INCOMPATIBLE: VarInt = VarInt::from_u32(12);
 /// The remote node's key is not in the list of members.
 pub const NOT_A_MEMBER: VarInt = VarInt::from_u32(13);
-
-/// The remote agent's port is closed.
-pub const PORT_CLOSED: VarInt = VarInt::from_u32(9);
 
 /// Stream error code: the message exceeds the size limit.
 pub const STREAM_TOO_LARGE: VarInt = VarInt::from_u32(1);
@@ -98,7 +96,8 @@ fn reason_text(code: VarInt) -> &'static str {
         ADDRESS_CHANGED => "the node's address has changed",
         INCOMPATIBLE => "no common protocol version",
         NOT_A_MEMBER => {
-            "this node's key is not in the remote node's list of members; if this persists, or the disk was restored from before a key rotation, remove this node and join again"
+            "this node's key is not in the remote node's list of members; if this persists, or the \
+             disk was restored from before a key rotation, remove this node and join again"
         }
         _ => "done",
     }
@@ -116,12 +115,16 @@ pub fn classify(error: &ConnectionError) -> ConnectFailure {
         ConnectionError::ApplicationClosed(close) => {
             ConnectFailure::Rejected(printable(&close.reason))
         }
+        // The peer sent this alert, so it refers to this node's certificate.
+        ConnectionError::ConnectionClosed(close)
+            if u64::from(close.error_code) == ALERT_REVOKED =>
+        {
+            ConnectFailure::Banned
+        }
         ConnectionError::ConnectionClosed(close) => {
-            classify_code(close.error_code, || printable(&close.reason), true)
+            classify_code(close.error_code, &printable(&close.reason))
         }
-        ConnectionError::TransportError(error) => {
-            classify_code(error.code, || error.reason.clone(), false)
-        }
+        ConnectionError::TransportError(error) => classify_code(error.code, &error.reason),
         ConnectionError::TimedOut => ConnectFailure::Unreachable("no response".to_owned()),
         ConnectionError::Reset => {
             ConnectFailure::Unreachable("the remote agent was restarted".to_owned())
@@ -136,22 +139,16 @@ pub fn classify(error: &ConnectionError) -> ConnectFailure {
     }
 }
 
-/// Classifies a transport error code. `from_peer` is true if the peer sent the code, so that a
-/// certificate alert refers to this node's certificate.
-fn classify_code(
-    code: TransportErrorCode,
-    reason_phrase: impl FnOnce() -> String,
-    from_peer: bool,
-) -> ConnectFailure {
+/// Classifies a transport error code from either side of the connection.
+fn classify_code(code: TransportErrorCode, reason_phrase: &str) -> ConnectFailure {
     match u64::from(code) {
-        ALERT_REVOKED if from_peer => ConnectFailure::Banned,
         ALERT_UNKNOWN_CA => ConnectFailure::OtherCluster,
         ALERT_NO_PROTOCOL => {
             ConnectFailure::Rejected("the peer supports no compatible protocol version".to_owned())
         }
         _ if code == TransportErrorCode::CONNECTION_REFUSED => ConnectFailure::Busy,
         // rustls adds this prefix to the messages of custom verifiers.
-        _ => match reason_phrase().trim_start_matches("unexpected error: ") {
+        _ => match reason_phrase.trim_start_matches("unexpected error: ") {
             "" => ConnectFailure::Rejected(code.to_string()),
             message => ConnectFailure::Rejected(message.to_owned()),
         },

@@ -2,9 +2,9 @@
 //!
 //! TLS authenticates the remote node, and then both sides send a hello. The server's hello confirms
 //! that the server accepted the client: the server checks the client's credential only after the
-//! handshake. Each hello also contains the sender's instance id, so that
-//! restarts are detected. A server that has banned the client sends the removal record instead, and
-//! a server that has a link to an older instance of the client's node sends a refusal.
+//! handshake. Each hello also contains the sender's instance id, so that restarts are detected. A
+//! server that has banned the client sends the removal record instead, and a server that has a link
+//! to an older instance of the client's node sends a refusal.
 //!
 //! The hellos also contain the supported protocol versions, so their encoding can never change. A
 //! connection without a common version does not become a link.
@@ -65,51 +65,68 @@ impl Hello {
     }
 }
 
+/// A connection whose server was authorized and has sent its hello.
+struct DialResponse {
+    conn: Connection,
+    credential: Credential,
+    hello: Hello,
+}
+
 /// Connects to `node` at `addr`, and registers the link or records the failure.
 pub async fn run(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
-    match dial(&state, node, addr, || Hello::member(&state)).await {
-        Ok((
-            conn,
-            credential,
-            Hello::Member {
-                instance,
-                uptime_ms,
-                protocol,
-            },
-        )) => {
+    let DialResponse {
+        conn,
+        credential,
+        hello,
+    } = match dial(&state, node, addr, || Hello::member(&state)).await {
+        Ok(response) => response,
+        Err(failure) => {
+            state.dial_failed(node, addr, failure);
+            return;
+        }
+    };
+
+    match hello {
+        Hello::Member {
+            instance,
+            uptime_ms,
+            protocol,
+        } => {
             if let Err(error) = state.protocol.negotiate(protocol) {
                 close_reason::close(&conn, close_reason::INCOMPATIBLE);
-                return state.dial_failed(node, addr, ConnectFailure::Rejected(error.to_string()));
+                state.dial_failed(node, addr, ConnectFailure::Rejected(error.to_string()));
+                return;
             }
+
             let instance = Instance::new(instance, uptime_ms);
-            let Some(active) = duplicates::find_older_instance(&state, node, instance, addr).await
-            else {
-                return state.register(conn, credential, state.local_id, instance);
-            };
-            close_reason::close(&conn, close_reason::DUPLICATE_NODE);
-            state.dial_failed(
-                node,
-                addr,
-                ConnectFailure::Rejected(format!("the node is already running at {active}")),
-            );
-        }
-        Ok((_, _, Hello::Removed { record })) => state.removal_received(node, addr, record),
-        Ok((_, _, Hello::Refused { active })) => {
-            // A refusal stops this agent's tasks, so a worker must not be able to cause one.
-            let is_trusted = state.roster().is_full(node);
-            if is_trusted {
-                return state.refusal_received(node, active);
+            let older = duplicates::find_older_instance(&state, node, instance, addr).await;
+            if let Some(active) = older {
+                close_reason::close(&conn, close_reason::DUPLICATE_NODE);
+                let reason = format!("the node is already running at {active}");
+                state.dial_failed(node, addr, ConnectFailure::Rejected(reason));
+                return;
             }
-            let reason = format!(
-                "the remote node reports another agent with this node's identity at {active}"
-            );
-            state.dial_failed(node, addr, ConnectFailure::Rejected(reason));
+
+            state.register(conn, credential, state.local_id, instance);
         }
-        Ok((_, _, Hello::Duplicate)) => {
-            state.dial_failed(node, addr, protocol_violation("unexpected hello"))
-        }
-        Err(failure) => state.dial_failed(node, addr, failure),
+        Hello::Removed { record } => state.removal_received(node, addr, record),
+        Hello::Refused { active } => handle_refusal(&state, node, addr, active),
+        Hello::Duplicate => state.dial_failed(node, addr, protocol_violation("unexpected hello")),
     }
+}
+
+/// Handles the report of `node` that an older agent at `active` runs with this node's identity.
+fn handle_refusal(state: &NetState, node: NodeId, addr: SocketAddr, active: SocketAddr) {
+    // A refusal stops this agent's tasks, so a worker must not be able to cause one.
+    let is_trusted = state.roster().is_full(node);
+    if is_trusted {
+        state.refusal_received(node, active);
+        return;
+    }
+
+    let reason =
+        format!("the remote node reports another agent with this node's identity at {active}");
+    state.dial_failed(node, addr, ConnectFailure::Rejected(reason));
 }
 
 /// Reports to `node` that this agent is a refused duplicate.
@@ -118,51 +135,59 @@ pub async fn report_duplicate(state: Arc<NetState>, node: NodeId, addr: SocketAd
     let _ = dial(&state, node, addr, || Hello::Duplicate).await;
 }
 
-/// Connects and exchanges hellos. `hello` is called after the handshake, so its uptime is current.
+/// Calls [`connect`], but fails after the handshake timeout or as soon as the port is found closed.
 async fn dial(
     state: &NetState,
     node: NodeId,
     addr: SocketAddr,
     hello: impl FnOnce() -> Hello,
-) -> Result<(Connection, Credential, Hello), ConnectFailure> {
-    let time_limit = state.timing.handshake;
+) -> Result<DialResponse, ConnectFailure> {
     let attempt = async {
-        let connecting = state
-            .endpoint
-            .connect_with(state.credentials().client, addr, tls::SERVER_NAME)
-            .map_err(|e| ConnectFailure::Unreachable(format!("cannot connect: {e}")))?;
-        let conn = connecting.await.map_err(|e| classify(&e))?;
-        let credential =
-            tls::peer_credential(&conn).ok_or_else(|| protocol_violation("no credential"))?;
-        if credential.node() != node {
-            let other = credential.node();
-            return Err(ConnectFailure::Rejected(format!(
-                "a different node responded at that address: {other}"
-            )));
-        }
-        state
-            .authorize(&credential)
-            .await
-            .map_err(|reason| ConnectFailure::Rejected(reason.to_string()))?;
-        send_hello(&conn, &hello()).await?;
-        let response = read_hello(&conn).await?;
-        Ok((conn, credential, response))
-    };
-    let port_closed = async {
-        port_probe::complete_if_closed(addr).await;
-        Err(ConnectFailure::PortClosed)
-    };
-    let outcome = async {
         tokio::select! {
-            result = attempt => result,
-            result = port_closed => result,
+            result = connect(state, node, addr, hello) => result,
+            () = port_probe::complete_if_closed(addr) => Err(ConnectFailure::PortClosed),
         }
     };
-    timeout(time_limit, outcome).await.unwrap_or_else(|_| {
-        Err(ConnectFailure::Unreachable(format!(
-            "no response within {} s",
-            time_limit.as_secs_f32()
-        )))
+
+    let time_limit = state.timing.handshake;
+    timeout(time_limit, attempt).await.unwrap_or_else(|_| {
+        let reason = format!("no response within {} s", time_limit.as_secs_f32());
+        Err(ConnectFailure::Unreachable(reason))
+    })
+}
+
+/// Connects and exchanges hellos. `hello` is called after the handshake, so its uptime is current.
+async fn connect(
+    state: &NetState,
+    node: NodeId,
+    addr: SocketAddr,
+    hello: impl FnOnce() -> Hello,
+) -> Result<DialResponse, ConnectFailure> {
+    let connecting = state
+        .endpoint
+        .connect_with(state.credentials().client, addr, tls::SERVER_NAME)
+        .map_err(|e| ConnectFailure::Unreachable(format!("cannot connect: {e}")))?;
+    let conn = connecting.await.map_err(|e| classify(&e))?;
+
+    let credential =
+        tls::peer_credential(&conn).ok_or_else(|| protocol_violation("no credential"))?;
+    if credential.node() != node {
+        let other = credential.node();
+        return Err(ConnectFailure::Rejected(format!(
+            "a different node responded at that address: {other}"
+        )));
+    }
+    state
+        .authorize(&credential)
+        .await
+        .map_err(|reason| ConnectFailure::Rejected(reason.to_string()))?;
+
+    send_hello(&conn, &hello()).await?;
+    let hello = read_hello(&conn).await?;
+    Ok(DialResponse {
+        conn,
+        credential,
+        hello,
     })
 }
 
@@ -173,11 +198,14 @@ fn protocol_violation(detail: &str) -> ConnectFailure {
 /// Returns the peer's hello.
 pub async fn read_hello(conn: &Connection) -> Result<Hello, ConnectFailure> {
     let mut recv = conn.accept_uni().await.map_err(|e| classify(&e))?;
+
+    // Only a server's hello can contain a removal record.
     let max_bytes = if conn.side().is_client() {
         MAX_MESSAGE_BYTES
     } else {
         MAX_CLIENT_HELLO_BYTES
     };
+
     let bytes = recv.read_to_end(max_bytes).await.map_err(|e| match e {
         ReadToEndError::Read(_) if conn.close_reason().is_some() => close_failure(conn),
         _ => protocol_violation("cannot read the peer's hello"),
@@ -202,11 +230,12 @@ pub async fn send_hello(conn: &Connection, hello: &Hello) -> Result<(), ConnectF
     send.finish().map_err(|_| close_failure(conn))
 }
 
+/// Explains why a stream of `conn` failed.
 fn close_failure(conn: &Connection) -> ConnectFailure {
-    conn.close_reason().map_or_else(
-        || ConnectFailure::Rejected("the stream was refused".to_owned()),
-        |e| classify(&e),
-    )
+    match conn.close_reason() {
+        Some(error) => classify(&error),
+        None => ConnectFailure::Rejected("the stream was refused".to_owned()),
+    }
 }
 
 /// Converts an IPv4-mapped IPv6 address, as a dual-stack socket reports it, to IPv4.

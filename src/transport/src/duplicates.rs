@@ -50,27 +50,30 @@ impl Instance {
 
     /// Returns how long the process has been running.
     pub fn uptime_ms(&self) -> u64 {
-        u64::try_from((self.uptime + self.measured_at.elapsed()).as_millis()).unwrap_or(u64::MAX)
+        let uptime = self.uptime + self.measured_at.elapsed();
+        u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX)
     }
 }
 
 /// The refused agents that were recently seen, each with its address.
 #[derive(Debug, Default)]
-pub struct DuplicateTable(BTreeMap<(NodeId, SocketAddr), Instant>);
+pub struct DuplicateTable {
+    last_seen: BTreeMap<(NodeId, SocketAddr), Instant>,
+}
 
 impl DuplicateTable {
     /// Records that a refused agent of `node` runs at `addr`.
     pub fn record(&mut self, node: NodeId, addr: SocketAddr) {
-        if self.0.len() < MAX_MEMBERS {
-            self.0.insert((node, addr), Instant::now());
+        if self.last_seen.len() < MAX_MEMBERS {
+            self.last_seen.insert((node, addr), Instant::now());
         }
     }
 
     /// Drops the expired entries and returns the others.
     pub fn current(&mut self) -> Vec<(NodeId, SocketAddr)> {
-        self.0
+        self.last_seen
             .retain(|_, seen_at| seen_at.elapsed() < REPORT_LIFETIME);
-        self.0.keys().copied().collect()
+        self.last_seen.keys().copied().collect()
     }
 }
 
@@ -85,23 +88,23 @@ pub async fn find_older_instance(
     addr: SocketAddr,
 ) -> Option<SocketAddr> {
     let mut checks = JoinSet::new();
-    // Two processes cannot have the same address, so a restart in place needs no check.
-    for link in state
-        .links_to(node)
-        .into_iter()
-        .filter(|link| link.remote_addr() != addr)
-    {
-        checks.spawn(close_unless_responsive(link));
+    for link in state.links_to(node) {
+        // Two processes cannot have the same address, so a restart in place needs no check.
+        if link.remote_addr() != addr {
+            checks.spawn(close_unless_responsive(link));
+        }
     }
+
     while let Some(checked) = checks.join_next().await {
-        if let Ok(Some(link)) = checked
-            && link.instance.id != instance.id
-            && link.instance.uptime_ms() > instance.uptime_ms()
-        {
+        let Ok(Some(link)) = checked else { continue };
+
+        let is_other_process = link.instance.id != instance.id;
+        if is_other_process && link.instance.uptime_ms() > instance.uptime_ms() {
             state.duplicates().record(node, addr);
             return Some(link.remote_addr());
         }
     }
+
     None
 }
 
@@ -113,11 +116,15 @@ async fn close_unless_responsive(link: Arc<Link>) -> Option<Arc<Link>> {
         stream.stopped().await.ok()
     };
     let is_responsive = tokio::select! {
-        result = timeout(CHECK_TIMEOUT, acknowledged) => matches!(result, Ok(Some(_))) && link.is_live(),
+        result = timeout(CHECK_TIMEOUT, acknowledged) => {
+            matches!(result, Ok(Some(_))) && link.is_live()
+        }
         () = port_probe::complete_if_closed(link.remote_addr()) => false,
     };
+
     if !is_responsive {
         close_reason::close(&link.conn, close_reason::SUPERSEDED);
+        return None;
     }
-    is_responsive.then_some(link)
+    Some(link)
 }
