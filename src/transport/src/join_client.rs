@@ -222,6 +222,7 @@ pub async fn join(
 ) -> Result<JoinOutcome, JoinError> {
     // All attempts use the same keys, so that they count as one use of the token.
     let keys = PrivateKeys::generate().map_err(|e| JoinError::Local(e.to_string()))?;
+
     let mut last_error = JoinError::NoAddress;
     for addr in addrs {
         match join_with_retries(*addr, params, keys.public()).await {
@@ -230,34 +231,45 @@ pub async fn join(
             Err(error) => return Err(error),
         }
     }
+
     Err(last_error)
 }
 
+/// Repeats the join while the cluster is busy or has no leader. Each of these two states has its
+/// own time limit.
 async fn join_with_retries(
     addr: SocketAddr,
     params: JoinParams<'_>,
     keys: NodeKeys,
 ) -> Result<Box<JoinGrant>, JoinError> {
-    let (mut busy_since, mut unavailable_since) = (None, None);
+    let mut busy_since = None;
+    let mut unavailable_since = None;
     let mut delay = FIRST_RETRY_DELAY;
+
     loop {
-        let result = join_through(addr, params, keys).await;
-        let (error, since, time_limit) = match &result {
-            Err(error @ JoinError::Busy { .. }) => {
-                (unavailable_since, delay) = (None, delay.max(MAX_RETRY_DELAY / 2));
-                (error, &mut busy_since, BUSY_TIMEOUT)
-            }
-            Err(error @ JoinError::Unavailable { .. }) => {
-                (error, &mut unavailable_since, ELECTION_TIMEOUT)
-            }
-            _ => return result,
+        let error = match join_through(addr, params, keys).await {
+            Ok(grant) => return Ok(grant),
+            Err(error) => error,
         };
-        if since.is_none() {
+
+        let (waiting_since, time_limit) = match error {
+            JoinError::Busy { .. } => {
+                unavailable_since = None;
+                delay = delay.max(MAX_RETRY_DELAY / 2);
+                (&mut busy_since, BUSY_TIMEOUT)
+            }
+            JoinError::Unavailable { .. } => (&mut unavailable_since, ELECTION_TIMEOUT),
+            _ => return Err(error),
+        };
+
+        if waiting_since.is_none() {
             tracing::info!("waiting to join: {error}");
         }
-        if since.get_or_insert_with(Instant::now).elapsed() >= time_limit {
-            return result;
+        let waiting_since = waiting_since.get_or_insert_with(Instant::now);
+        if waiting_since.elapsed() >= time_limit {
+            return Err(error);
         }
+
         // Machines that were started together must not retry together.
         let jitter = random::number().map_or(0.5, |number| number as f64 / u64::MAX as f64);
         sleep(delay.mul_f64(0.5 + jitter)).await;
@@ -272,6 +284,7 @@ async fn join_through(
     keys: NodeKeys,
 ) -> Result<Box<JoinGrant>, JoinError> {
     let unavailable = |reason: String| JoinError::Unavailable { addr, reason };
+
     let (server, response) = match exchange(addr, params, keys).await? {
         JoinResponse::Redirect(leader) => match exchange(leader, params, keys).await {
             Err(error @ JoinError::Unreachable { .. }) => {
@@ -283,6 +296,7 @@ async fn join_through(
         },
         response => (addr, response),
     };
+
     match response {
         JoinResponse::Accepted(grant) => Ok(grant),
         JoinResponse::Rejected(reason) => Err(JoinError::Rejected {
@@ -306,34 +320,42 @@ async fn exchange(
     keys: NodeKeys,
 ) -> Result<JoinResponse, JoinError> {
     let endpoint = client_endpoint(addr)?;
-    let connecting = endpoint
-        .connect(addr, tls::SERVER_NAME)
-        .map_err(|e| unreachable_error(addr, e.to_string()))?;
-    let no_response = |reason: String| to_join_error(addr, ConnectFailure::Unreachable(reason));
-    let connected = async {
-        tokio::select! {
-            result = connecting => result.map_err(|e| to_join_error(addr, close_reason::classify(&e))),
-            () = port_probe::complete_if_closed(addr) => Err(no_response("no agent is listening on that port".to_owned())),
-        }
-    };
-    let conn = timeout(CONNECT_TIMEOUT, connected)
-        .await
-        .unwrap_or_else(|_| {
-            Err(no_response(format!(
-                "timed out after {} s",
-                CONNECT_TIMEOUT.as_secs()
-            )))
-        })?;
+    let conn = connect(&endpoint, addr).await?;
+
     let result = timeout(JOIN_TIMEOUT, send_request(addr, &conn, params, keys)).await;
     close_reason::close(&conn, close_reason::JOIN_FINISHED);
     // The connection's task sends the close frame. The server does not depend on it.
     tokio::task::yield_now().await;
+
     result.unwrap_or_else(|_| {
         Err(unreachable_error(
             addr,
             format!("timed out after {} s", JOIN_TIMEOUT.as_secs()),
         ))
     })
+}
+
+/// Performs the QUIC handshake. Fails early if the host reports that the port is closed.
+async fn connect(endpoint: &Endpoint, addr: SocketAddr) -> Result<Connection, JoinError> {
+    let connecting = endpoint
+        .connect(addr, tls::SERVER_NAME)
+        .map_err(|e| unreachable_error(addr, e.to_string()))?;
+
+    let attempt = async {
+        tokio::select! {
+            result = connecting => result.map_err(|e| close_reason::classify(&e)),
+            () = port_probe::complete_if_closed(addr) => {
+                let reason = "no agent is listening on that port".to_owned();
+                Err(ConnectFailure::Unreachable(reason))
+            }
+        }
+    };
+
+    let result = timeout(CONNECT_TIMEOUT, attempt).await.unwrap_or_else(|_| {
+        let reason = format!("timed out after {} s", CONNECT_TIMEOUT.as_secs());
+        Err(ConnectFailure::Unreachable(reason))
+    });
+    result.map_err(|failure| to_join_error(addr, failure))
 }
 
 /// Returns the server's response. A grant is returned only if its proof is valid.
@@ -343,51 +365,50 @@ async fn send_request(
     params: JoinParams<'_>,
     keys: NodeKeys,
 ) -> Result<JoinResponse, JoinError> {
-    let connection_lost = || {
-        to_join_error(
-            addr,
-            conn.close_reason().map_or(
-                ConnectFailure::Unreachable("the connection was interrupted".into()),
-                |e| close_reason::classify(&e),
-            ),
-        )
-    };
-    let binding = tls::channel_binding(conn).ok_or_else(connection_lost)?;
+    let binding = tls::channel_binding(conn).ok_or_else(|| connection_lost(addr, conn))?;
+    // A character takes at most four bytes.
+    let hostname = params
+        .hostname
+        .chars()
+        .take(MAX_HOSTNAME_BYTES / 4)
+        .collect();
     let request = JoinRequest {
         protocol: params.protocol,
         cluster: params.token.cluster(),
         proof: params.token.client_key().prove(&binding),
         keys,
-        hostname: params
-            .hostname
-            .chars()
-            .take(MAX_HOSTNAME_BYTES / 4)
-            .collect(),
+        hostname,
         availability: params.availability,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let (mut send, mut recv) = conn.open_bi().await.map_err(|_| connection_lost())?;
+
+    let (mut send, mut recv) = conn
+        .open_bi()
+        .await
+        .map_err(|_| connection_lost(addr, conn))?;
     send.write_all(&codec::encode(&request))
         .await
-        .map_err(|_| connection_lost())?;
-    send.finish().map_err(|_| connection_lost())?;
+        .map_err(|_| connection_lost(addr, conn))?;
+    send.finish().map_err(|_| connection_lost(addr, conn))?;
+
     let bytes = recv
         .read_to_end(MAX_MESSAGE_BYTES)
         .await
-        .map_err(|_| connection_lost())?;
-    let invalid_response = |reason: String| JoinError::InvalidResponse { addr, reason };
-    match codec::decode(&bytes, MAX_MESSAGE_BYTES).map_err(|e| invalid_response(e.to_string()))? {
-        JoinResponse::Accepted(grant)
-            if !grant
-                .proof
-                .verify_server(params.token.server_digest(), &binding) =>
-        {
-            Err(invalid_response(
-                "it did not prove that it belongs to the token's cluster".to_owned(),
-            ))
-        }
-        response => Ok(response),
+        .map_err(|_| connection_lost(addr, conn))?;
+    let response = codec::decode(&bytes, MAX_MESSAGE_BYTES)
+        .map_err(|e| invalid_response(addr, &e.to_string()))?;
+
+    if let JoinResponse::Accepted(grant) = &response
+        && !grant
+            .proof
+            .verify_server(params.token.server_digest(), &binding)
+    {
+        return Err(invalid_response(
+            addr,
+            "it did not prove that it belongs to the token's cluster",
+        ));
     }
+    Ok(response)
 }
 
 fn client_endpoint(addr: SocketAddr) -> Result<Endpoint, JoinError> {
@@ -398,6 +419,7 @@ fn client_endpoint(addr: SocketAddr) -> Result<Endpoint, JoinError> {
     };
     let mut endpoint = Endpoint::client(SocketAddr::new(bind_ip, 0))
         .map_err(|e| JoinError::Local(e.to_string()))?;
+
     let tls = tls::client_config(None).map_err(|e| JoinError::Local(e.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
     config.transport_config(Arc::new(quic_config::join_client(&Timing::default())));
@@ -412,10 +434,6 @@ fn to_outcome(
     grant: JoinGrant,
     now: WallTime,
 ) -> Result<JoinOutcome, JoinError> {
-    let invalid_response = |reason: &str| JoinError::InvalidResponse {
-        addr,
-        reason: reason.to_owned(),
-    };
     let JoinGrant {
         enrollment,
         members,
@@ -424,15 +442,18 @@ fn to_outcome(
         warnings,
         ..
     } = grant;
+
     if members.len().max(enrollment.full_nodes.len()) > MAX_MEMBERS {
-        return Err(invalid_response("too many members"));
+        return Err(invalid_response(addr, "too many members"));
     }
+
     let identity = Identity::new(keys, enrollment, now)
-        .ok_or_else(|| invalid_response("it endorsed another key"))?;
+        .ok_or_else(|| invalid_response(addr, "it endorsed another key"))?;
     let warnings = warnings
         .iter()
         .map(|warning| printable(warning.as_bytes()))
         .collect();
+
     Ok(JoinOutcome {
         identity,
         members,
@@ -440,6 +461,22 @@ fn to_outcome(
         unlock_key,
         warnings,
     })
+}
+
+/// Returns the error for a failed operation on `conn`.
+fn connection_lost(addr: SocketAddr, conn: &Connection) -> JoinError {
+    let failure = match conn.close_reason() {
+        Some(error) => close_reason::classify(&error),
+        None => ConnectFailure::Unreachable("the connection was interrupted".into()),
+    };
+    to_join_error(addr, failure)
+}
+
+fn invalid_response(addr: SocketAddr, reason: &str) -> JoinError {
+    JoinError::InvalidResponse {
+        addr,
+        reason: reason.to_owned(),
+    }
 }
 
 fn unreachable_error(addr: SocketAddr, reason: String) -> JoinError {

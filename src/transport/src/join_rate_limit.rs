@@ -23,41 +23,57 @@ pub struct JoinRateLimiter {
     sources: BTreeMap<SourceKey, FailureCounter>,
 }
 
-/// A single address (`false`) or the /64 network that contains it (`true`).
-type SourceKey = (bool, IpAddr);
+/// What a failure is counted against.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum SourceKey {
+    Address(IpAddr),
+    /// An IPv6 /64.
+    Network(IpAddr),
+}
 
-/// Returns the keys under which `address` is counted, each with its failure limit.
-fn source_keys(address: IpAddr) -> impl Iterator<Item = (SourceKey, u32)> {
+impl SourceKey {
+    fn max_failures(self) -> u32 {
+        match self {
+            Self::Address(_) => MAX_FAILURES,
+            Self::Network(_) => MAX_FAILURES_PER_NETWORK,
+        }
+    }
+}
+
+/// Returns the keys under which `address` is counted.
+fn source_keys(address: IpAddr) -> Vec<SourceKey> {
     let ip = address.to_canonical();
-    let network_key = ip
-        .is_ipv6()
-        .then(|| ((true, source_network(ip)), MAX_FAILURES_PER_NETWORK));
-    std::iter::once(((false, ip), MAX_FAILURES)).chain(network_key)
+    let mut keys = vec![SourceKey::Address(ip)];
+    if ip.is_ipv6() {
+        keys.push(SourceKey::Network(source_network(ip)));
+    }
+    keys
 }
 
 #[derive(Debug, Clone, Copy)]
 struct FailureCounter {
     failures: u32,
+    /// The start of the block, or else of the window in which failures are counted.
     since: Instant,
     blocked: bool,
 }
 
 impl FailureCounter {
     fn expires_at(&self) -> Instant {
-        self.since
-            + if self.blocked {
-                BLOCK_DURATION
-            } else {
-                FAILURE_WINDOW
-            }
+        if self.blocked {
+            self.since + BLOCK_DURATION
+        } else {
+            self.since + FAILURE_WINDOW
+        }
     }
 }
 
 impl JoinRateLimiter {
     /// Returns the remaining block time of `source`, or `None` if it is not blocked.
     pub fn blocked_for(&self, source: IpAddr, now: Instant) -> Option<Duration> {
-        let counters = source_keys(source).filter_map(|(source, _)| self.sources.get(&source));
-        counters
+        source_keys(source)
+            .iter()
+            .filter_map(|key| self.sources.get(key))
             .filter(|counter| counter.blocked && now < counter.expires_at())
             .map(|counter| counter.expires_at() - now)
             .max()
@@ -66,34 +82,35 @@ impl JoinRateLimiter {
     /// Records a wrong secret from `source`. Returns true if this failure starts a block.
     pub fn record_failure(&mut self, source: IpAddr, now: Instant) -> bool {
         let mut newly_blocked = false;
-        for (source, limit) in source_keys(source) {
+        for key in source_keys(source) {
             self.evict_if_full(now);
+
             let fresh = FailureCounter {
                 failures: 0,
                 since: now,
                 blocked: false,
             };
-            let counter = self.sources.entry(source).or_insert(fresh);
+            let counter = self.sources.entry(key).or_insert(fresh);
             if now >= counter.expires_at() {
                 *counter = fresh;
             }
+
             counter.failures += 1;
-            if counter.failures >= limit && !counter.blocked {
-                *counter = FailureCounter {
-                    blocked: true,
-                    since: now,
-                    ..*counter
-                };
+            if counter.failures >= key.max_failures() && !counter.blocked {
+                counter.blocked = true;
+                counter.since = now;
                 newly_blocked = true;
             }
         }
         newly_blocked
     }
 
+    /// Frees space for one source. Drops the expired counters first, and then the oldest.
     fn evict_if_full(&mut self, now: Instant) {
         if self.sources.len() < MAX_SOURCES {
             return;
         }
+
         self.sources.retain(|_, counter| now < counter.expires_at());
         while self.sources.len() >= MAX_SOURCES {
             let oldest = self

@@ -1,8 +1,8 @@
 //! Server side of joining a cluster.
 //!
 //! Each connection carries one request and one response. The request size, the duration and the
-//! number of concurrent joins are limited. This module verifies the client's proof of the token. The
-//! agent then decides on the admission, and this module endorses the new node's key.
+//! number of concurrent joins are limited. This module verifies the client's proof of the token.
+//! The agent then decides on the admission, and this module endorses the new node's key.
 
 use super::close_reason::{self, close, printable};
 use super::join_client::{
@@ -14,7 +14,7 @@ use super::{JoinApproval, JoinAttempt, JoinRejection, tls};
 use peer_identity::{Enrollment, node_id_from_key};
 use peer_io_util::conn_limit::ConnectionSlot;
 use peer_model::wire::codec;
-use quinn::Connection;
+use quinn::{Connection, SendStream};
 use std::net::SocketAddr;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use tokio::time::{Instant, timeout};
@@ -22,22 +22,33 @@ use tokio::time::{Instant, timeout};
 /// Serves one join connection and then closes it.
 pub async fn serve(state: Arc<NetState>, conn: Connection, from: SocketAddr) {
     let Some(slot) = state.join_limiter.try_acquire(from.ip()) else {
-        return close(&conn, close_reason::BUSY);
+        close(&conn, close_reason::BUSY);
+        return;
     };
-    match timeout(JOIN_TIMEOUT, exchange(&state, &conn, &slot, from)).await {
-        Ok(Ok(())) => {}
-        Ok(Err(Interruption::Busy)) => return close(&conn, close_reason::BUSY),
+
+    let code = match timeout(JOIN_TIMEOUT, exchange(&state, &conn, &slot, from)).await {
+        Ok(Ok(())) => close_reason::JOIN_FINISHED,
+        Ok(Err(Interruption::Busy)) => close_reason::BUSY,
         Ok(Err(Interruption::Disconnected)) | Err(_) => {
             state.log_rejection(from, "the join exchange was not completed");
+            close_reason::JOIN_FINISHED
         }
-    }
-    close(&conn, close_reason::JOIN_FINISHED);
+    };
+    close(&conn, code);
 }
 
 /// The reason why a client did not receive a response.
 enum Interruption {
     Busy,
     Disconnected,
+}
+
+/// A request that was read, but not yet decoded.
+struct ReceivedRequest {
+    bytes: Vec<u8>,
+    /// The connection's channel binding, which the proofs of both sides cover.
+    binding: [u8; 32],
+    response_stream: SendStream,
 }
 
 /// Reads the request and sends the response.
@@ -50,36 +61,49 @@ async fn exchange(
     slot: &ConnectionSlot,
     from: SocketAddr,
 ) -> Result<(), Interruption> {
-    let reading = async {
-        let (send, mut recv) = conn.accept_bi().await.ok()?;
-        Some((
-            send,
-            recv.read_to_end(MAX_JOIN_REQUEST_BYTES).await.ok()?,
-            tls::channel_binding(conn)?,
-        ))
-    };
-    let (mut send, request, binding) = unless_evicted(slot, reading).await?;
+    let mut request = unless_evicted(slot, read_request(conn)).await?;
+
     let permit = state
         .admissions
         .try_acquire()
         .map_err(|_| Interruption::Busy)?;
-    let response = respond(state, &request, &binding, from).await;
+    let response = respond(state, &request.bytes, &request.binding, from).await;
     if let JoinResponse::Rejected(reason) | JoinResponse::TokenRejected(reason) = &response {
         state.log_rejection(from, &format!("join request: {reason}"));
     }
-    let writing = async {
-        send.write_all(&codec::encode(&response)).await.ok()?;
-        send.finish().ok()?;
-        // Wait until the client has received the whole response.
-        send.stopped().await.ok().map(drop)
-    };
+
+    let writing = write_response(&mut request.response_stream, &response);
+
     if matches!(response, JoinResponse::Accepted(_)) {
         return writing.await.ok_or(Interruption::Disconnected);
     }
+
+    // The client was not admitted, so it must not keep a permit or a slot by reading slowly.
     drop(permit);
     unless_evicted(slot, writing).await
 }
 
+async fn read_request(conn: &Connection) -> Option<ReceivedRequest> {
+    let (response_stream, mut recv) = conn.accept_bi().await.ok()?;
+    let bytes = recv.read_to_end(MAX_JOIN_REQUEST_BYTES).await.ok()?;
+    let binding = tls::channel_binding(conn)?;
+    Some(ReceivedRequest {
+        bytes,
+        binding,
+        response_stream,
+    })
+}
+
+async fn write_response(send: &mut SendStream, response: &JoinResponse) -> Option<()> {
+    send.write_all(&codec::encode(response)).await.ok()?;
+    send.finish().ok()?;
+
+    // Wait until the client has received the whole response.
+    send.stopped().await.ok()?;
+    Some(())
+}
+
+/// Runs `step`, which returns `None` if the client disconnects. Stops if the slot is evicted.
 async fn unless_evicted<T>(
     slot: &ConnectionSlot,
     step: impl Future<Output = Option<T>>,
@@ -90,6 +114,7 @@ async fn unless_evicted<T>(
     }
 }
 
+/// Returns the response to an encoded request, and applies the rate limit on wrong tokens.
 async fn respond(state: &NetState, bytes: &[u8], binding: &[u8], from: SocketAddr) -> JoinResponse {
     let source = from.ip();
     if let Some(wait) = rate_limiter(state).blocked_for(source, Instant::now()) {
@@ -98,6 +123,7 @@ async fn respond(state: &NetState, bytes: &[u8], binding: &[u8], from: SocketAdd
             "too many wrong tokens from {source}: try again in {seconds} s"
         ));
     }
+
     let request: JoinRequest = match codec::decode(bytes, MAX_JOIN_REQUEST_BYTES) {
         Ok(request) => request,
         Err(error) => return JoinResponse::Rejected(format!("cannot read the request: {error}")),
@@ -105,11 +131,16 @@ async fn respond(state: &NetState, bytes: &[u8], binding: &[u8], from: SocketAdd
     if request.cluster != state.credentials().identity.cluster() {
         return JoinResponse::OtherCluster;
     }
+
     match admit(state, request, binding, from).await {
         Ok(grant) => JoinResponse::Accepted(Box::new(grant)),
         Err(JoinRejection::WrongToken(reason)) => {
-            if rate_limiter(state).record_failure(source, Instant::now()) {
-                tracing::warn!(%source, "too many wrong join tokens; temporarily blocking joins from this source");
+            let starts_block = rate_limiter(state).record_failure(source, Instant::now());
+            if starts_block {
+                tracing::warn!(
+                    %source,
+                    "too many wrong join tokens; temporarily blocking joins from this source"
+                );
             }
             JoinResponse::TokenRejected(reason)
         }
@@ -120,6 +151,7 @@ async fn respond(state: &NetState, bytes: &[u8], binding: &[u8], from: SocketAdd
     }
 }
 
+/// Validates a request and passes it to the agent. If the agent approves, endorses the node's key.
 async fn admit(
     state: &NetState,
     request: JoinRequest,
@@ -135,23 +167,24 @@ async fn admit(
         version,
         ..
     } = request;
+
     // The joining node prints the error, so it describes that node as the local one.
     protocol
         .negotiate(state.protocol)
         .map_err(|error| JoinRejection::Other(error.to_string()))?;
-    if hostname.is_empty()
-        || hostname.len() > MAX_HOSTNAME_BYTES
-        || hostname.chars().any(char::is_control)
-    {
+
+    if !is_valid_hostname(&hostname) {
         return Err(JoinRejection::Other(
             "the host name is empty, too long or not printable".to_owned(),
         ));
     }
+
     let Some(token) = proof.verify_client(binding) else {
         return Err(JoinRejection::WrongToken(
             "wrong token: its proof is not valid on this connection".to_owned(),
         ));
     };
+
     let node = node_id_from_key(&keys.signing);
     let attempt = JoinAttempt {
         token,
@@ -171,7 +204,15 @@ async fn admit(
         unlock_key,
         warnings,
     } = (state.join)(attempt).await?;
-    tracing::info!(%from, %node, role = role.as_str(), version = printable(version.as_bytes()), "admitted a node");
+
+    tracing::info!(
+        %from,
+        %node,
+        role = role.as_str(),
+        version = printable(version.as_bytes()),
+        "admitted a node"
+    );
+
     let credential = state
         .credentials()
         .identity
@@ -188,6 +229,10 @@ async fn admit(
         unlock_key,
         warnings,
     })
+}
+
+fn is_valid_hostname(hostname: &str) -> bool {
+    (1..=MAX_HOSTNAME_BYTES).contains(&hostname.len()) && !hostname.chars().any(char::is_control)
 }
 
 fn rate_limiter(state: &NetState) -> MutexGuard<'_, JoinRateLimiter> {
