@@ -115,7 +115,8 @@ impl Link {
 
     /// Stops using the link for new messages and tunnels.
     pub fn retire(&self) {
-        if !self.retired.swap(true, Ordering::Relaxed) {
+        let was_retired = self.retired.swap(true, Ordering::Relaxed);
+        if !was_retired {
             self.touch();
         }
     }
@@ -146,13 +147,15 @@ impl Link {
 
     /// Returns true if the link has had no message and no open tunnel for `duration`.
     pub fn is_idle_for(&self, duration: Duration) -> bool {
-        self.active_streams() == 0
-            && self
-                .last_used
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .elapsed()
-                >= duration
+        if self.active_streams() > 0 {
+            return false;
+        }
+
+        let last_used = *self
+            .last_used
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        last_used.elapsed() >= duration
     }
 
     /// Returns the sort key for choosing a link; the lowest wins. Both ends prefer the link opened
@@ -213,6 +216,7 @@ impl SendQueue {
     pub fn push(&mut self, item: OutgoingMessage) -> usize {
         self.bytes += item.bytes.len();
         self.items.push_back(item);
+
         let before = self.items.len();
         while self.items.len() > MAX_QUEUED || self.bytes > MAX_QUEUED_BYTES {
             self.pop();
@@ -305,6 +309,24 @@ impl Peer {
         !self.queue.is_empty() && self.failure.is_none() && self.preferred_link().is_none()
     }
 
+    /// Returns true if messages are queued and the delay after the last failed dial has passed.
+    pub fn is_dial_due(&self) -> bool {
+        !self.queue.is_empty() && self.retry_at.is_none_or(|at| at <= Instant::now())
+    }
+
+    /// Returns true if all messages were sent and acknowledged.
+    pub fn is_flushed(&self) -> bool {
+        self.queue.is_empty()
+            && !self.sending
+            && self.in_flight.available_permits() == MAX_IN_FLIGHT_BYTES
+    }
+
+    /// Records that the dial has ended, and wakes the tasks that wait for it.
+    pub fn end_dial(&mut self) {
+        self.dialing = false;
+        self.changed.send_replace(());
+    }
+
     /// Adds `link`. Returns the links that the caller must close: those to other instances of the
     /// agent, and the oldest if there are too many.
     pub fn add(&mut self, link: Arc<Link>) -> Vec<Arc<Link>> {
@@ -312,10 +334,12 @@ impl Peer {
             .into_iter()
             .partition(|old| old.instance.id != link.instance.id);
         self.links = kept;
+
         self.links.push(link);
         if self.links.len() > MAX_LINKS {
             superseded.push(self.links.remove(0));
         }
+
         self.failure = None;
         self.retry_at = None;
         self.changed.send_replace(());
@@ -332,10 +356,11 @@ impl Peer {
 
     /// Returns true if `link` is an idle duplicate, or if it is unused and the peer is not kept.
     fn is_unneeded(&self, link: &Link, is_kept: bool, timing: &Timing) -> bool {
-        if self
+        let is_duplicate = self
             .preferred_link()
-            .is_some_and(|preferred| preferred.rank() < link.rank())
-        {
+            .is_some_and(|preferred| preferred.rank() < link.rank());
+
+        if is_duplicate {
             link.is_idle_for(timing.linger)
         } else {
             !is_kept && link.is_idle_for(timing.unused)
@@ -383,6 +408,7 @@ impl PeerTable {
         if self.peers.len() >= MAX_PEERS && !self.peers.contains_key(&node) {
             self.peers.retain(|_, peer| !peer.is_idle());
         }
+
         self.peers.entry(node).or_insert_with(Peer::new)
     }
 }

@@ -16,7 +16,12 @@ use tokio::time::timeout;
 /// Reads from `link` until it closes, and then unregisters it.
 pub async fn run(state: Arc<NetState>, link: Arc<Link>) {
     let error = read(&state, &link).await;
-    tracing::debug!(node = %link.node, addr = %link.remote_addr(), "link ended: {}", close_reason::classify(&error));
+    tracing::debug!(
+        node = %link.node,
+        addr = %link.remote_addr(),
+        "link ended: {}",
+        close_reason::classify(&error)
+    );
     state.unregister(&link);
 }
 
@@ -26,6 +31,7 @@ async fn read(state: &Arc<NetState>, link: &Arc<Link>) -> ConnectionError {
     loop {
         let event = tokio::select! {
             Ok(bytes) = link.conn.read_datagram() => {
+                // An empty datagram is the peer's request to retire the link.
                 if bytes.is_empty() {
                     link.retire();
                     continue;
@@ -43,9 +49,11 @@ async fn read(state: &Arc<NetState>, link: &Arc<Link>) -> ConnectionError {
             }
             else => return link.conn.closed().await,
         };
+
         if !link.accepts_input() {
             continue;
         }
+
         // Sending fails only after the agent has stopped.
         let _ = state.events.send(event).await;
     }
@@ -59,6 +67,7 @@ fn message_event(link: &Link, bytes: Vec<u8>) -> NetEvent {
     }
 }
 
+/// Reads one unidirectional stream, and passes it to the agent as a message.
 async fn read_message(state: Arc<NetState>, link: LinkUse, mut recv: RecvStream) {
     let node = link.node;
     match timeout(state.timing.message, recv.read_to_end(MAX_MESSAGE_BYTES)).await {

@@ -40,13 +40,18 @@ pub fn try_datagram(link: &Link, bytes: &Bytes) -> bool {
         .max_datagram_size()
         .is_some_and(|max| bytes.len() <= max);
     let has_capacity = link.conn.datagram_send_buffer_space() >= bytes.len();
-    let sent = fits && has_capacity && link.conn.send_datagram(bytes.clone()).is_ok();
-    if sent {
+    if !fits || !has_capacity {
+        return false;
+    }
+
+    let was_sent = link.conn.send_datagram(bytes.clone()).is_ok();
+    if was_sent {
         link.touch();
     }
-    sent
+    was_sent
 }
 
+/// Sends a message as a datagram, or opens a stream for it and starts a task that writes it.
 async fn send_message(
     state: &Arc<NetState>,
     link: LinkUse,
@@ -56,23 +61,30 @@ async fn send_message(
     if item.datagram && try_datagram(&link, &item.bytes) {
         return;
     }
-    let cost = u32::try_from(
-        item.bytes
-            .len()
-            .clamp(MIN_IN_FLIGHT_COST, MAX_IN_FLIGHT_BYTES),
-    )
-    .unwrap_or(u32::MAX);
+
+    let cost = item
+        .bytes
+        .len()
+        .clamp(MIN_IN_FLIGHT_COST, MAX_IN_FLIGHT_BYTES);
+    let cost = u32::try_from(cost).unwrap_or(u32::MAX);
+
     let open = async {
         let permit = in_flight.acquire_many_owned(cost).await.ok()?;
-        Some((link.conn.open_uni().await.ok()?, permit))
+        let stream = link.conn.open_uni().await.ok()?;
+        Some((stream, permit))
     };
+
     match timeout(state.timing.message, open).await {
         Ok(Some((stream, permit))) => {
             state.spawn(write(state.clone(), link, stream, item.bytes, permit));
         }
+        // The link has closed.
         Ok(None) => state.requeue(link.node, item),
         Err(_) => {
-            tracing::warn!(node = %link.node, "dropped a message: timed out waiting for the peer to read")
+            tracing::warn!(
+                node = %link.node,
+                "dropped a message: timed out waiting for the peer to read"
+            );
         }
     }
 }
@@ -91,9 +103,14 @@ async fn write(
         stream.finish().ok()?;
         stream.stopped().await.ok()?
     };
+
     match timeout(state.timing.message, transfer).await {
         Ok(Some(code)) => {
-            tracing::warn!(node = %link.node, code = code.into_inner(), "the peer rejected a message")
+            tracing::warn!(
+                node = %link.node,
+                code = code.into_inner(),
+                "the peer rejected a message"
+            );
         }
         // The peer received the message, or the link closed.
         Ok(None) => {}

@@ -209,13 +209,15 @@ impl NetState {
     pub async fn authorize(&self, credential: &Credential) -> Result<(), Untrusted> {
         let mut changes = self.roster.subscribe();
         let deadline = Instant::now() + ADMISSION_WAIT;
+
         loop {
             let result = changes.borrow_and_update().authorize(credential);
-            if result != Err(Untrusted::Unlisted)
-                || tokio::time::timeout_at(deadline, changes.changed())
-                    .await
-                    .is_err()
-            {
+            if result != Err(Untrusted::Unlisted) {
+                return result;
+            }
+
+            let changed = tokio::time::timeout_at(deadline, changes.changed()).await;
+            if changed.is_err() {
                 return result;
             }
         }
@@ -229,11 +231,11 @@ impl NetState {
 
     /// Ends the links whose credentials are no longer accepted.
     fn review_links(&self) {
-        for link in self
-            .all_links()
-            .iter()
-            .filter(|link| !link.is_key_replaced())
-        {
+        for link in self.all_links() {
+            if link.is_key_replaced() {
+                continue;
+            }
+
             let result = self.roster().authorize(&link.credential);
             match result {
                 Ok(()) => {}
@@ -262,6 +264,7 @@ impl NetState {
             .log_throttle
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
+
         if log_throttle.allow(Instant::now()) {
             tracing::warn!(%from, "rejected a connection: {reason}");
         } else {
@@ -284,6 +287,7 @@ impl NetState {
         if peer_table.closing || self.is_self_or_banned(node) {
             return None;
         }
+
         let peer = peer_table.peer(node);
         self.update_addr(peer, node, addr);
         peer.preferred_link()
@@ -297,12 +301,15 @@ impl NetState {
     /// Returns the live links to `node`.
     pub fn links_to(&self, node: NodeId) -> Vec<Arc<Link>> {
         let peer_table = self.peer_table();
-        let links = peer_table
-            .peers
-            .get(&node)
-            .into_iter()
-            .flat_map(|peer| &peer.links);
-        links.filter(|link| link.is_live()).cloned().collect()
+        let Some(peer) = peer_table.peers.get(&node) else {
+            return Vec::new();
+        };
+
+        peer.links
+            .iter()
+            .filter(|link| link.is_live())
+            .cloned()
+            .collect()
     }
 
     /// Dials `node`. The returned channel signals when the dial has ended or a link exists.
@@ -315,6 +322,7 @@ impl NetState {
         if peer_table.closing || self.is_self_or_banned(node) {
             return None;
         }
+
         let peer = peer_table.peer(node);
         peer.addr = Some(addr);
         self.start_dial(peer, node)
@@ -335,12 +343,15 @@ impl NetState {
         if peer_table.closing || self.is_self_or_banned(node) {
             return;
         }
+
         let peer = peer_table.peer(node);
         self.update_addr(peer, node, addr);
+
         let dropped = peer.queue.push(item);
         if dropped > 0 {
             tracing::debug!(%node, dropped, "queue full: dropped the oldest messages");
         }
+
         if !peer.sending {
             peer.sending = true;
             self.spawn(super::send::run(self.clone(), node));
@@ -355,42 +366,38 @@ impl NetState {
         let Some(peer) = peer_table.peers.get_mut(&node) else {
             return SendStep::Done;
         };
-        let wait = match (peer.preferred_link(), peer.retry_at) {
-            (Some(link), _) => match peer.queue.pop() {
-                Some(item) => {
-                    return SendStep::Send {
-                        link: LinkUse::new(link),
-                        item,
-                        in_flight: peer.in_flight.clone(),
-                    };
-                }
-                None => None,
-            },
-            (None, _) if closing || peer.queue.is_empty() => None,
-            (None, Some(at)) if at > Instant::now() => None,
-            (None, _) => self.start_dial(peer, node),
-        };
-        wait.map_or_else(
-            || {
-                peer.queue.clear();
-                peer.sending = false;
-                SendStep::Done
-            },
-            SendStep::Wait,
-        )
+
+        if let Some(link) = peer.preferred_link() {
+            if let Some(item) = peer.queue.pop() {
+                return SendStep::Send {
+                    link: LinkUse::new(link),
+                    item,
+                    in_flight: peer.in_flight.clone(),
+                };
+            }
+        } else if !closing && peer.is_dial_due() {
+            let dial = self.start_dial(peer, node);
+            if let Some(changed) = dial {
+                return SendStep::Wait(changed);
+            }
+        }
+
+        peer.queue.clear();
+        peer.sending = false;
+        SendStep::Done
     }
 
     /// Puts a message back at the front of the queue after its link closed. A message is retried
     /// only once.
     pub fn requeue(&self, node: NodeId, mut item: OutgoingMessage) {
         const MAX_ATTEMPTS: u8 = 2;
+
         item.failed_attempts += 1;
-        if let Some(peer) = self
-            .peer_table()
-            .peers
-            .get_mut(&node)
-            .filter(|_| item.failed_attempts < MAX_ATTEMPTS)
-        {
+        if item.failed_attempts >= MAX_ATTEMPTS {
+            return;
+        }
+
+        if let Some(peer) = self.peer_table().peers.get_mut(&node) {
             peer.queue.push_front(item);
         }
     }
@@ -410,19 +417,21 @@ impl NetState {
         if self.is_self_or_banned(node) {
             return LinkLookup::Unavailable("the node was removed from the cluster".to_owned());
         }
+
         let peer = peer_table.peer(node);
         self.update_addr(peer, node, addr);
         if let Some(link) = peer.preferred_link() {
             return LinkLookup::Ready(LinkUse::new(link));
         }
-        match &peer.failure {
-            Some(failure) if waited_for_dial && !peer.dialing => {
-                LinkLookup::Unavailable(failure.to_string())
-            }
-            _ => self.start_dial(peer, node).map_or_else(
-                || LinkLookup::Unavailable("no address".to_owned()),
-                LinkLookup::Wait,
-            ),
+
+        let has_dial_ended = waited_for_dial && !peer.dialing;
+        if has_dial_ended && let Some(failure) = &peer.failure {
+            return LinkLookup::Unavailable(failure.to_string());
+        }
+
+        match self.start_dial(peer, node) {
+            Some(changed) => LinkLookup::Wait(changed),
+            None => LinkLookup::Unavailable("no address".to_owned()),
         }
     }
 
@@ -433,25 +442,28 @@ impl NetState {
     /// Records the peer's address, and dials the new address if the address changed. After a node
     /// moves, its old link can still appear live to both sides.
     fn update_addr(self: &Arc<Self>, peer: &mut Peer, node: NodeId, addr: SocketAddr) {
-        if peer.addr.replace(addr).is_none_or(|old| old == addr) {
+        let old_addr = peer.addr.replace(addr);
+        if old_addr.is_none_or(|old| old == addr) {
             return;
         }
-        let has_link_to_addr = peer
-            .links
-            .iter()
-            .any(|link| dial::canonical(link.conn.remote_address()) == addr);
+
+        let has_link_to_addr = peer.links.iter().any(|link| link.remote_addr() == addr);
         let redialed_recently = peer
             .redialed_at
             .is_some_and(|at| at.elapsed() < REDIAL_INTERVAL);
+
         if !peer.links.is_empty() && !has_link_to_addr && !redialed_recently {
             peer.redialed_at = Some(Instant::now());
             self.start_dial(peer, node);
         }
     }
 
+    /// Dials the peer unless a dial is in progress. Returns a channel that signals the end of the
+    /// dial or a change of the links, or `None` if the peer has no address.
     fn start_dial(self: &Arc<Self>, peer: &mut Peer, node: NodeId) -> Option<watch::Receiver<()>> {
         let addr = peer.addr?;
         let changed = peer.changed.subscribe();
+
         if !peer.dialing {
             peer.dialing = true;
             self.spawn(dial::run(self.clone(), node, addr));
@@ -467,31 +479,34 @@ impl NetState {
         let Some(peer) = peer_table.peers.get_mut(&node) else {
             return;
         };
-        peer.dialing = false;
-        peer.changed.send_replace(());
+
+        peer.end_dial();
+
         if closing || peer.preferred_link().is_some() {
             return;
         }
+
         if failure == ConnectFailure::PortClosed {
             self.emit(NetEvent::PortClosed { node });
         }
+
         let is_unreachable = matches!(
             failure,
             ConnectFailure::Unreachable(_) | ConnectFailure::PortClosed
         );
-        peer.retry_at = Some(
-            Instant::now()
-                + if is_unreachable {
-                    RETRY_AFTER_UNREACHABLE
-                } else {
-                    RETRY_AFTER_REJECTION
-                },
-        );
+        let retry_delay = if is_unreachable {
+            RETRY_AFTER_UNREACHABLE
+        } else {
+            RETRY_AFTER_REJECTION
+        };
+        peer.retry_at = Some(Instant::now() + retry_delay);
         let dropped = peer.queue.clear();
+
         if peer.failure.as_ref() == Some(&failure) {
             tracing::debug!(%node, %addr, dropped, "still failing to connect: {failure}");
             return;
         }
+
         tracing::warn!(%node, %addr, dropped, "failed to connect: {failure}");
         peer.failure = Some(failure.clone());
         if !is_unreachable {
@@ -519,22 +534,24 @@ impl NetState {
     /// all links and permits no new ones.
     pub fn refusal_received(&self, by: NodeId, active: SocketAddr) {
         self.start_closing();
+
         let refusal = Refusal { by, active };
-        if self.refusal.set(refusal).is_ok() {
+        let is_first_refusal = self.refusal.set(refusal).is_ok();
+        if is_first_refusal {
             self.emit(NetEvent::Refused(refusal));
         }
+
         self.close_links(close_reason::DUPLICATE_NODE);
         if let Some(peer) = self.peer_table().peers.get_mut(&by) {
-            peer.dialing = false;
-            peer.changed.send_replace(());
+            peer.end_dial();
         }
     }
 
     /// Closes all links with `code`.
     pub fn close_links(&self, code: VarInt) {
-        self.all_links()
-            .iter()
-            .for_each(|link| close_reason::close(&link.conn, code));
+        for link in self.all_links() {
+            close_reason::close(&link.conn, code);
+        }
     }
 
     /// Registers a mutually authenticated connection as a link and starts its receive loop. The
@@ -549,27 +566,37 @@ impl NetState {
     ) {
         let node = credential.node();
         let mut peer_table = self.peer_table();
+
         if opened_by == self.local_id
             && let Some(peer) = peer_table.peers.get_mut(&node)
         {
-            peer.dialing = false;
-            peer.changed.send_replace(());
+            peer.end_dial();
         }
+
         if peer_table.closing {
-            return close_reason::close(&conn, close_reason::STOPPING);
+            close_reason::close(&conn, close_reason::STOPPING);
+            return;
         }
-        match self.roster().authorize(&credential) {
-            Ok(()) => {}
-            Err(Untrusted::Removed) => return close_reason::close(&conn, close_reason::BANNED),
-            Err(_) => return close_reason::close(&conn, close_reason::NOT_A_MEMBER),
+
+        // This check is made under the lock, which `ban` relies on.
+        if let Err(reason) = self.roster().authorize(&credential) {
+            let code = match reason {
+                Untrusted::Removed => close_reason::BANNED,
+                _ => close_reason::NOT_A_MEMBER,
+            };
+            close_reason::close(&conn, code);
+            return;
         }
+
         let link_id = peer_table.next_link_id();
         let link = Arc::new(Link::new(conn, credential, opened_by, instance, link_id));
         let peer = peer_table.peer(node);
         let was_up = peer.is_up();
-        for old in peer.add(link.clone()) {
+        let superseded = peer.add(link.clone());
+        for old in superseded {
             close_reason::close(&old.conn, close_reason::SUPERSEDED);
         }
+
         if !was_up {
             self.emit(NetEvent::LinkUp { node });
         }
@@ -585,9 +612,12 @@ impl NetState {
         let Some(peer) = peer_table.peers.get_mut(&link.node) else {
             return;
         };
-        if peer.remove(link) && !link.is_retired() && !peer.is_up() {
+
+        let was_registered = peer.remove(link);
+        if was_registered && !link.is_retired() && !peer.is_up() {
             self.emit(NetEvent::LinkLost { node: link.node });
         }
+
         let failure = link
             .conn
             .close_reason()
@@ -627,11 +657,13 @@ impl NetState {
         nodes.remove(&self.local_id);
         let others: Vec<NodeId> = nodes.keys().copied().collect();
         self.roster.send_modify(|roster| roster.remove(nodes));
+
         let mut peer_table = self.peer_table();
         for node in &others {
             let Some(peer) = peer_table.peers.remove(node) else {
                 continue;
             };
+
             for link in &peer.links {
                 close_reason::close(&link.conn, close_reason::BANNED);
             }
@@ -641,6 +673,7 @@ impl NetState {
             }
         }
         drop(peer_table);
+
         self.review_links();
     }
 
@@ -665,10 +698,6 @@ impl NetState {
             .peers
             .values()
             .filter(|peer| peer.preferred_link().is_some())
-            .all(|peer| {
-                peer.queue.is_empty()
-                    && !peer.sending
-                    && peer.in_flight.available_permits() == super::links::MAX_IN_FLIGHT_BYTES
-            })
+            .all(Peer::is_flushed)
     }
 }
