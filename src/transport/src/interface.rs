@@ -53,20 +53,21 @@ pub fn parse_ip_and_port(text: &str) -> Result<(IpAddr, Option<u16>), AddressErr
     if let Ok(ip) = text.trim_start_matches('[').trim_end_matches(']').parse() {
         return Ok((ip, None));
     }
+
     let (name, port) = match text.rsplit_once(':') {
-        Some((name, port)) => (
-            name,
-            Some(
-                port.parse()
-                    .map_err(|_| AddressError::InvalidPort(port.to_owned()))?,
-            ),
-        ),
+        Some((name, port_text)) => {
+            let port = port_text
+                .parse()
+                .map_err(|_| AddressError::InvalidPort(port_text.to_owned()))?;
+            (name, Some(port))
+        }
         None => (text, None),
     };
+
     let interfaces = if_addrs::get_if_addrs().map_err(AddressError::ListInterfaces)?;
     let addresses: Vec<(String, IpAddr)> = interfaces
         .into_iter()
-        .map(|i| (i.name.clone(), i.ip()))
+        .map(|interface| (interface.name.clone(), interface.ip()))
         .collect();
     Ok((interface_address(name, &addresses)?, port))
 }
@@ -74,28 +75,30 @@ pub fn parse_ip_and_port(text: &str) -> Result<(IpAddr, Option<u16>), AddressErr
 /// Selects the address of an interface as Swarm does: its only IPv4 address or, if it has none, its
 /// only IPv6 address that is not link-local.
 fn interface_address(name: &str, addresses: &[(String, IpAddr)]) -> Result<IpAddr, AddressError> {
-    let interface_ips = || {
-        addresses
-            .iter()
-            .filter(|(interface, _)| interface == name)
-            .map(|(_, ip)| *ip)
-    };
-    let v4: Vec<IpAddr> = interface_ips().filter(IpAddr::is_ipv4).collect();
-    let v6: Vec<IpAddr> = interface_ips()
-        .filter(|ip| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local()))
+    let ips: Vec<IpAddr> = addresses
+        .iter()
+        .filter(|(interface, _)| interface == name)
+        .map(|(_, ip)| *ip)
         .collect();
-    let candidates = if v4.is_empty() { v6 } else { v4 };
+    if ips.is_empty() {
+        let mut known: Vec<String> = addresses.iter().map(|(name, _)| name.clone()).collect();
+        known.sort_unstable();
+        known.dedup();
+        return Err(AddressError::UnknownInterface { known });
+    }
+
+    let has_ipv4 = ips.iter().any(IpAddr::is_ipv4);
+    let candidates: Vec<IpAddr> = ips
+        .into_iter()
+        .filter(|ip| match ip {
+            IpAddr::V4(_) => true,
+            IpAddr::V6(ip) => !has_ipv4 && !ip.is_unicast_link_local(),
+        })
+        .collect();
+
     match candidates[..] {
         [ip] => Ok(ip),
-        [] if interface_ips().next().is_some() => {
-            Err(AddressError::NoUsableAddress(name.to_owned()))
-        }
-        [] => {
-            let mut names: Vec<String> = addresses.iter().map(|(name, _)| name.clone()).collect();
-            names.sort_unstable();
-            names.dedup();
-            Err(AddressError::UnknownInterface { known: names })
-        }
+        [] => Err(AddressError::NoUsableAddress(name.to_owned())),
         _ => Err(AddressError::Ambiguous {
             name: name.to_owned(),
             candidates,

@@ -114,6 +114,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Configuration for [`Net::start`].
+#[derive(Clone)]
 pub struct NetConfig {
     /// The UDP address to bind.
     pub listen: SocketAddr,
@@ -132,12 +133,11 @@ pub struct NetConfig {
 impl NetConfig {
     /// Creates a configuration with default timing, for a node that has no records.
     pub fn new(listen: SocketAddr, identity: Arc<Identity>) -> Self {
-        let (members, banned) = (BTreeMap::new(), BTreeMap::new());
         Self {
             listen,
             identity,
-            members,
-            banned,
+            members: BTreeMap::new(),
+            banned: BTreeMap::new(),
             timing: Timing::default(),
             protocol: VersionRange::CURRENT,
         }
@@ -340,8 +340,8 @@ pub struct Net {
 
 impl Net {
     /// Binds the socket and starts the background tasks. Returns the handle and the event queue.
-    /// Must be called within a tokio runtime. All of the transport's tasks run on that runtime, even
-    /// if the handle is used on another one.
+    /// Must be called within a tokio runtime. All of the transport's tasks run on that runtime,
+    /// even if the handle is used on another one.
     ///
     /// # Errors
     /// Fails if the address cannot be bound, the identity is unusable for TLS, or no randomness is
@@ -358,33 +358,18 @@ impl Net {
             timing,
             protocol,
         } = config;
+
         let mut roster = Roster::new(&identity);
         roster.update(members);
         roster.remove(banned);
+
         let server = server_config(&identity, &timing)?;
-        let listen_error = |error| NetError::Listen {
-            addr: listen,
-            error,
-        };
-        let socket = bind(listen).map_err(listen_error)?;
-        #[cfg(target_os = "linux")]
-        let same_socket = socket.try_clone().map_err(listen_error)?;
-        let endpoint = Endpoint::new(
-            quic_config::endpoint(&identity),
-            Some(server),
-            socket,
-            Arc::new(timers::LowWakeupRuntime),
-        )
-        .map_err(listen_error)?;
-        // quinn turns on receive offload. The kernel would then merge QUIC datagrams with those of
-        // the tunnel, which shares the port, and deliver each batch to only one of the two sockets.
-        // The call fails only on kernels without that offload.
-        #[cfg(target_os = "linux")]
-        let _ = nix::sys::socket::setsockopt(
-            &same_socket,
-            nix::sys::socket::sockopt::UdpGroSegment,
-            &false,
-        );
+        let endpoint =
+            open_endpoint(listen, &identity, server).map_err(|error| NetError::Listen {
+                addr: listen,
+                error,
+            })?;
+
         let (events, receiver) = mpsc::channel(MAX_EVENTS);
         let (link_event_sender, link_events) = mpsc::unbounded_channel();
         let state = Arc::new(NetState::new(NetStateParams {
@@ -398,6 +383,7 @@ impl Net {
             link_events: link_event_sender,
             join,
         }));
+
         state.spawn(accept::run(state.clone()));
         tokio::spawn(maintenance::run(Arc::downgrade(&state)));
         tokio::spawn(forward_link_events(link_events, events));
@@ -409,24 +395,28 @@ impl Net {
     /// overflows, or the link fails.
     pub fn send(&self, to: NodeId, addr: SocketAddr, bytes: Vec<u8>, datagram: bool) {
         if bytes.len() > MAX_MESSAGE_BYTES {
-            return tracing::error!(%to, "dropped a message of {} bytes: the limit is {MAX_MESSAGE_BYTES}", bytes.len());
-        }
-        let bytes = Bytes::from(bytes);
-        if datagram
-            && let Some(link) = self.state.update_addr_and_get_link(to, addr)
-            && send::try_datagram(&link, &bytes)
-        {
+            tracing::error!(
+                %to,
+                "dropped a message of {} bytes: the limit is {MAX_MESSAGE_BYTES}",
+                bytes.len()
+            );
             return;
         }
-        self.state.enqueue(
-            to,
-            addr,
-            OutgoingMessage {
-                bytes,
-                datagram,
-                failed_attempts: 0,
-            },
-        );
+
+        let bytes = Bytes::from(bytes);
+        if datagram && let Some(link) = self.state.update_addr_and_get_link(to, addr) {
+            let was_sent = send::try_datagram(&link, &bytes);
+            if was_sent {
+                return;
+            }
+        }
+
+        let message = OutgoingMessage {
+            bytes,
+            datagram,
+            failed_attempts: 0,
+        };
+        self.state.enqueue(to, addr, message);
     }
 
     /// Dials `members`. Returns when one of them has accepted or refused this agent, or when all
@@ -438,8 +428,13 @@ impl Net {
                 dials.spawn(async move { changed.changed().await.map(|()| node) });
             }
         }
+
         while let Some(ended) = dials.join_next().await {
-            if self.refusal().is_some() || matches!(ended, Ok(Ok(node)) if self.is_connected(node))
+            if self.refusal().is_some() {
+                return;
+            }
+            if let Ok(Ok(node)) = ended
+                && self.is_connected(node)
             {
                 return;
             }
@@ -501,36 +496,45 @@ impl Net {
         to: NodeId,
         addr: SocketAddr,
     ) -> Result<(SendStream, RecvStream), TunnelError> {
-        let error = |reason: String| TunnelError {
+        let time_limit = 2 * self.state.timing.handshake;
+        let reason = match timeout(time_limit, self.dial_and_open_stream(to, addr)).await {
+            Ok(Ok(streams)) => return Ok(streams),
+            Ok(Err(reason)) => reason,
+            Err(_) => "timed out".to_owned(),
+        };
+
+        Err(TunnelError {
             node: to,
             addr,
             reason,
-        };
-        let opening = async {
-            let mut waited_for_dial = false;
-            loop {
-                match self.state.link_for_tunnel(to, addr, waited_for_dial) {
-                    LinkLookup::Unavailable(reason) => return Err(reason),
-                    LinkLookup::Wait(mut changed) => {
-                        waited_for_dial = true;
-                        // This fails if the peer was banned. The next iteration detects that.
-                        let _ = changed.changed().await;
-                    }
-                    // If the link has just closed, the next iteration skips that link.
-                    LinkLookup::Ready(link) => match link.conn.open_bi().await {
-                        Ok(streams) => return Ok(tunnel::wrap(streams, link)),
-                        Err(e) => {
-                            tracing::debug!(%to, "failed to open a stream: {}", close_reason::classify(&e))
-                        }
-                    },
+        })
+    }
+
+    /// Opens a tunnel without a time limit. The error is a [`TunnelError::reason`].
+    async fn dial_and_open_stream(
+        &self,
+        to: NodeId,
+        addr: SocketAddr,
+    ) -> Result<(SendStream, RecvStream), String> {
+        let mut waited_for_dial = false;
+        loop {
+            match self.state.link_for_tunnel(to, addr, waited_for_dial) {
+                LinkLookup::Unavailable(reason) => return Err(reason),
+                LinkLookup::Wait(mut changed) => {
+                    waited_for_dial = true;
+                    // This fails if the peer was banned. The next iteration detects that.
+                    let _ = changed.changed().await;
                 }
+                // If the link has just closed, the next iteration skips that link.
+                LinkLookup::Ready(link) => match link.conn.open_bi().await {
+                    Ok(streams) => return Ok(tunnel::wrap(streams, link)),
+                    Err(error) => {
+                        let failure = close_reason::classify(&error);
+                        tracing::debug!(%to, "failed to open a stream: {failure}");
+                    }
+                },
             }
-        };
-        let time_limit = 2 * self.state.timing.handshake;
-        timeout(time_limit, opening)
-            .await
-            .unwrap_or_else(|_| Err("timed out".to_owned()))
-            .map_err(error)
+        }
     }
 
     /// Uses a new signing key for new connections. Each peer retires the existing links when it
@@ -576,15 +580,18 @@ impl Net {
         poll_until(DIAL_FLUSH_TIMEOUT, || !self.state.awaits_links()).await;
         self.state.start_closing();
         poll_until(FLUSH_TIMEOUT, || self.state.is_flushed()).await;
+
         self.state
             .endpoint
             .close(close_reason::STOPPING, b"the agent is stopping");
+
         self.state.tasks.close();
         let _ = timeout(CLOSE_TIMEOUT, async {
             self.state.endpoint.wait_idle().await;
             self.state.tasks.wait().await;
         })
         .await;
+
         self.release_port();
     }
 
@@ -597,9 +604,13 @@ impl Net {
         let _runtime = self.state.runtime.enter();
         for _ in 0..2 {
             let rebound = bind((std::net::Ipv4Addr::LOCALHOST, 0).into())
-                .and_then(|s| self.state.endpoint.rebind(s));
+                .and_then(|socket| self.state.endpoint.rebind(socket));
             if let Err(error) = rebound {
-                return tracing::debug!(%error, "failed to release the UDP port; it stays bound until the transport is dropped");
+                tracing::debug!(
+                    %error,
+                    "failed to release the UDP port; it stays bound until the transport is dropped"
+                );
+                return;
             }
         }
     }
@@ -637,14 +648,46 @@ fn server_config(identity: &Identity, timing: &Timing) -> Result<quinn::ServerCo
     Ok(config)
 }
 
+/// Binds the agent's port and creates the QUIC endpoint on it.
+fn open_endpoint(
+    listen: SocketAddr,
+    identity: &Identity,
+    server: quinn::ServerConfig,
+) -> io::Result<Endpoint> {
+    let socket = bind(listen)?;
+    #[cfg(target_os = "linux")]
+    let same_socket = socket.try_clone()?;
+
+    let endpoint = Endpoint::new(
+        quic_config::endpoint(identity),
+        Some(server),
+        socket,
+        Arc::new(timers::LowWakeupRuntime),
+    )?;
+
+    // quinn turns on receive offload. The kernel would then merge QUIC datagrams with those of the
+    // cluster network's tunnel, which shares the port, and deliver each batch to only one of the
+    // two sockets. The call fails only on kernels without that offload.
+    #[cfg(target_os = "linux")]
+    let _ = nix::sys::socket::setsockopt(
+        &same_socket,
+        nix::sys::socket::sockopt::UdpGroSegment,
+        &false,
+    );
+
+    Ok(endpoint)
+}
+
 fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
     if addr.is_ipv6() {
         socket.set_only_v6(false)?;
     }
+
     // The kernel silently caps these sizes at its configured maximum.
     socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
     socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
+
     socket.bind(&addr.into())?;
     Ok(socket.into())
 }

@@ -4,7 +4,7 @@
 //! connected UDP socket reports the ICMP message as an error. Sending one byte from such a socket
 //! detects a killed agent within a second, long before the idle timeout.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 use tokio::net::UdpSocket;
@@ -16,19 +16,26 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns true only if the host reports that nothing listens on the port.
 pub async fn is_closed(addr: SocketAddr) -> bool {
-    let bind_ip: IpAddr = match addr.ip().to_canonical() {
+    let Ok(socket) = send_probe(addr).await else {
+        return false;
+    };
+
+    let result = timeout(PROBE_TIMEOUT, socket.recv(&mut [0; 16])).await;
+    matches!(result, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused)
+}
+
+/// Sends one byte to `addr` from a new connected socket, and returns that socket.
+async fn send_probe(addr: SocketAddr) -> io::Result<UdpSocket> {
+    let target = SocketAddr::new(addr.ip().to_canonical(), addr.port());
+    let bind_ip: IpAddr = match target.ip() {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let target = SocketAddr::new(addr.ip().to_canonical(), addr.port());
-    let Ok(socket) = UdpSocket::bind(SocketAddr::new(bind_ip, 0)).await else {
-        return false;
-    };
-    if socket.connect(target).await.is_err() || socket.send(&[0]).await.is_err() {
-        return false;
-    }
-    let result = timeout(PROBE_TIMEOUT, socket.recv(&mut [0; 16])).await;
-    matches!(result, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused)
+
+    let socket = UdpSocket::bind(SocketAddr::new(bind_ip, 0)).await?;
+    socket.connect(target).await?;
+    socket.send(&[0]).await?;
+    Ok(socket)
 }
 
 /// Probes the port once. Completes if the port is closed, and never completes otherwise.

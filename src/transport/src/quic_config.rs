@@ -65,6 +65,7 @@ pub fn join_client(timing: &Timing) -> TransportConfig {
 pub fn raise_to_member_limits(conn: &Connection) {
     conn.set_max_concurrent_uni_streams(MEMBER_UNI_STREAMS);
     conn.set_max_concurrent_bi_streams(MEMBER_BI_STREAMS);
+
     // Limit each stream but not the whole connection, so that stalled tunnels cannot block
     // messages.
     conn.set_receive_window(VarInt::MAX);
@@ -75,7 +76,10 @@ pub fn raise_to_member_limits(conn: &Connection) {
 /// quinn allocates about 100 bytes for every stream that the peer may open, so [`MAX_TUNNELS`]
 /// would cost 0.8 MiB for each link. The limit therefore grows with the number of open streams.
 #[derive(Default)]
-pub struct TunnelLimit(u32);
+pub struct TunnelLimit {
+    /// The highest limit that was set on the connection. Zero before the first tunnel.
+    current: u32,
+}
 
 impl TunnelLimit {
     /// Raises the limit to at least four times `open_streams`. The margin lets the peer open more
@@ -85,8 +89,9 @@ impl TunnelLimit {
         let limit = needed
             .clamp(MIN_GROWN_TUNNEL_LIMIT, MAX_TUNNELS)
             .next_power_of_two();
-        if limit > self.0 {
-            self.0 = limit;
+
+        if limit > self.current {
+            self.current = limit;
             conn.set_max_concurrent_bi_streams(VarInt::from_u32(limit));
         }
     }
@@ -114,9 +119,12 @@ pub fn endpoint(identity: &Identity) -> EndpointConfig {
         ring::hmac::HMAC_SHA256,
         &identity.derive("QUIC stateless reset"),
     );
+
     let mut config = EndpointConfig::new(Arc::new(key));
     config.cid_generator(|| Box::new(RandomConnectionIds));
-    // The tunnel shares the port. Only the fixed bit distinguishes QUIC packets from its packets.
+
+    // The cluster network's tunnel shares the port. Only the fixed bit distinguishes QUIC packets
+    // from its packets.
     config.grease_quic_bit(false);
     config
 }

@@ -24,7 +24,8 @@ pub struct LowWakeupRuntime;
 
 impl Runtime for LowWakeupRuntime {
     fn new_timer(&self, deadline: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        Box::pin(Timer(Box::pin(sleep_until(deadline.into()))))
+        let sleep = Box::pin(sleep_until(deadline.into()));
+        Box::pin(Timer { sleep })
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
@@ -41,18 +42,20 @@ impl Runtime for LowWakeupRuntime {
 }
 
 #[derive(Debug)]
-struct Timer(Pin<Box<Sleep>>);
+struct Timer {
+    sleep: Pin<Box<Sleep>>,
+}
 
 impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
         if deadline.saturating_duration_since(TokioRuntime.now()) > RECREATE_THRESHOLD {
-            self.0.set(sleep_until(deadline.into()));
+            self.sleep.set(sleep_until(deadline.into()));
         } else {
-            self.0.as_mut().reset(deadline.into());
+            self.sleep.as_mut().reset(deadline.into());
         }
     }
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        Future::poll(self.0.as_mut(), cx)
+        Future::poll(self.sleep.as_mut(), cx)
     }
 }

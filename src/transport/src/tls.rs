@@ -1,15 +1,15 @@
 //! TLS configuration for members and for joining nodes.
 //!
-//! TLS only proves that the remote node has the key in its [`Credential`]. The decision whether that
-//! key belongs to a member follows the handshake, in [`super::state::NetState::authorize`]. A removed
-//! node can therefore receive its removal record on an authenticated stream.
+//! TLS only proves that the remote node has the key in its [`Credential`]. The decision whether
+//! that key belongs to a member follows the handshake, in [`super::state::NetState::authorize`]. A
+//! removed node can therefore receive its removal record on an authenticated stream.
 //!
 //! Members use `peer/1`, in which both sides present a credential. Joining nodes use `peer-join/1`,
-//! in which the token authenticates both sides. One server configuration serves both protocols, so a
-//! client certificate is optional here.
+//! in which the token authenticates both sides. One server configuration serves both protocols, so
+//! a client certificate is optional here.
 //!
-//! Session resumption is disabled, because it would skip the proof of the key. The crypto provider is
-//! passed explicitly and never installed globally.
+//! Session resumption is disabled, because it would skip the proof of the key. The crypto provider
+//! is passed explicitly and never installed globally.
 
 use peer_identity::{Credential, Identity};
 use peer_model::ids::ClusterId;
@@ -69,6 +69,7 @@ pub fn server_config(identity: &Identity) -> Result<QuicServerConfig, TlsError> 
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)?;
+
     tls.alpn_protocols = vec![ALPN_MEMBER.to_vec(), ALPN_JOIN.to_vec()];
     tls.send_tls13_tickets = 0;
     tls.session_storage = Arc::new(NoServerSessionStorage {});
@@ -83,10 +84,15 @@ pub fn client_config(identity: Option<&Identity>) -> Result<QuicClientConfig, Tl
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let (mut tls, protocol) = match identity.map(certificate_and_key).transpose()? {
-        Some((chain, key)) => (builder.with_client_auth_cert(chain, key)?, ALPN_MEMBER),
+
+    let (mut tls, protocol) = match identity {
+        Some(identity) => {
+            let (chain, key) = certificate_and_key(identity)?;
+            (builder.with_client_auth_cert(chain, key)?, ALPN_MEMBER)
+        }
         None => (builder.with_no_client_auth(), ALPN_JOIN),
     };
+
     tls.alpn_protocols = vec![protocol.to_vec()];
     tls.resumption = Resumption::disabled();
     Ok(QuicClientConfig::try_from(tls)?)
@@ -96,10 +102,8 @@ fn certificate_and_key(
     identity: &Identity,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
     let key = identity.signing_key();
-    Ok((
-        vec![identity.credential().to_certificate(key)?],
-        PrivateKeyDer::Pkcs8(key.to_pkcs8().into()),
-    ))
+    let chain = vec![identity.credential().to_certificate(key)?];
+    Ok((chain, PrivateKeyDer::Pkcs8(key.to_pkcs8().into())))
 }
 
 /// Verifies that the peer has the key of its certificate.
@@ -118,10 +122,12 @@ impl KeyVerifier {
         })
     }
 
+    /// Rejects a certificate of another cluster.
     fn check(&self, cert: &CertificateDer<'_>) -> Result<(), rustls::Error> {
         let Some(cluster) = self.cluster else {
             return Ok(());
         };
+
         let credential = Credential::from_certificate(cert).ok_or(CertificateError::BadEncoding)?;
         if credential.cluster() == cluster {
             Ok(())

@@ -25,20 +25,19 @@ pub struct TunnelHalf<S> {
 
 /// Wraps a bidirectional stream of the link that `link_use` refers to.
 pub(crate) fn wrap(
-    streams: (quinn::SendStream, quinn::RecvStream),
+    (send, recv): (quinn::SendStream, quinn::RecvStream),
     link_use: LinkUse,
 ) -> (SendStream, RecvStream) {
     let link_use = Arc::new(link_use);
-    (
-        TunnelHalf {
-            stream: streams.0,
-            _link_use: link_use.clone(),
-        },
-        TunnelHalf {
-            stream: streams.1,
-            _link_use: link_use,
-        },
-    )
+    let send = TunnelHalf {
+        stream: send,
+        _link_use: link_use.clone(),
+    };
+    let recv = TunnelHalf {
+        stream: recv,
+        _link_use: link_use,
+    };
+    (send, recv)
 }
 
 impl<S> Deref for TunnelHalf<S> {
