@@ -123,6 +123,7 @@ impl AnyEngine {
         if text == "demo" {
             return Ok(Self::Demo(DemoEngine::new().on_host(hostname)));
         }
+
         let path = text.strip_prefix("unix://").unwrap_or(text);
         if !Path::new(path).is_absolute() {
             return Err(InvalidEngine(text.to_owned()));
@@ -212,16 +213,15 @@ fn owned_task<'a>(
     owner: ContainerOwner,
     label: impl Fn(&str) -> Option<&'a str>,
 ) -> Option<(TaskId, u32)> {
-    let has_label = |key: &str, expected: &str| label(key) == Some(expected);
-    if !has_label(LABEL_CLUSTER, &owner.cluster.to_string())
-        || !has_label(LABEL_NODE, &owner.node.to_string())
-    {
+    let is_owned = label(LABEL_CLUSTER) == Some(&owner.cluster.to_string())
+        && label(LABEL_NODE) == Some(&owner.node.to_string());
+    if !is_owned {
         return None;
     }
-    Some((
-        label(LABEL_TASK)?.parse().ok()?,
-        label(LABEL_ATTEMPT)?.parse().ok()?,
-    ))
+
+    let task = label(LABEL_TASK)?.parse().ok()?;
+    let attempt = label(LABEL_ATTEMPT)?.parse().ok()?;
+    Some((task, attempt))
 }
 
 /// Builds a refusal whose message is short enough to store in a task status.
@@ -235,7 +235,8 @@ fn truncate_message(message: &str) -> String {
 
 fn not_owned_error(name: &str) -> OpError {
     refused(format!(
-        "container {name:?} does not belong to this node: its ownership labels are missing or different"
+        "container {name:?} does not belong to this node: its ownership labels are missing or \
+         different"
     ))
 }
 

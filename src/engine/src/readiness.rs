@@ -41,6 +41,7 @@ where
 {
     let deadline = Instant::now() + max_wait;
     let mut backoff = INITIAL_BACKOFF;
+
     loop {
         match inspect().await? {
             ProbeTarget::Failed(reason) => return Err(refused(reason)),
@@ -50,27 +51,37 @@ where
             ProbeTarget::NotStarted => sleep(backoff).await,
             ProbeTarget::Running(ip) => {
                 for _ in 0..ATTEMPTS_PER_INSPECTION {
-                    let results = join_all(ports.iter().map(|port| closed_port(ip, *port))).await;
-                    let closed: BTreeSet<u16> = results.into_iter().flatten().collect();
+                    let closed = closed_ports(ip, ports).await;
                     if closed.is_empty() {
                         return Ok(());
                     }
-                    if closed.len() < ports.len() || Instant::now() >= deadline {
+
+                    let is_any_open = closed.len() < ports.len();
+                    if is_any_open || Instant::now() >= deadline {
                         return Err(OpError::PortsClosed(closed));
                     }
                     sleep(backoff).await;
                 }
             }
         }
+
         backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
-/// Returns `port` if it accepts no connection.
-async fn closed_port(ip: IpAddr, port: u16) -> Option<u16> {
-    let is_open = matches!(
-        timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await,
-        Ok(Ok(_))
-    );
-    (!is_open).then_some(port)
+/// Tries all `ports` concurrently, and returns those that accept no connection.
+async fn closed_ports(ip: IpAddr, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
+    let results = join_all(ports.iter().map(|port| is_open(ip, *port))).await;
+
+    ports
+        .iter()
+        .zip(results)
+        .filter(|(_, is_open)| !is_open)
+        .map(|(port, _)| *port)
+        .collect()
+}
+
+async fn is_open(ip: IpAddr, port: u16) -> bool {
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await;
+    matches!(connected, Ok(Ok(_)))
 }

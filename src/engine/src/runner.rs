@@ -36,7 +36,14 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// operations. To abort them, cancel the token passed to [`spawn`].
 #[derive(Clone)]
 pub struct EngineHandle {
-    queue: mpsc::UnboundedSender<(OpId, EngineOp, Span)>,
+    queue: mpsc::UnboundedSender<QueuedOp>,
+}
+
+struct QueuedOp {
+    op: OpId,
+    operation: EngineOp,
+    /// The submitter's span, in which the operation logs.
+    span: Span,
 }
 
 impl EngineHandle {
@@ -46,8 +53,13 @@ impl EngineHandle {
     /// The queue is unbounded, but the core has at most one operation in flight per task. The
     /// operation logs in the caller's tracing span.
     pub fn submit(&self, op: OpId, operation: EngineOp) {
+        let span = Span::current();
         // Fails only if the runner has stopped, and then no result is expected.
-        let _ = self.queue.send((op, operation, Span::current()));
+        let _ = self.queue.send(QueuedOp {
+            op,
+            operation,
+            span,
+        });
     }
 }
 
@@ -68,9 +80,11 @@ pub fn spawn<E: Engine>(
         down_reason: StdMutex::new(None),
         limits: ConcurrencyLimits::new(),
     });
+
     let (queue, operations) = mpsc::unbounded_channel();
     let (list_tx, list_rx) = mpsc::unbounded_channel();
     let watcher = Watcher::new(shared.clone(), list_rx);
+
     tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.run()));
     tokio::spawn(stop.run_until_cancelled_owned(dispatch(shared, operations, list_tx)));
     EngineHandle { queue }
@@ -114,10 +128,12 @@ impl<E: Engine> Shared<E> {
             .unwrap_or_else(PoisonError::into_inner) = reason;
     }
 
+    /// Executes an operation within its time limit. Fails at once if the engine is unreachable.
     async fn execute(&self, operation: EngineOp) -> Result<(), OpError> {
         if let Some(reason) = self.down_reason() {
             return Err(OpError::Unreachable(reason));
         }
+
         let limit = time_limit(&operation);
         let name = describe(&operation);
         let result = match timeout(limit, self.engine.execute(self.owner, operation)).await {
@@ -130,16 +146,18 @@ impl<E: Engine> Shared<E> {
                 )))
             }
         };
-        match result {
-            Err(OpError::TimedOut(_)) if self.down_reason().is_some() => {
-                Err(OpError::Unreachable(self.down_reason().unwrap_or_default()))
-            }
-            Err(OpError::Unreachable(reason)) => {
-                self.check_needed.notify_one();
-                Err(OpError::Unreachable(reason))
-            }
-            other => other,
+
+        // If the engine went down during the operation, the outage explains the timeout.
+        if matches!(result, Err(OpError::TimedOut(_)))
+            && let Some(reason) = self.down_reason()
+        {
+            return Err(OpError::Unreachable(reason));
         }
+
+        if matches!(result, Err(OpError::Unreachable(_))) {
+            self.check_needed.notify_one();
+        }
+        result
     }
 
     /// Reports each change in the progress of a pull.
@@ -147,10 +165,9 @@ impl<E: Engine> Shared<E> {
         let mut reported = None;
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
-            if let Some(message) = self
-                .engine
-                .pull_progress(image)
-                .filter(|text| reported.as_ref() != Some(text))
+
+            if let Some(message) = self.engine.pull_progress(image)
+                && reported.as_ref() != Some(&message)
             {
                 reported = Some(message.clone());
                 // Fails only if the agent has exited.
@@ -166,15 +183,19 @@ impl<E: Engine> Shared<E> {
     /// delivered.
     async fn complete(&self, op: OpId, changed: bool, result: Result<(), OpError>) {
         let mut completed_ops = self.completed_ops.lock().await;
-        *completed_ops += u64::from(changed);
+        if changed {
+            *completed_ops += 1;
+        }
+
         // Fails only if the agent has exited.
         let _ = self.events.send(EngineEvent::Done { op, result }).await;
     }
 }
 
+/// Starts a task for each queued operation. Passes `List` operations to the watcher instead.
 async fn dispatch<E: Engine>(
     shared: Arc<Shared<E>>,
-    mut operations: mpsc::UnboundedReceiver<(OpId, EngineOp, Span)>,
+    mut operations: mpsc::UnboundedReceiver<QueuedOp>,
     list_tx: mpsc::UnboundedSender<OpId>,
 ) {
     // Dropping this future aborts the running operations. The next agent run lists the containers
@@ -182,23 +203,32 @@ async fn dispatch<E: Engine>(
     let mut running = JoinSet::new();
     loop {
         tokio::select! {
-            next = operations.recv() => match next {
-                Some((op, EngineOp::List, _)) => { let _ = list_tx.send(op); }
-                Some((op, operation, span)) => { running.spawn(run(shared.clone(), op, operation).instrument(span)); }
-                None => break,
-            },
+            next = operations.recv() => {
+                let Some(QueuedOp { op, operation, span }) = next else { break };
+                if matches!(operation, EngineOp::List) {
+                    // Fails only if the watcher has stopped.
+                    let _ = list_tx.send(op);
+                } else {
+                    running.spawn(run(shared.clone(), op, operation).instrument(span));
+                }
+            }
             Some(_) = running.join_next() => {}
         }
     }
+
     while running.join_next().await.is_some() {}
 }
 
+/// Waits for a free slot, executes one operation and reports its result.
 async fn run<E: Engine>(shared: Arc<Shared<E>>, op: OpId, operation: EngineOp) {
     // Cannot fail, because the semaphore is never closed.
     let _permit = shared.limits.semaphore_for(&operation).acquire().await;
+
     let may_change_container = !matches!(operation, EngineOp::Pull { .. } | EngineOp::Probe { .. });
     let is_start = matches!(operation, EngineOp::Start { .. });
-    let (name, started_at) = (describe(&operation), tokio::time::Instant::now());
+    let name = describe(&operation);
+    let started_at = tokio::time::Instant::now();
+
     let result = match &operation {
         EngineOp::Pull { image, .. } => {
             let image = image.clone();
@@ -210,11 +240,13 @@ async fn run<E: Engine>(shared: Arc<Shared<E>>, op: OpId, operation: EngineOp) {
         }
         _ => shared.execute(operation).await,
     };
+
     let took_ms = started_at.elapsed().as_millis();
     match &result {
         Ok(()) => tracing::debug!(took_ms, "{name}: done"),
         Err(error) => tracing::debug!(took_ms, %error, "{name}: failed"),
     }
+
     shared.complete(op, may_change_container, result).await;
     if is_start {
         shared.started.notify_one();

@@ -25,68 +25,97 @@ pub struct ContainerUsage {
 /// that contains `proc` and `sys`.
 pub(crate) fn read(root: &Path, id: &str, pid: i64) -> ContainerUsage {
     let proc = root.join("proc");
-    let membership = text(&proc.join(format!("{pid}/cgroup"))).unwrap_or_default();
+    let membership = read_text(&proc.join(format!("{pid}/cgroup"))).unwrap_or_default();
     // The pid may have been reused, or the engine may run in another pid namespace.
     if id.is_empty() || !membership.contains(id) {
         return ContainerUsage::default();
     }
-    let group = |controller| cgroup_dir(root, &membership, controller, id);
-    let (unified, cpuacct, memory) = (group(""), group("cpuacct"), group("memory"));
-    let cpu_time = unified
-        .as_ref()
-        .and_then(|dir| field(&dir.join("cpu.stat"), "usage_usec").map(Duration::from_micros))
-        .or_else(|| number(&cpuacct?.join("cpuacct.usage")).map(Duration::from_nanos));
-    let memory = unified
-        .and_then(|dir| working_set(&dir, "memory.current", "inactive_file"))
-        .or_else(|| working_set(&memory?, "memory.usage_in_bytes", "total_inactive_file"));
+
+    let cgroups = Cgroups {
+        unified: cgroup_dir(root, &membership, "", id),
+        cpuacct: cgroup_dir(root, &membership, "cpuacct", id),
+        memory: cgroup_dir(root, &membership, "memory", id),
+    };
+    let cpu_time = cgroups.cpu_time();
+    let memory = cgroups.memory();
     if cpu_time.is_some() && memory.is_some() {
         return ContainerUsage { cpu_time, memory };
     }
+
     let processes = process_tree(&proc, pid);
-    let sum = |value: fn(&Path) -> Option<u64>| {
-        processes
-            .iter()
-            .filter_map(|dir| value(dir))
-            .reduce(u64::saturating_add)
-    };
     ContainerUsage {
-        cpu_time: cpu_time.or_else(|| {
-            Some(Duration::from_millis(
-                sum(cpu_ticks)?.saturating_mul(MILLIS_PER_TICK),
-            ))
-        }),
-        memory: memory
-            .or_else(|| sum(|dir| field(&dir.join("status"), "VmRSS:")?.checked_mul(1024))),
+        cpu_time: cpu_time.or_else(|| total_cpu_time(&processes)),
+        memory: memory.or_else(|| total_resident_bytes(&processes)),
+    }
+}
+
+/// The directories of a container's cgroups.
+struct Cgroups {
+    /// The directory in cgroup v2, which is preferred. The other two are controllers of cgroup v1.
+    unified: Option<PathBuf>,
+    cpuacct: Option<PathBuf>,
+    memory: Option<PathBuf>,
+}
+
+impl Cgroups {
+    fn cpu_time(&self) -> Option<Duration> {
+        if let Some(dir) = &self.unified
+            && let Some(micros) = read_field(&dir.join("cpu.stat"), "usage_usec")
+        {
+            return Some(Duration::from_micros(micros));
+        }
+
+        let dir = self.cpuacct.as_ref()?;
+        read_number(&dir.join("cpuacct.usage")).map(Duration::from_nanos)
+    }
+
+    fn memory(&self) -> Option<u64> {
+        if let Some(dir) = &self.unified
+            && let Some(bytes) = working_set(dir, "memory.current", "inactive_file")
+        {
+            return Some(bytes);
+        }
+
+        let dir = self.memory.as_ref()?;
+        working_set(dir, "memory.usage_in_bytes", "total_inactive_file")
     }
 }
 
 /// Returns the directory of the container's cgroup for a controller of cgroup v1, or for cgroup v2
-/// if `controller` is empty. The process may be in a child of that cgroup.
+/// if `controller` is empty. `membership` is the content of `/proc/PID/cgroup`.
 fn cgroup_dir(root: &Path, membership: &str, controller: &str, id: &str) -> Option<PathBuf> {
     membership.lines().find_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        controllers.split(',').find(|name| *name == controller)?;
-        let path = Path::new(path.trim_start_matches('/'));
-        let path = path
+        let (_hierarchy, rest) = line.split_once(':')?;
+        let (controllers, path) = rest.split_once(':')?;
+        if !controllers.split(',').any(|name| name == controller) {
+            return None;
+        }
+
+        // The process may be in a child of the container's cgroup.
+        let outermost = Path::new(path.trim_start_matches('/'))
             .ancestors()
             .filter(|dir| dir.to_string_lossy().contains(id))
             .last()?;
-        Some(root.join("sys/fs/cgroup").join(controller).join(path))
+        Some(root.join("sys/fs/cgroup").join(controller).join(outermost))
     })
 }
 
+/// Returns a cgroup's memory usage without the page cache that the kernel can drop.
 fn working_set(dir: &Path, usage_file: &str, cache_field: &str) -> Option<u64> {
-    Some(
-        number(&dir.join(usage_file))?
-            .saturating_sub(field(&dir.join("memory.stat"), cache_field).unwrap_or(0)),
-    )
+    let usage = read_number(&dir.join(usage_file))?;
+    let cache = read_field(&dir.join("memory.stat"), cache_field).unwrap_or(0);
+    Some(usage.saturating_sub(cache))
 }
 
 /// Returns the directories of a process and of the descendants that main threads have started.
 fn process_tree(proc: &Path, pid: i64) -> Vec<PathBuf> {
-    let (mut pids, mut next) = (vec![pid], 0);
-    while let Some(pid) = pids.get(next).filter(|_| pids.len() < MAX_PROCESSES) {
-        let children = text(&proc.join(format!("{pid}/task/{pid}/children"))).unwrap_or_default();
+    let mut pids = vec![pid];
+    let mut next = 0;
+    while pids.len() < MAX_PROCESSES
+        && let Some(pid) = pids.get(next)
+    {
+        let children =
+            read_text(&proc.join(format!("{pid}/task/{pid}/children"))).unwrap_or_default();
         pids.extend(
             children
                 .split_whitespace()
@@ -94,38 +123,58 @@ fn process_tree(proc: &Path, pid: i64) -> Vec<PathBuf> {
         );
         next += 1;
     }
+
     pids.iter()
         .take(MAX_PROCESSES)
         .map(|pid| proc.join(pid.to_string()))
         .collect()
 }
 
+fn total_cpu_time(processes: &[PathBuf]) -> Option<Duration> {
+    let ticks = processes
+        .iter()
+        .filter_map(|dir| cpu_ticks(dir))
+        .reduce(u64::saturating_add)?;
+    Some(Duration::from_millis(ticks.saturating_mul(MILLIS_PER_TICK)))
+}
+
+fn total_resident_bytes(processes: &[PathBuf]) -> Option<u64> {
+    processes
+        .iter()
+        .filter_map(|dir| read_field(&dir.join("status"), "VmRSS:"))
+        .filter_map(|kib| kib.checked_mul(1024))
+        .reduce(u64::saturating_add)
+}
+
 /// Returns the user and system time of a process and of its children that have exited.
 fn cpu_ticks(dir: &Path) -> Option<u64> {
-    let stat = text(&dir.join("stat"))?;
-    // The command name precedes these fields, and may contain spaces and parentheses.
-    let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4);
+    let stat = read_text(&dir.join("stat"))?;
+    // The command name may contain spaces and parentheses.
+    let (_, after_name) = stat.rsplit_once(')')?;
+
+    // These are utime, stime, cutime and cstime. See proc(5).
+    let times = after_name.split_whitespace().skip(11).take(4);
     times
         .filter_map(|ticks| ticks.parse().ok())
         .reduce(u64::saturating_add)
 }
 
-fn text(path: &Path) -> Option<String> {
+fn read_text(path: &Path) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }
 
-fn number(path: &Path) -> Option<u64> {
-    text(path)?.trim().parse().ok()
+fn read_number(path: &Path) -> Option<u64> {
+    read_text(path)?.trim().parse().ok()
 }
 
 /// Returns the number that follows `name` at the start of a line.
-fn field(path: &Path, name: &str) -> Option<u64> {
-    text(path)?.lines().find_map(|line| {
+fn read_field(path: &Path, name: &str) -> Option<u64> {
+    read_text(path)?.lines().find_map(|line| {
         let mut words = line.split_whitespace();
-        words
-            .next()
-            .filter(|word| *word == name)
-            .and_then(|_| words.next()?.parse().ok())
+        if words.next()? != name {
+            return None;
+        }
+        words.next()?.parse().ok()
     })
 }
 

@@ -80,6 +80,7 @@ impl<E: Engine> Watcher<E> {
         }
     }
 
+    /// Retries until the engine responds, and returns its change notifications.
     async fn connect(&mut self) -> ChangeStream {
         let mut backoff = INITIAL_BACKOFF;
         loop {
@@ -87,6 +88,7 @@ impl<E: Engine> Watcher<E> {
                 Ok(changes) => return changes,
                 Err(error) => self.report_down(outage_reason(error)).await,
             }
+
             self.back_off(backoff).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
@@ -94,6 +96,8 @@ impl<E: Engine> Watcher<E> {
 
     async fn try_connect(&mut self) -> Result<ChangeStream, OpError> {
         let info = with_timeout(PING_TIMEOUT, self.shared.engine.info()).await?;
+
+        // Subscribe before the list, so that no change falls between the two.
         let changes = self.shared.engine.changes(self.shared.owner);
         self.publish(Some(info)).await?;
         Ok(changes)
@@ -105,12 +109,10 @@ impl<E: Engine> Watcher<E> {
             self.shared.set_down(Some(reason.clone()));
             self.send(EngineEvent::Unreachable(reason.clone())).await;
         }
+
         for op in std::mem::take(&mut self.pending_lists) {
-            self.send(EngineEvent::Done {
-                op,
-                result: Err(OpError::Unreachable(reason.clone())),
-            })
-            .await;
+            let result = Err(OpError::Unreachable(reason.clone()));
+            self.send(EngineEvent::Done { op, result }).await;
         }
     }
 
@@ -133,6 +135,7 @@ impl<E: Engine> Watcher<E> {
         let mut ping = aligned_interval(PING_INTERVAL);
         let mut list_at = Instant::now() + LIST_INTERVAL;
         let mut resubscribe_backoff = INITIAL_BACKOFF;
+
         loop {
             let debounce = (self.last_list_duration * 2).clamp(MIN_DEBOUNCE, MAX_DEBOUNCE);
             let result = tokio::select! {
@@ -160,12 +163,14 @@ impl<E: Engine> Watcher<E> {
                     Ok(())
                 }
                 () = self.shared.started.notified() => {
-                    list_at = list_at.min(Instant::now().max(self.last_list_at + debounce.max(MIN_LIST_GAP_AFTER_START)));
+                    let earliest = self.last_list_at + debounce.max(MIN_LIST_GAP_AFTER_START);
+                    list_at = list_at.min(Instant::now().max(earliest));
                     Ok(())
                 }
                 () = self.shared.check_needed.notified() => self.check_alive().await,
                 _ = ping.tick() => self.check_alive().await,
             };
+
             if let Err(error) = result {
                 return outage_reason(error);
             }
@@ -186,20 +191,17 @@ impl<E: Engine> Watcher<E> {
 
     /// Pings the engine. Fails only after two consecutive failures.
     async fn check_alive(&self) -> Result<(), OpError> {
-        if with_timeout(PING_TIMEOUT, self.shared.engine.ping())
-            .await
-            .is_ok()
-        {
+        let first_ping = with_timeout(PING_TIMEOUT, self.shared.engine.ping()).await;
+        if first_ping.is_ok() {
             return Ok(());
         }
+
         sleep(INITIAL_BACKOFF).await;
-        with_timeout(
-            self.extend_if_slow(SECOND_PING_TIMEOUT),
-            self.shared.engine.ping(),
-        )
-        .await
+        let limit = self.extend_if_slow(SECOND_PING_TIMEOUT);
+        with_timeout(limit, self.shared.engine.ping()).await
     }
 
+    /// Raises a time limit in proportion to the duration of the last list.
     fn extend_if_slow(&self, limit: Duration) -> Duration {
         (self.last_list_duration * SLOW_ENGINE_MARGIN).clamp(limit, MAX_TIMEOUT)
     }
@@ -208,6 +210,7 @@ impl<E: Engine> Watcher<E> {
         if self.publish(None).await.is_ok() {
             return Ok(());
         }
+
         sleep(INITIAL_BACKOFF).await;
         self.publish(None).await
     }
@@ -218,26 +221,26 @@ impl<E: Engine> Watcher<E> {
         while let Ok(op) = self.list_requests.try_recv() {
             self.pending_lists.push(op);
         }
+
         let shared = self.shared.clone();
-        let mut optimistic_attempts = OPTIMISTIC_LIST_ATTEMPTS;
-        loop {
-            let mut completed_ops = shared.completed_ops.lock().await;
-            let before = *completed_ops;
-            let containers = if optimistic_attempts > 0 {
-                drop(completed_ops);
-                let containers = self.list().await?;
-                completed_ops = shared.completed_ops.lock().await;
-                containers
-            } else {
-                self.list().await?
-            };
-            if *completed_ops != before {
-                // An operation completed during the list, so the result may be stale.
-                optimistic_attempts -= 1;
-                continue;
+        for _ in 0..OPTIMISTIC_LIST_ATTEMPTS {
+            let before = *shared.completed_ops.lock().await;
+            let containers = self.list().await?;
+
+            // If an operation completed during the list, the result may be stale. Otherwise, the
+            // lock keeps all results back until the list is delivered.
+            let completed_ops = shared.completed_ops.lock().await;
+            if *completed_ops == before {
+                self.deliver(info, containers).await;
+                return Ok(());
             }
-            return self.deliver(info, containers).await;
         }
+
+        // Operations keep completing, so their results now wait for the whole list.
+        let _completed_ops = shared.completed_ops.lock().await;
+        let containers = self.list().await?;
+        self.deliver(info, containers).await;
+        Ok(())
     }
 
     async fn list(&mut self) -> Result<Vec<ObservedContainer>, OpError> {
@@ -248,27 +251,26 @@ impl<E: Engine> Watcher<E> {
         Ok(containers)
     }
 
-    async fn deliver(
-        &mut self,
-        info: Option<EngineInfo>,
-        containers: Vec<ObservedContainer>,
-    ) -> Result<(), OpError> {
+    /// Sends a list to the core, and completes the pending `List` operations.
+    async fn deliver(&mut self, info: Option<EngineInfo>, containers: Vec<ObservedContainer>) {
         // The difference is computed here, so that the agent's event loop handles only the changes.
-        let event = if info.is_some() || !self.pending_lists.is_empty() {
+        let needs_full_list = info.is_some() || !self.pending_lists.is_empty();
+        let event = if needs_full_list {
             self.last_listing.replace(containers.iter().cloned());
             EngineEvent::Observed(containers)
         } else {
             EngineEvent::Changed(self.last_listing.replace(containers))
         };
+
         if let Some(info) = info {
             self.shared.set_down(None);
             self.send(EngineEvent::Reachable(info)).await;
         }
         self.send(event).await;
+
         for op in std::mem::take(&mut self.pending_lists) {
             self.send(EngineEvent::Done { op, result: Ok(()) }).await;
         }
-        Ok(())
     }
 
     async fn send(&self, event: EngineEvent) {
@@ -277,6 +279,7 @@ impl<E: Engine> Watcher<E> {
     }
 }
 
+/// Runs `call` for at most `limit`, which is counted in steps of [`TIMEOUT_STEP`].
 async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, OpError>>,
@@ -287,6 +290,7 @@ async fn with_timeout<T>(
             return result;
         }
     }
+
     Err(OpError::Unreachable(format!(
         "no response within {} s",
         limit.as_secs()
