@@ -1,8 +1,8 @@
 //! Filter for image archives from untrusted sources.
 //!
-//! The archive of `docker save` names the images and the tags that `docker load` creates. The engine
-//! therefore never receives the source's archive. The filter copies the content of its regular files
-//! into a new archive under numbered names, and appends its own manifest.
+//! The archive of `docker save` names the images and the tags that `docker load` creates. The
+//! engine therefore never receives the source's archive. The filter copies the content of its
+//! regular files into a new archive under numbered names, and appends its own manifest.
 //!
 //! Invariant: the new archive has a manifest only if the config has the expected digest. The engine
 //! verifies every layer against that config. Without a manifest, the engine loads nothing.
@@ -39,6 +39,7 @@ struct ManifestEntry {
 #[derive(Clone)]
 struct CopiedFile {
     name: String,
+    /// `None` if the file is too large to be a config.
     digest: Option<String>,
 }
 
@@ -75,21 +76,29 @@ fn relative_path(path: &[u8]) -> String {
         .to_owned()
 }
 
+/// Returns the number of bytes between the end of a file and the next block.
 fn padding(size: u64) -> usize {
     (size.wrapping_neg() % BLOCK as u64) as usize
+}
+
+/// Returns the size in the records of an extended header, if they contain one.
+fn pax_size(records: &[u8]) -> Option<u64> {
+    let record = PaxExtensions::new(records)
+        .map_while(Result::ok)
+        .find(|record| record.key() == Ok("size"))?;
+    record.value().ok()?.parse().ok()
 }
 
 impl<'a> ArchiveFilter<'a> {
     /// Creates a filter that reads at most `max_bytes` of `input`.
     pub fn new(input: ImageArchive<'a>, max_bytes: u64, output: mpsc::Sender<Bytes>) -> Self {
-        let (files, links) = Default::default();
         Self {
             input,
             unread: Bytes::new(),
             remaining_bytes: max_bytes,
             output,
-            files,
-            links,
+            files: BTreeMap::new(),
+            links: BTreeMap::new(),
         }
     }
 
@@ -99,21 +108,24 @@ impl<'a> ArchiveFilter<'a> {
         &mut self,
         expected_id: Option<&str>,
     ) -> Result<ImageFiles, ImageError> {
-        let (mut manifest, mut extended_size) = (None::<Vec<u8>>, None);
+        let mut manifest: Option<Vec<u8>> = None;
+        let mut extended_size = None;
+
         for index in 0..MAX_ENTRIES {
             let block = self.read_exact(BLOCK).await?;
-            if block.iter().all(|byte| *byte == 0) {
-                return self.select_image(
-                    &manifest.ok_or_else(|| invalid("it has no manifest"))?,
-                    expected_id,
-                );
+            let is_end_marker = block.iter().all(|byte| *byte == 0);
+            if is_end_marker {
+                let manifest = manifest.ok_or_else(|| invalid("it has no manifest"))?;
+                return self.select_image(&manifest, expected_id);
             }
+
             let header = Header::from_byte_slice(&block);
-            let size = extended_size
-                .take()
-                .map_or_else(|| header.entry_size(), Ok)
-                .map_err(invalid)?;
+            let size = match extended_size.take() {
+                Some(size) => size,
+                None => header.entry_size().map_err(invalid)?,
+            };
             let path = relative_path(&header.path_bytes());
+
             match header.entry_type() {
                 EntryType::Regular if path == MANIFEST => {
                     manifest = Some(self.read_metadata(size).await?)
@@ -124,17 +136,12 @@ impl<'a> ArchiveFilter<'a> {
                 }
                 // The size of a layer over 8 GiB is in an extended header.
                 EntryType::XHeader => {
-                    let data = self.read_metadata(size).await?;
-                    let mut records = PaxExtensions::new(&data).map_while(Result::ok);
-                    let record = records.find(|record| record.key() == Ok("size"));
-                    extended_size =
-                        record.and_then(|record| record.value().ok()?.parse::<u64>().ok());
+                    let records = self.read_metadata(size).await?;
+                    extended_size = pax_size(&records);
                 }
                 EntryType::Symlink | EntryType::Link if size == 0 => {
-                    self.links.insert(
-                        path,
-                        relative_path(&header.link_name_bytes().unwrap_or_default()),
-                    );
+                    let target = header.link_name_bytes().unwrap_or_default();
+                    self.links.insert(path, relative_path(&target));
                 }
                 EntryType::Directory if size == 0 => {}
                 other => {
@@ -144,6 +151,7 @@ impl<'a> ArchiveFilter<'a> {
                 }
             }
         }
+
         Err(invalid(format!("it has more than {MAX_ENTRIES} entries")))
     }
 
@@ -157,10 +165,13 @@ impl<'a> ArchiveFilter<'a> {
         let mut manifest = serde_json::to_vec(&[entry]).map_err(invalid)?;
         let size = manifest.len() as u64;
         self.write_header(MANIFEST, size).await?;
+
+        // Two blocks of zeros end the archive.
         manifest.resize(manifest.len() + padding(size) + 2 * BLOCK, 0);
         self.write(manifest.into()).await
     }
 
+    /// Finds the files of the first image in the source's `manifest`, and checks its id.
     fn select_image(
         &self,
         manifest: &[u8],
@@ -171,36 +182,44 @@ impl<'a> ArchiveFilter<'a> {
             .into_iter()
             .next()
             .ok_or_else(|| invalid("it has no image"))?;
-        let find = |path: &String| {
-            let file = self
-                .files
-                .get(self.links.get(path).unwrap_or(path))
-                .cloned();
-            file.ok_or_else(|| invalid(format!("it lacks the file {path:?}")))
-        };
-        let config = find(&entry.config)?;
+
+        let config = self.find_file(&entry.config)?;
         let id = config
             .digest
             .ok_or_else(|| invalid("the image's config is too large"))?;
-        if let Some(expected) = expected_id.filter(|expected| *expected != id) {
+        if let Some(expected) = expected_id
+            && expected != id
+        {
             return Err(invalid(format!(
                 "it contains the image {id} instead of {expected}"
             )));
         }
-        let layers = entry
-            .layers
-            .iter()
-            .flatten()
-            .map(|path| find(path).map(|file| file.name));
+
+        let mut layers = Vec::new();
+        for path in entry.layers.unwrap_or_default() {
+            layers.push(self.find_file(&path)?.name);
+        }
+
         Ok(ImageFiles {
             id,
             config: config.name,
-            layers: layers.collect::<Result<_, _>>()?,
+            layers,
         })
     }
 
+    /// Returns the copy of the file at `path` in the source's archive. Follows one link.
+    fn find_file(&self, path: &str) -> Result<CopiedFile, ImageError> {
+        let target = self.links.get(path).map_or(path, String::as_str);
+        self.files
+            .get(target)
+            .cloned()
+            .ok_or_else(|| invalid(format!("it lacks the file {path:?}")))
+    }
+
+    /// Copies the next `size` bytes to a file with this name in the new archive.
     async fn copy_file(&mut self, name: String, size: u64) -> Result<CopiedFile, ImageError> {
         self.write_header(&name, size).await?;
+
         let mut hasher = (size <= MAX_CONFIG_BYTES).then(|| digest::Context::new(&digest::SHA256));
         let mut remaining = size;
         while remaining > 0 {
@@ -208,11 +227,15 @@ impl<'a> ArchiveFilter<'a> {
                 .read(usize::try_from(remaining).unwrap_or(usize::MAX))
                 .await?;
             remaining -= part.len() as u64;
-            hasher.iter_mut().for_each(|hasher| hasher.update(&part));
+            if let Some(hasher) = &mut hasher {
+                hasher.update(&part);
+            }
             self.write(part).await?;
         }
+
         self.read_exact(padding(size)).await?;
         self.write(vec![0; padding(size)].into()).await?;
+
         Ok(CopiedFile {
             name,
             digest: hasher.map(|hasher| format!("sha256:{}", hex::encode(hasher.finish()))),
@@ -225,6 +248,7 @@ impl<'a> ArchiveFilter<'a> {
                 "it has {size} bytes of metadata, more than {MAX_METADATA_BYTES}"
             )));
         }
+
         let data = self.read_exact(size as usize).await?;
         self.read_exact(padding(size)).await?;
         Ok(data)
@@ -242,15 +266,16 @@ impl<'a> ArchiveFilter<'a> {
     /// Returns between 1 and `max_length` bytes.
     async fn read(&mut self, max_length: usize) -> Result<Bytes, ImageError> {
         while self.unread.is_empty() {
-            self.unread = self
-                .input
-                .next()
-                .await
-                .ok_or_else(|| invalid("it is incomplete"))??;
+            let Some(chunk) = self.input.next().await else {
+                return Err(invalid("it is incomplete"));
+            };
+            self.unread = chunk?;
+
             let remaining = self.remaining_bytes.checked_sub(self.unread.len() as u64);
             self.remaining_bytes =
                 remaining.ok_or_else(|| invalid("it is much larger than the image"))?;
         }
+
         Ok(self.unread.split_to(max_length.min(self.unread.len())))
     }
 
@@ -261,6 +286,7 @@ impl<'a> ArchiveFilter<'a> {
         header.set_size(size);
         header.set_mode(0o644);
         header.set_cksum();
+
         self.write(Bytes::copy_from_slice(header.as_bytes())).await
     }
 
@@ -268,6 +294,7 @@ impl<'a> ArchiveFilter<'a> {
         if part.is_empty() {
             return Ok(());
         }
+
         self.output
             .send(part)
             .await

@@ -35,7 +35,8 @@ pub enum ArchiveError {
     Truncated,
     /// The end marker is followed by more than padding. Disk images start with such a marker.
     #[error(
-        "the data is not a single tar archive: other data follows the end marker, as in a disk image"
+        "the data is not a single tar archive: other data follows the end marker, as in a disk \
+         image"
     )]
     TrailingData,
 }
@@ -43,22 +44,30 @@ pub enum ArchiveError {
 /// Checks the first bytes of an archive. `is_complete` is true if no more bytes follow.
 pub fn check_archive_start(bytes: &[u8], is_complete: bool) -> Result<(), ArchiveError> {
     let mut scanner = ArchiveScanner::default();
+
     // A file name can start with the same bytes as compressed data, so the header decides first.
     let (first, rest) = bytes.split_at(BLOCK_BYTES.min(bytes.len()));
-    if scanner.scan(first).is_err() || is_complete && first.len() < BLOCK_BYTES {
-        let format = COMPRESSION_FORMATS
-            .iter()
-            .find(|(magic, _)| bytes.starts_with(magic));
-        return Err(format.map_or(ArchiveError::InvalidHeader, |(_, program)| {
-            ArchiveError::Compressed { program }
-        }));
+    let first_result = scanner.scan(first);
+    let lacks_header = is_complete && first.len() < BLOCK_BYTES;
+    if first_result.is_err() || lacks_header {
+        return Err(explain_invalid_start(bytes));
     }
+
     scanner.scan(rest)?;
     if is_complete {
-        scanner.finish().map(drop)
-    } else {
-        Ok(())
+        scanner.finish()?;
     }
+    Ok(())
+}
+
+/// Returns the error for data that does not start with a tar header.
+fn explain_invalid_start(bytes: &[u8]) -> ArchiveError {
+    for (magic, program) in COMPRESSION_FORMATS {
+        if bytes.starts_with(magic) {
+            return ArchiveError::Compressed { program };
+        }
+    }
+    ArchiveError::InvalidHeader
 }
 
 /// The attributes of an archive's top directory, `./`.
@@ -78,9 +87,11 @@ pub(super) struct ArchiveScanner {
     header: Vec<u8>,
     /// The number of bytes before the next header.
     remaining: u64,
-    /// The PAX records for the next entry, and the number of their bytes that are still missing.
+    /// The PAX records for the next entry.
     pax: Vec<u8>,
+    /// The number of bytes of `pax` that are still missing.
     pax_remaining: usize,
+    /// The number of received blocks of the end marker.
     zero_blocks: u8,
     root: Option<RootDirectory>,
 }
@@ -89,25 +100,14 @@ impl ArchiveScanner {
     /// Checks the next part of the archive.
     pub fn scan(&mut self, mut bytes: &[u8]) -> Result<(), ArchiveError> {
         while !bytes.is_empty() && !self.has_ended() {
-            if self.remaining > 0 {
-                let length = usize::try_from(self.remaining)
-                    .unwrap_or(usize::MAX)
-                    .min(bytes.len());
-                let pax_length = self.pax_remaining.min(length);
-                self.pax.extend_from_slice(&bytes[..pax_length]);
-                self.pax_remaining -= pax_length;
-                self.remaining -= length as u64;
-                bytes = &bytes[length..];
-                continue;
-            }
-            let (head, rest) = bytes.split_at((BLOCK_BYTES - self.header.len()).min(bytes.len()));
-            self.header.extend_from_slice(head);
-            bytes = rest;
-            if self.header.len() == BLOCK_BYTES {
-                self.scan_header().ok_or(ArchiveError::InvalidHeader)?;
-                self.header.clear();
-            }
+            bytes = if self.remaining > 0 {
+                self.consume_content(bytes)
+            } else {
+                self.consume_header(bytes)?
+            };
         }
+
+        // Only padding may follow the end marker.
         if bytes.iter().all(|byte| *byte == 0) {
             Ok(())
         } else {
@@ -129,18 +129,52 @@ impl ArchiveScanner {
         }
     }
 
+    /// Skips the content of the current entry, but keeps PAX records. Returns the bytes after it.
+    fn consume_content<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
+        let length = usize::try_from(self.remaining)
+            .unwrap_or(usize::MAX)
+            .min(bytes.len());
+        self.remaining -= length as u64;
+
+        let pax_length = self.pax_remaining.min(length);
+        self.pax.extend_from_slice(&bytes[..pax_length]);
+        self.pax_remaining -= pax_length;
+
+        &bytes[length..]
+    }
+
+    /// Collects the current header, and checks it once it is complete. Returns the bytes after it.
+    fn consume_header<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], ArchiveError> {
+        let missing = BLOCK_BYTES - self.header.len();
+        let (head, rest) = bytes.split_at(missing.min(bytes.len()));
+        self.header.extend_from_slice(head);
+
+        if self.header.len() == BLOCK_BYTES {
+            self.scan_header().ok_or(ArchiveError::InvalidHeader)?;
+            self.header.clear();
+        }
+        Ok(rest)
+    }
+
     /// Handles a complete header. Returns `None` if it is invalid.
     fn scan_header(&mut self) -> Option<()> {
         if self.header == [0; BLOCK_BYTES] {
             self.zero_blocks += 1;
             return Some(());
         }
+
+        // No entry may follow the first block of the end marker.
+        if self.zero_blocks > 0 {
+            return None;
+        }
+
         let header = Header::from_byte_slice(&self.header);
         let mut expected = header.clone();
         expected.set_cksum();
-        if self.zero_blocks > 0 || header.cksum().ok()? != expected.cksum().ok()? {
+        if header.cksum().ok()? != expected.cksum().ok()? {
             return None;
         }
+
         let size = match header.entry_type() {
             EntryType::XHeader => {
                 let size = header
@@ -153,23 +187,21 @@ impl ArchiveScanner {
             }
             EntryType::GNULongName | EntryType::GNULongLink => header.entry_size().ok()?,
             kind => {
-                let number = |key: &str, field: std::io::Result<u64>| {
-                    pax_number(&self.pax, key).or(field.ok())
-                };
                 if kind.is_dir() && matches!(&*header.path_bytes(), b"." | b"./") {
-                    let (uid, gid) = (number("uid", header.uid())?, number("gid", header.gid())?);
                     self.root = Some(RootDirectory {
-                        uid,
-                        gid,
+                        uid: pax_number(&self.pax, "uid").or(header.uid().ok())?,
+                        gid: pax_number(&self.pax, "gid").or(header.gid().ok())?,
                         mode: header.mode().ok()?,
                         mtime: header.mtime().ok()?,
                     });
                 }
-                let size = number("size", header.entry_size())?;
+
+                let size = pax_number(&self.pax, "size").or(header.entry_size().ok())?;
                 self.pax.clear();
                 size
             }
         };
+
         self.remaining = size.checked_next_multiple_of(BLOCK_BYTES as u64)?;
         Some(())
     }
@@ -177,13 +209,10 @@ impl ArchiveScanner {
 
 /// Returns a numeric PAX record. It overrides a header field that is too small for the value.
 fn pax_number(records: &[u8], key: &str) -> Option<u64> {
-    PaxExtensions::new(records)
+    let record = PaxExtensions::new(records)
         .flatten()
-        .find(|record| record.key() == Ok(key))?
-        .value()
-        .ok()?
-        .parse()
-        .ok()
+        .find(|record| record.key() == Ok(key))?;
+    record.value().ok()?.parse().ok()
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@
 //! copy, and a copy that no task has used can be replaced without losing data.
 //!
 //! The state is lost when the volume is removed. A *marker* covers that time: while the empty,
-//! incomplete volume `peer-replace.NAME` exists, `NAME` counts as incomplete, even if it is missing.
+//! incomplete volume `peer-replace.NAME` exists, `NAME` counts as incomplete, even if it is
+//! missing.
 
 mod archive;
 
@@ -93,14 +94,17 @@ impl VolumeSettings {
             name: Option<String>,
             options: Option<BTreeMap<String, String>>,
         }
-        let config = VolumeOptions::deserialize(mount.options.get("VolumeOptions")?)
-            .ok()?
-            .driver_config;
-        let (driver, options) = (
-            config.name.filter(|name| !name.is_empty()),
-            config.options.unwrap_or_default(),
-        );
-        (driver.is_some() || !options.is_empty()).then(|| Self {
+
+        let volume_options =
+            VolumeOptions::deserialize(mount.options.get("VolumeOptions")?).ok()?;
+        let config = volume_options.driver_config;
+        let driver = config.name.filter(|name| !name.is_empty());
+        let options = config.options.unwrap_or_default();
+        if driver.is_none() && options.is_empty() {
+            return None;
+        }
+
+        Some(Self {
             driver: driver.unwrap_or_else(|| LOCAL_DRIVER.to_owned()),
             options,
             labels: BTreeMap::new(),
@@ -115,20 +119,25 @@ impl VolumeSettings {
                 self.driver, requested.driver
             ));
         }
-        // An engine does not know the options of a plugin's volume that another node created.
-        if requested.options.is_empty() || self.driver != LOCAL_DRIVER && self.options.is_empty() {
+
+        if requested.options.is_empty() {
             return None;
         }
+        // An engine does not know the options of a plugin's volume that another node created.
+        if self.driver != LOCAL_DRIVER && self.options.is_empty() {
+            return None;
+        }
+
         let keys: BTreeSet<&str> = self
             .options
             .keys()
             .chain(requested.options.keys())
             .map(String::as_str)
             .collect();
-        let changed = Vec::from_iter(
-            keys.into_iter()
-                .filter(|key| self.options.get(*key) != requested.options.get(*key)),
-        );
+        let changed: Vec<&str> = keys
+            .into_iter()
+            .filter(|key| self.options.get(*key) != requested.options.get(*key))
+            .collect();
         (!changed.is_empty()).then(|| format!("other options ({})", changed.join(", ")))
     }
 }
@@ -160,19 +169,20 @@ impl LocalVolume {
         let name = &self.name;
         if self.copy == Some(CopyState::Incomplete) {
             return Err(refused(format!(
-                "volume {name} on {host} is an incomplete copy: repeat the `peer volume move` or `peer volume import`, \
-                 or remove the volume from that node"
+                "volume {name} on {host} is an incomplete copy: repeat the `peer volume move` or \
+                 `peer volume import`, or remove the volume from that node"
             )));
         }
-        match VolumeSettings::requested_by(mount)
-            .and_then(|requested| self.settings.difference(&requested))
+
+        if let Some(requested) = VolumeSettings::requested_by(mount)
+            && let Some(difference) = self.settings.difference(&requested)
         {
-            Some(difference) => Err(refused(format!(
-                "volume {name} already exists on {host} with {difference}, and a volume cannot be changed: use a new \
-                 volume name, or remove the volume from that node"
-            ))),
-            None => Ok(()),
+            return Err(refused(format!(
+                "volume {name} already exists on {host} with {difference}, and a volume cannot be \
+                 changed: use a new volume name, or remove the volume from that node"
+            )));
         }
+        Ok(())
     }
 }
 
@@ -184,8 +194,8 @@ pub(crate) fn marker_name(volume: &str) -> String {
 /// Returns the error for a container on `host` that mounts a volume with a marker.
 pub(crate) fn marked_error(volume: &str, host: &str) -> OpError {
     refused(format!(
-        "volume {volume} on {host} is being replaced, or that was interrupted: repeat the `peer volume import` or `peer \
-         volume move`"
+        "volume {volume} on {host} is being replaced, or that was interrupted: repeat the `peer \
+         volume import` or `peer volume move`"
     ))
 }
 
@@ -194,6 +204,7 @@ fn apply_markers(volumes: Vec<LocalVolume>) -> Vec<LocalVolume> {
     let (markers, mut volumes): (Vec<_>, Vec<_>) = volumes
         .into_iter()
         .partition(|volume| volume.name.starts_with(MARKER_PREFIX) && volume.copy.is_some());
+
     for mut marker in markers {
         marker.name = marker.name.split_off(MARKER_PREFIX.len());
         match volumes.iter_mut().find(|volume| volume.name == marker.name) {
@@ -206,13 +217,11 @@ fn apply_markers(volumes: Vec<LocalVolume>) -> Vec<LocalVolume> {
 
 /// Returns the mounts of named volumes in `plan`, each with the volume's name.
 pub(crate) fn named_mounts(plan: &ContainerPlan) -> impl Iterator<Item = (&str, &Mount)> {
-    let volumes = plan
-        .spec
-        .container
-        .mounts
+    let mounts = &plan.spec.container.mounts;
+    mounts
         .iter()
-        .filter(|mount| mount.kind == MountKind::Volume);
-    volumes.filter_map(|mount| Some((mount.source.as_deref()?, mount)))
+        .filter(|mount| mount.kind == MountKind::Volume)
+        .filter_map(|mount| Some((mount.source.as_deref()?, mount)))
 }
 
 /// The volumes of one node's engine. Cheap to clone.
@@ -233,32 +242,30 @@ impl Volumes {
 
     /// Returns all named volumes.
     pub async fn list(&self) -> Result<Vec<LocalVolume>, OpError> {
-        Ok(apply_markers(match &self.engine {
+        let volumes = match &self.engine {
             AnyEngine::Docker(engine) => engine.list_volumes(self.owner).await?,
             AnyEngine::Demo(engine) => engine.list_volumes().await?,
-        }))
+        };
+        Ok(apply_markers(volumes))
     }
 
     /// Returns a volume, if it exists.
     pub async fn find(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
-        let found = [
-            self.find_in_engine(name).await?,
-            self.find_in_engine(&marker_name(name)).await?,
-        ];
-        Ok(apply_markers(found.into_iter().flatten().collect())
-            .into_iter()
-            .find(|volume| volume.name == name))
+        let volume = self.find_in_engine(name).await?;
+        let marker = self.find_in_engine(&marker_name(name)).await?;
+
+        let volumes = apply_markers(volume.into_iter().chain(marker).collect());
+        Ok(volumes.into_iter().find(|volume| volume.name == name))
     }
 
     /// Returns a volume as the engine reports it, regardless of a marker.
     async fn find_in_engine(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => engine.find_volume(self.owner, name).await,
-            AnyEngine::Demo(engine) => Ok(engine
-                .list_volumes()
-                .await?
-                .into_iter()
-                .find(|volume| volume.name == name)),
+            AnyEngine::Demo(engine) => {
+                let volumes = engine.list_volumes().await?;
+                Ok(volumes.into_iter().find(|volume| volume.name == name))
+            }
         }
     }
 
@@ -267,9 +274,12 @@ impl Volumes {
     pub async fn read(&self, name: &str, out: mpsc::Sender<Bytes>) -> Result<(), OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => {
-                let result =
+                let sent =
                     async { forward_archive(engine.open_volume(name).await?, out).await }.await;
-                result.and(engine.close_volume(name).await)
+
+                // The volume is closed after a failure too.
+                let closed = engine.close_volume(name).await;
+                sent.and(closed)
             }
             AnyEngine::Demo(engine) => forward_archive(engine.open_volume(name).await?, out).await,
         }
@@ -285,20 +295,23 @@ impl Volumes {
     ) -> Result<(), OpError> {
         let (checked, parts) = mpsc::channel(1);
         let scanning = scan_archive(input, checked);
+
         match &self.engine {
             AnyEngine::Docker(engine) => {
                 engine.create_copy(name, settings).await?;
-                match extract_while_scanning(engine.extract(name, parts), scanning).await? {
-                    Some(root) => engine.set_root_directory(name, root).await,
-                    None => Ok(()),
+                let root = extract_while_scanning(engine.extract(name, parts), scanning).await?;
+
+                // Docker ignores the archive's entry for the top directory.
+                if let Some(root) = root {
+                    engine.set_root_directory(name, root).await?;
                 }
             }
             AnyEngine::Demo(engine) => {
                 extract_while_scanning(engine.write_volume(name, settings, parts), scanning)
-                    .await
-                    .map(drop)
+                    .await?;
             }
         }
+        Ok(())
     }
 
     /// Flushes a written volume to disk and changes its state to [`CopyState::Unused`].
@@ -311,6 +324,7 @@ impl Volumes {
                     .await?;
             }
         }
+
         self.remove_marker(name).await
     }
 
@@ -332,15 +346,19 @@ impl Volumes {
         let Some(volume) = self.find_removable(name).await? else {
             return Ok(());
         };
-        // The engine removes the state before the data.
-        let has_new_marker =
-            volume.copy == Some(CopyState::Incomplete) && self.create_marker(&volume).await?;
+
+        // The engine removes the state before the data. Without a marker, an incomplete copy would
+        // look like an ordinary volume in between.
+        let has_new_marker = match volume.copy {
+            Some(CopyState::Incomplete) => self.create_marker(&volume).await?,
+            _ => false,
+        };
+
         self.remove_from_engine(&volume).await?;
         if has_new_marker {
-            self.remove_marker(name).await
-        } else {
-            Ok(())
+            self.remove_marker(name).await?;
         }
+        Ok(())
     }
 
     /// Removes a volume like [`Self::remove`], but keeps tasks from starting without it. It counts
@@ -349,23 +367,26 @@ impl Volumes {
         let Some(volume) = self.find_removable(name).await? else {
             return Ok(());
         };
+
         self.create_marker(&volume).await?;
         self.remove_from_engine(&volume).await
     }
 
+    /// Returns a volume, if it exists. Fails unless all its users are stopped containers of tasks.
     async fn find_removable(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
-        let volume = self.find_in_engine(name).await?;
-        match volume
-            .iter()
-            .flat_map(|volume| &volume.users)
-            .find(|user| user.is_running || user.service.is_none())
-        {
-            Some(user) => Err(refused(format!(
-                "container {} mounts volume {name}",
-                user.container
-            ))),
-            None => Ok(volume),
+        let Some(volume) = self.find_in_engine(name).await? else {
+            return Ok(None);
+        };
+
+        for user in &volume.users {
+            if user.is_running || user.service.is_none() {
+                return Err(refused(format!(
+                    "container {} mounts volume {name}",
+                    user.container
+                )));
+            }
         }
+        Ok(Some(volume))
     }
 
     async fn remove_from_engine(&self, volume: &LocalVolume) -> Result<(), OpError> {
@@ -378,13 +399,11 @@ impl Volumes {
     /// Creates the marker for `volume`, with the same settings. Returns false if it already exists.
     async fn create_marker(&self, volume: &LocalVolume) -> Result<bool, OpError> {
         let name = marker_name(&volume.name);
-        if self
-            .find_in_engine(&name)
-            .await?
-            .is_some_and(|marker| marker.copy.is_some())
-        {
+        let existing = self.find_in_engine(&name).await?;
+        if existing.is_some_and(|marker| marker.copy.is_some()) {
             return Ok(false);
         }
+
         match &self.engine {
             AnyEngine::Docker(engine) => engine.create_copy(&name, &volume.settings).await?,
             AnyEngine::Demo(engine) => engine.create_copy(&name, &volume.settings).await?,
@@ -419,9 +438,11 @@ async fn forward_archive(
             part = timeout(STALL_TIMEOUT, archive.next()) => part.map_err(|_| stalled())?,
             () = out.closed() => return Err(cancelled()),
         };
+
         let Some(part) = part.transpose()? else {
             return scanner.finish().map(drop).map_err(refused);
         };
+
         scanner.scan(&part).map_err(refused)?;
         out.send(part).await.map_err(|_| cancelled())?;
     }
@@ -433,6 +454,7 @@ async fn scan_archive(
     out: mpsc::Sender<Bytes>,
 ) -> Result<Option<RootDirectory>, OpError> {
     let mut scanner = ArchiveScanner::default();
+
     while !scanner.has_ended()
         && let Some(part) = input.recv().await
     {
@@ -442,6 +464,7 @@ async fn scan_archive(
             .await
             .map_err(|_| stalled())?;
     }
+
     drop(out);
     while let Some(part) = input.recv().await {
         scanner.scan(&part).map_err(refused)?;
@@ -454,7 +477,9 @@ async fn extract_while_scanning<T>(
     extracting: impl Future<Output = Result<(), OpError>>,
     scanning: impl Future<Output = Result<T, OpError>>,
 ) -> Result<T, OpError> {
-    let (mut extracting, mut scanning) = (pin!(extracting), pin!(scanning));
+    let mut extracting = pin!(extracting);
+    let mut scanning = pin!(scanning);
+
     tokio::select! {
         // The scanner's error is more precise than the engine's.
         biased;
