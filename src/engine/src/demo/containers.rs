@@ -110,6 +110,7 @@ impl ContainerStore {
     /// Waits while the engine hangs, and fails if it is down.
     pub async fn check_reachable(&self) -> Result<(), OpError> {
         let mut status = self.status.subscribe();
+
         // Cannot fail, because `self` owns the sender.
         let current = status
             .wait_for(|status| status.reachability != Reachability::Hung)
@@ -168,40 +169,25 @@ impl ContainerStore {
         let reference = &plan.spec.container.image;
         let image =
             Image::find(reference).map_err(|_| refused(format!("No such image: {reference}")))?;
+
         // Networks are ignored, because all containers can reach each other on loopback.
         for resolved in &plan.files {
             resolved.bytes().map_err(refused)?;
         }
-        let created = self.with_containers(|containers| {
-            if let Some(existing) = containers.get(&plan.name) {
-                let same =
-                    existing.owner == owner && existing.plan.task == plan.task && existing.plan.attempt == plan.attempt;
-                let (name, id) = (&plan.name, &existing.observed.id);
-                return if same {
-                    Ok(false)
-                } else {
-                    Err(refused(format!(
-                        "Conflict. The container name \"/{name}\" is already in use by container \"{id}\"."
-                    )))
-                };
+
+        let created = self.with_containers(|containers| match containers.get(&plan.name) {
+            Some(existing) if existing.is_same_attempt(owner, plan) => Ok(false),
+            Some(existing) => Err(refused(format!(
+                "Conflict. The container name \"/{}\" is already in use by container \"{}\".",
+                plan.name, existing.observed.id
+            ))),
+            None => {
+                let container = Container::new(owner, image, host, plan);
+                containers.insert(plan.name.clone(), container);
+                Ok(true)
             }
-            let observed = ObservedContainer {
-                name: plan.name.clone(),
-                id: format!("{:032x}{:032x}", plan.task.as_u128(), plan.attempt),
-                task: plan.task,
-                attempt: plan.attempt,
-                state: ContainerState::Created,
-                pid: None,
-                address: None,
-                named_resources: plan.labels.get(RESOURCE_NAMES_LABEL).cloned().unwrap_or_default(),
-                bound_ports: Vec::new(),
-            };
-            let log = Arc::new(ContainerLog::new(plan.task));
-            let container =
-                Container { owner, image, host: host.clone(), plan: plan.clone(), observed, log, handle: None };
-            containers.insert(plan.name.clone(), container);
-            Ok(true)
         })?;
+
         if created {
             self.notify_changed();
         }
@@ -214,30 +200,28 @@ impl ContainerStore {
         owner: ContainerOwner,
         name: &str,
     ) -> Result<(), OpError> {
-        let to_start = store.with_containers(|containers| {
-            let container = containers
-                .get_owned(owner, name)?
-                .ok_or_else(|| refused(format!("No such container: {name}")))?;
-            Ok(container
-                .handle
-                .is_none()
-                .then(|| ProcessConfig::from_container(container)))
-        })?;
+        let to_start =
+            store.with_containers(|containers| match containers.get_owned(owner, name)? {
+                None => Err(refused(format!("No such container: {name}"))),
+                Some(container) if container.handle.is_some() => Ok(None),
+                Some(container) => Ok(Some(ProcessConfig::from_container(container))),
+            })?;
         let Some(process) = to_start else {
             return Ok(());
         };
+
         let mut listeners = store.bind_listeners(&process).await?;
-        let Some(address) = listeners
+        let own_addr = listeners
             .first()
-            .and_then(|listener| listener.local_addr().ok())
-            .map(|addr| addr.ip())
-        else {
+            .and_then(|listener| listener.local_addr().ok());
+        let Some(address) = own_addr.map(|addr| addr.ip()) else {
             return Err(refused("no address was assigned to the container"));
         };
         if matches!(process.image, Image::Bad | Image::Job) {
             // These images exit without listening.
             listeners.clear();
         }
+
         let (signals, signal_rx) = watch::channel(SignalState::Run);
         let handle = ProcessHandle {
             signals,
@@ -245,27 +229,16 @@ impl ContainerStore {
             started: Instant::now(),
             behavior: process.behavior.clone(),
         };
-        let started = store.with_containers(|containers| {
-            let Ok(Some(container)) = containers.get_owned(owner, name) else {
-                return false;
-            };
-            if container.handle.is_some() {
-                return false;
+
+        // The container may have been removed or started while the ports were being bound.
+        let started = store.with_containers(|containers| match containers.get_owned(owner, name) {
+            Ok(Some(container)) if container.handle.is_none() => {
+                container.set_running(&process, address, handle.clone());
+                true
             }
-            let log_line = match process.image {
-                Image::Bad => "greeter: this version is broken".to_owned(),
-                Image::Job => process.greeting.trim_end().to_owned(),
-                _ => format!("greeter: listening on {address}:{}", process.port),
-            };
-            container.log.append(process.image == Image::Bad, &log_line);
-            container.handle = Some(handle.clone());
-            container.observed.state = ContainerState::Running {
-                health: process.initial_health(),
-            };
-            container.observed.pid = Some(i64::from(std::process::id()));
-            container.observed.address = Some(address);
-            true
+            _ => false,
         });
+
         if started {
             store.notify_changed();
             tokio::spawn(run_process(
@@ -298,12 +271,19 @@ impl ContainerStore {
         Ok(listeners)
     }
 
+    /// Binds `port` on the next loopback address on which it is free.
     async fn bind_container_address(&self, port: u16) -> Result<TcpListener, OpError> {
         if cfg!(not(target_os = "linux")) {
-            return TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
-                refused(format!("cannot bind 127.0.0.1:{port}, and this system has no other loopback address: {error}"))
-            });
+            return TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+                .await
+                .map_err(|error| {
+                    refused(format!(
+                        "cannot bind 127.0.0.1:{port}, and this system has no other loopback \
+                         address: {error}"
+                    ))
+                });
         }
+
         for _ in 0..MAX_ADDRESS_ATTEMPTS {
             let ip = self.next_address();
             match TcpListener::bind((ip, port)).await {
@@ -312,11 +292,13 @@ impl ContainerStore {
                 Err(error) => return Err(refused(format!("cannot bind {ip}:{port}: {error}"))),
             }
         }
+
         Err(refused(format!(
             "no free address in 127.77.0.0/16 for port {port}"
         )))
     }
 
+    /// Returns the next address in 127.77.0.0/16 that does not end in 0 or 255.
     fn next_address(&self) -> IpAddr {
         let mut last = self
             .last_address
@@ -342,6 +324,7 @@ impl ContainerStore {
         let Some(handle) = self.process_handle(owner, name)? else {
             return Ok(());
         };
+
         let is_sigkill = signal.is_some_and(|signal| {
             matches!(
                 signal.to_ascii_uppercase().as_str(),
@@ -353,6 +336,7 @@ impl ContainerStore {
         } else {
             SignalState::Term
         });
+
         if timeout(grace, handle.exited.cancelled()).await.is_err() {
             handle.signal(SignalState::Kill);
             handle.exited.cancelled().await;
@@ -366,13 +350,14 @@ impl ContainerStore {
             handle.signal(SignalState::Kill);
             handle.exited.cancelled().await;
         }
+
         let removed = self.with_containers(|containers| {
-            Ok(containers
-                .get_owned(owner, name)?
-                .is_some()
-                .then(|| containers.remove(name))
-                .flatten())
+            if containers.get_owned(owner, name)?.is_none() {
+                return Ok(None);
+            }
+            Ok(containers.remove(name))
         })?;
+
         if let Some(container) = removed {
             container.log.close();
             self.notify_changed();
@@ -394,34 +379,27 @@ impl ContainerStore {
 
     /// Returns the contents of the secret or config mounted at `target` in the task's container.
     pub fn file(&self, task: TaskId, target: &str) -> Option<Vec<u8>> {
-        let content = |container: &Container| {
-            let resolved = container
-                .plan
-                .files
-                .iter()
-                .find(|resolved| resolved.file.target == target)?;
-            resolved.bytes().ok().map(<[u8]>::to_vec)
-        };
         self.with_containers(|containers| {
             containers
                 .values()
                 .filter(|c| c.plan.task == task)
-                .find_map(content)
+                .find_map(|c| c.file(target))
         })
     }
 
     /// Returns the containers on `host` that mount `volume`.
     pub fn volume_users(&self, host: &Host, volume: &str) -> Vec<VolumeUser> {
-        let is_user = |c: &&Container| {
-            c.host.name == host.name && named_mounts(&c.plan).any(|(name, _)| name == volume)
-        };
-        let describe = |container: &Container| VolumeUser {
-            container: container.plan.name.clone(),
-            is_running: container.handle.is_some(),
-            service: Some(container.plan.context.service_name.clone()),
-        };
         self.with_containers(|containers| {
-            containers.values().filter(is_user).map(describe).collect()
+            containers
+                .values()
+                .filter(|c| c.host.name == host.name)
+                .filter(|c| named_mounts(&c.plan).any(|(name, _)| name == volume))
+                .map(|container| VolumeUser {
+                    container: container.plan.name.clone(),
+                    is_running: container.handle.is_some(),
+                    service: Some(container.plan.context.service_name.clone()),
+                })
+                .collect()
         })
     }
 
@@ -442,11 +420,11 @@ impl ContainerStore {
         let handle =
             self.with_containers(|all| all.values().find(|c| c.observed.id == id)?.handle.clone())?;
         let requests = handle.behavior.requests();
+
+        let base_cpu_time = handle.started.elapsed() / 200;
+        let request_cpu_time = Duration::from_micros(requests.saturating_mul(500));
         Some(ContainerUsage {
-            cpu_time: Some(
-                handle.started.elapsed() / 200
-                    + Duration::from_micros(requests.saturating_mul(500)),
-            ),
+            cpu_time: Some(base_cpu_time + request_cpu_time),
             memory: Some((12 << 20) + requests.min(4_096) * 1024),
         })
     }
@@ -460,6 +438,7 @@ impl ContainerStore {
                 .filter_map(|c| c.handle.clone())
                 .collect()
         });
+
         for handle in &handles {
             handle.signal(SignalState::Kill);
         }
@@ -469,20 +448,10 @@ impl ContainerStore {
     fn record_exit(&self, name: &str, code: i64) {
         self.with_containers(|containers| {
             if let Some(container) = containers.get_mut(name) {
-                container
-                    .log
-                    .append(code != 0, &format!("greeter: exits with {code}"));
-                container.log.close();
-                container.handle = None;
-                container.observed.state = ContainerState::Exited {
-                    code,
-                    error: String::new(),
-                    at: wall_now(),
-                };
-                container.observed.pid = None;
-                container.observed.address = None;
+                container.set_exited(code);
             }
         });
+
         self.notify_changed();
     }
 
@@ -495,6 +464,80 @@ impl ContainerStore {
             }
         });
         self.notify_changed();
+    }
+}
+
+impl Container {
+    fn new(owner: ContainerOwner, image: Image, host: &Host, plan: &ContainerPlan) -> Self {
+        let named_resources = plan.labels.get(RESOURCE_NAMES_LABEL);
+        let observed = ObservedContainer {
+            name: plan.name.clone(),
+            id: format!("{:032x}{:032x}", plan.task.as_u128(), plan.attempt),
+            task: plan.task,
+            attempt: plan.attempt,
+            state: ContainerState::Created,
+            pid: None,
+            address: None,
+            named_resources: named_resources.cloned().unwrap_or_default(),
+            bound_ports: Vec::new(),
+        };
+
+        Self {
+            owner,
+            image,
+            host: host.clone(),
+            plan: plan.clone(),
+            observed,
+            log: Arc::new(ContainerLog::new(plan.task)),
+            handle: None,
+        }
+    }
+
+    fn is_same_attempt(&self, owner: ContainerOwner, plan: &ContainerPlan) -> bool {
+        self.owner == owner && self.plan.task == plan.task && self.plan.attempt == plan.attempt
+    }
+
+    /// Returns the contents of the secret or config that is mounted at `target`.
+    fn file(&self, target: &str) -> Option<Vec<u8>> {
+        let resolved = self
+            .plan
+            .files
+            .iter()
+            .find(|resolved| resolved.file.target == target)?;
+        resolved.bytes().ok().map(<[u8]>::to_vec)
+    }
+
+    fn set_running(&mut self, process: &ProcessConfig, address: IpAddr, handle: ProcessHandle) {
+        let log_line = match process.image {
+            Image::Bad => "greeter: this version is broken".to_owned(),
+            Image::Job => process.greeting.trim_end().to_owned(),
+            _ => format!("greeter: listening on {address}:{}", process.port),
+        };
+        let is_stderr = process.image == Image::Bad;
+        self.log.append(is_stderr, &log_line);
+
+        self.handle = Some(handle);
+        self.observed.state = ContainerState::Running {
+            health: process.initial_health(),
+        };
+        self.observed.pid = Some(i64::from(std::process::id()));
+        self.observed.address = Some(address);
+    }
+
+    fn set_exited(&mut self, code: i64) {
+        let is_stderr = code != 0;
+        self.log
+            .append(is_stderr, &format!("greeter: exits with {code}"));
+        self.log.close();
+
+        self.handle = None;
+        self.observed.state = ContainerState::Exited {
+            code,
+            error: String::new(),
+            at: wall_now(),
+        };
+        self.observed.pid = None;
+        self.observed.address = None;
     }
 }
 
@@ -544,18 +587,12 @@ struct ProcessConfig {
 impl ProcessConfig {
     fn from_container(container: &Container) -> Self {
         let plan = &container.plan;
-        let env = |key: &str| {
-            plan.env
-                .iter()
-                .rev()
-                .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
-        };
-        let target = plan.host_ports.first().map(|port| port.target);
+
         let task = plan
             .labels
             .get("com.docker.swarm.task.name")
             .unwrap_or(&plan.name);
-        let hello = env("GREETING").unwrap_or("Hello");
+        let hello = env_value(plan, "GREETING").unwrap_or("Hello");
         let version = match container.image {
             Image::Greeter(version) => version.to_string(),
             Image::Bad => "bad".to_owned(),
@@ -568,14 +605,15 @@ impl ProcessConfig {
             "{hello} from greeter {version} (task {task} on {})\n",
             container.host.name
         );
+
+        let first_target = plan.host_ports.first().map(|port| port.target);
         Self {
             name: plan.name.clone(),
             image: container.image,
-            port: env("PORT")
-                .and_then(|port| port.parse().ok())
-                .or(target)
+            port: env_port(plan, "PORT")
+                .or(first_target)
                 .unwrap_or(DEFAULT_PORT),
-            late_port: env("LATE_PORT").and_then(|port| port.parse().ok()),
+            late_port: env_port(plan, "LATE_PORT"),
             host_ports: plan
                 .host_ports
                 .iter()
@@ -583,7 +621,7 @@ impl ProcessConfig {
                 .filter(|port| *port != 0)
                 .collect(),
             publish_on: container.host.publish_on,
-            behavior: Behavior::new(&version, greeting.clone(), env("DELAY_MS")),
+            behavior: Behavior::new(&version, greeting.clone(), env_value(plan, "DELAY_MS")),
             greeting,
             check: SimulatedHealthCheck::resolve(
                 container.image,
@@ -599,6 +637,18 @@ impl ProcessConfig {
             Health::None
         }
     }
+}
+
+/// Returns the last value that the plan's environment has for `key`.
+fn env_value<'a>(plan: &'a ContainerPlan, key: &str) -> Option<&'a str> {
+    plan.env
+        .iter()
+        .rev()
+        .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+}
+
+fn env_port(plan: &ContainerPlan, key: &str) -> Option<u16> {
+    env_value(plan, key)?.parse().ok()
 }
 
 /// Runs a simulated process and records its exit.
@@ -617,11 +667,13 @@ async fn run_process(
         }
     } else {
         let late_server = serve_late_port(&process, address, signals.clone());
+        let server = serve(listeners, process.behavior.clone(), signals);
         tokio::select! {
-            (code, ()) = join(serve(listeners, process.behavior.clone(), signals), late_server) => code,
+            (code, ()) = join(server, late_server) => code,
             never = check_health(&store, &process) => match never {},
         }
     };
+
     store.record_exit(&process.name, code);
     handle.exited.cancel();
 }
@@ -635,13 +687,13 @@ async fn serve_late_port(
     let Some(port) = process.late_port else {
         return;
     };
-    let is_running = timeout(
-        LATE_PORT_DELAY,
-        wait_for_signal(&mut signals, SignalState::Term),
-    )
-    .await
-    .is_err();
-    if is_running && let Ok(listener) = TcpListener::bind((address, port)).await {
+
+    let terminated = wait_for_signal(&mut signals, SignalState::Term);
+    if timeout(LATE_PORT_DELAY, terminated).await.is_ok() {
+        return;
+    }
+
+    if let Ok(listener) = TcpListener::bind((address, port)).await {
         serve(vec![listener], process.behavior.clone(), signals).await;
     }
 }
@@ -658,17 +710,22 @@ struct SimulatedHealthCheck {
 impl SimulatedHealthCheck {
     /// Returns the spec's health check, or else the image's. Only `:sick` has one built in.
     fn resolve(image: Image, spec: Option<&Healthcheck>) -> Option<Self> {
-        let test = spec.and_then(|check| check.test.first());
-        if test.is_some_and(|test_kind| test_kind == "NONE")
-            || (test.is_none() && image != Image::Sick)
-        {
+        let is_enabled = match spec.and_then(|check| check.test.first()) {
+            Some(test_kind) => test_kind != "NONE",
+            None => image == Image::Sick,
+        };
+        if !is_enabled {
             return None;
         }
-        let or_default = |set: Duration, default| if set.is_zero() { default } else { set };
+
         let spec = spec.cloned().unwrap_or_default();
         Some(Self {
             passes: image != Image::Sick,
-            interval: or_default(spec.interval, DEFAULT_INTERVAL),
+            interval: if spec.interval.is_zero() {
+                DEFAULT_INTERVAL
+            } else {
+                spec.interval
+            },
             retries: if spec.retries == 0 {
                 DEFAULT_RETRIES
             } else {
@@ -679,18 +736,21 @@ impl SimulatedHealthCheck {
     }
 }
 
+/// Runs the health check of a process, and records the result.
 async fn check_health(store: &ContainerStore, process: &ProcessConfig) -> std::convert::Infallible {
     let Some(check) = process.check else {
         return std::future::pending().await;
     };
     let started_at = Instant::now();
     let mut failures = 0;
+
     loop {
         sleep(check.interval).await;
         if check.passes {
             store.set_health(&process.name, Health::Healthy);
             return std::future::pending().await;
         }
+
         if started_at.elapsed() >= check.start_period {
             failures += 1;
         }

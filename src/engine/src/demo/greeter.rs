@@ -51,6 +51,7 @@ impl Behavior {
         let delay = delay_ms
             .and_then(|ms| ms.parse().ok())
             .map_or(default_delay, Duration::from_millis);
+
         Arc::new(Self {
             greeting: greeting.into(),
             delay,
@@ -66,20 +67,20 @@ impl Behavior {
 
     async fn greet(&self, extra_delay: Duration) -> (StatusCode, Bytes) {
         let number = self.requests.fetch_add(1, Ordering::Relaxed) + 1;
+
         let delay = (self.delay + extra_delay).min(MAX_DELAY);
         // Even a zero sleep waits for the timer's next tick.
         if !delay.is_zero() {
             sleep(delay).await;
         }
+
         let fails = self.is_flaky && number.is_multiple_of(FLAKY_PERIOD);
-        (
-            if fails {
-                StatusCode::INTERNAL_SERVER_ERROR
-            } else {
-                StatusCode::OK
-            },
-            self.greeting.clone(),
-        )
+        let status = if fails {
+            StatusCode::INTERNAL_SERVER_ERROR
+        } else {
+            StatusCode::OK
+        };
+        (status, self.greeting.clone())
     }
 }
 
@@ -114,6 +115,7 @@ pub async fn serve(
             .into_iter()
             .map(|listener| serve_listener(listener, behavior.clone(), signals.clone())),
     );
+
     tokio::select! {
         // Dropping the servers closes their connections immediately.
         () = wait_for_signal(&mut signals, SignalState::Kill) => SIGKILL_EXIT_CODE,
@@ -122,6 +124,7 @@ pub async fn serve(
     }
 }
 
+/// Serves one port until SIGTERM, and then waits for its connections to end.
 async fn serve_listener(
     listener: TcpListener,
     behavior: Arc<Behavior>,
@@ -129,20 +132,26 @@ async fn serve_listener(
 ) {
     let mut connections = JoinSet::new();
     let mut shutdown = signals.clone();
+
     loop {
         tokio::select! {
             () = wait_for_signal(&mut shutdown, SignalState::Term) => break,
             accepted = listener.accept() => match accepted {
-                Ok((socket, _)) => { connections.spawn(serve_connection(socket, behavior.clone(), signals.clone())); }
+                Ok((socket, _)) => {
+                    connections.spawn(serve_connection(socket, behavior.clone(), signals.clone()));
+                }
                 // Most likely out of file descriptors, which is temporary.
                 Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             },
             Some(_) = connections.join_next() => {}
         }
     }
+
+    // Closing the listener would reset the connections that are still in its queue.
     while let Some(Ok((socket, _))) = listener.accept().now_or_never() {
         connections.spawn(serve_connection(socket, behavior.clone(), signals.clone()));
     }
+
     drop(listener);
     while connections.join_next().await.is_some() {}
 }
@@ -154,18 +163,19 @@ async fn serve_connection(
 ) {
     // A failure only affects latency.
     let _ = socket.set_nodelay(true);
+
     let service = service_fn(move |request| handle_request(request, behavior.clone()));
     let connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
     tokio::pin!(connection);
-    let result = tokio::select! {
-        result = connection.as_mut() => Some(result),
-        () = wait_for_signal(&mut signals, SignalState::Term) => None,
-    };
-    if result.is_none() {
-        connection.as_mut().graceful_shutdown();
-        // Errors caused by the client are irrelevant during shutdown.
-        let _ = connection.await;
+
+    tokio::select! {
+        _ = connection.as_mut() => return,
+        () = wait_for_signal(&mut signals, SignalState::Term) => {}
     }
+
+    connection.as_mut().graceful_shutdown();
+    // Errors caused by the client are irrelevant during shutdown.
+    let _ = connection.await;
 }
 
 async fn handle_request(
@@ -180,6 +190,7 @@ async fn handle_request(
             Bytes::from_static(b"only / and /slow?ms=N\n"),
         ),
     };
+
     let mut response = Response::new(Full::new(body));
     *response.status_mut() = status;
     response

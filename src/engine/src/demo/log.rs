@@ -13,11 +13,9 @@ const MAX_LINES: usize = 1_000;
 pub(super) struct ContainerLog {
     task: TaskId,
     lines: Mutex<Lines>,
-    /// The number of lines written. The [`ENDED`] bit is set when the log is closed.
-    progress: watch::Sender<u64>,
+    /// Becomes true when the log is closed. It also notifies its receivers of each new line.
+    is_closed: watch::Sender<bool>,
 }
-
-const ENDED: u64 = 1 << 63;
 
 #[derive(Default)]
 struct Lines {
@@ -32,7 +30,7 @@ impl ContainerLog {
         Self {
             task,
             lines: Mutex::default(),
-            progress: watch::Sender::new(0),
+            is_closed: watch::Sender::new(false),
         }
     }
 
@@ -49,6 +47,7 @@ impl ContainerLog {
             at_ns,
             text: format!("{text}\n").into_bytes(),
         };
+
         {
             let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
             lines.retained.push_back(line);
@@ -57,62 +56,75 @@ impl ContainerLog {
                 lines.discarded += 1;
             }
         }
-        self.progress.send_modify(|progress| *progress += 1);
+
+        // Wake the readers that follow the log.
+        self.is_closed.send_modify(|_| {});
     }
 
     /// Marks the log as complete, which ends readers that follow it.
     pub fn close(&self) {
-        self.progress.send_modify(|progress| *progress |= ENDED);
+        self.is_closed.send_replace(true);
     }
 
-    /// Returns the lines from index `from` onwards, and the index of the next line.
-    fn since(&self, from: u64) -> (Vec<LogLine>, u64) {
+    /// Returns the lines from index `from` onwards that match `query`, and the index of the next
+    /// line.
+    fn since(&self, from: u64, query: &LogRequest) -> (Vec<LogLine>, u64) {
         let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         let skip = usize::try_from(from.saturating_sub(lines.discarded)).unwrap_or(usize::MAX);
-        (
-            lines.retained.iter().skip(skip).cloned().collect(),
-            lines.discarded + lines.retained.len() as u64,
-        )
+
+        let selected = lines
+            .retained
+            .iter()
+            .skip(skip)
+            .filter(|line| is_selected(line, query))
+            .cloned()
+            .collect();
+        let next = lines.discarded + lines.retained.len() as u64;
+        (selected, next)
     }
 
     /// Sends the lines that match `query` to `out`. In follow mode, continues until the log is
     /// closed.
     pub async fn read(&self, query: &LogRequest, out: &mpsc::Sender<LogItem>) {
-        let mut progress = self.progress.subscribe();
-        let is_selected = |line: &LogLine| {
-            query.in_time_range(line)
-                && if line.stderr {
-                    query.stderr
-                } else {
-                    query.stdout
-                }
-        };
-        let (mut lines, mut next) = self.since(0);
-        lines.retain(is_selected);
+        let mut is_closed = self.is_closed.subscribe();
+
+        let (mut lines, mut next) = self.since(0, query);
         let tail = query
             .tail
             .and_then(|tail| usize::try_from(tail).ok())
             .unwrap_or(usize::MAX);
         lines.drain(..lines.len().saturating_sub(tail));
+
         loop {
             for line in lines {
                 if out.send(LogItem::Line(line)).await.is_err() {
                     return;
                 }
             }
-            let current_progress = *progress.borrow_and_update();
-            (lines, next) = self.since(next);
-            lines.retain(is_selected);
+
+            // Check this before reading, so that no line from just before the close is lost.
+            let was_closed = *is_closed.borrow_and_update();
+            (lines, next) = self.since(next, query);
             if !lines.is_empty() {
                 continue;
             }
-            if !query.follow || current_progress & ENDED != 0 {
+            if !query.follow || was_closed {
                 return;
             }
+
             tokio::select! {
                 () = out.closed() => return,
-                changed = progress.changed() => if changed.is_err() { return },
+                changed = is_closed.changed() => if changed.is_err() { return },
             }
         }
     }
+}
+
+fn is_selected(line: &LogLine, query: &LogRequest) -> bool {
+    let is_stream_selected = if line.stderr {
+        query.stderr
+    } else {
+        query.stdout
+    };
+    is_stream_selected && query.in_time_range(line)
 }

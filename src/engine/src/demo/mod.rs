@@ -139,6 +139,7 @@ impl DemoEngine {
         out: &mpsc::Sender<LogItem>,
     ) -> Result<(), OpError> {
         self.store.check_reachable().await?;
+
         // A container that was removed in the meantime has no log.
         if let Some(log) = self.store.log(owner, &container.name)? {
             log.read(query, out).await;
@@ -176,6 +177,7 @@ impl DemoEngine {
             let Some(container) = self.store.find(owner, name)? else {
                 return Ok(ProbeTarget::Failed(format!("No such container: {name}")));
             };
+
             Ok(match (container.state, container.address) {
                 (ContainerState::Exited { code, .. }, _) => {
                     ProbeTarget::Failed(format!("the container exited with {code}"))
@@ -195,6 +197,7 @@ impl Engine for DemoEngine {
 
     async fn info(&self) -> Result<EngineInfo, OpError> {
         self.store.check_reachable().await?;
+
         let cpus = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
         Ok(EngineInfo {
             version: format!("demo-{}", env!("CARGO_PKG_VERSION")),
@@ -217,6 +220,7 @@ impl Engine for DemoEngine {
 
     async fn execute(&self, owner: ContainerOwner, op: EngineOp) -> Result<(), OpError> {
         self.store.check_reachable().await?;
+
         match op {
             EngineOp::Pull { image, .. } => {
                 sleep(PULL_LATENCY).await;
@@ -252,6 +256,7 @@ impl Engine for DemoEngine {
             } => self.probe(owner, &name, &ports, max_wait).await,
             EngineOp::List => Ok(()),
         }?;
+
         // If the engine went down in the meantime, the operation took effect but the caller gets an
         // error.
         self.store.check_reachable().await
@@ -269,6 +274,7 @@ impl Engine for DemoEngine {
             if down {
                 return Some((Err(engine_down_error()), status));
             }
+
             // Fails only if the container store was dropped, so no more changes can occur.
             status.changed().await.ok()?;
             Some((Ok(()), status))
@@ -300,7 +306,8 @@ enum PullError {
     #[error("manifest for {name} not found: manifest unknown {AVAILABLE_IMAGES}")]
     UnknownTag { name: String },
     #[error(
-        "pull access denied for {repository}, repository does not exist or may require 'docker login' {AVAILABLE_IMAGES}"
+        "pull access denied for {repository}, repository does not exist or may require 'docker \
+         login' {AVAILABLE_IMAGES}"
     )]
     UnknownRepository { repository: String },
 }
@@ -312,7 +319,9 @@ impl Image {
             ..ImageRef::parse(reference)
         }
         .familiar();
-        let (name, repository) = (image.to_string(), image.name);
+        let name = image.to_string();
+        let repository = image.name;
+
         match name.as_str() {
             "demo/greeter:1" => Ok(Self::Greeter(1)),
             "demo/greeter:2" => Ok(Self::Greeter(2)),

@@ -68,21 +68,18 @@ impl DemoEngine {
 
     /// Checks the volumes that `plan` mounts, creates the missing ones, and marks copies as used.
     pub(super) fn prepare_volumes(&self, plan: &ContainerPlan) -> Result<(), OpError> {
+        let host = &plan.context.node_hostname;
         self.with_volumes(|volumes| {
             for (name, mount) in named_mounts(plan) {
                 if volumes.contains_key(&marker_name(name)) {
-                    return Err(marked_error(name, &plan.context.node_hostname));
+                    return Err(marked_error(name, host));
                 }
-                let new_volume = || {
-                    Volume::new(
-                        VolumeSettings::requested_by(mount).unwrap_or_default(),
-                        None,
-                    )
-                };
-                let volume = volumes.entry(name.to_owned()).or_insert_with(new_volume);
-                volume
-                    .describe(name)
-                    .check_mount(mount, &plan.context.node_hostname)?;
+
+                let volume = volumes.entry(name.to_owned()).or_insert_with(|| {
+                    let settings = VolumeSettings::requested_by(mount).unwrap_or_default();
+                    Volume::new(settings, None)
+                });
+                volume.describe(name).check_mount(mount, host)?;
                 volume.copy = None;
             }
             Ok(())
@@ -91,29 +88,36 @@ impl DemoEngine {
 
     pub(crate) async fn list_volumes(&self) -> Result<Vec<LocalVolume>, OpError> {
         self.store.check_reachable().await?;
+
         let mut listed: Vec<LocalVolume> = self.with_volumes(|volumes| {
             volumes
                 .iter()
                 .map(|(name, volume)| volume.describe(name))
                 .collect()
         });
+
         for volume in &mut listed {
             volume.users = self.store.volume_users(&self.host, &volume.name);
         }
         Ok(listed)
     }
 
+    /// Returns the content in two parts, so that a test can pause the read between them.
     pub(crate) async fn open_volume(&self, name: &str) -> Result<ArchiveStream, OpError> {
         self.store.check_reachable().await?;
+
         let archive = self.with_volumes(|volumes| Some(volumes.get(name)?.archive.clone()));
         let mut first_half = archive.ok_or_else(|| refused(format!("no such volume: {name}")))?;
         let second_half = first_half.split_off(first_half.len() / 2);
-        let (mut paused, store) = (self.volumes.reads_paused.subscribe(), self.store.clone());
+
+        let mut paused = self.volumes.reads_paused.subscribe();
+        let store = self.store.clone();
         let rest = async move {
             // Fails only if the engine was dropped.
             let _ = paused.wait_for(|paused| !paused).await;
             store.check_reachable().await.map(|()| second_half)
         };
+
         Ok(stream::iter([Ok(first_half)])
             .chain(stream::once(rest))
             .boxed())
@@ -125,12 +129,9 @@ impl DemoEngine {
         settings: &VolumeSettings,
     ) -> Result<(), OpError> {
         self.store.check_reachable().await?;
-        self.with_volumes(|volumes| {
-            volumes.insert(
-                name.to_owned(),
-                Volume::new(settings.clone(), Some(CopyState::Incomplete)),
-            )
-        });
+
+        let volume = Volume::new(settings.clone(), Some(CopyState::Incomplete));
+        self.with_volumes(|volumes| volumes.insert(name.to_owned(), volume));
         Ok(())
     }
 
@@ -141,6 +142,7 @@ impl DemoEngine {
         mut parts: mpsc::Receiver<Bytes>,
     ) -> Result<(), OpError> {
         self.create_copy(name, settings).await?;
+
         let mut archive = Vec::new();
         while let Some(part) = parts.recv().await {
             if archive.len() + part.len() > MAX_VOLUME_BYTES {
@@ -150,6 +152,7 @@ impl DemoEngine {
             }
             archive.extend_from_slice(&part);
         }
+
         self.set_volume(name, &archive);
         Ok(())
     }
@@ -161,10 +164,10 @@ impl DemoEngine {
         to: Option<CopyState>,
     ) -> Result<(), OpError> {
         self.store.check_reachable().await?;
+
         self.with_volumes(|volumes| {
-            if let Some(volume) = volumes
-                .get_mut(name)
-                .filter(|volume| volume.copy == Some(from))
+            if let Some(volume) = volumes.get_mut(name)
+                && volume.copy == Some(from)
             {
                 volume.copy = to;
             }
