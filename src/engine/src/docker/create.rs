@@ -53,25 +53,24 @@ pub(super) fn body(
 /// or else any overlay, or else the first network. Published ports and the container's reported
 /// address use it.
 pub(super) fn primary_network(networks: &[ResolvedNetwork]) -> Option<&ResolvedNetwork> {
-    networks.iter().min_by_key(|network| {
-        network
-            .overlay
-            .as_ref()
-            .map_or((true, false), |o| (false, o.subnet.internal))
-    })
+    networks
+        .iter()
+        .min_by_key(|network| match &network.overlay {
+            Some(overlay) if !overlay.subnet.internal => 0,
+            Some(_) => 1,
+            None => 2,
+        })
 }
 
 /// Returns true if the plan has a mount, a secret or a config at `path`.
 pub(super) fn has_mount_at(plan: &ContainerPlan, path: &str) -> bool {
-    plan.spec
-        .container
-        .mounts
+    let mounts = &plan.spec.container.mounts;
+    let has_mount = mounts.iter().any(|mount| mount.target == path);
+    let has_file = plan
+        .files
         .iter()
-        .any(|mount| mount.target == path)
-        || plan
-            .files
-            .iter()
-            .any(|resolved| resolved.file.target == path)
+        .any(|resolved| resolved.file.target == path);
+    has_mount || has_file
 }
 
 /// Configures only the primary network, because engines before API 1.44 accept just one here.
@@ -91,6 +90,7 @@ pub(super) fn endpoint(network: &ResolvedNetwork) -> EndpointSettings {
         ipv4_address: Some(address.to_string()),
         ..Default::default()
     });
+
     EndpointSettings {
         ipam_config,
         aliases: non_empty(network.aliases.clone()),
@@ -103,15 +103,14 @@ fn host_config(
     plan: &ContainerPlan,
     files: Vec<bollard::models::Mount>,
 ) -> Result<HostConfig, OpError> {
-    let mut mounts = plan
-        .spec
-        .container
+    let spec = &plan.spec.container;
+    let mut mounts = spec
         .mounts
         .iter()
         .map(mount)
         .collect::<Result<Vec<_>, _>>()?;
     mounts.extend(files);
-    let spec = &plan.spec.container;
+
     let Resources {
         limit_nano_cpus,
         limit_memory,
@@ -119,6 +118,7 @@ fn host_config(
         ..
     } = plan.spec.resources;
     let log = plan.spec.log_driver.as_ref();
+
     Ok(HostConfig {
         nano_cpus: non_zero(limit_nano_cpus),
         memory: non_zero(limit_memory),
@@ -176,25 +176,34 @@ fn security_options(security: &SecurityOptions) -> Vec<String> {
         apparmor_disabled,
         selinux,
     } = security;
-    let mut options = Vec::from_iter(selinux.disabled.then(|| "label=disable".to_owned()));
-    let parts = [
+    let mut options = Vec::new();
+
+    if selinux.disabled {
+        options.push("label=disable".to_owned());
+    }
+    let label_parts = [
         ("user", &selinux.user),
         ("role", &selinux.role),
         ("level", &selinux.level),
         ("type", &selinux.kind),
     ];
-    options.extend(
-        parts
-            .into_iter()
-            .filter_map(|(part, value)| Some(format!("label={part}:{}", value.as_ref()?))),
-    );
-    options.extend(match seccomp {
-        Seccomp::Default => None,
-        Seccomp::Unconfined => Some("seccomp=unconfined".to_owned()),
-        Seccomp::Custom(profile) => Some(format!("seccomp={profile}")),
-    });
-    options.extend(apparmor_disabled.then(|| "apparmor=unconfined".to_owned()));
-    options.extend(no_new_privileges.then(|| "no-new-privileges=true".to_owned()));
+    for (part, value) in label_parts {
+        if let Some(value) = value {
+            options.push(format!("label={part}:{value}"));
+        }
+    }
+
+    match seccomp {
+        Seccomp::Default => {}
+        Seccomp::Unconfined => options.push("seccomp=unconfined".to_owned()),
+        Seccomp::Custom(profile) => options.push(format!("seccomp={profile}")),
+    }
+    if *apparmor_disabled {
+        options.push("apparmor=unconfined".to_owned());
+    }
+    if *no_new_privileges {
+        options.push("no-new-privileges=true".to_owned());
+    }
     options
 }
 
@@ -222,6 +231,7 @@ fn gpu_request(gpus: &Gpus) -> DeviceRequest {
         Gpus::Count(count) => (Some(i64::from(*count)), None),
         Gpus::Named(ids) => (None, Some(ids.clone())),
     };
+
     let capabilities = Some(vec![vec!["gpu".to_owned()]]);
     DeviceRequest {
         count,
@@ -242,12 +252,12 @@ fn labels(owner: ContainerOwner, plan: &ContainerPlan) -> HashMap<String, String
         (drift::LABEL_NAME, plan.name.clone()),
         (drift::LABEL_NETWORKS, drift::networks_label(&plan.networks)),
     ];
-    let spec = plan
-        .labels
-        .iter()
-        .map(|(key, value)| (key.clone(), value.clone()));
-    spec.chain(ownership.map(|(key, value)| (key.to_owned(), value)))
-        .collect()
+
+    let mut labels = HashMap::from_iter(plan.labels.clone());
+    for (key, value) in ownership {
+        labels.insert(key.to_owned(), value);
+    }
+    labels
 }
 
 /// Converts "IP host alias" to "host:IP" and "alias:IP".
@@ -266,18 +276,15 @@ fn mount(mount: &Mount) -> Result<bollard::models::Mount, OpError> {
         MountKind::Volume => "volume",
         MountKind::Tmpfs => "tmpfs",
     };
-    let base_fields = json!({ "Type": kind, "Target": mount.target, "ReadOnly": mount.read_only });
-    let mut fields: serde_json::Map<String, Value> = mount
-        .options
-        .iter()
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect();
-    if let Value::Object(base_fields) = base_fields {
-        fields.extend(base_fields);
-    }
+
+    let mut fields = serde_json::Map::from_iter(mount.options.clone());
+    fields.insert("Type".to_owned(), json!(kind));
+    fields.insert("Target".to_owned(), json!(mount.target));
+    fields.insert("ReadOnly".to_owned(), json!(mount.read_only));
     if let Some(source) = &mount.source {
-        fields.insert("Source".to_owned(), Value::String(source.clone()));
+        fields.insert("Source".to_owned(), json!(source));
     }
+
     serde_json::from_value(Value::Object(fields))
         .map_err(|error| refused(format!("invalid mount of {}: {error}", mount.target)))
 }
@@ -294,12 +301,14 @@ fn health(check: &Healthcheck) -> HealthConfig {
 }
 
 fn ulimits(spec: &ContainerSpec) -> Vec<ResourcesUlimits> {
-    let convert = |u: &peer_model::spec::Ulimit| ResourcesUlimits {
-        name: Some(u.name.clone()),
-        soft: Some(u.soft),
-        hard: Some(u.hard),
-    };
-    spec.ulimits.iter().map(convert).collect()
+    spec.ulimits
+        .iter()
+        .map(|ulimit| ResourcesUlimits {
+            name: Some(ulimit.name.clone()),
+            soft: Some(ulimit.soft),
+            hard: Some(ulimit.hard),
+        })
+        .collect()
 }
 
 fn port_key(port: &PublishedPort) -> String {
@@ -325,6 +334,7 @@ fn bindings(ports: &[PublishedPort]) -> Option<PortMap> {
             .get_or_insert_default()
             .push(binding);
     }
+
     if bindings.is_empty() {
         None
     } else {
@@ -346,8 +356,8 @@ fn non_zero(value: u64) -> Option<i64> {
     }
 }
 
-fn nanos(d: Duration) -> Option<i64> {
-    non_zero(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX))
+fn nanos(duration: Duration) -> Option<i64> {
+    non_zero(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX))
 }
 
 fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {

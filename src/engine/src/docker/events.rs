@@ -48,8 +48,9 @@ pub(super) fn replay_start() -> String {
 impl DockerEngine {
     /// Subscribes to changes of the owner's containers.
     pub(super) fn subscribe(&self, owner: ContainerOwner) -> ChangeStream {
+        // Events may have been missed since the previous subscription ended.
         self.inner.cache.invalidate_all();
-        let engine = self.clone();
+
         let mut filters = owner_filter(owner);
         filters.insert("type".to_owned(), vec!["container".to_owned()]);
         filters.insert("event".to_owned(), EVENTS.map(str::to_owned).to_vec());
@@ -61,17 +62,17 @@ impl DockerEngine {
             Ok(client) => client.events(Some(options)).boxed(),
             Err(error) => return stream::once(async { Err(error) }).boxed(),
         };
+
+        let engine = self.clone();
+        let (change_tx, mut change_rx) = mpsc::channel(1);
+        tokio::spawn(async move { engine.read_events(events, change_tx).await });
+        let changes = stream::poll_fn(move |context| change_rx.poll_recv(context));
+
         let late_inspections = stream::unfold(self.clone(), |engine| async {
             engine.inner.cache.late_result.notified().await;
             Some((Ok(()), engine))
         });
-        let (change_tx, mut change_rx) = mpsc::channel(1);
-        tokio::spawn(async move { engine.read_events(events, change_tx).await });
-        stream::select(
-            stream::poll_fn(move |context| change_rx.poll_recv(context)),
-            late_inspections,
-        )
-        .boxed()
+        stream::select(changes, late_inspections).boxed()
     }
 
     /// Reads events in a separate task. A stop waits for its `die` event, which must be processed
@@ -86,6 +87,7 @@ impl DockerEngine {
                 () = change_tx.closed() => return,
                 event = events.next() => event,
             };
+
             match event {
                 Some(Ok(event)) => {
                     self.record_event(&event);
@@ -96,6 +98,7 @@ impl DockerEngine {
                 None => break OpError::Unreachable("the event stream ended".to_owned()),
             }
         };
+
         // Fails only if the subscriber is gone.
         let _ = change_tx.send(Err(stream_error)).await;
     }
@@ -110,7 +113,9 @@ impl DockerEngine {
 
 /// Container exits seen in the event stream, by container id.
 #[derive(Default)]
-pub(super) struct ExitTracker(watch::Sender<BTreeMap<String, ContainerExit>>);
+pub(super) struct ExitTracker {
+    exits: watch::Sender<BTreeMap<String, ContainerExit>>,
+}
 
 struct ContainerExit {
     code: i64,
@@ -129,6 +134,7 @@ impl ExitTracker {
         let Some(id) = actor.id.as_deref() else {
             return;
         };
+
         match event.action.as_deref() {
             Some("die") => {
                 let code = actor
@@ -136,15 +142,17 @@ impl ExitTracker {
                     .as_ref()
                     .and_then(|attributes| attributes.get("exitCode")?.parse().ok())
                     .unwrap_or(0);
-                let at =
-                    WallTime(u64::try_from(event.time_nano.unwrap_or(0) / 1_000_000).unwrap_or(0));
-                self.0.send_modify(|exits| {
+                let at_ms = event.time_nano.unwrap_or(0) / 1_000_000;
+                let at = WallTime(u64::try_from(at_ms).unwrap_or(0));
+
+                self.exits.send_modify(|exits| {
                     let reported = exits.get(id).is_some_and(|exit| exit.reported);
                     exits.insert(id.to_owned(), ContainerExit { code, at, reported });
                 });
             }
             Some("start") => {
-                self.0.send_if_modified(|exits| exits.remove(id).is_some());
+                self.exits
+                    .send_if_modified(|exits| exits.remove(id).is_some());
             }
             _ => {}
         }
@@ -157,45 +165,44 @@ impl ExitTracker {
             exits.get(id).is_some_and(|exit| exit.at >= since)
         };
         // Cannot fail, because `self` owns the sender.
-        let _ = self.0.subscribe().wait_for(has_exited).await;
-        self.0.send_if_modified(|exits| {
-            exits
-                .entry(id.to_owned())
-                .and_modify(|exit| exit.reported = true);
-            false
+        let _ = self.exits.subscribe().wait_for(has_exited).await;
+
+        self.modify_silently(|exits| {
+            if let Some(exit) = exits.get_mut(id) {
+                exit.reported = true;
+            }
         });
     }
 
     /// Marks a listed container as exited if its exit was already reported. Docker's list lags
     /// behind its events.
     pub fn apply_reported_exit(&self, container: ObservedContainer) -> ObservedContainer {
-        match self
-            .0
-            .borrow()
-            .get(&container.id)
-            .filter(|exit| exit.reported)
-        {
-            Some(ContainerExit { code, at, .. }) => {
-                let state = ContainerState::Exited {
-                    code: *code,
-                    error: String::new(),
-                    at: *at,
-                };
-                ObservedContainer {
-                    state,
-                    pid: None,
-                    address: None,
-                    ..container
-                }
-            }
-            None => container,
+        let exits = self.exits.borrow();
+        let Some(exit) = exits.get(&container.id).filter(|exit| exit.reported) else {
+            return container;
+        };
+
+        ObservedContainer {
+            state: ContainerState::Exited {
+                code: exit.code,
+                error: String::new(),
+                at: exit.at,
+            },
+            pid: None,
+            address: None,
+            ..container
         }
     }
 
     /// Drops the records of containers that are not in `listed`.
     pub fn retain_listed(&self, listed: &BTreeSet<&str>) {
-        self.0.send_if_modified(|exits| {
-            exits.retain(|id, _| listed.contains(id.as_str()));
+        self.modify_silently(|exits| exits.retain(|id, _| listed.contains(id.as_str())));
+    }
+
+    /// Changes the records without waking the tasks that wait for an exit.
+    fn modify_silently(&self, change: impl FnOnce(&mut BTreeMap<String, ContainerExit>)) {
+        self.exits.send_if_modified(|exits| {
+            change(exits);
             false
         });
     }
@@ -208,8 +215,10 @@ pub(super) fn holds_resources_after_exit(inspect: &ContainerInspectResponse) -> 
         .host_config
         .as_ref()
         .and_then(|host| host.port_bindings.as_ref());
-    let is_volume = |kind: Option<&str>| !matches!(kind, Some("bind" | "tmpfs"));
+    let has_port = bindings.is_some_and(|bindings| !bindings.is_empty());
+
     let mut mounts = inspect.mounts.iter().flatten();
-    bindings.is_some_and(|bindings| !bindings.is_empty())
-        || mounts.any(|mount| is_volume(mount.typ.as_deref()))
+    let has_volume = mounts.any(|mount| !matches!(mount.typ.as_deref(), Some("bind" | "tmpfs")));
+
+    has_port || has_volume
 }

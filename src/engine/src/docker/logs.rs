@@ -31,13 +31,16 @@ impl DockerEngine {
             .timestamps(true)
             .tail(&tail)
             .build();
+
         let client = self.client(CALL_TIMEOUT)?;
         let mut stream = Box::pin(client.logs(&container.id, Some(options)));
+
         loop {
             let output = tokio::select! {
                 () = out.closed() => return Ok(()),
                 output = stream.next() => output,
             };
+
             let (stderr, message) = match output {
                 None => return Ok(()),
                 // The container was removed in the meantime.
@@ -49,8 +52,12 @@ impl DockerEngine {
                 }
                 Some(Ok(LogOutput::StdIn { .. })) => continue,
             };
+
             let line = parse_line(container.task, stderr, &message);
-            if query.in_time_range(&line) && out.send(LogItem::Line(line)).await.is_err() {
+            if !query.in_time_range(&line) {
+                continue;
+            }
+            if out.send(LogItem::Line(line)).await.is_err() {
                 return Ok(());
             }
         }
@@ -60,22 +67,22 @@ impl DockerEngine {
 /// Parses "2026-11-22T20:37:27.953532813Z text". A line without a timestamp gets time 0, so it
 /// sorts first and is not delayed.
 fn parse_line(task: TaskId, stderr: bool, message: &[u8]) -> LogLine {
-    let space = message.iter().position(|byte| *byte == b' ');
-    let stamped = space.and_then(|at| {
-        let (stamp, text) = (
-            std::str::from_utf8(&message[..at]).ok()?,
-            &message[at + 1..],
-        );
-        let stamp: jiff::Timestamp = stamp.parse().ok()?;
-        Some((u64::try_from(stamp.as_nanosecond()).ok()?, text))
-    });
-    let (at_ns, text) = stamped.unwrap_or((0, message));
+    let (at_ns, text) = split_timestamp(message).unwrap_or((0, message));
     LogLine {
         task,
         stderr,
         at_ns,
         text: text.to_vec(),
     }
+}
+
+/// Returns a line's time in nanoseconds since the Unix epoch, and the text that follows it.
+fn split_timestamp(message: &[u8]) -> Option<(u64, &[u8])> {
+    let space = message.iter().position(|byte| *byte == b' ')?;
+    let stamp: jiff::Timestamp = std::str::from_utf8(&message[..space]).ok()?.parse().ok()?;
+
+    let at_ns = u64::try_from(stamp.as_nanosecond()).ok()?;
+    Some((at_ns, &message[space + 1..]))
 }
 
 #[cfg(test)]

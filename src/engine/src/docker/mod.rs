@@ -36,8 +36,7 @@ use super::{ChangeStream, Engine, not_owned_error, owned_task, refused, truncate
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{
-    ContainerCreateBody, ContainerInspectResponse, GenericResourcesInner,
-    GenericResourcesInnerDiscreteResourceSpec,
+    ContainerCreateBody, ContainerInspectResponse, GenericResourcesInner, SystemInfo,
 };
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, InspectContainerOptions, KillContainerOptionsBuilder,
@@ -118,29 +117,29 @@ impl DockerEngine {
 
     /// Returns a client with the given timeout for response headers.
     fn client(&self, limit: Duration) -> Result<Docker, OpError> {
-        let client = match self.inner.client.get() {
-            Some(client) => client.clone(),
-            // Fails while the socket file is missing. Once created, the client survives engine
-            // restarts.
-            None => {
-                let path = self.inner.socket.to_string_lossy();
-                let new_client = Docker::connect_with_unix(
-                    &path,
-                    CALL_TIMEOUT.as_secs(),
-                    bollard::API_DEFAULT_VERSION,
-                )
+        if let Some(client) = self.inner.client.get() {
+            return Ok(client.clone().with_timeout(limit));
+        }
+
+        // Fails while the socket file is missing. Once created, the client survives engine
+        // restarts.
+        let path = self.inner.socket.to_string_lossy();
+        let new_client =
+            Docker::connect_with_unix(&path, CALL_TIMEOUT.as_secs(), bollard::API_DEFAULT_VERSION)
                 .map_err(|error| to_op_error(&error))?;
-                self.inner.client.get_or_init(|| new_client).clone()
-            }
-        };
-        Ok(client.with_timeout(limit))
+
+        let client = self.inner.client.get_or_init(|| new_client);
+        Ok(client.clone().with_timeout(limit))
     }
 
     fn unstarted(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.inner
-            .unstarted
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner.unstarted)
+    }
+
+    /// Returns the output of `docker info`.
+    async fn system_info(&self) -> Result<SystemInfo, OpError> {
+        let client = self.client(CALL_TIMEOUT)?;
+        client.info().await.map_err(|error| to_op_error(&error))
     }
 
     async fn inspect(&self, name_or_id: &str) -> Result<Option<ContainerInspectResponse>, OpError> {
@@ -164,6 +163,7 @@ impl DockerEngine {
         let Some(inspect) = self.inspect(name).await? else {
             return Ok(None);
         };
+
         let labels = inspect.config.as_ref().and_then(|c| c.labels.as_ref());
         let (task, attempt) = owned_task(owner, |key| labels?.get(key).map(String::as_str))
             .ok_or_else(|| not_owned_error(name))?;
@@ -171,6 +171,7 @@ impl DockerEngine {
             .id
             .clone()
             .ok_or_else(|| refused(format!("the engine returned no id for container {name:?}")))?;
+
         Ok(Some(OwnedContainer {
             id,
             task,
@@ -183,43 +184,50 @@ impl DockerEngine {
         let created = self.create_with_networks(owner, plan).await;
         if created.is_err() {
             // When these requests end, the bridges are removed unless a retry has used them.
-            for network in plan
-                .networks
-                .iter()
-                .filter(|network| network.overlay.is_some())
-            {
-                drop(NetworkRequest::new(self.clone(), network.id));
+            for network in &plan.networks {
+                if network.overlay.is_some() {
+                    drop(NetworkRequest::new(self.clone(), network.id));
+                }
             }
         }
         created
     }
 
+    /// Prepares a container's volumes, networks and files, creates it, and connects its networks.
     async fn create_with_networks(
         &self,
         owner: ContainerOwner,
         plan: &ContainerPlan,
     ) -> Result<(), OpError> {
         self.prepare_volumes(owner, plan).await?;
+
+        // From here on, the plan names its networks as the engine does.
         let network_guard = self.reserve_networks(owner, &plan.networks).await?;
         let mut plan = plan.clone();
         for network in &mut plan.networks {
             network.name = network_guard.engine_name(&network.name).to_owned();
         }
         let plan = &plan;
+
         let resolv_conf = self.resolv_conf_mount(&plan.networks, &plan.spec.container.dns)?;
         let mut files = self.inner.files.write_files(owner, plan)?;
-        files.extend(resolv_conf.filter(|_| !create::has_mount_at(plan, dns::RESOLV_CONF)));
-        let created = self
-            .create_container(owner, plan, create::body(owner, plan, files)?)
-            .await;
-        if created.is_err() {
+        if let Some(resolv_conf) = resolv_conf
+            && !create::has_mount_at(plan, dns::RESOLV_CONF)
+        {
+            files.push(resolv_conf);
+        }
+
+        let body = create::body(owner, plan, files)?;
+        if let Err(error) = self.create_container(owner, plan, body).await {
             self.inner.api_sockets.close(&plan.name);
             self.inner.files.remove(owner, &plan.name);
+            return Err(error);
         }
-        created?;
+
         self.connect_networks(plan).await
     }
 
+    /// Sends the create request. Also succeeds if the same attempt of the task has a container.
     async fn create_container(
         &self,
         owner: ContainerOwner,
@@ -231,24 +239,28 @@ impl DockerEngine {
         let options = CreateContainerOptionsBuilder::default()
             .name(&plan.name)
             .build();
+
         let image = self.resolve_image(&plan.spec.container.image).await;
         let mut local_tag = peer_model::image::ImageRef::parse(&image).local_tag();
         body.image = Some(image.clone());
+
         let mut backoff = POLL_INTERVAL;
         loop {
-            let error = match client
+            let created = client
                 .create_container(Some(options.clone()), body.clone())
-                .await
-            {
+                .await;
+            let error = match created {
                 Ok(response) => {
                     self.unstarted().insert(plan.name.clone(), response.id);
                     return Ok(());
                 }
                 Err(error) => error,
             };
+
             if status(&error) == Some(404) {
                 // An image that did not come from a registry has only its local tag.
-                if let Some(tag) = local_tag.take()
+                let untried_tag = local_tag.take();
+                if let Some(tag) = untried_tag
                     && self.has_image(&tag).await?
                 {
                     body.image = Some(tag);
@@ -256,10 +268,11 @@ impl DockerEngine {
                 }
                 self.inner.pulls.invalidate(&image);
             }
-            let is_name_conflict = |text: &str| text.contains("is already in use by container");
-            if status(&error) != Some(409) || !is_name_conflict(&error.to_string()) {
+
+            if !is_name_conflict(&error) {
                 return Err(api_socket::explain_missing_socket(to_op_error(&error)));
             }
+
             match self.find(owner, &plan.name).await? {
                 Some(container)
                     if container.task == plan.task && container.attempt == plan.attempt =>
@@ -280,18 +293,18 @@ impl DockerEngine {
         let cached_id = self.unstarted().remove(name);
         let id = match cached_id {
             Some(id) => id,
-            None => {
-                self.find(owner, name)
-                    .await?
-                    .ok_or_else(|| refused(format!("No such container: {name}")))?
-                    .id
-            }
+            None => match self.find(owner, name).await? {
+                Some(container) => container.id,
+                None => return Err(refused(format!("No such container: {name}"))),
+            },
         };
+
         let client = self.client(CALL_TIMEOUT)?;
         let result = client
             .start_container(&id, None::<StartContainerOptions>)
             .await;
         self.inner.cache.invalidate(&id);
+
         match result {
             // Already running.
             Err(error) if status(&error) == Some(304) => Ok(()),
@@ -299,6 +312,8 @@ impl DockerEngine {
         }
     }
 
+    /// Stops a container. Returns as soon as it has exited, unless it holds resources that the
+    /// engine releases only in its cleanup. See [`events`].
     async fn stop(
         &self,
         owner: ContainerOwner,
@@ -312,11 +327,14 @@ impl DockerEngine {
         if !container.is_running() {
             return Ok(());
         }
+
         let signal = signal
             .filter(|requested| !container.has_stop_signal(requested))
             .map(str::to_owned);
-        let (engine, id) = (self.clone(), container.id.clone());
+        let engine = self.clone();
+        let id = container.id.clone();
         let stop = async move { engine.stop_and_wait(&id, signal.as_deref(), grace).await };
+
         let result = if events::holds_resources_after_exit(&container.inspect) {
             stop.await
         } else {
@@ -324,10 +342,11 @@ impl DockerEngine {
             // Spawn the stop request so that the engine's cleanup continues after the `die` event.
             let mut stop = tokio::spawn(stop);
             tokio::select! {
-                result = &mut stop => result.unwrap_or_else(|error| Err(refused(error.to_string()))),
+                result = &mut stop => result.map_err(refused).and_then(|stopped| stopped),
                 () = self.inner.exits.wait_for_exit(&container.id, started) => Ok(()),
             }
         };
+
         self.inner.cache.invalidate(&container.id);
         result
     }
@@ -352,6 +371,7 @@ impl DockerEngine {
                 ignore_already_done(client.stop_container(id, Some(options)).await)?;
             }
         }
+
         self.await_exit(id).await
     }
 
@@ -364,6 +384,7 @@ impl DockerEngine {
         grace: Duration,
     ) -> Result<(), OpError> {
         self.kill(id, signal).await?;
+
         let client = self.client(grace + STOP_MARGIN)?;
         // The stream yields an error for a non-zero exit code, so any item means that the container
         // has exited.
@@ -380,11 +401,8 @@ impl DockerEngine {
         let options = KillContainerOptionsBuilder::default()
             .signal(signal)
             .build();
-        match self
-            .client(CALL_TIMEOUT)?
-            .kill_container(id, Some(options))
-            .await
-        {
+        let client = self.client(CALL_TIMEOUT)?;
+        match client.kill_container(id, Some(options)).await {
             // No longer running.
             Err(error) if status(&error) == Some(409) => Ok(()),
             other => ignore_already_done(other),
@@ -400,6 +418,7 @@ impl DockerEngine {
                 Some(inspect) if observe::is_running(&inspect) => {}
                 _ => return Ok(()),
             }
+
             if Instant::now() >= deadline {
                 return Err(OpError::TimedOut(
                     "the container is still running after SIGKILL".to_owned(),
@@ -428,20 +447,15 @@ impl DockerEngine {
         let Some(container) = self.find(owner, name).await? else {
             return Ok(Vec::new());
         };
-        let settings = container.inspect.network_settings.as_ref();
-        let networks = settings
-            .and_then(|s| s.networks.as_ref())
-            .map(|n| n.keys().cloned().collect());
-        let networks = networks.unwrap_or_default();
+        let networks = container.network_names();
+
         let options = RemoveContainerOptionsBuilder::default()
             .force(true)
             .v(true)
             .build();
-        match self
-            .client(CALL_TIMEOUT)?
-            .remove_container(&container.id, Some(options))
-            .await
-        {
+
+        let client = self.client(CALL_TIMEOUT)?;
+        match client.remove_container(&container.id, Some(options)).await {
             // Another removal is already in progress.
             Err(error) if status(&error) == Some(409) => {
                 while self.inspect(&container.id).await?.is_some() {
@@ -450,6 +464,7 @@ impl DockerEngine {
             }
             other => ignore_already_done(other)?,
         }
+
         Ok(networks)
     }
 
@@ -461,11 +476,10 @@ impl DockerEngine {
         max_wait: Duration,
     ) -> Result<(), OpError> {
         probe(ports, max_wait, || async move {
-            let container = match self.find(owner, name).await? {
-                Some(container) => container,
-                None => return Ok(ProbeTarget::Failed(format!("No such container: {name}"))),
-            };
-            Ok(observe::probe_target(&container.inspect))
+            Ok(match self.find(owner, name).await? {
+                Some(container) => observe::probe_target(&container.inspect),
+                None => ProbeTarget::Failed(format!("No such container: {name}")),
+            })
         })
         .await
     }
@@ -477,39 +491,15 @@ impl Engine for DockerEngine {
     }
 
     async fn info(&self) -> Result<EngineInfo, OpError> {
-        let info = self
-            .client(CALL_TIMEOUT)?
-            .info()
-            .await
-            .map_err(|error| to_op_error(&error))?;
-        let labels = info.labels.unwrap_or_default();
-        let mut labels: BTreeMap<String, String> = labels
-            .iter()
-            .map(|label| label.split_once('=').unwrap_or((label.as_str(), "")))
-            .map(|(key, value)| (key.to_owned(), value.to_owned()))
-            .collect();
-        // Resources from the engine's `node-generic-resources` setting override those from labels.
-        let resources = info.generic_resources.unwrap_or_default();
-        let counts = count_resources(&resources);
-        if !counts.is_empty() {
-            labels.insert(
-                generic_resources::RESOURCE_COUNTS_LABEL.to_owned(),
-                generic_resources::format_counts(&counts),
-            );
-        }
-        let names = named_resources(&resources);
-        if !names.is_empty() {
-            labels.insert(
-                generic_resources::RESOURCE_NAMES_LABEL.to_owned(),
-                generic_resources::format_names(&names),
-            );
-        }
+        let info = self.system_info().await?;
+        let labels = engine_labels(
+            &info.labels.unwrap_or_default(),
+            &info.generic_resources.unwrap_or_default(),
+        );
+
         let version = info.server_version.unwrap_or_default();
-        self.inner
-            .version
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone_from(&version);
+        lock(&self.inner.version).clone_from(&version);
+
         Ok(EngineInfo {
             version,
             os: info.os_type.unwrap_or_default(),
@@ -544,6 +534,7 @@ impl Engine for DockerEngine {
 
     async fn list(&self, owner: ContainerOwner) -> Result<Vec<ObservedContainer>, OpError> {
         let containers = self.observe(owner).await?;
+
         self.inner.files.remove_orphans(owner, &containers);
         self.restore_api_sockets(owner, &containers);
         Ok(containers)
@@ -569,6 +560,14 @@ struct OwnedContainer {
 impl OwnedContainer {
     fn is_running(&self) -> bool {
         observe::is_running(&self.inspect)
+    }
+
+    fn network_names(&self) -> Vec<String> {
+        let settings = self.inspect.network_settings.as_ref();
+        match settings.and_then(|settings| settings.networks.as_ref()) {
+            Some(networks) => networks.keys().cloned().collect(),
+            None => Vec::new(),
+        }
     }
 
     /// Returns whether `signal` is the container's configured stop signal.
@@ -601,6 +600,16 @@ fn signal_name(text: &str) -> String {
     .to_owned()
 }
 
+/// Locks a mutex, even if a thread has panicked while it held the lock.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns true if a create request failed because another container has the name.
+fn is_name_conflict(error: &Error) -> bool {
+    status(error) == Some(409) && error.to_string().contains("is already in use by container")
+}
+
 /// Treats 304 (already in that state) and 404 (already removed) as success.
 fn ignore_already_done(result: Result<(), Error>) -> Result<(), OpError> {
     match result {
@@ -609,6 +618,7 @@ fn ignore_already_done(result: Result<(), Error>) -> Result<(), OpError> {
     }
 }
 
+/// Returns the HTTP status of an error response.
 fn status(error: &Error) -> Option<u16> {
     match error {
         Error::DockerResponseServerError { status_code, .. } => Some(*status_code),
@@ -647,45 +657,74 @@ fn root_cause(error: &dyn std::error::Error) -> String {
     deepest.to_string()
 }
 
-/// Counts generic resources by kind. Each named resource (GPU=UUID1) counts as one.
-fn count_resources(resources: &[GenericResourcesInner]) -> GenericResources {
-    let mut out = GenericResources::new();
-    for resource in resources {
-        if let Some(GenericResourcesInnerDiscreteResourceSpec {
-            kind: Some(kind),
-            value: Some(value),
-        }) = &resource.discrete_resource_spec
-        {
-            *out.entry(kind.clone()).or_default() += u64::try_from(*value).unwrap_or(0);
-        }
-        if let Some(kind) = resource
-            .named_resource_spec
-            .as_ref()
-            .and_then(|named| named.kind.clone())
-        {
-            *out.entry(kind).or_default() += 1;
-        }
+/// Parses the engine's `KEY=VALUE` labels, and adds the labels that describe its generic resources.
+fn engine_labels(
+    labels: &[String],
+    resources: &[GenericResourcesInner],
+) -> BTreeMap<String, String> {
+    let mut labels: BTreeMap<String, String> = labels
+        .iter()
+        .map(|label| label.split_once('=').unwrap_or((label.as_str(), "")))
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .collect();
+
+    // Resources from the engine's `node-generic-resources` setting override those from labels.
+    let counts = count_resources(resources);
+    if !counts.is_empty() {
+        labels.insert(
+            generic_resources::RESOURCE_COUNTS_LABEL.to_owned(),
+            generic_resources::format_counts(&counts),
+        );
     }
-    out
+
+    let names = named_resources(resources);
+    if !names.is_empty() {
+        labels.insert(
+            generic_resources::RESOURCE_NAMES_LABEL.to_owned(),
+            generic_resources::format_names(&names),
+        );
+    }
+    labels
 }
 
-fn named_resources(resources: &[GenericResourcesInner]) -> ResourceNames {
-    let mut out = ResourceNames::new();
-    for named in resources
-        .iter()
-        .filter_map(|resource| resource.named_resource_spec.as_ref())
-    {
-        if let (Some(kind), Some(name)) = (&named.kind, &named.value) {
-            out.entry(kind.clone()).or_default().push(name.clone());
+/// Counts generic resources by kind. Each named resource (GPU=UUID1) counts as one.
+fn count_resources(resources: &[GenericResourcesInner]) -> GenericResources {
+    let mut counts = GenericResources::new();
+    for resource in resources {
+        if let Some(discrete) = &resource.discrete_resource_spec
+            && let (Some(kind), Some(value)) = (&discrete.kind, discrete.value)
+        {
+            *counts.entry(kind.clone()).or_default() += u64::try_from(value).unwrap_or(0);
+        }
+
+        if let Some(named) = &resource.named_resource_spec
+            && let Some(kind) = &named.kind
+        {
+            *counts.entry(kind.clone()).or_default() += 1;
         }
     }
-    out
+    counts
+}
+
+/// Collects the names of the named generic resources by kind.
+fn named_resources(resources: &[GenericResourcesInner]) -> ResourceNames {
+    let mut names = ResourceNames::new();
+    for resource in resources {
+        if let Some(named) = &resource.named_resource_spec
+            && let (Some(kind), Some(name)) = (&named.kind, &named.value)
+        {
+            names.entry(kind.clone()).or_default().push(name.clone());
+        }
+    }
+    names
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bollard::models::GenericResourcesInnerNamedResourceSpec;
+    use bollard::models::{
+        GenericResourcesInnerDiscreteResourceSpec, GenericResourcesInnerNamedResourceSpec,
+    };
 
     #[test]
     fn generic_resources_are_counted_by_kind() {

@@ -22,6 +22,7 @@ pub async fn ping(socket: &Path) -> Result<(), OpError> {
             _ => error.to_string(),
         })
     })?;
+
     if status.starts_with(b"HTTP/1.") && status.ends_with(b" 200") {
         return Ok(());
     }
@@ -34,6 +35,7 @@ pub async fn ping(socket: &Path) -> Result<(), OpError> {
 async fn read_status(socket: &Path) -> Result<[u8; STATUS_LEN], Error> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(REQUEST).await?;
+
     let mut status = [0; STATUS_LEN];
     stream.read_exact(&mut status).await?;
     Ok(status)
