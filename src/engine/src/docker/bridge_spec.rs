@@ -5,7 +5,7 @@ use super::refused;
 use bollard::models::{ConfigReference, Ipam, IpamConfig, Network, NetworkCreateRequest};
 use peer_model::engine::{LABEL_CLUSTER, LABEL_NETWORK, OpError};
 use peer_model::ids::ClusterId;
-use peer_model::network::{Ipv4Net, NETWORK_MTU, Subnet, bridge_name};
+use peer_model::network::{Ipv4Net, NETWORK_MTU, OverlayAttachment, Subnet, bridge_name};
 use peer_model::object::ResolvedNetwork;
 use serde::Deserialize;
 use std::collections::{HashMap, HashSet};
@@ -50,10 +50,9 @@ fn parse(network: &ResolvedNetwork, spec: &str) -> Result<BridgeSpec, OpError> {
 
 /// Returns the name of the configuration network that a spec refers to.
 pub fn config_from(network: &ResolvedNetwork, spec: &str) -> Result<Option<String>, OpError> {
-    Ok(parse(network, spec)?
-        .config_from
-        .and_then(|from| from.network)
-        .filter(|name| !name.is_empty()))
+    let reference = parse(network, spec)?.config_from;
+    let name = reference.and_then(|reference| reference.network);
+    Ok(name.filter(|name| !name.is_empty()))
 }
 
 /// Builds the request that creates a node-local network. As in Swarm, its subnets and options come
@@ -69,6 +68,7 @@ pub fn node_local_request(
 ) -> Result<NetworkCreateRequest, OpError> {
     let spec = parse(network, spec)?;
     let enable_ipv6 = config.enable_ipv6.or(spec.enable_ipv6);
+
     let settings = serde_json::json!({
         "driver": spec.driver,
         "internal": spec.internal.unwrap_or_default(),
@@ -76,6 +76,7 @@ pub fn node_local_request(
         "ipam": config.ipam,
         "options": config.options,
     });
+
     Ok(NetworkCreateRequest {
         name: network.name.clone(),
         driver: spec.driver,
@@ -117,40 +118,19 @@ pub fn request(
     spec: &str,
 ) -> Result<NetworkCreateRequest, OpError> {
     let spec = parse(network, spec)?;
+    let overlay = network.overlay.as_ref();
+
     let mut ipam = spec.ipam.unwrap_or_default();
-    if let Some(configs) = &mut ipam.config {
-        // A bridge has at most one subnet of each IP version.
-        let mut versions = HashSet::new();
-        configs.retain(|config| {
-            config
-                .subnet
-                .as_ref()
-                .is_none_or(|subnet| subnet.is_empty() || versions.insert(subnet.contains(':')))
-        });
-    }
-    let mut options: HashMap<String, String> = spec
-        .options
-        .into_iter()
-        .flatten()
-        .filter(|(key, _)| key == MTU)
-        .collect();
-    if let Some(overlay) = &network.overlay {
-        // IPv6 subnets stay local to each node.
+    ipam.config = ipam.config.map(one_subnet_per_ip_version);
+    if let Some(overlay) = overlay {
+        // The cluster allocates the IPv4 subnet. IPv6 subnets stay local to each node.
         let configs = ipam.config.get_or_insert_default();
-        configs.retain(|config| {
-            config
-                .subnet
-                .as_ref()
-                .is_some_and(|subnet| subnet.contains(':'))
-        });
+        configs.retain(|config| config.subnet.as_deref().is_some_and(is_ipv6));
         configs.insert(0, ipv4_config(&overlay.subnet));
-        let requested_mtu = options.get(MTU).and_then(|text| text.parse().ok());
-        let mtu = requested_mtu
-            .filter(|mtu| (1..NETWORK_MTU).contains(mtu))
-            .unwrap_or(NETWORK_MTU);
-        options.insert(MTU.to_owned(), mtu.to_string());
-        options.insert(BRIDGE_NAME.to_owned(), bridge_name(network.id));
     }
+
+    let options = bridge_options(network, spec.options.unwrap_or_default());
+
     // `Value` orders its keys consistently, so equal settings produce equal text.
     let settings = serde_json::json!({
         "internal": spec.internal.unwrap_or_default(),
@@ -158,21 +138,17 @@ pub fn request(
         "subnets": ipam.config.as_deref().unwrap_or_default(),
         "options": options,
     });
+
     let mut labels = labels(spec.labels, cluster, network, &settings);
     // The block is not part of the settings, because tasks can use a bridge with an outdated block.
-    if let Some((overlay, config)) = network
-        .overlay
-        .as_ref()
-        .zip(ipam.config.iter_mut().flatten().next())
+    if let Some(overlay) = overlay
+        && let Some(config) = ipam.config.iter_mut().flatten().next()
     {
-        // With a range that holds only the gateway, the engine accepts only static addresses.
-        let range = overlay
-            .block
-            .unwrap_or(Ipv4Net::from(overlay.subnet.gateway))
-            .to_string();
+        let range = standalone_range(overlay).to_string();
         labels.insert(LABEL_BLOCK.to_owned(), range.clone());
         config.ip_range = Some(range);
     }
+
     let has_subnets = ipam
         .config
         .as_ref()
@@ -195,21 +171,71 @@ pub fn request(
     })
 }
 
+fn is_ipv6(subnet: &str) -> bool {
+    subnet.contains(':')
+}
+
+/// Keeps the first subnet of each IP version, because a bridge has at most one. Also keeps the
+/// entries without a subnet.
+fn one_subnet_per_ip_version(configs: Vec<IpamConfig>) -> Vec<IpamConfig> {
+    let mut seen_versions = HashSet::new();
+    let mut kept = Vec::new();
+    for config in configs {
+        if let Some(subnet) = &config.subnet
+            && !subnet.is_empty()
+        {
+            let is_first = seen_versions.insert(is_ipv6(subnet));
+            if !is_first {
+                continue;
+            }
+        }
+        kept.push(config);
+    }
+    kept
+}
+
+/// Converts the driver options of the overlay `network` to those of its bridge.
+fn bridge_options(
+    network: &ResolvedNetwork,
+    mut options: HashMap<String, String>,
+) -> HashMap<String, String> {
+    options.retain(|key, _| key == MTU);
+    if network.overlay.is_none() {
+        return options;
+    }
+
+    let requested_mtu = options.get(MTU).and_then(|text| text.parse().ok());
+    let mtu = requested_mtu
+        .filter(|mtu| (1..NETWORK_MTU).contains(mtu))
+        .unwrap_or(NETWORK_MTU);
+
+    options.insert(MTU.to_owned(), mtu.to_string());
+    options.insert(BRIDGE_NAME.to_owned(), bridge_name(network.id));
+    options
+}
+
+/// Returns the range from which the engine takes the addresses of standalone containers.
+fn standalone_range(overlay: &OverlayAttachment) -> Ipv4Net {
+    // With a range that holds only the gateway, the engine accepts only static addresses.
+    overlay
+        .block
+        .unwrap_or(Ipv4Net::from(overlay.subnet.gateway))
+}
+
+/// Describes a cluster subnet to the engine, which never assigns its auxiliary addresses.
 fn ipv4_config(subnet: &Subnet) -> IpamConfig {
-    let reserved = subnet
-        .reserved
-        .iter()
-        .filter(|address| ![subnet.gateway, subnet.router].contains(address));
-    let reserved = reserved.map(|address| (format!("reserved-{address}"), address.to_string()));
+    let mut auxiliary = HashMap::from([("router".to_owned(), subnet.router.to_string())]);
+    for address in &subnet.reserved {
+        if *address != subnet.gateway && *address != subnet.router {
+            auxiliary.insert(format!("reserved-{address}"), address.to_string());
+        }
+    }
+
     IpamConfig {
         subnet: Some(subnet.prefix.to_string()),
         ip_range: None,
         gateway: Some(subnet.gateway.to_string()),
-        auxiliary_addresses: Some(
-            reserved
-                .chain([("router".to_owned(), subnet.router.to_string())])
-                .collect(),
-        ),
+        auxiliary_addresses: Some(auxiliary),
     }
 }
 

@@ -14,7 +14,7 @@
 
 use super::attachments::{self, NetworkRequest};
 use super::bridge_spec::{self, LABEL_BLOCK, LABEL_SETTINGS};
-use super::{CALL_TIMEOUT, DockerEngine, create, refused, routes, status, to_op_error};
+use super::{CALL_TIMEOUT, DockerEngine, create, lock, refused, routes, status, to_op_error};
 use bollard::models::{
     ContainerSummary, ContainerSummaryStateEnum as ListState, LocalNodeState, Mount, Network,
     NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest, NetworkInspect,
@@ -32,7 +32,7 @@ use peer_model::object::ResolvedNetwork;
 use peer_model::spec::DnsConfig;
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+use std::sync::{Arc, Mutex as StdMutex};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -86,13 +86,7 @@ impl NetworkGuard {
 
 impl Drop for NetworkGuard {
     fn drop(&mut self) {
-        let mut reservations = self
-            .engine
-            .inner
-            .networks
-            .reserved
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut reservations = lock(&self.engine.inner.networks.reserved);
         for (_, name) in &self.names {
             if let Some(index) = reservations.iter().position(|reserved| reserved == name) {
                 reservations.swap_remove(index);
@@ -123,19 +117,11 @@ impl Bridges {
         reports: mpsc::Sender<Attachments>,
         stop: CancellationToken,
     ) {
-        *self
-            .engine
-            .inner
-            .networks
-            .router
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = router.map(Arc::new);
+        *lock(&self.engine.inner.networks.router) = router.map(Arc::new);
+
         if self.has_router() {
-            tokio::spawn(stop.run_until_cancelled_owned(attachments::watch(
-                self.engine.clone(),
-                self.owner,
-                reports,
-            )));
+            let watcher = attachments::watch(self.engine.clone(), self.owner, reports);
+            tokio::spawn(stop.run_until_cancelled_owned(watcher));
         } else {
             // An earlier run may have had a router. Fails only if the agent has exited.
             let _ = reports.try_send(Attachments::default());
@@ -169,15 +155,10 @@ impl Bridges {
 
     /// Returns the name of the existing bridge of the cluster network `name`, or else `name`.
     pub async fn engine_name(&self, name: &str) -> String {
-        let bridge = self
-            .engine
-            .network(&name_beside_swarm(name))
-            .await
-            .ok()
-            .flatten();
-        bridge
-            .filter(|bridge| bridge.belongs_to(self.owner))
-            .map_or_else(|| name.to_owned(), |bridge| bridge.name)
+        match self.engine.network(&name_beside_swarm(name)).await {
+            Ok(Some(bridge)) if bridge.belongs_to(self.owner) => bridge.name,
+            _ => name.to_owned(),
+        }
     }
 
     /// Removes the network if no local container uses it.
@@ -187,24 +168,25 @@ impl Bridges {
             .await;
     }
 
-    /// Disconnects all containers from the cluster's bridges and removes those. Does nothing without
-    /// a router, because other agents may then share the engine.
+    /// Disconnects all containers from the cluster's bridges and removes those. Does nothing
+    /// without a router, because other agents may then share the engine.
     pub async fn remove_all(&self) -> Result<(), OpError> {
         let Some(router) = self.engine.router() else {
             return Ok(());
         };
+
         // The directory exists only if a container has needed it.
         let _ = std::fs::remove_dir_all(&router.resolv_conf_dir);
+
         let _lock = self.engine.inner.networks.change_lock.lock().await;
+
+        // After a failure, the other bridges are still removed. The first error is returned.
         let mut result = Ok(());
-        for network in self
-            .engine
-            .list_networks()
-            .await?
-            .iter()
-            .filter(|network| network.belongs_to(self.owner))
-        {
-            result = result.and(self.engine.disconnect_and_remove(network).await);
+        for network in self.engine.list_networks().await? {
+            if network.belongs_to(self.owner) {
+                let removed = self.engine.disconnect_and_remove(&network).await;
+                result = result.and(removed);
+            }
         }
         result
     }
@@ -232,6 +214,7 @@ impl EngineNetwork {
             && self.labels.get(LABEL_CLUSTER) == Some(&owner.cluster.to_string())
     }
 
+    /// Returns true if the label `key` has the same value here as in `request`.
     fn has_label_of(&self, request: &NetworkCreateRequest, key: &str) -> bool {
         self.labels.get(key) == request.labels.as_ref().and_then(|labels| labels.get(key))
     }
@@ -256,6 +239,19 @@ impl From<Network> for EngineNetwork {
     }
 }
 
+impl From<NetworkInspect> for EngineNetwork {
+    fn from(network: NetworkInspect) -> Self {
+        Self::from(Network {
+            id: network.id,
+            name: network.name,
+            internal: network.internal,
+            labels: network.labels,
+            ipam: network.ipam,
+            ..Default::default()
+        })
+    }
+}
+
 /// Why a bridge is removed. This decides whether stopped standalone containers keep it: they cannot
 /// start again without it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -268,12 +264,7 @@ enum Removal {
 
 impl DockerEngine {
     pub(super) fn router(&self) -> Option<Arc<Router>> {
-        self.inner
-            .networks
-            .router
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.inner.networks.router).clone()
     }
 
     /// Creates the missing networks, waits for the router to connect to them, and returns a guard
@@ -291,26 +282,22 @@ impl DockerEngine {
         if networks.is_empty() {
             return Ok(guard);
         }
+
         // One lock for all networks lets each container start as soon as its own bridges exist.
-        let lock = state.change_lock.lock().await;
+        let change_lock = state.change_lock.lock().await;
         for network in networks {
             let name = self.choose_name(&network.name).await?;
-            self.ensure_network(
-                owner,
-                &ResolvedNetwork {
-                    name: name.clone(),
-                    ..network.clone()
-                },
-            )
-            .await?;
-            state
-                .reserved
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .push(name.clone());
+            let renamed = ResolvedNetwork {
+                name: name.clone(),
+                ..network.clone()
+            };
+            self.ensure_network(owner, &renamed).await?;
+
+            lock(&state.reserved).push(name.clone());
             guard.names.push((network.name.clone(), name));
         }
-        drop(lock);
+        drop(change_lock);
+
         let routed = networks.iter().filter(|network| network.overlay.is_some());
         try_join_all(routed.map(|network| self.connect_router(network))).await?;
         Ok(guard)
@@ -322,15 +309,13 @@ impl DockerEngine {
         if self.network(name).await?.is_some_and(is_bridge) {
             return Ok(name.to_owned());
         }
+
         let suffixed = name_beside_swarm(name);
         if self.network(&suffixed).await?.is_some_and(is_bridge) {
             return Ok(suffixed);
         }
-        let info = self
-            .client(CALL_TIMEOUT)?
-            .info()
-            .await
-            .map_err(|error| to_op_error(&error))?;
+
+        let info = self.system_info().await?;
         let state = info.swarm.and_then(|swarm| swarm.local_node_state);
         let is_in_swarm = !matches!(
             state,
@@ -343,7 +328,8 @@ impl DockerEngine {
         })
     }
 
-    /// Fails with a timeout, which the worker retries.
+    /// Waits until the router is connected to the network's bridge. Fails with a timeout, which the
+    /// worker retries.
     async fn connect_router(&self, network: &ResolvedNetwork) -> Result<(), OpError> {
         let Some(router) = self.router() else {
             return Ok(());
@@ -356,6 +342,7 @@ impl DockerEngine {
         })
     }
 
+    /// Creates a network unless a usable one exists. The caller must hold the change lock.
     async fn ensure_network(
         &self,
         owner: ContainerOwner,
@@ -364,6 +351,7 @@ impl DockerEngine {
         let Some(spec) = &network.spec_json else {
             return Err(refused(format!("network {} was removed", network.name)));
         };
+
         let request = if is_node_local(spec) {
             let config = match bridge_spec::config_from(network, spec)? {
                 Some(name) => self.config_network(&name).await?,
@@ -373,20 +361,20 @@ impl DockerEngine {
         } else {
             bridge_spec::request(owner.cluster, network, spec)?
         };
+
         for is_last_attempt in [false, true] {
-            if let Some(existing) = self.network(&network.name).await?
-                && self.keep_or_remove(&existing, network, &request).await?
-            {
-                return Ok(());
+            if let Some(existing) = self.network(&network.name).await? {
+                let was_kept = self.keep_or_remove(&existing, network, &request).await?;
+                if was_kept {
+                    return Ok(());
+                }
             }
             if let Some(overlay) = &network.overlay {
                 self.make_room(&network.name, overlay.subnet.prefix).await?;
             }
-            match self
-                .client(CALL_TIMEOUT)?
-                .create_network(request.clone())
-                .await
-            {
+
+            let client = self.client(CALL_TIMEOUT)?;
+            match client.create_network(request.clone()).await {
                 Ok(_) => return Ok(()),
                 // Another agent on this engine created the network first. Inspect the network
                 // again.
@@ -399,26 +387,22 @@ impl DockerEngine {
 
     /// Returns the engine's configuration network with this name.
     async fn config_network(&self, name: &str) -> Result<Network, OpError> {
-        let is_match = |found: &Network| {
-            found.config_only == Some(true) && found.name.as_deref() == Some(name)
-        };
         // The name is not validated, so it must not become a part of a request's path.
-        let listed = self
-            .client(CALL_TIMEOUT)?
-            .list_networks(None::<ListNetworksOptions>)
-            .await;
-        let found = listed
-            .map_err(|error| to_op_error(&error))?
+        let networks = self.list_network_details().await?;
+        let found = networks
             .into_iter()
-            .find(is_match);
+            .find(|found| found.config_only == Some(true) && found.name.as_deref() == Some(name));
+
         found.ok_or_else(|| {
             refused(format!(
-                "configuration network {name:?} does not exist: create it on this node with `docker network create --config-only`"
+                "configuration network {name:?} does not exist: create it on this node with \
+                 `docker network create --config-only`"
             ))
         })
     }
 
-    /// Returns true if `existing` can serve as the bridge of `network`. Otherwise removes it.
+    /// Returns true if `existing` can serve as the bridge of `network`. Otherwise removes it, or
+    /// fails if that is not possible.
     async fn keep_or_remove(
         &self,
         existing: &EngineNetwork,
@@ -426,42 +410,56 @@ impl DockerEngine {
         request: &NetworkCreateRequest,
     ) -> Result<bool, OpError> {
         let name = &network.name;
-        let reason = if !existing.has_label_of(request, LABEL_NETWORK) {
-            // A node with a router has the engine to itself, so this bridge is an earlier cluster's.
-            let is_leftover =
-                network.overlay.is_some() && existing.labels.contains_key(LABEL_NETWORK);
-            if is_leftover && self.remove_if_idle(existing, Removal::Obsolete).await? {
-                return Ok(false);
+
+        // Another network has the same name.
+        if !existing.has_label_of(request, LABEL_NETWORK) {
+            // A node with a router has the engine to itself, so such a bridge is left from an
+            // earlier cluster.
+            if network.overlay.is_some() && existing.labels.contains_key(LABEL_NETWORK) {
+                let was_removed = self.remove_if_idle(existing, Removal::Obsolete).await?;
+                if was_removed {
+                    return Ok(false);
+                }
             }
-            format!(
-                "a local network named {name} conflicts with the cluster network: remove or rename it"
-            )
-        } else if !existing.has_label_of(request, LABEL_SETTINGS) {
-            if self.remove_if_idle(existing, Removal::Obsolete).await? {
+            return Err(refused(format!(
+                "a local network named {name} conflicts with the cluster network: remove or rename \
+                 it"
+            )));
+        }
+
+        // The network was created again with other settings.
+        if !existing.has_label_of(request, LABEL_SETTINGS) {
+            let was_removed = self.remove_if_idle(existing, Removal::Obsolete).await?;
+            if was_removed {
                 return Ok(false);
             }
             return Err(OpError::Busy(format!(
-                "network {name} has new settings, but containers on this node still use the old network: stop them; `docker network inspect {name}` on the node lists them"
+                "network {name} has new settings, but containers on this node still use the old \
+                 network: stop them; `docker network inspect {name}` on the node lists them"
             )));
-        } else if !existing.has_label_of(request, LABEL_BLOCK) {
-            if self.remove_if_idle(existing, Removal::Optional).await? {
+        }
+
+        // This node has another block of addresses for standalone containers.
+        if !existing.has_label_of(request, LABEL_BLOCK) {
+            let was_removed = self.remove_if_idle(existing, Removal::Optional).await?;
+            if was_removed {
                 return Ok(false);
             }
+
             // A static address does not depend on the block.
-            if network
+            let needs_block = network
                 .overlay
                 .as_ref()
-                .is_none_or(|overlay| overlay.address.is_some())
-            {
-                return Ok(true);
+                .is_some_and(|overlay| overlay.address.is_none());
+            if needs_block {
+                return Err(refused(format!(
+                    "this node has new addresses on network {name}, which it can use once it has \
+                     no container on that network: set --ip, or use another node"
+                )));
             }
-            format!(
-                "this node has new addresses on network {name}, which it can use once it has no container on that network: set --ip, or use another node"
-            )
-        } else {
-            return Ok(true);
-        };
-        Err(refused(reason))
+        }
+
+        Ok(true)
     }
 
     /// Removes idle cluster bridges that overlap `subnet`. Fails if a route still overlaps it.
@@ -469,94 +467,84 @@ impl DockerEngine {
         if routes::find_overlap(subnet).is_none() {
             return Ok(());
         }
+
         for other in self.list_networks().await? {
-            let Some(prefix) = other
+            let overlapping = other
                 .subnets
                 .iter()
-                .find(|prefix| overlaps(**prefix, subnet))
-            else {
+                .find(|prefix| overlaps(**prefix, subnet));
+            let Some(prefix) = overlapping else {
                 continue;
             };
+
+            let conflict = format!(
+                "subnet {subnet} of network {name} overlaps {prefix} of network {} on this node: \
+                 remove that network, or choose another subnet",
+                other.name
+            );
             let is_cluster_bridge = other.labels.contains_key(LABEL_NETWORK);
-            if !is_cluster_bridge || !self.remove_if_idle(&other, Removal::Obsolete).await? {
-                let error = if is_cluster_bridge {
-                    OpError::Busy
-                } else {
-                    OpError::Refused
-                };
-                return Err(error(format!(
-                    "subnet {subnet} of network {name} overlaps {prefix} of network {} on this node: remove that network, or choose another subnet",
-                    other.name
-                )));
+            if !is_cluster_bridge {
+                return Err(OpError::Refused(conflict));
+            }
+
+            let was_removed = self.remove_if_idle(&other, Removal::Obsolete).await?;
+            if !was_removed {
+                return Err(OpError::Busy(conflict));
             }
         }
-        routes::find_overlap(subnet).map_or(Ok(()), |(route, interface)| {
-            Err(refused(format!(
-                "subnet {subnet} of network {name} overlaps this node's route to {route} on {interface}: choose another subnet"
-            )))
-        })
+
+        if let Some((route, interface)) = routes::find_overlap(subnet) {
+            return Err(refused(format!(
+                "subnet {subnet} of network {name} overlaps this node's route to {route} on \
+                 {interface}: choose another subnet"
+            )));
+        }
+        Ok(())
     }
 
+    /// Returns the engine's network with this name, if it exists.
     async fn network(&self, name: &str) -> Result<Option<EngineNetwork>, OpError> {
-        match self
-            .client(CALL_TIMEOUT)?
+        let client = self.client(CALL_TIMEOUT)?;
+        let network = match client
             .inspect_network(name, None::<InspectNetworkOptions>)
             .await
         {
-            Ok(NetworkInspect {
-                id,
-                name: found,
-                internal,
-                labels,
-                ipam,
-                ..
-            }) => {
-                let network = EngineNetwork::from(Network {
-                    id,
-                    name: found,
-                    internal,
-                    labels,
-                    ipam,
-                    ..Default::default()
-                });
-                // The engine also matches id prefixes, so check the name.
-                Ok(Some(network).filter(|network| network.name == name))
-            }
-            Err(error) if status(&error) == Some(404) => Ok(None),
-            Err(error) => Err(to_op_error(&error)),
-        }
+            Ok(network) => EngineNetwork::from(network),
+            Err(error) if status(&error) == Some(404) => return Ok(None),
+            Err(error) => return Err(to_op_error(&error)),
+        };
+
+        // The engine also matches id prefixes, so check the name.
+        Ok((network.name == name).then_some(network))
     }
 
     pub(super) async fn list_networks(&self) -> Result<Vec<EngineNetwork>, OpError> {
-        let listed = self
-            .client(CALL_TIMEOUT)?
-            .list_networks(None::<ListNetworksOptions>)
-            .await;
-        Ok(listed
-            .map_err(|error| to_op_error(&error))?
-            .into_iter()
-            .map(EngineNetwork::from)
-            .collect())
+        let networks = self.list_network_details().await?;
+        Ok(networks.into_iter().map(EngineNetwork::from).collect())
+    }
+
+    async fn list_network_details(&self) -> Result<Vec<Network>, OpError> {
+        let client = self.client(CALL_TIMEOUT)?;
+        let listed = client.list_networks(None::<ListNetworksOptions>).await;
+        listed.map_err(|error| to_op_error(&error))
     }
 
     /// Connects the container to all its networks except the one that was set at creation.
     pub(super) async fn connect_networks(&self, plan: &ContainerPlan) -> Result<(), OpError> {
         let primary = create::primary_network(&plan.networks).map(|network| &network.name);
-        for network in plan
-            .networks
-            .iter()
-            .filter(|network| Some(&network.name) != primary)
-        {
+        for network in &plan.networks {
+            if Some(&network.name) == primary {
+                continue;
+            }
+
             let endpoint_config = Some(create::endpoint(network));
             let request = NetworkConnectRequest {
                 container: plan.name.clone(),
                 endpoint_config,
             };
-            match self
-                .client(CALL_TIMEOUT)?
-                .connect_network(&network.name, request)
-                .await
-            {
+
+            let client = self.client(CALL_TIMEOUT)?;
+            match client.connect_network(&network.name, request).await {
                 Err(error) if is_connected_already(&error) => {}
                 other => other.map_err(|error| to_op_error(&error))?,
             }
@@ -570,7 +558,11 @@ impl DockerEngine {
         for name in names {
             let _lock = self.inner.networks.change_lock.lock().await;
             if let Err(error) = self.remove_unused_network(owner, &name).await {
-                tracing::debug!(network = name, %error, "cannot remove the network; will retry later");
+                tracing::debug!(
+                    network = name,
+                    %error,
+                    "cannot remove the network; will retry later"
+                );
             }
         }
     }
@@ -580,17 +572,12 @@ impl DockerEngine {
         owner: ContainerOwner,
         name: &str,
     ) -> Result<(), OpError> {
-        match self
-            .network(name)
-            .await?
-            .filter(|network| network.belongs_to(owner))
+        if let Some(network) = self.network(name).await?
+            && network.belongs_to(owner)
         {
-            Some(network) => self
-                .remove_if_idle(&network, Removal::Optional)
-                .await
-                .map(drop),
-            None => Ok(()),
+            self.remove_if_idle(&network, Removal::Optional).await?;
         }
+        Ok(())
     }
 
     /// Removes the network. Returns `false` if a container uses it or is about to. The caller must
@@ -600,24 +587,19 @@ impl DockerEngine {
         network: &EngineNetwork,
         removal: Removal,
     ) -> Result<bool, OpError> {
-        if self
-            .inner
-            .networks
-            .reserved
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .contains(&network.name)
-        {
+        let is_reserved = lock(&self.inner.networks.reserved).contains(&network.name);
+        if is_reserved {
             return Ok(false);
         }
-        if self
-            .containers_on(network)
-            .await?
+
+        let containers = self.containers_on(network).await?;
+        if containers
             .iter()
             .any(|container| keeps_bridge(container, removal))
         {
             return Ok(false);
         }
+
         self.client(CALL_TIMEOUT)?
             .remove_network(&network.id)
             .await
@@ -627,12 +609,12 @@ impl DockerEngine {
 
     async fn disconnect_and_remove(&self, network: &EngineNetwork) -> Result<(), OpError> {
         let client = self.client(CALL_TIMEOUT)?;
+
         let containers = self.containers_on(network).await?;
-        for container in containers
+        let connected = containers
             .into_iter()
-            .filter(|c| keeps_bridge(c, Removal::Optional))
-            .filter_map(|c| c.id)
-        {
+            .filter(|container| keeps_bridge(container, Removal::Optional));
+        for container in connected.filter_map(|container| container.id) {
             let request = NetworkDisconnectRequest {
                 container,
                 force: Some(true),
@@ -640,6 +622,7 @@ impl DockerEngine {
             // The removal below fails if the container is still connected.
             let _ = client.disconnect_network(&network.name, request).await;
         }
+
         client
             .remove_network(&network.id)
             .await
@@ -663,14 +646,11 @@ impl DockerEngine {
             .list_containers(Some(options))
             .await;
         let mut listed = listed.map_err(|error| to_op_error(&error))?;
+
         // The engine also matches the name as a prefix of network ids.
         listed.retain(|container| {
-            let mut endpoints = container
-                .network_settings
-                .iter()
-                .flat_map(|settings| &settings.networks)
-                .flatten();
-            endpoints.any(|(name, _)| [&network.name, &network.id].contains(&name))
+            let names = network_names(container);
+            names.contains(&network.name) || names.contains(&network.id)
         });
         Ok(listed)
     }
@@ -684,6 +664,16 @@ pub(super) fn is_task(container: &ContainerSummary) -> bool {
         .is_some_and(|labels| labels.contains_key(LABEL_TASK))
 }
 
+/// Returns the names of the networks that a listed container refers to.
+pub(super) fn network_names(container: &ContainerSummary) -> Vec<String> {
+    let settings = container.network_settings.as_ref();
+    match settings.and_then(|settings| settings.networks.as_ref()) {
+        Some(networks) => networks.keys().cloned().collect(),
+        None => Vec::new(),
+    }
+}
+
+/// Returns true if `container` prevents this kind of removal of its bridge.
 fn keeps_bridge(container: &ContainerSummary, removal: Removal) -> bool {
     match container.state {
         // An exited task container is kept only for its logs.
@@ -703,10 +693,13 @@ fn creation_error(name: &str, error: &bollard::errors::Error) -> OpError {
         "non-overlapping IPv4 address pool",
         "address pools have been fully subnetted",
     ];
+
     match to_op_error(error) {
         OpError::Refused(message) if POOLS_EXHAUSTED.iter().any(|text| message.contains(text)) => {
             refused(format!(
-                "cannot create network {name}: the Docker Engine on this node has no free subnet; set smaller subnets with default-address-pools in its daemon.json, or create the network with --subnet"
+                "cannot create network {name}: the Docker Engine on this node has no free subnet; \
+                 set smaller subnets with default-address-pools in its daemon.json, or create the \
+                 network with --subnet"
             ))
         }
         other => other,
@@ -714,8 +707,13 @@ fn creation_error(name: &str, error: &bollard::errors::Error) -> OpError {
 }
 
 fn is_connected_already(error: &bollard::errors::Error) -> bool {
-    matches!(error, bollard::errors::Error::DockerResponseServerError { status_code: 403 | 409, message }
-        if message.contains("already exists in network"))
+    match error {
+        bollard::errors::Error::DockerResponseServerError {
+            status_code: 403 | 409,
+            message,
+        } => message.contains("already exists in network"),
+        _ => false,
+    }
 }
 
 #[cfg(test)]

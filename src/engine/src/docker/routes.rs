@@ -17,18 +17,32 @@ fn find_in(table: &str, subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {
         .find(|(route, _)| is_specific(*route) && overlaps(*route, subnet))
 }
 
+/// Returns the destination and the interface in one line of `/proc/net/route`.
 fn parse(line: &str) -> Option<(Ipv4Net, String)> {
-    let address = |hex| {
-        Some(Ipv4Addr::from(
-            u32::from_str_radix(hex, 16).ok()?.to_ne_bytes(),
-        ))
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let [
+        interface,
+        destination,
+        _gateway,
+        _flags,
+        _refs,
+        _uses,
+        _metric,
+        mask,
+        ..,
+    ] = fields[..]
+    else {
+        return None;
     };
-    let mut fields = line.split_whitespace();
-    let (interface, destination, mask) = (fields.next()?, fields.next()?, fields.nth(5)?);
-    Some((
-        Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok()?,
-        interface.to_owned(),
-    ))
+
+    let route = Ipv4Net::with_netmask(parse_address(destination)?, parse_address(mask)?).ok()?;
+    Some((route, interface.to_owned()))
+}
+
+/// Parses an address that the kernel has printed as a hexadecimal number in the host's byte order.
+fn parse_address(hex: &str) -> Option<Ipv4Addr> {
+    let number = u32::from_str_radix(hex, 16).ok()?;
+    Some(Ipv4Addr::from(number.to_ne_bytes()))
 }
 
 #[cfg(all(test, target_endian = "little"))]
