@@ -6,11 +6,11 @@
 //! bridges that no container refers to.
 
 use super::bridge_spec::LABEL_BLOCK;
-use super::networks::{EngineNetwork, is_task};
+use super::networks::{EngineNetwork, is_task, network_names};
 use super::{CALL_TIMEOUT, DockerEngine, events, observe, to_op_error};
 use bollard::models::{
-    ContainerInspectResponse, ContainerSummaryStateEnum as ListState, EventMessage,
-    EventMessageTypeEnum,
+    ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum as ListState,
+    EventMessage, EventMessageTypeEnum,
 };
 use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
 use futures_util::StreamExt;
@@ -66,7 +66,9 @@ impl Drop for NetworkRequest {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
-        let (engine, network) = (self.engine.clone(), self.network);
+
+        let engine = self.engine.clone();
+        let network = self.network;
         runtime.spawn(async move {
             tokio::time::sleep(REQUEST_LINGER).await;
             engine.inner.requests.send_modify(|requests| {
@@ -91,6 +93,7 @@ pub(super) async fn watch(
         reported: None,
         containers: BTreeMap::new(),
     };
+
     loop {
         let Err(error) = watcher.follow_events().await;
         tracing::debug!(%error, "cannot watch standalone containers; will retry");
@@ -113,11 +116,23 @@ struct Inspection {
     name: String,
     is_running: bool,
     dns_servers: Vec<String>,
-    /// The container's address and further names, by the name of the network.
-    endpoints: BTreeMap<String, (Option<Ipv4Addr>, Vec<String>)>,
+    /// The container's endpoints, by the name of the network.
+    endpoints: BTreeMap<String, Endpoint>,
 }
 
+/// A container's connection to one network.
+#[derive(Debug)]
+struct Endpoint {
+    address: Option<Ipv4Addr>,
+    /// The container's further DNS names.
+    aliases: Vec<String>,
+}
+
+/// The engine's networks, by name.
+type NetworksByName<'a> = BTreeMap<&'a str, &'a EngineNetwork>;
+
 impl Watcher {
+    /// Scans the engine after each event and each change of the requests, until a call fails.
     async fn follow_events(&mut self) -> Result<Infallible, OpError> {
         let filters = HashMap::from([
             ("type", vec!["container", "network"]),
@@ -133,62 +148,76 @@ impl Watcher {
             .events(Some(options))
             .boxed()
             .ready_chunks(MAX_EVENTS_PER_SCAN);
+
         let mut requests = self.engine.inner.requests.subscribe();
+
         // Events may have been missed.
         self.containers.clear();
         self.scan(&BTreeSet::new()).await?;
+
         loop {
-            let mut changed = BTreeSet::new();
-            tokio::select! {
-                _ = requests.changed() => {}
+            let changed = tokio::select! {
+                _ = requests.changed() => BTreeSet::new(),
                 batch = events.next() => {
-                    for event in batch.ok_or_else(|| OpError::Unreachable("the event stream ended".to_owned()))? {
-                        changed.extend(self.standalone_container_of(event.map_err(|error| to_op_error(&error))?));
-                    }
+                    let changed = self.changed_containers(batch)?;
                     if changed.is_empty() {
                         continue;
                     }
+                    changed
                 }
-            }
+            };
             self.scan(&changed).await?;
         }
+    }
+
+    /// Returns the ids of the standalone containers in a batch of events. Fails if the stream has
+    /// broken or ended.
+    fn changed_containers(
+        &self,
+        batch: Option<Vec<Result<EventMessage, bollard::errors::Error>>>,
+    ) -> Result<BTreeSet<String>, OpError> {
+        let Some(batch) = batch else {
+            return Err(OpError::Unreachable("the event stream ended".to_owned()));
+        };
+
+        let mut changed = BTreeSet::new();
+        for event in batch {
+            let event = event.map_err(|error| to_op_error(&error))?;
+            if let Some(id) = self.standalone_container_of(event) {
+                changed.insert(id);
+            }
+        }
+        Ok(changed)
     }
 
     /// Returns the id of the standalone container that `event` is about.
     fn standalone_container_of(&self, event: EventMessage) -> Option<String> {
         let actor = event.actor?;
         let mut attributes = actor.attributes.unwrap_or_default();
+
         if event.typ == Some(EventMessageTypeEnum::NETWORK) {
             // A network event has no container labels, but follows the container's `create` event.
             return attributes
                 .remove("container")
                 .filter(|id| self.containers.contains_key(id));
         }
+
         actor.id.filter(|_| !attributes.contains_key(LABEL_TASK))
     }
 
     /// Reports the attachments and removes unused bridges. `changed` are the containers that had
     /// events. They are inspected, because a list lags behind events.
     async fn scan(&mut self, changed: &BTreeSet<String>) -> Result<(), OpError> {
-        let requested: BTreeSet<ObjectId> = self
-            .engine
-            .inner
-            .requests
-            .borrow()
-            .iter()
-            .copied()
-            .collect();
+        let requested = BTreeSet::from_iter(self.engine.inner.requests.borrow().iter().copied());
         let networks = self.engine.list_networks().await?;
-        let networks: BTreeMap<&str, &EngineNetwork> =
-            networks.iter().map(|n| (n.name.as_str(), n)).collect();
-        let owner = self.owner;
-        let routed = |name: &str| routed_id(networks.get(name)?, owner);
+        let networks: NetworksByName = networks.iter().map(|n| (n.name.as_str(), n)).collect();
+
         let options = ListContainersOptionsBuilder::default().all(true).build();
-        let listed = self
-            .engine
-            .client(CALL_TIMEOUT)?
+        let client = self.engine.client(CALL_TIMEOUT)?;
+        let listed = client
             .list_containers(Some(options))
-            .await;
+            .await
+            .map_err(|error| to_op_error(&error))?;
 
         let mut attachments = Attachments {
             networks: requested,
@@ -196,64 +225,136 @@ impl Watcher {
         };
         let mut referenced = BTreeSet::new();
         let mut previous = std::mem::take(&mut self.containers);
-        for container in listed.map_err(|error| to_op_error(&error))? {
-            let endpoints = container
-                .network_settings
-                .iter()
-                .flat_map(|settings| &settings.networks)
-                .flatten();
-            let mut names: Vec<String> = endpoints.map(|(name, _)| name.clone()).collect();
-            if let Some(id) = container.id.as_ref().filter(|_| !is_task(&container)) {
-                let is_stopped = matches!(
-                    container.state,
-                    Some(ListState::CREATED | ListState::EXITED)
-                );
-                let is_attached = names.iter().any(|name| routed(name).is_some());
-                let mut inspection = previous.remove(id).flatten().filter(|_| !is_stopped);
-                if changed.contains(id) || (inspection.is_none() && is_attached && !is_stopped) {
-                    inspection = self.engine.inspect(id).await?.map(Inspection::from);
+        for container in &listed {
+            let id = match &container.id {
+                Some(id) if !is_task(container) => id,
+                _ => {
+                    referenced.extend(network_names(container));
+                    continue;
                 }
-                if let Some(inspection) = &inspection {
-                    names = inspection.endpoints.keys().cloned().collect();
-                    attachments
-                        .containers
-                        .extend(inspection.to_record(&networks, owner));
-                }
-                // A stopped container keeps its networks connected, so that it can start at any time.
-                attachments
-                    .networks
-                    .extend(names.iter().filter_map(|name| routed(name)));
-                self.containers.insert(id.clone(), inspection);
+            };
+
+            let cached = previous.remove(id).flatten();
+            let inspection = if changed.contains(id) {
+                self.inspect(id).await?
+            } else {
+                self.reuse_or_inspect(id, container, cached, &networks)
+                    .await?
+            };
+
+            let names = match &inspection {
+                Some(inspection) => inspection.endpoints.keys().cloned().collect(),
+                None => network_names(container),
+            };
+            if let Some(inspection) = &inspection
+                && let Some(record) = inspection.to_record(&networks, self.owner)
+            {
+                attachments.containers.push(record);
             }
+
+            // A stopped container keeps its networks connected, so that it can start at any time.
+            attachments
+                .networks
+                .extend(self.routed_ids(&names, &networks));
             referenced.extend(names);
+            self.containers.insert(id.clone(), inspection);
         }
         attachments.containers.sort_by(|a, b| a.name.cmp(&b.name));
 
-        let is_requested =
-            |name: &str| routed(name).is_some_and(|id| attachments.networks.contains(&id));
-        let unused = networks.values().filter(|n| {
-            n.belongs_to(owner) && !referenced.contains(&n.name) && !is_requested(&n.name)
-        });
-        let unused = unused.map(|network| network.name.clone()).collect();
+        let unused = self.unused_bridges(&networks, &referenced, &attachments);
+        self.report_if_changed(attachments).await;
+        self.engine.remove_unused_networks(self.owner, unused).await;
+        Ok(())
+    }
+
+    async fn inspect(&self, id: &str) -> Result<Option<Inspection>, OpError> {
+        Ok(self.engine.inspect(id).await?.map(Inspection::from))
+    }
+
+    /// Returns the inspection of a container that had no event. A container needs none if it is
+    /// stopped, or if it is on no cluster network.
+    async fn reuse_or_inspect(
+        &self,
+        id: &str,
+        container: &ContainerSummary,
+        cached: Option<Inspection>,
+        networks: &NetworksByName<'_>,
+    ) -> Result<Option<Inspection>, OpError> {
+        if matches!(
+            container.state,
+            Some(ListState::CREATED | ListState::EXITED)
+        ) {
+            return Ok(None);
+        }
+        if cached.is_some() {
+            return Ok(cached);
+        }
+
+        if self
+            .routed_ids(&network_names(container), networks)
+            .is_empty()
+        {
+            return Ok(None);
+        }
+        self.inspect(id).await
+    }
+
+    /// Returns the cluster networks of those bridges in `names` that the router connects to.
+    fn routed_ids(&self, names: &[String], networks: &NetworksByName) -> Vec<ObjectId> {
+        names
+            .iter()
+            .filter_map(|name| routed_id(networks.get(name.as_str())?, self.owner))
+            .collect()
+    }
+
+    /// Returns the names of the cluster's bridges that no container refers to and that are not
+    /// requested.
+    fn unused_bridges(
+        &self,
+        networks: &NetworksByName,
+        referenced: &BTreeSet<String>,
+        attachments: &Attachments,
+    ) -> Vec<String> {
+        let mut unused = Vec::new();
+        for network in networks.values() {
+            let is_requested =
+                routed_id(network, self.owner).is_some_and(|id| attachments.networks.contains(&id));
+            let is_used = is_requested || referenced.contains(&network.name);
+            if network.belongs_to(self.owner) && !is_used {
+                unused.push(network.name.clone());
+            }
+        }
+        unused
+    }
+
+    async fn report_if_changed(&mut self, attachments: Attachments) {
         if self.reported.as_ref() != Some(&attachments) {
             self.reported = Some(attachments.clone());
             // Fails only if the agent has exited.
             let _ = self.reports.send(attachments).await;
         }
-        self.engine.remove_unused_networks(owner, unused).await;
-        Ok(())
     }
 }
 
 /// Returns the cluster network that `network` is a part of, if the router connects to it.
 fn routed_id(network: &EngineNetwork, owner: ContainerOwner) -> Option<ObjectId> {
-    let is_routed = network.belongs_to(owner) && network.labels.contains_key(LABEL_BLOCK);
-    network
-        .labels
-        .get(LABEL_NETWORK)
-        .filter(|_| is_routed)?
-        .parse()
-        .ok()
+    if !network.belongs_to(owner) || !network.labels.contains_key(LABEL_BLOCK) {
+        return None;
+    }
+    network.labels.get(LABEL_NETWORK)?.parse().ok()
+}
+
+/// Returns the first [`MAX_ALIASES`] distinct and valid `candidates` that differ from `name`.
+fn select_aliases<'a>(name: &str, candidates: impl Iterator<Item = &'a String>) -> Vec<String> {
+    let mut aliases = Vec::new();
+    for alias in candidates {
+        let is_new = alias != name && !aliases.contains(alias);
+        let has_valid_length = (1..=MAX_NAME_BYTES).contains(&alias.len());
+        if is_new && has_valid_length && aliases.len() < MAX_ALIASES {
+            aliases.push(alias.clone());
+        }
+    }
+    aliases
 }
 
 impl From<ContainerInspectResponse> for Inspection {
@@ -265,30 +366,20 @@ impl From<ContainerInspectResponse> for Inspection {
             .trim_start_matches('/')
             .to_owned();
         let hostname = inspect.config.and_then(|config| config.hostname);
-        let mut endpoints = BTreeMap::new();
-        for (network, endpoint) in inspect
+
+        let networks = inspect
             .network_settings
-            .and_then(|settings| settings.networks)
-            .unwrap_or_default()
-        {
-            let mut aliases = Vec::new();
-            for alias in hostname.iter().chain(endpoint.aliases.iter().flatten()) {
-                let is_new = *alias != name && !aliases.contains(alias);
-                if is_new
-                    && (1..=MAX_NAME_BYTES).contains(&alias.len())
-                    && aliases.len() < MAX_ALIASES
-                {
-                    aliases.push(alias.clone());
-                }
-            }
-            endpoints.insert(
-                network,
-                (
-                    endpoint.ip_address.and_then(|address| address.parse().ok()),
-                    aliases,
-                ),
-            );
+            .and_then(|settings| settings.networks);
+        let mut endpoints = BTreeMap::new();
+        for (network, settings) in networks.unwrap_or_default() {
+            let candidates = hostname.iter().chain(settings.aliases.iter().flatten());
+            let endpoint = Endpoint {
+                aliases: select_aliases(&name, candidates),
+                address: settings.ip_address.and_then(|address| address.parse().ok()),
+            };
+            endpoints.insert(network, endpoint);
         }
+
         Self {
             name,
             is_running,
@@ -305,28 +396,39 @@ impl Inspection {
     /// Returns the container's record, if it is running on a cluster network.
     fn to_record(
         &self,
-        networks: &BTreeMap<&str, &EngineNetwork>,
+        networks: &NetworksByName,
         owner: ContainerOwner,
     ) -> Option<StandaloneContainer> {
-        let attached = || {
-            self.endpoints
-                .iter()
-                .filter_map(|(name, endpoint)| Some((*networks.get(name.as_str())?, endpoint)))
-        };
-        let addressed: BTreeMap<_, _> = attached()
-            .filter_map(|(network, (address, aliases))| {
-                Some((routed_id(network, owner)?, ((*address)?, aliases.clone())))
-            })
-            .collect();
+        if !self.is_running || self.name.len() > MAX_NAME_BYTES {
+            return None;
+        }
+
+        let mut addressed = BTreeMap::new();
+        let mut has_external_network = false;
+        for (name, endpoint) in &self.endpoints {
+            let Some(network) = networks.get(name.as_str()) else {
+                continue;
+            };
+
+            if !network.internal {
+                has_external_network = true;
+            }
+            if let Some(id) = routed_id(network, owner)
+                && let Some(address) = endpoint.address
+            {
+                addressed.insert(id, (address, endpoint.aliases.clone()));
+            }
+        }
+        if addressed.is_empty() {
+            return None;
+        }
+
         // The router is the first DNS server. Any further one is the container's own.
-        let forwards_dns =
-            self.dns_servers.len() <= 1 && attached().any(|(network, _)| !network.internal);
-        let is_announced =
-            self.is_running && !addressed.is_empty() && self.name.len() <= MAX_NAME_BYTES;
-        is_announced.then(|| StandaloneContainer {
+        let has_own_dns = self.dns_servers.len() > 1;
+        Some(StandaloneContainer {
             name: self.name.clone(),
             networks: addressed,
-            forwards_dns,
+            forwards_dns: has_external_network && !has_own_dns,
         })
     }
 }

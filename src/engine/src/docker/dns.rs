@@ -7,7 +7,7 @@
 //! - Any `ndots` option stops the forwarding of names without a dot.
 //! - Some engine versions forward nothing for a container that has only internal networks.
 
-use super::{DockerEngine, refused};
+use super::{DockerEngine, lock, refused};
 use bollard::models::{Mount, MountType};
 use peer_model::engine::OpError;
 use peer_model::network::NetworkSpec;
@@ -18,7 +18,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The path of the resolver's configuration, on the node and in a container.
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -28,6 +28,7 @@ pub fn servers(networks: &[ResolvedNetwork], own: &[String]) -> Vec<String> {
     let overlay =
         super::create::primary_network(networks).and_then(|network| network.overlay.as_ref());
     let router = overlay.map(|overlay| overlay.subnet.router.to_string());
+
     // A tool that copies a container's settings also copies the router's address.
     router
         .iter()
@@ -46,17 +47,14 @@ impl DockerEngine {
         let Some(router) = self.router() else {
             return Ok(None);
         };
+
         // Without this file, the engine has no settings to pass on either.
         let host = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-        let version = self
-            .inner
-            .version
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let version = lock(&self.inner.version).clone();
         let Some(text) = resolv_conf(networks, own, &host, &version) else {
             return Ok(None);
         };
+
         let dir = &router.resolv_conf_dir;
         let path = store(dir, &text).map_err(|error| {
             refused(format!(
@@ -64,6 +62,7 @@ impl DockerEngine {
                 dir.display()
             ))
         })?;
+
         Ok(Some(Mount {
             typ: Some(MountType::BIND),
             source: Some(path.display().to_string()),
@@ -82,49 +81,61 @@ fn resolv_conf(
     host: &str,
     version: &str,
 ) -> Option<String> {
-    super::create::primary_network(networks)?.overlay.as_ref()?;
-    let values = |key: &str, own: &[String]| -> Vec<String> {
-        let lines = host.lines().map(str::split_whitespace);
-        let inherited = lines
-            .filter_map(|mut words| (words.next() == Some(key)).then_some(words))
-            .flatten();
-        let words: Vec<&str> = if own.is_empty() {
-            inherited.collect()
-        } else {
-            own.iter().flat_map(|v| v.split_whitespace()).collect()
-        };
-        words
-            .into_iter()
-            .filter(|word| *word != ".")
-            .map(str::to_owned)
-            .collect()
-    };
-    let options = values("options", &own.options);
+    let primary = super::create::primary_network(networks)?;
+    // Without the cluster network, there is no router to name.
+    primary.overlay.as_ref()?;
+
+    let options = setting_values("options", &own.options, host);
     let has_ndots = options.iter().any(|option| option.starts_with("ndots:"));
-    let is_internal = |network: &ResolvedNetwork| match &network.overlay {
-        Some(overlay) => overlay.subnet.internal,
-        None => network
-            .spec_json
-            .as_deref()
-            .is_some_and(|json| NetworkSpec::parse(json).is_ok_and(|s| s.internal)),
-    };
     let is_isolated = networks.iter().all(is_internal) && isolates_internal_networks(version);
     if !has_ndots && !is_isolated {
         return None;
     }
+
     let mut lines: Vec<String> = servers(networks, &own.servers)
         .iter()
         .map(|server| format!("nameserver {server}\n"))
         .collect();
-    for (key, values) in [
-        ("search", values("search", &own.search)),
-        ("options", options),
-    ] {
+
+    let search = setting_values("search", &own.search, host);
+    for (key, values) in [("search", search), ("options", options)] {
         if !values.is_empty() {
             lines.push(format!("{key} {}\n", values.join(" ")));
         }
     }
     Some(lines.concat())
+}
+
+/// Returns the words of the setting `key`: the container's `own`, or else those in the node's file
+/// `host`. Omits `.`, which stands for an empty list.
+fn setting_values<'a>(key: &str, own: &'a [String], host: &'a str) -> Vec<&'a str> {
+    let mut values: Vec<&str> = own
+        .iter()
+        .flat_map(|value| value.split_whitespace())
+        .collect();
+
+    if own.is_empty() {
+        for line in host.lines() {
+            let mut words = line.split_whitespace();
+            if words.next() == Some(key) {
+                values.extend(words);
+            }
+        }
+    }
+
+    values.retain(|word| *word != ".");
+    values
+}
+
+fn is_internal(network: &ResolvedNetwork) -> bool {
+    if let Some(overlay) = &network.overlay {
+        return overlay.subnet.internal;
+    }
+
+    let Some(json) = &network.spec_json else {
+        return false;
+    };
+    NetworkSpec::parse(json).is_ok_and(|spec| spec.internal)
 }
 
 /// Returns true for the engine versions that forward no query from an internal network.
@@ -143,10 +154,12 @@ fn isolates_internal_networks(version: &str) -> bool {
 /// stays until the node leaves the cluster.
 fn store(dir: &Path, text: &str) -> io::Result<PathBuf> {
     static WRITE_LOCK: Mutex<()> = Mutex::new(());
-    let _guard = WRITE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = lock(&WRITE_LOCK);
+
     let mut hasher = DefaultHasher::new();
     text.hash(&mut hasher);
     let path = std::path::absolute(dir)?.join(format!("{:016x}.conf", hasher.finish()));
+
     if fs::read(&path).ok().as_deref() != Some(text.as_bytes()) {
         fs::create_dir_all(dir)?;
         fs::write(&path, text)?;
