@@ -9,13 +9,13 @@
 //! - A container that has lost a network or its address is reported as unhealthy, and is replaced.
 //! - The secrets and the API socket of a removed container are deleted.
 
-use super::{CALL_TIMEOUT, DockerEngine, to_op_error};
-use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as ListState};
+use super::{CALL_TIMEOUT, DockerEngine, lock, to_op_error};
+use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as ListState, EndpointSettings};
 use bollard::query_parameters::RenameContainerOptionsBuilder;
 use peer_model::engine::{ContainerOwner, OpError};
 use peer_model::object::ResolvedNetwork;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -32,28 +32,29 @@ const RENAME_TIMEOUT: Duration = Duration::from_secs(1);
 /// Lists a container's networks as `NAME=ADDRESS,...`. The address is empty if the engine assigns
 /// it.
 pub fn networks_label(networks: &[ResolvedNetwork]) -> String {
-    let entry = |network: &ResolvedNetwork| {
+    let mut entries = Vec::new();
+    for network in networks {
         let address = network.overlay.as_ref().and_then(|overlay| overlay.address);
-        format!(
-            "{}={}",
-            network.name,
-            address
-                .map(|address| address.to_string())
-                .unwrap_or_default()
-        )
-    };
-    networks.iter().map(entry).collect::<Vec<_>>().join(",")
+        entries.push(match address {
+            Some(address) => format!("{}={address}", network.name),
+            None => format!("{}=", network.name),
+        });
+    }
+    entries.join(",")
 }
 
 /// The history of the listed containers, by id.
 #[derive(Default)]
-pub(super) struct DriftTracker(Mutex<BTreeMap<String, ContainerHistory>>);
+pub(super) struct DriftTracker {
+    histories: Mutex<BTreeMap<String, ContainerHistory>>,
+}
 
 #[derive(Default)]
 struct ContainerHistory {
     /// The name with which the container was created.
     name: String,
     paused_since: Option<Instant>,
+    /// Whether a list has shown the running container with any network.
     had_network: bool,
     /// These flags limit the log to one line for each change.
     is_renamed: bool,
@@ -75,7 +76,7 @@ struct Drift {
 
 impl DriftTracker {
     fn histories(&self) -> MutexGuard<'_, BTreeMap<String, ContainerHistory>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.histories)
     }
 
     /// Drops the history of a container that the agent has removed. Its name can then be reused.
@@ -87,109 +88,140 @@ impl DriftTracker {
     /// changes.
     fn detect(&self, listed: &[ContainerSummary], now: Instant) -> Drift {
         let mut histories = self.histories();
-        let (mut unlisted, mut drift) = (std::mem::take(&mut *histories), Drift::default());
+        let mut unlisted = std::mem::take(&mut *histories);
+        let mut drift = Drift::default();
+
         for summary in listed {
-            // A link from another container adds a name of the form `/OTHER/ALIAS`.
-            let mut names = summary
-                .names
-                .iter()
-                .flatten()
-                .filter_map(|name| name.strip_prefix('/'));
-            let (Some(id), Some(listed_name)) =
-                (&summary.id, names.find(|name| !name.contains('/')))
-            else {
+            let Some(id) = &summary.id else { continue };
+            let Some(listed_name) = own_name(summary) else {
                 continue;
             };
-            let container = label(summary, LABEL_NAME).unwrap_or(listed_name);
+
             let mut history = unlisted.remove(id).unwrap_or_default();
-            container.clone_into(&mut history.name);
+            history.name = label(summary, LABEL_NAME).unwrap_or(listed_name).to_owned();
 
-            let was_renamed = std::mem::replace(&mut history.is_renamed, listed_name != container);
-            if history.is_renamed {
-                drift.renamed.insert(id.clone(), container.to_owned());
-                if !was_renamed {
-                    tracing::warn!(
-                        container,
-                        "a task's container was renamed to {listed_name}; restoring its name"
-                    );
-                }
+            if history.track_name(listed_name) {
+                drift.renamed.insert(id.clone(), history.name.clone());
             }
-
-            let is_paused = summary.state == Some(ListState::PAUSED);
-            history.paused_since = is_paused.then(|| history.paused_since.unwrap_or(now));
-            if history
-                .paused_since
-                .take_if(|since| now - *since >= MAX_PAUSE)
-                .is_some()
-            {
-                tracing::warn!(
-                    container,
-                    "a task's container was paused for over {} s; resuming it",
-                    MAX_PAUSE.as_secs()
-                );
+            if history.track_pause(summary, now) {
                 drift.paused.push(id.clone());
             }
-
-            if let Some(network) = lost_network(summary, &mut history) {
+            if history.track_networks(summary) {
                 drift.disconnected.insert(id.clone());
-                if !std::mem::replace(&mut history.is_disconnected, true) {
-                    tracing::warn!(
-                        container,
-                        network,
-                        "a task's container was disconnected; reporting it as unhealthy"
-                    );
-                }
             }
             histories.insert(id.clone(), history);
         }
-        drift.removed = unlisted.into_values().map(|history| history.name).collect();
-        drift
-            .removed
-            .retain(|name| histories.values().all(|history| history.name != *name));
+
+        for history in unlisted.into_values() {
+            // Files are stored by name, so they belong to the new container if the name was reused.
+            let is_name_reused = histories.values().any(|other| other.name == history.name);
+            if !is_name_reused {
+                drift.removed.push(history.name);
+            }
+        }
         drift
     }
+}
+
+impl ContainerHistory {
+    /// Records the container's current name. Returns true if it was renamed.
+    fn track_name(&mut self, listed_name: &str) -> bool {
+        let was_renamed = self.is_renamed;
+        self.is_renamed = listed_name != self.name;
+
+        if self.is_renamed && !was_renamed {
+            tracing::warn!(
+                container = self.name,
+                "a task's container was renamed to {listed_name}; restoring its name"
+            );
+        }
+        self.is_renamed
+    }
+
+    /// Records whether the container is paused. Returns true once for each [`MAX_PAUSE`] that it
+    /// stays paused.
+    fn track_pause(&mut self, summary: &ContainerSummary, now: Instant) -> bool {
+        if summary.state != Some(ListState::PAUSED) {
+            self.paused_since = None;
+            return false;
+        }
+
+        let since = *self.paused_since.get_or_insert(now);
+        if now - since < MAX_PAUSE {
+            return false;
+        }
+
+        tracing::warn!(
+            container = self.name,
+            "a task's container was paused for over {} s; resuming it",
+            MAX_PAUSE.as_secs()
+        );
+        self.paused_since = None;
+        true
+    }
+
+    /// Records the container's networks. Returns true if it is running and has lost one.
+    fn track_networks(&mut self, summary: &ContainerSummary) -> bool {
+        let Some(network) = self.lost_network(summary) else {
+            return false;
+        };
+
+        if !self.is_disconnected {
+            self.is_disconnected = true;
+            tracing::warn!(
+                container = self.name,
+                network,
+                "a task's container was disconnected; reporting it as unhealthy"
+            );
+        }
+        true
+    }
+
+    /// Returns a network that a running container has left, or on which it has the wrong address.
+    fn lost_network<'a>(&mut self, summary: &'a ContainerSummary) -> Option<&'a str> {
+        if summary.state != Some(ListState::RUNNING) {
+            return None;
+        }
+
+        let endpoints = summary.network_settings.as_ref()?.networks.as_ref();
+        let has_network = endpoints.is_some_and(|endpoints| !endpoints.is_empty());
+        if has_network {
+            self.had_network = true;
+        }
+
+        let entries = label(summary, LABEL_NETWORKS)
+            .unwrap_or_default()
+            .split(',');
+        for (name, expected) in entries.filter_map(|entry| entry.split_once('=')) {
+            let endpoint = endpoints.and_then(|endpoints| endpoints.get(name));
+            if endpoint.is_none_or(|endpoint| has_wrong_address(endpoint, expected)) {
+                return Some(name);
+            }
+        }
+
+        // The label omits the engine's default network, because an engine may have none.
+        (self.had_network && !has_network).then_some("default")
+    }
+}
+
+/// Returns a container's name. A link from another container adds one of the form `/OTHER/ALIAS`.
+fn own_name(summary: &ContainerSummary) -> Option<&str> {
+    let names = summary.names.as_ref()?;
+    names
+        .iter()
+        .filter_map(|name| name.strip_prefix('/'))
+        .find(|name| !name.contains('/'))
 }
 
 fn label<'a>(summary: &'a ContainerSummary, key: &str) -> Option<&'a str> {
     summary.labels.as_ref()?.get(key).map(String::as_str)
 }
 
-/// Returns a network that a running container has left, or on which it has the wrong address.
-fn lost_network<'a>(
-    summary: &'a ContainerSummary,
-    history: &mut ContainerHistory,
-) -> Option<&'a str> {
-    let settings = summary
-        .network_settings
-        .as_ref()
-        .filter(|_| summary.state == Some(ListState::RUNNING))?;
-    let endpoints = settings
-        .networks
-        .as_ref()
-        .filter(|endpoints| !endpoints.is_empty());
-    history.had_network |= endpoints.is_some();
-    let is_lost = |(name, expected): &(&str, &str)| match endpoints
-        .and_then(|endpoints| endpoints.get(*name))
-    {
-        // The address of a container that is exiting is empty.
-        Some(endpoint) => {
-            !expected.is_empty()
-                && endpoint
-                    .ip_address
-                    .as_ref()
-                    .is_some_and(|ip| !ip.is_empty() && ip != expected)
-        }
-        None => true,
-    };
-    let entries = label(summary, LABEL_NETWORKS)
-        .unwrap_or_default()
-        .split(',');
-    let lost = entries
-        .filter_map(|entry| entry.split_once('='))
-        .find(is_lost)
-        .map(|(name, _)| name);
-    // The label omits the engine's default network, because an engine may have none.
-    lost.or((history.had_network && endpoints.is_none()).then_some("default"))
+/// `expected` is empty if the engine assigns the address.
+fn has_wrong_address(endpoint: &EndpointSettings, expected: &str) -> bool {
+    // The address of a container that is exiting is empty.
+    let actual = endpoint.ip_address.as_deref().unwrap_or_default();
+    !expected.is_empty() && !actual.is_empty() && actual != expected
 }
 
 impl DockerEngine {
@@ -201,10 +233,12 @@ impl DockerEngine {
         listed: &mut [ContainerSummary],
     ) -> BTreeSet<String> {
         let drift = self.inner.drift.detect(listed, Instant::now());
+
         for name in &drift.removed {
             self.inner.api_sockets.close(name);
             self.inner.files.remove(owner, name);
         }
+
         for id in drift.paused {
             let engine = self.clone();
             tokio::spawn(async move {
@@ -213,21 +247,24 @@ impl DockerEngine {
                 }
             });
         }
+
         let deadline = Instant::now() + RENAME_TIMEOUT;
         for summary in listed {
-            let Some((id, name)) = summary
+            let renamed = summary
                 .id
                 .as_ref()
-                .and_then(|id| drift.renamed.get_key_value(id))
-            else {
+                .and_then(|id| drift.renamed.get_key_value(id));
+            let Some((id, name)) = renamed else {
                 continue;
             };
+
             // After a failure, the worker uses the listed name, and the next list tries again.
             if timeout_at(deadline, self.rename(id, name)).await == Ok(Ok(())) {
                 summary.names = Some(vec![format!("/{name}")]);
             }
             self.inner.cache.invalidate(id);
         }
+
         drift.disconnected
     }
 

@@ -8,7 +8,7 @@
 //! only briefly for inspections of running containers. A late result triggers a change
 //! notification.
 
-use super::{DockerEngine, owned_task, to_op_error};
+use super::{DockerEngine, lock, owned_task, to_op_error};
 use crate::readiness::ProbeTarget;
 use crate::truncate_message;
 use bollard::models::{
@@ -26,7 +26,7 @@ use peer_model::spec::{HOST_NETWORK, Protocol};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
@@ -73,9 +73,16 @@ struct ListStatus {
     address: Option<IpAddr>,
 }
 
+/// A container as a list shows it.
+struct ListedContainer {
+    list_status: ListStatus,
+    /// Lacks the pid, the bound ports and the details of an exit.
+    partial: ObservedContainer,
+}
+
 impl InspectionCache {
     fn with_state<T>(&self, f: impl FnOnce(&mut CacheState) -> T) -> T {
-        f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut lock(&self.state))
     }
 
     /// Invalidates a container's entry after an event or an operation changed the container.
@@ -104,6 +111,7 @@ impl InspectionCache {
         self.with_state(|state| state.clock)
     }
 
+    /// Returns a cached inspection, unless it was invalidated or the list status has changed.
     fn get(&self, id: &str, list_status: ListStatus) -> Option<ObservedContainer> {
         self.with_state(|state| {
             state
@@ -128,23 +136,22 @@ impl InspectionCache {
     /// case the result may be stale.
     fn insert(&self, requested_at: u64, list_status: ListStatus, observed: ObservedContainer) {
         self.with_state(|state| {
-            if state
-                .invalidated_at
-                .get(&observed.id)
-                .is_none_or(|invalidated_at| *invalidated_at <= requested_at)
-            {
-                state.entries.insert(
-                    observed.id.clone(),
-                    Entry {
-                        fresh: true,
-                        list_status,
-                        observed,
-                    },
-                );
+            let invalidated_at = state.invalidated_at.get(&observed.id);
+            if invalidated_at.is_some_and(|at| *at > requested_at) {
+                return;
             }
+
+            let entry = Entry {
+                fresh: true,
+                list_status,
+                observed,
+            };
+            state.entries.insert(entry.observed.id.clone(), entry);
         });
     }
 
+    /// Drops what is stored about containers that are not in the list from `requested_at`. Keeps
+    /// later invalidations, because that list may be older than their containers.
     fn retain_listed(&self, listed: &BTreeSet<&str>, requested_at: u64) {
         self.with_state(|state| {
             state.entries.retain(|id, _| listed.contains(id.as_str()));
@@ -171,38 +178,47 @@ impl DockerEngine {
             .list_containers(Some(options))
             .await
             .map_err(|error| to_op_error(&error))?;
+
+        // Only the owner's containers may be repaired, and a repair can change a list entry.
         listed.retain(|summary| from_list_entry(owner, summary).is_some());
         let disconnected = self.repair_drift(owner, &mut listed).await;
-        let owned: Vec<(ListStatus, ObservedContainer)> = listed
+        let owned: Vec<ListedContainer> = listed
             .iter()
             .filter_map(|summary| from_list_entry(owner, summary))
             .collect();
-        let ids = owned.iter().map(|(_, c)| c.id.as_str()).collect();
+
+        let ids = owned
+            .iter()
+            .map(|listed| listed.partial.id.as_str())
+            .collect();
         self.inner.cache.retain_listed(&ids, requested_at);
         self.inner.exits.retain_listed(&ids);
 
         let mut containers: Vec<ObservedContainer> = Vec::with_capacity(owned.len());
         let mut uncached = BTreeMap::new();
-        for (list_status, partial) in owned {
-            match self.inner.cache.get(&partial.id, list_status) {
+        for listed in owned {
+            match self.inner.cache.get(&listed.partial.id, listed.list_status) {
                 Some(observed) => containers.push(observed),
                 // A created container has no further details, and inspecting it would block while
                 // it starts.
-                None if list_status.state == ListState::CREATED => containers.push(partial),
+                None if listed.list_status.state == ListState::CREATED => {
+                    containers.push(listed.partial)
+                }
                 None => {
-                    uncached.insert(partial.id.clone(), (list_status, partial));
+                    uncached.insert(listed.partial.id.clone(), listed);
                 }
             }
         }
         containers.extend(self.inspect_all(owner, requested_at, uncached).await?);
-        for container in containers
-            .iter_mut()
-            .filter(|c| running(&c.state) && disconnected.contains(&c.id))
-        {
-            container.state = ContainerState::Running {
-                health: Health::Unhealthy,
-            };
+
+        for container in &mut containers {
+            if running(&container.state) && disconnected.contains(&container.id) {
+                container.state = ContainerState::Running {
+                    health: Health::Unhealthy,
+                };
+            }
         }
+
         containers.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(containers)
     }
@@ -212,33 +228,35 @@ impl DockerEngine {
         &self,
         owner: ContainerOwner,
         requested_at: u64,
-        mut uncached: BTreeMap<String, (ListStatus, ObservedContainer)>,
+        mut uncached: BTreeMap<String, ListedContainer>,
     ) -> Result<Vec<ObservedContainer>, OpError> {
         if uncached.is_empty() {
             return Ok(Vec::new());
         }
+
         let deadline = Instant::now() + INSPECTION_TIMEOUT;
         let (result_tx, mut result_rx) = mpsc::unbounded_channel();
         let semaphore = Arc::new(Semaphore::new(MAX_CONCURRENT_INSPECTIONS));
-        for (id, (list_status, _)) in &uncached {
+        for (id, listed) in &uncached {
             tokio::spawn(inspect_one(
                 self.clone(),
                 owner,
                 requested_at,
                 id.clone(),
-                *list_status,
+                listed.list_status,
                 result_tx.clone(),
                 semaphore.clone(),
             ));
         }
         drop(result_tx);
+
         let mut observed = Vec::with_capacity(uncached.len());
         while !uncached.is_empty() {
             // The list entry is a good enough fallback only for running containers. An exited one
             // needs its exit code.
             let can_time_out = uncached
                 .values()
-                .all(|(_, partial)| running(&partial.state));
+                .all(|listed| running(&listed.partial.state));
             let result = if can_time_out {
                 timeout_at(deadline, result_rx.recv()).await
             } else {
@@ -247,21 +265,26 @@ impl DockerEngine {
             let Ok(Some((id, result))) = result else {
                 break;
             };
+
             uncached.remove(&id);
-            observed.extend(result?);
+            if let Some(container) = result? {
+                observed.push(container);
+            }
         }
-        let fallback = |(_, partial)| {
-            self.inner
-                .exits
-                .apply_reported_exit(self.inner.cache.with_cached_pid(partial))
-        };
-        observed.extend(uncached.into_values().map(fallback));
+
+        for listed in uncached.into_values() {
+            let container = self.inner.cache.with_cached_pid(listed.partial);
+            observed.push(self.inner.exits.apply_reported_exit(container));
+        }
         Ok(observed)
     }
 }
 
+/// A container's id, and its state if it still exists.
 type InspectionResult = (String, Result<Option<ObservedContainer>, OpError>);
 
+/// Inspects a container and caches the result. Triggers a change notification if the list has
+/// stopped waiting for it.
 async fn inspect_one(
     engine: DockerEngine,
     owner: ContainerOwner,
@@ -283,6 +306,7 @@ async fn inspect_one(
             .cache
             .insert(requested_at, list_status, observed.clone());
     }
+
     if result_tx.send((id, result)).is_err() {
         engine.inner.cache.late_result.notify_one();
     }
@@ -299,12 +323,10 @@ pub(super) fn owner_filter(owner: ContainerOwner) -> HashMap<String, Vec<String>
 
 /// Converts a list entry, which lacks the pid and exit details. Returns `None` for other owners'
 /// containers.
-fn from_list_entry(
-    owner: ContainerOwner,
-    summary: &ContainerSummary,
-) -> Option<(ListStatus, ObservedContainer)> {
+fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<ListedContainer> {
     let labels = summary.labels.as_ref();
     let (task, attempt) = owned_task(owner, |key| labels?.get(key).map(String::as_str))?;
+
     let networks = summary
         .network_settings
         .as_ref()
@@ -319,6 +341,7 @@ fn from_list_entry(
         health,
         address: address(networks, primary),
     };
+
     let state = match list_status.state {
         ListState::CREATED => ContainerState::Created,
         ListState::RUNNING | ListState::PAUSED | ListState::STOPPING => ContainerState::Running {
@@ -330,7 +353,8 @@ fn from_list_entry(
             at: WallTime(0),
         },
     };
-    let observed = ObservedContainer {
+
+    let partial = ObservedContainer {
         name: bare_name(summary.names.as_ref()?.first()?),
         id: summary.id.clone()?,
         task,
@@ -341,7 +365,10 @@ fn from_list_entry(
         named_resources: named_resources(labels),
         bound_ports: Vec::new(),
     };
-    Some((list_status, observed))
+    Some(ListedContainer {
+        list_status,
+        partial,
+    })
 }
 
 fn named_resources(labels: Option<&HashMap<String, String>>) -> String {
@@ -374,48 +401,54 @@ fn from_inspection(
     let docker = inspect.state.as_ref()?;
     let state = state(docker);
     let is_running = running(&state);
+
     Some(ObservedContainer {
         name: bare_name(inspect.name.as_deref()?),
         id: inspect.id.clone()?,
         task,
         attempt,
         pid: docker.pid.filter(|pid| is_running && *pid > 0),
-        address: is_running.then(|| address_of(inspect)).flatten(),
+        address: address_of(inspect).filter(|_| is_running),
         state,
         named_resources: named_resources(labels),
         bound_ports: bound_ports(inspect),
     })
 }
 
-/// Returns the ports that are bound on the node's IPv4 addresses. Some engines choose another number
-/// for IPv6.
+/// Returns the ports that are bound on the node's IPv4 addresses. Some engines choose another
+/// number for IPv6.
 fn bound_ports(inspect: &ContainerInspectResponse) -> Vec<BoundPort> {
-    let parse = |key: &str, binding: &PortBinding| {
-        let (target, protocol) = key.split_once('/')?;
-        let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
-            .into_iter()
-            .find(|p| p.as_str() == protocol)?;
-        Some(BoundPort {
-            protocol,
-            target: target.parse().ok()?,
-            published: binding.host_port.as_ref()?.parse().ok()?,
-        })
+    let settings = inspect.network_settings.as_ref();
+    let Some(port_map) = settings.and_then(|settings| settings.ports.as_ref()) else {
+        return Vec::new();
     };
+
     let mut ports = Vec::new();
-    for (key, bindings) in inspect
-        .network_settings
-        .iter()
-        .flat_map(|settings| &settings.ports)
-        .flatten()
-    {
-        let ipv4 = bindings
-            .iter()
-            .flatten()
-            .filter(|b| !b.host_ip.as_ref().is_some_and(|ip| ip.contains(':')));
-        ports.extend(ipv4.filter_map(|binding| parse(key, binding)));
+    for (key, bindings) in port_map {
+        for binding in bindings.iter().flatten() {
+            let is_ipv6 = binding.host_ip.as_ref().is_some_and(|ip| ip.contains(':'));
+            if !is_ipv6 && let Some(port) = parse_binding(key, binding) {
+                ports.push(port);
+            }
+        }
     }
+
     ports.sort();
     ports
+}
+
+/// Converts a binding of the container port `key`, such as `80/tcp`.
+fn parse_binding(key: &str, binding: &PortBinding) -> Option<BoundPort> {
+    let (target, protocol_name) = key.split_once('/')?;
+    let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
+        .into_iter()
+        .find(|protocol| protocol.as_str() == protocol_name)?;
+
+    Some(BoundPort {
+        protocol,
+        target: target.parse().ok()?,
+        published: binding.host_port.as_ref()?.parse().ok()?,
+    })
 }
 
 /// Maps Docker's container state. A paused container counts as running, because it keeps its
@@ -436,6 +469,7 @@ fn state(docker: &DockerState) -> ContainerState {
                 .finished_at
                 .as_deref()
                 .map_or(WallTime(0), parse_time);
+
             ContainerState::Exited {
                 code: docker.exit_code.unwrap_or(0),
                 error: truncate_message(error),
@@ -497,13 +531,8 @@ fn address_of(inspect: &ContainerInspectResponse) -> Option<IpAddr> {
         .host_config
         .as_ref()
         .and_then(|host| host.network_mode.as_deref());
-    address(
-        inspect
-            .network_settings
-            .as_ref()
-            .and_then(|settings| settings.networks.as_ref()),
-        primary,
-    )
+    let settings = inspect.network_settings.as_ref()?;
+    address(settings.networks.as_ref(), primary)
 }
 
 /// Returns the container's address on the default bridge, on the `primary` network that it was
@@ -513,29 +542,27 @@ fn address(
     networks: Option<&HashMap<String, EndpointSettings>>,
     primary: Option<&str>,
 ) -> Option<IpAddr> {
-    let networks: BTreeMap<&String, &EndpointSettings> = networks?.iter().collect();
-    if networks.keys().any(|name| *name == HOST_NETWORK) {
+    let networks: BTreeMap<&str, &EndpointSettings> = networks?
+        .iter()
+        .map(|(name, endpoint)| (name.as_str(), endpoint))
+        .collect();
+    if networks.contains_key(HOST_NETWORK) {
         return Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
     }
-    let named = |wanted: &str| {
-        networks
-            .iter()
-            .find(|(name, _)| name.as_str() == wanted)
-            .map(|(_, network)| *network)
-    };
-    named("bridge")
+
+    let preferred = [Some("bridge"), primary]
         .into_iter()
-        .chain(primary.and_then(named))
-        .chain(networks.values().copied())
-        .find_map(|network| {
-            let v4 = network.ip_address.as_deref().and_then(|ip| ip.parse().ok());
-            v4.or_else(|| {
-                network
-                    .global_ipv6_address
-                    .as_deref()
-                    .and_then(|ip| ip.parse().ok())
-            })
-        })
+        .filter_map(|name| networks.get(name?));
+    preferred
+        .chain(networks.values())
+        .find_map(|endpoint| endpoint_address(endpoint))
+}
+
+/// Returns an endpoint's IPv4 address, or else its IPv6 address.
+fn endpoint_address(endpoint: &EndpointSettings) -> Option<IpAddr> {
+    [&endpoint.ip_address, &endpoint.global_ipv6_address]
+        .into_iter()
+        .find_map(|text| text.as_ref()?.parse().ok())
 }
 
 /// Parses a timestamp. Docker's zero time (the year 1) and invalid text become 0.
