@@ -16,8 +16,8 @@
 //! them in the running containers (see [`super::remount`]).
 
 use super::remount::replace_mounts;
-use super::{DockerEngine, refused};
-use bollard::models::{ContainerCreateBody, MountType};
+use super::{DockerEngine, lock, refused};
+use bollard::models::{ContainerCreateBody, Mount, MountType};
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, ContainerState, ObservedContainer, OpError,
 };
@@ -29,7 +29,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -89,7 +89,7 @@ impl ApiSockets {
     ) -> io::Result<()> {
         let listener = bind(path, fs::metadata(template).ok())?;
         let task = if path.ends_with(READ_ONLY_FILE_NAME) {
-            tokio::spawn(pass_on(
+            tokio::spawn(send_to_api(
                 listener,
                 container.to_owned(),
                 self.read_only.clone(),
@@ -97,13 +97,14 @@ impl ApiSockets {
         } else {
             tokio::spawn(relay(listener, agent_socket.to_owned()))
         };
+
         self.relays()
             .insert(container.to_owned(), AbortOnDropHandle::new(task));
         Ok(())
     }
 
     fn relays(&self) -> MutexGuard<'_, BTreeMap<String, AbortOnDropHandle<()>>> {
-        self.relays.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.relays)
     }
 }
 
@@ -111,12 +112,11 @@ impl DockerEngine {
     /// Gives the API at `agent_socket` to the tasks that mount that socket or the engine's. Only
     /// the first call sets the path. Returns the connections of tasks that have read-only access.
     pub fn provide_api(&self, agent_socket: &Path) -> mpsc::Receiver<TaskConnection> {
-        let (sockets, (sink, connections)) = (&self.inner.api_sockets, mpsc::channel(1));
+        let sockets = &self.inner.api_sockets;
         sockets.agent_socket.get_or_init(|| agent_socket.to_owned());
-        *sockets
-            .read_only
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(sink);
+
+        let (sink, connections) = mpsc::channel(1);
+        *lock(&sockets.read_only) = Some(sink);
         connections
     }
 
@@ -130,42 +130,23 @@ impl DockerEngine {
         let Some(agent_socket) = self.inner.api_sockets.agent_socket.get() else {
             return Ok(());
         };
-        let Some(mounts) = body
-            .host_config
-            .as_mut()
-            .and_then(|config| config.mounts.as_mut())
-        else {
+        let host_config = body.host_config.as_mut();
+        let Some(mounts) = host_config.and_then(|config| config.mounts.as_mut()) else {
             return Ok(());
         };
-        let mut sockets = vec![agent_socket.as_path()];
-        let is_read_only = plan.spec.container.docker_socket == DockerSocket::ReadOnly;
-        if plan.spec.container.docker_socket != DockerSocket::Engine {
-            sockets.push(&self.inner.socket);
-            sockets.extend(DEFAULT_ENGINE_SOCKETS.map(Path::new));
+
+        let access = plan.spec.container.docker_socket;
+        let is_read_only = access == DockerSocket::ReadOnly;
+        let sockets = self.redirected_sockets(access, agent_socket);
+        if is_read_only {
+            check_no_mount_contains(mounts, &sockets).await?;
         }
-        let binds = mounts
-            .iter()
-            .filter(|mount| is_read_only && mount.typ == Some(MountType::BIND));
-        for source in binds.filter_map(|mount| mount.source.as_deref()) {
-            if contains_one_of(Path::new(source), &sockets).await {
-                return Err(refused(format!(
-                    "the mount of {source} contains a socket with full access, but {DOCKER_SOCKET_LABEL} is read-only: \
-                     mount only the socket, or remove the label"
-                )));
-            }
-        }
-        let mut sources = Vec::new();
-        for mount in mounts {
-            if mount.typ == Some(MountType::BIND)
-                && let Some(source) = &mut mount.source
-                && is_one_of(Path::new(source), &sockets).await
-            {
-                sources.push(source);
-            }
-        }
+
+        let sources = sources_naming(mounts, &sockets).await;
         if sources.is_empty() {
             return Ok(());
         }
+
         let dir = match self.inner.files.container_dir(owner, &plan.name) {
             Ok(dir) => dir,
             // The unchanged mount would give the task full control of the engine.
@@ -176,30 +157,50 @@ impl DockerEngine {
             }
             // This is the case on macOS, where the engine runs in a virtual machine.
             Err(error) => {
-                tracing::warn!(container = plan.name, %error, "a mounted Docker socket will not provide the cluster's API");
+                tracing::warn!(
+                    container = plan.name,
+                    %error,
+                    "a mounted Docker socket will not provide the cluster's API"
+                );
                 return Ok(());
             }
         };
+
         let path = dir.join(if is_read_only {
             READ_ONLY_FILE_NAME
         } else {
             FILE_NAME
         });
-        let opened = self.inner.files.ensure_dir(&dir).and_then(|()| {
-            self.inner
-                .api_sockets
-                .open(&plan.name, &path, &self.inner.socket, agent_socket)
-        });
-        opened.map_err(|error| {
+        let cannot_create = |error: io::Error| {
             refused(format!(
                 "cannot create the API socket {}: {error}",
                 path.display()
             ))
-        })?;
-        sources
-            .into_iter()
-            .for_each(|source| *source = path.display().to_string());
+        };
+        self.inner.files.ensure_dir(&dir).map_err(cannot_create)?;
+        self.inner
+            .api_sockets
+            .open(&plan.name, &path, &self.inner.socket, agent_socket)
+            .map_err(cannot_create)?;
+
+        for source in sources {
+            *source = path.display().to_string();
+        }
         Ok(())
+    }
+
+    /// Returns the paths of the sockets whose mounts are redirected for a task with this `access`.
+    fn redirected_sockets<'a>(
+        &'a self,
+        access: DockerSocket,
+        agent_socket: &'a Path,
+    ) -> Vec<&'a Path> {
+        let mut sockets = vec![agent_socket];
+        if access != DockerSocket::Engine {
+            sockets.push(&self.inner.socket);
+            sockets.extend(DEFAULT_ENGINE_SOCKETS.map(Path::new));
+        }
+        sockets
     }
 
     /// Serves the sockets that a previous agent process gave to `containers`. Runs once, on the
@@ -213,48 +214,88 @@ impl DockerEngine {
         let Some(agent_socket) = sockets.agent_socket.get() else {
             return;
         };
-        if sockets.restored.swap(true, Ordering::Relaxed) {
+        let was_restored = sockets.restored.swap(true, Ordering::Relaxed);
+        if was_restored {
             return;
         }
+
         let mut running = Vec::new();
         for ObservedContainer { name, state, .. } in containers {
-            let Ok(dir) = self.inner.files.container_dir(owner, name) else {
+            let Some(path) = self.existing_socket(owner, name) else {
                 continue;
             };
-            let mut paths = [READ_ONLY_FILE_NAME, FILE_NAME]
-                .into_iter()
-                .map(|file| dir.join(file));
-            let Some(path) = paths.find(|path| path.exists()) else {
-                continue;
-            };
+
             // The old file is the template, because the container may have changed its mode.
-            match sockets.open(name, &path, &path, agent_socket) {
-                Ok(()) if matches!(state, ContainerState::Running { .. }) => {
-                    running.push((name.clone(), path))
-                }
-                Ok(()) => {}
-                Err(error) => {
-                    tracing::warn!(container = name, %error, "cannot restore a container's API socket")
-                }
+            if let Err(error) = sockets.open(name, &path, &path, agent_socket) {
+                tracing::warn!(container = name, %error, "cannot restore a container's API socket");
+                continue;
+            }
+            if matches!(state, ContainerState::Running { .. }) {
+                running.push((name.clone(), path));
             }
         }
-        if running.is_empty() {
-            return;
+
+        if !running.is_empty() {
+            tokio::task::spawn_blocking(move || remount_sockets(running));
         }
-        tokio::task::spawn_blocking(move || {
-            let (names, paths): (Vec<_>, Vec<_>) = running.into_iter().unzip();
-            for (container, result) in names.iter().zip(replace_mounts(&paths)) {
-                if let Err(error) = result {
-                    tracing::warn!(
-                        container,
-                        %error,
-                        "the container's Docker socket stopped working when the agent restarted: replace the task with \
-                         `peer service update --force`, and run the agent as root to avoid this"
-                    );
-                }
-            }
-        });
     }
+
+    /// Returns the path of a container's socket file, if it has one.
+    fn existing_socket(&self, owner: ContainerOwner, container: &str) -> Option<PathBuf> {
+        let dir = self.inner.files.container_dir(owner, container).ok()?;
+        [READ_ONLY_FILE_NAME, FILE_NAME]
+            .into_iter()
+            .map(|file| dir.join(file))
+            .find(|path| path.exists())
+    }
+}
+
+/// Mounts new socket files in running containers. Each entry is a container's name and its file.
+fn remount_sockets(sockets: Vec<(String, PathBuf)>) {
+    let (names, paths): (Vec<_>, Vec<_>) = sockets.into_iter().unzip();
+
+    for (container, result) in names.iter().zip(replace_mounts(&paths)) {
+        if let Err(error) = result {
+            tracing::warn!(
+                container,
+                %error,
+                "the container's Docker socket stopped working when the agent restarted: replace \
+                 the task with `peer service update --force`, and run the agent as root to avoid \
+                 this"
+            );
+        }
+    }
+}
+
+/// Fails if a bind mount is a directory that contains one of `sockets`. Such a mount cannot be
+/// redirected, so it would give a read-only task full access.
+async fn check_no_mount_contains(mounts: &[Mount], sockets: &[&Path]) -> Result<(), OpError> {
+    for mount in mounts {
+        if mount.typ == Some(MountType::BIND)
+            && let Some(source) = &mount.source
+            && contains_one_of(Path::new(source), sockets).await
+        {
+            return Err(refused(format!(
+                "the mount of {source} contains a socket with full access, but \
+                 {DOCKER_SOCKET_LABEL} is read-only: mount only the socket, or remove the label"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the sources of the bind mounts that name one of `sockets`.
+async fn sources_naming<'a>(mounts: &'a mut [Mount], sockets: &[&Path]) -> Vec<&'a mut String> {
+    let mut sources = Vec::new();
+    for mount in mounts {
+        if mount.typ == Some(MountType::BIND)
+            && let Some(source) = &mut mount.source
+            && is_one_of(Path::new(source), sockets).await
+        {
+            sources.push(source);
+        }
+    }
+    sources
 }
 
 /// Adds advice to the error of an engine that cannot see a container's API socket.
@@ -264,8 +305,9 @@ pub(super) fn explain_missing_socket(error: OpError) -> OpError {
             if message.contains("does not exist") && message.ends_with(FILE_NAME) =>
         {
             refused(format!(
-                "the engine cannot see the agent's files, so a mounted Docker socket cannot provide the cluster's API: \
-                 run the agent on the engine's host, or set the label {DOCKER_SOCKET_LABEL}=engine ({message})"
+                "the engine cannot see the agent's files, so a mounted Docker socket cannot \
+                 provide the cluster's API: run the agent on the engine's host, or set the label \
+                 {DOCKER_SOCKET_LABEL}=engine ({message})"
             ))
         }
         other => other,
@@ -278,6 +320,7 @@ async fn is_one_of(source: &Path, paths: &[&Path]) -> bool {
     if paths.contains(&source) {
         return true;
     }
+
     let Ok(source) = tokio::fs::canonicalize(source).await else {
         return false;
     };
@@ -304,13 +347,19 @@ fn bind(path: &Path, template: Option<Metadata>) -> io::Result<UnixListener> {
     // The file exists only after a crash in this function.
     let _ = fs::remove_file(&temporary);
     let listener = UnixListener::bind(&temporary)?;
+
     if let Some(template) = &template {
         // An agent that is not root cannot change the owner, but it can set one of its own groups.
         let changed = chown(&temporary, Some(template.uid()), Some(template.gid()));
         if let Err(error) = changed.or_else(|_| chown(&temporary, None, Some(template.gid()))) {
-            tracing::debug!(socket = %path.display(), %error, "cannot set the group of an API socket");
+            tracing::debug!(
+                socket = %path.display(),
+                %error,
+                "cannot set the group of an API socket"
+            );
         }
     }
+
     let mode = template.map_or(DEFAULT_MODE, |template| template.mode() & 0o777);
     fs::set_permissions(&temporary, Permissions::from_mode(mode))?;
     fs::rename(&temporary, path)?;
@@ -324,6 +373,7 @@ async fn relay(listener: UnixListener, agent_socket: PathBuf) {
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
+
         let agent_socket = agent_socket.clone();
         tokio::spawn(async move {
             let mut agent = UnixStream::connect(agent_socket).await?;
@@ -332,24 +382,24 @@ async fn relay(listener: UnixListener, agent_socket: PathBuf) {
     }
 }
 
-/// Sends each client of `listener` to `sink`.
-async fn pass_on(listener: UnixListener, container: String, sink: ConnectionSink) {
+/// Sends each client of the read-only socket `listener` to `sink`.
+async fn send_to_api(listener: UnixListener, container: String, sink: ConnectionSink) {
     let open = Arc::new(Semaphore::new(MAX_READ_ONLY_CONNECTIONS));
     while let Ok(permit) = open.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let sink = sink.lock().unwrap_or_else(PoisonError::into_inner).clone();
+
+        let sink = lock(&sink).clone();
         if let Some(sink) = sink {
+            let connection = TaskConnection {
+                container: container.clone(),
+                stream,
+                permit,
+            };
             // If the API has stopped, the connection is closed.
-            let _ = sink
-                .send(TaskConnection {
-                    container: container.clone(),
-                    stream,
-                    permit,
-                })
-                .await;
+            let _ = sink.send(connection).await;
         }
     }
 }

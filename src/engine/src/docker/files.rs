@@ -8,7 +8,7 @@
 //! container's [API socket](super::api_socket). The engine must see the same mounts as the agent,
 //! which is normally true when both run on one machine.
 
-use super::refused;
+use super::{lock, refused};
 use bollard::models::{Mount, MountType};
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
 use peer_model::object::{FileRef, ResolvedFile};
@@ -18,7 +18,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 // Magic numbers of memory-backed file systems; see statfs(2).
 const TMPFS: u64 = 0x0102_1994;
@@ -33,7 +33,13 @@ pub(super) enum MountError {
     NoBase(NoBaseDir),
     #[error("cannot store the container's secrets in {}: {error}", dir.display())]
     CreateDir { dir: PathBuf, error: io::Error },
-    #[error("cannot write {} {} for user {} and group {}: {error}", file.kind.as_str(), file.name, file.uid, file.gid)]
+    #[error(
+        "cannot write {} {} for user {} and group {}: {error}",
+        file.kind.as_str(),
+        file.name,
+        file.uid,
+        file.gid
+    )]
     Write {
         file: Box<FileRef>,
         error: io::Error,
@@ -42,7 +48,10 @@ pub(super) enum MountError {
 
 /// None of the candidates for the base directory is usable.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("secrets and configs need a directory in memory, but none is available ({})", failures.join("; "))]
+#[error(
+    "secrets and configs need a directory in memory, but none is available ({})",
+    failures.join("; ")
+)]
 pub(super) struct NoBaseDir {
     /// Each candidate with the reason why it was rejected.
     failures: Vec<String>,
@@ -80,16 +89,22 @@ impl MountedFiles {
         if plan.files.is_empty() {
             return Ok(Vec::new());
         }
+
         let dir = self
             .create_container_dir(owner, &plan.name)
             .map_err(refused)?;
-        let written = plan
-            .files
-            .iter()
-            .enumerate()
-            .map(|(number, file)| write_resolved_file(&dir, number, file));
-        let mounts: Result<Vec<Mount>, OpError> = written.collect();
-        mounts.inspect_err(|_| self.remove(owner, &plan.name))
+
+        let mut mounts = Vec::new();
+        for (number, file) in plan.files.iter().enumerate() {
+            match write_resolved_file(&dir, number, file) {
+                Ok(mount) => mounts.push(mount),
+                Err(error) => {
+                    self.remove(owner, &plan.name);
+                    return Err(error);
+                }
+            }
+        }
+        Ok(mounts)
     }
 
     /// Creates an empty directory for the container, replacing any existing one.
@@ -103,11 +118,11 @@ impl MountedFiles {
             dir: dir.clone(),
             error,
         };
-        match fs::remove_dir_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(create_dir_error(error));
-            }
-            _ => {}
+
+        if let Err(error) = fs::remove_dir_all(&dir)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(create_dir_error(error));
         }
         self.ensure_dir(&dir).map_err(create_dir_error)?;
         Ok(dir)
@@ -123,7 +138,7 @@ impl MountedFiles {
 
     /// Creates a container's directory if it does not exist.
     pub fn ensure_dir(&self, dir: &Path) -> io::Result<()> {
-        let _guard = self.dir_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.dir_lock);
         DirBuilder::new().recursive(true).mode(0o700).create(dir)
     }
 
@@ -132,9 +147,11 @@ impl MountedFiles {
         if !is_single_component(name) {
             return;
         }
+
         // Without a base directory there are no files.
         let Ok(base) = self.base() else { return };
-        let _guard = self.dir_lock.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let _guard = lock(&self.dir_lock);
         let node_dir = base.join(owner.node.to_string());
         let dir = node_dir.join(name);
         if let Err(error) = fs::remove_dir_all(&dir)
@@ -142,6 +159,7 @@ impl MountedFiles {
         {
             tracing::warn!(dir = %dir.display(), %error, "cannot remove a container's secrets");
         }
+
         // Fails while other containers have files in the node's directory.
         let _ = fs::remove_dir(&node_dir);
     }
@@ -149,14 +167,17 @@ impl MountedFiles {
     /// Removes the files of containers that were deleted while the agent was down. Runs once, on
     /// the first list, before the agent creates any container.
     pub fn remove_orphans(&self, owner: ContainerOwner, containers: &[ObservedContainer]) {
-        if self.orphans_removed.swap(true, Ordering::Relaxed) {
+        let has_run = self.orphans_removed.swap(true, Ordering::Relaxed);
+        if has_run {
             return;
         }
+
         let Ok(base) = self.base() else { return };
         let known: BTreeSet<&str> = containers.iter().map(|c| c.name.as_str()).collect();
         let Ok(entries) = fs::read_dir(base.join(owner.node.to_string())) else {
             return;
         };
+
         for entry in entries.flatten() {
             if let Some(name) = entry.file_name().to_str()
                 && !known.contains(name)
@@ -177,11 +198,8 @@ impl MountedFiles {
 /// Returns whether `name` is a single path component. This prevents path traversal, as the name
 /// comes from a record written by another node.
 fn is_single_component(name: &str) -> bool {
-    let mut components = Path::new(name).components();
-    matches!(
-        (components.next(), components.next()),
-        (Some(Component::Normal(_)), None)
-    ) && !name.contains('/')
+    let first = Path::new(name).components().next();
+    matches!(first, Some(Component::Normal(_))) && !name.contains('/')
 }
 
 /// Returns a private directory in the first usable memory-backed location.
@@ -193,6 +211,7 @@ fn find_base() -> Result<PathBuf, NoBaseDir> {
         runtime,
         Some(PathBuf::from("/dev/shm")),
     ];
+
     let mut failures = Vec::new();
     for parent in candidates.into_iter().flatten() {
         let base = parent.join(format!("peer-files-{user}"));
@@ -213,17 +232,23 @@ fn ensure_private_dir(parent: &Path, base: &Path, user: u32) -> Result<(), Unusa
     if !in_memory {
         return Err(UnusableDir::NotInMemory);
     }
-    match DirBuilder::new().mode(0o700).create(base) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error.into()),
-        _ => {}
+
+    let created = DirBuilder::new().mode(0o700).create(base);
+    if let Err(error) = created
+        && error.kind() != io::ErrorKind::AlreadyExists
+    {
+        return Err(error.into());
     }
+
     let metadata = fs::symlink_metadata(base)?;
-    if !metadata.is_dir() || metadata.uid() != user || metadata.mode() & 0o077 != 0 {
+    let is_open_to_others = metadata.mode() & 0o077 != 0;
+    if !metadata.is_dir() || metadata.uid() != user || is_open_to_others {
         return Err(UnusableDir::NotPrivate(base.to_owned()));
     }
     Ok(())
 }
 
+/// Writes the `number`-th file of a container to `dir`, and returns its bind mount.
 fn write_resolved_file(
     dir: &Path,
     number: usize,
@@ -231,6 +256,7 @@ fn write_resolved_file(
 ) -> Result<Mount, OpError> {
     let file = &resolved.file;
     let bytes = resolved.bytes().map_err(refused)?;
+
     let path = dir.join(number.to_string());
     write(&path, bytes, file.uid, file.gid, file.mode).map_err(|error| {
         refused(MountError::Write {
@@ -238,6 +264,7 @@ fn write_resolved_file(
             error,
         })
     })?;
+
     Ok(Mount {
         typ: Some(MountType::BIND),
         source: Some(path.display().to_string()),
@@ -254,17 +281,18 @@ fn write(path: &Path, bytes: &[u8], uid: u32, gid: u32, mode: u32) -> io::Result
         .mode(0o600)
         .open(path)?;
     file.write_all(bytes)?;
+
     let metadata = file.metadata()?;
-    if (metadata.uid(), metadata.gid()) != (uid, gid)
-        && let Err(error) = chown(path, Some(uid), Some(gid))
-    {
+    let has_right_owner = metadata.uid() == uid && metadata.gid() == gid;
+    if !has_right_owner && let Err(error) = chown(path, Some(uid), Some(gid)) {
         // A non-root agent cannot change the owner. A world-readable file works anyway, and its
         // parent directory keeps other host users out.
-        let owner_not_needed = mode & 0o004 != 0 && error.kind() == io::ErrorKind::PermissionDenied;
-        if !owner_not_needed {
+        let is_world_readable = mode & 0o004 != 0;
+        if !is_world_readable || error.kind() != io::ErrorKind::PermissionDenied {
             return Err(error);
         }
     }
+
     // Set the mode last, because `chown` clears some mode bits.
     fs::set_permissions(path, Permissions::from_mode(mode))
 }

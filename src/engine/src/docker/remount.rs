@@ -68,71 +68,90 @@ mod linux {
 
     /// Returns the mounts of deleted files in all namespaces that this process may inspect.
     pub(super) fn find_stale_mounts() -> Vec<StaleMount> {
-        let mut visited = BTreeSet::new();
-        let mut inspect = |process: &Path| -> io::Result<Vec<StaleMount>> {
-            // The descriptor keeps referring to this process even if its id is reused.
-            let process = File::open(process)?;
-            let open = |name: &str| {
-                openat(
-                    &process,
-                    name,
-                    OFlags::RDONLY | OFlags::CLOEXEC,
-                    Mode::empty(),
-                )
-                .map(File::from)
-            };
-            let namespace = Arc::new(open("ns/mnt")?);
-            let id = namespace.metadata()?.ino();
-            if visited.contains(&id) {
-                return Ok(Vec::new());
-            }
-            let mounts = read_mounts(open("mountinfo")?)?;
-            visited.insert(id);
-            let deleted = mounts.into_iter().filter(|mount| mount.is_deleted);
-            Ok(deleted
-                .map(|mount| StaleMount {
-                    namespace: namespace.clone(),
-                    mount,
-                })
-                .collect())
+        let Ok(entries) = fs::read_dir("/proc") else {
+            return Vec::new();
         };
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let processes = entries.filter(|entry| {
-            entry
+
+        let mut visited = BTreeSet::new();
+        let mut stale_mounts = Vec::new();
+        for entry in entries.flatten() {
+            let is_process = entry
                 .file_name()
                 .as_encoded_bytes()
                 .iter()
-                .all(u8::is_ascii_digit)
-        });
-        // A process may have exited, or may belong to another user.
-        processes
-            .flat_map(|process| inspect(&process.path()).unwrap_or_default())
-            .collect()
+                .all(u8::is_ascii_digit);
+            if !is_process {
+                continue;
+            }
+
+            // The process may have exited, or may belong to another user.
+            if let Ok(mounts) = stale_mounts_of(&entry.path(), &mut visited) {
+                stale_mounts.extend(mounts);
+            }
+        }
+        stale_mounts
     }
 
-    /// Mounts `file` in place of those `stale_mounts` that had the same path.
+    /// Returns the mounts of deleted files in the namespace of `process`, which is a directory in
+    /// `/proc`. Adds the namespace to `visited`, and returns nothing if it was already there.
+    fn stale_mounts_of(process: &Path, visited: &mut BTreeSet<u64>) -> io::Result<Vec<StaleMount>> {
+        // The descriptor keeps referring to this process even if its id is reused.
+        let process = File::open(process)?;
+
+        let namespace = Arc::new(open_in(&process, "ns/mnt")?);
+        let id = namespace.metadata()?.ino();
+        if visited.contains(&id) {
+            return Ok(Vec::new());
+        }
+
+        let mounts = read_mounts(open_in(&process, "mountinfo")?)?;
+        visited.insert(id);
+
+        let deleted = mounts.into_iter().filter(|mount| mount.is_deleted);
+        Ok(deleted
+            .map(|mount| StaleMount {
+                namespace: namespace.clone(),
+                mount,
+            })
+            .collect())
+    }
+
+    fn open_in(dir: &File, name: &str) -> io::Result<File> {
+        let descriptor = openat(dir, name, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(File::from(descriptor))
+    }
+
+    /// Mounts `file` in place of those `stale_mounts` that had the same path. Tries all of them,
+    /// and returns the first error.
     pub(super) fn replace(file: &Path, stale_mounts: &[StaleMount]) -> io::Result<()> {
         let file = fs::canonicalize(file)?;
         let own_mounts = read_mounts(File::open("/proc/self/mountinfo")?)?;
         let (device, root) = locate(&file, &own_mounts)
             .ok_or_else(|| io::Error::other("the file is on no mount"))?;
-        let matching = stale_mounts
-            .iter()
-            .filter(|stale| stale.mount.device == device && stale.mount.root == root);
-        // A thread cannot return from a container's namespace, so each mount gets its own.
-        let results = matching.map(|stale| {
-            std::thread::scope(|scope| {
-                let thread = std::thread::Builder::new()
-                    .spawn_scoped(scope, || enter_and_mount(&file, stale))?;
-                thread
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            })
-        });
-        results.reduce(Result::and).unwrap_or_else(|| {
-            Err(io::Error::other(
+
+        let mut results = Vec::new();
+        for stale in stale_mounts {
+            if stale.mount.device == device && stale.mount.root == root {
+                results.push(mount_on_new_thread(&file, stale));
+            }
+        }
+
+        if results.is_empty() {
+            return Err(io::Error::other(
                 "the container's mounts are not accessible",
-            ))
+            ));
+        }
+        results.into_iter().collect()
+    }
+
+    /// A thread cannot return from a container's namespace, so each mount gets its own.
+    fn mount_on_new_thread(file: &Path, stale: &StaleMount) -> io::Result<()> {
+        std::thread::scope(|scope| {
+            let thread =
+                std::thread::Builder::new().spawn_scoped(scope, || enter_and_mount(file, stale))?;
+            thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
@@ -144,6 +163,7 @@ mod linux {
             file,
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC,
         )?;
+
         // Gives the thread its own root and working directory.
         unshare(CloneFlags::CLONE_FS)?;
         setns(&*stale.namespace, CloneFlags::CLONE_NEWNS)?;
@@ -159,13 +179,16 @@ mod linux {
             .zip(mount_point.file_name())
             .ok_or(io::ErrorKind::InvalidInput)?;
         rustix::process::chdir(dir)?;
+
         let old = fs::symlink_metadata(name)?;
-        if (old.dev(), old.nlink()) != (device, 0) {
+        let is_deleted_file = old.dev() == device && old.nlink() == 0;
+        if !is_deleted_file {
             return Err(io::Error::other(format!(
                 "another file is now at {}",
                 mount_point.display()
             )));
         }
+
         // The kernel does not mount anything on top of a deleted file.
         unmount(name, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
         move_mount(
@@ -175,6 +198,7 @@ mod linux {
             name,
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
         )?;
+
         mount_change(name, MountPropagationFlags::PRIVATE)?;
         if *is_read_only {
             mount_remount(name, MountFlags::BIND | MountFlags::RDONLY, "")?;
@@ -189,10 +213,9 @@ mod linux {
             .filter(|mount| file.starts_with(&mount.mount_point));
         // Of several mounts on one directory, the last is visible.
         let mount = containing.max_by_key(|mount| mount.mount_point.as_os_str().len())?;
-        Some((
-            &mount.device,
-            mount.root.join(file.strip_prefix(&mount.mount_point).ok()?),
-        ))
+
+        let below_mount_point = file.strip_prefix(&mount.mount_point).ok()?;
+        Some((&mount.device, mount.root.join(below_mount_point)))
     }
 
     fn read_mounts(mut mountinfo: impl Read) -> io::Result<Vec<Mount>> {
@@ -206,12 +229,11 @@ mod linux {
 
     fn parse_mount(line: &[u8]) -> Option<Mount> {
         let mut fields = line.split(|byte| *byte == b' ').skip(2);
-        let (device, root, mount_point, options) = (
-            fields.next()?,
-            fields.next()?,
-            fields.next()?,
-            fields.next()?,
-        );
+        let device = fields.next()?;
+        let root = fields.next()?;
+        let mount_point = fields.next()?;
+        let options = fields.next()?;
+
         let deleted = root.strip_suffix(b"//deleted");
         Some(Mount {
             device: device.to_vec(),
