@@ -1,8 +1,8 @@
 //! Measurement of the engine's file system, and removal of the images that this agent downloaded.
 //!
-//! An image is removed only if all of its names are in the ledger. The agent removes those names one
-//! by one, without force, and the engine deletes the image with its last name. A tag that a user
-//! adds at the same moment therefore survives, and keeps the image.
+//! An image is removed only if all of its names are in the ledger. The agent removes those names
+//! one by one, without force, and the engine deletes the image with its last name. A tag that a
+//! user adds at the same moment therefore survives, and keeps the image.
 
 use super::image_ledger::DownloadedImage;
 use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
@@ -46,27 +46,28 @@ pub enum DiskSpaceError {
 impl EngineRoot {
     /// Measures the directory's file system.
     pub async fn measure(&self) -> Result<DiskSpace, DiskSpaceError> {
-        let Self { path, engine_id } = self.clone();
-        let measure = move || {
-            // The path may name another directory for the agent. Docker has this file since version 23.
-            if std::fs::read_to_string(path.join("engine-id"))
-                .is_ok_and(|id| id.trim() != engine_id)
-            {
-                return Err(io::Error::other("it belongs to another engine"));
-            }
-            let stats = rustix::fs::statvfs(&path)?;
-            let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-            Ok(DiskSpace {
-                available_bytes: bytes(stats.f_bavail),
-                total_bytes: bytes(stats.f_blocks),
-            })
-        };
-        let result = tokio::task::spawn_blocking(measure)
+        let root = self.clone();
+        let result = tokio::task::spawn_blocking(move || root.measure_blocking())
             .await
             .unwrap_or_else(|error| Err(error.into()));
+
         result.map_err(|error| DiskSpaceError::Inaccessible {
             path: self.path.clone(),
             error,
+        })
+    }
+
+    fn measure_blocking(&self) -> io::Result<DiskSpace> {
+        // The path may name another directory for the agent. Docker has this file since version 23.
+        let id = std::fs::read_to_string(self.path.join("engine-id"));
+        if id.is_ok_and(|id| id.trim() != self.engine_id) {
+            return Err(io::Error::other("it belongs to another engine"));
+        }
+
+        let stats = rustix::fs::statvfs(&self.path)?;
+        Ok(DiskSpace {
+            available_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+            total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
         })
     }
 }
@@ -80,11 +81,7 @@ fn is_recent(image: &DownloadedImage, started: WallTime) -> bool {
 impl DockerEngine {
     /// Returns the directory in which the engine stores its data.
     pub async fn root(&self) -> Result<EngineRoot, OpError> {
-        let info = self
-            .client(CALL_TIMEOUT)?
-            .info()
-            .await
-            .map_err(|error| to_op_error(&error))?;
+        let info = self.system_info().await?;
         Ok(EngineRoot {
             path: info.docker_root_dir.unwrap_or_default().into(),
             engine_id: info.id.unwrap_or_default(),
@@ -109,15 +106,10 @@ impl DockerEngine {
         kept: &BTreeSet<String>,
     ) -> Result<(), OpError> {
         let started = wall();
-        let mut candidates: Vec<(String, DownloadedImage)> = self
-            .inner
-            .ledger
-            .lock()
-            .await
-            .images
-            .clone()
-            .into_iter()
-            .collect();
+        let downloaded = self.inner.ledger.lock().await.images.clone();
+        let mut candidates = Vec::from_iter(downloaded);
+
+        // Only the engine can resolve a tag, because it may have moved to another image.
         // Only the engine can resolve a tag, because it may have moved to another image.
         let (pinned, tags): (Vec<&String>, Vec<&String>) =
             kept.iter().partition(|reference| reference.contains('@'));
@@ -127,10 +119,14 @@ impl DockerEngine {
         if candidates.is_empty() {
             return Ok(());
         }
+
         let mut in_use = self.images_of_containers().await?;
         for reference in tags {
-            in_use.extend(self.image_names(reference).await?.map(|(id, _)| id));
+            if let Some((id, _)) = self.image_names(reference).await? {
+                in_use.insert(id);
+            }
         }
+
         candidates.sort_by_key(|(_, image)| image.last_used);
         for (id, _) in candidates.iter().filter(|(id, _)| !in_use.contains(id)) {
             if !root.measure().await.is_ok_and(DiskSpace::needs_cleanup) {
@@ -144,63 +140,77 @@ impl DockerEngine {
     /// Returns the image ids of all containers, including stopped ones and those of users.
     async fn images_of_containers(&self) -> Result<BTreeSet<String>, OpError> {
         let options = ListContainersOptionsBuilder::default().all(true).build();
-        let containers = self
-            .client(CALL_TIMEOUT)?
+        let client = self.client(CALL_TIMEOUT)?;
+        let containers = client
             .list_containers(Some(options))
-            .await;
+            .await
+            .map_err(|error| to_op_error(&error))?;
+
         Ok(containers
-            .map_err(|e| to_op_error(&e))?
             .into_iter()
             .filter_map(|container| container.image_id)
             .collect())
     }
 
-    /// Removes an image, unless a task has needed it since the cleanup `started` or a user has named it.
+    /// Removes an image, unless a task has needed it since the cleanup `started` or a user has
+    /// named it.
     async fn remove_if_unclaimed(&self, id: &str, started: WallTime) -> Result<(), OpError> {
         // Pulls wait for this lock, so none of them finds an image that is about to be removed.
         let mut ledger = self.inner.ledger.lock().await;
-        let Some(image) = ledger
-            .images
-            .get(id)
-            .filter(|image| !is_recent(image, started))
-        else {
+        let Some(image) = ledger.images.get(id) else {
             return Ok(());
         };
+        if is_recent(image, started) {
+            return Ok(());
+        }
+
         if let Some((_, names)) = self.image_names(id).await? {
-            if !names.is_subset(&image.names) {
+            let has_name_from_user = !names.is_subset(&image.names);
+            if has_name_from_user {
                 return Ok(());
             }
-            let targets: Vec<&str> = if names.is_empty() {
-                vec![id]
-            } else {
-                names.iter().map(String::as_str).collect()
-            };
-            for target in &targets {
-                // Without `noprune`, the engine would also delete untagged parents.
-                let options = RemoveImageOptionsBuilder::default()
-                    .force(false)
-                    .noprune(true)
-                    .build();
-                match self
-                    .client(CALL_TIMEOUT)?
-                    .remove_image(target, Some(options), None)
-                    .await
-                {
-                    // A new container or another image uses it.
-                    Err(error) if status(&error) == Some(409) => return Ok(()),
-                    // The engine removes a repository's digest references together with its last tag.
-                    Err(error) if status(&error) != Some(404) => return Err(to_op_error(&error)),
-                    _ => {}
-                }
+
+            let was_removed = self.remove_by_names(id, &names).await?;
+            if !was_removed {
+                return Ok(());
             }
-            tracing::info!(
-                image = targets.first(),
-                "removed an unused image to free disk space"
-            );
         }
+
         ledger.images.remove(id);
         ledger.is_dirty = true;
         Ok(())
+    }
+
+    /// Removes each name of an image, or its id if it has none. Returns false if it is in use.
+    async fn remove_by_names(&self, id: &str, names: &BTreeSet<String>) -> Result<bool, OpError> {
+        let targets: Vec<&str> = if names.is_empty() {
+            vec![id]
+        } else {
+            names.iter().map(String::as_str).collect()
+        };
+
+        for target in &targets {
+            // Without `noprune`, the engine would also delete untagged parents.
+            let options = RemoveImageOptionsBuilder::default()
+                .force(false)
+                .noprune(true)
+                .build();
+            let client = self.client(CALL_TIMEOUT)?;
+            match client.remove_image(target, Some(options), None).await {
+                Ok(_) => {}
+                // The engine removes a repository's digest references together with its last tag.
+                Err(error) if status(&error) == Some(404) => {}
+                // A new container or another image uses it.
+                Err(error) if status(&error) == Some(409) => return Ok(false),
+                Err(error) => return Err(to_op_error(&error)),
+            }
+        }
+
+        tracing::info!(
+            image = targets.first(),
+            "removed an unused image to free disk space"
+        );
+        Ok(true)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The ledger of the images that this agent has downloaded. Only those may be removed by a cleanup.
 //!
-//! Invariant: an image is listed only if the engine did not have it before the agent's download, and
-//! a name is listed only if that download created it.
+//! Invariant: an image is listed only if the engine did not have it before the agent's download,
+//! and a name is listed only if that download created it.
 //!
 //! An entry is written after the download. An agent that is killed in between therefore keeps one
 //! image too many. An entry written in advance could claim an image that a user pulls later.
@@ -54,44 +54,47 @@ pub(super) struct Download {
 impl DownloadedImage {
     /// Returns whether `reference` has one of the image's digests, or else one of its tags.
     pub fn matches(&self, reference: &str) -> bool {
-        match ImageRef::parse(reference).digest {
-            Some(digest) => {
-                self.digests.contains(digest)
-                    || self
-                        .names
-                        .iter()
-                        .any(|n| ImageRef::parse(n).digest == Some(digest))
-            }
-            None => self
+        let Some(digest) = ImageRef::parse(reference).digest else {
+            return self
                 .names
                 .iter()
-                .any(|name| !name.contains('@') && is_created_by(name, reference)),
-        }
+                .any(|name| is_tag_created_by(name, reference));
+        };
+
+        let has_digest_name = self
+            .names
+            .iter()
+            .any(|name| ImageRef::parse(name).digest == Some(digest));
+        has_digest_name || self.digests.contains(digest)
     }
 }
 
 /// Returns whether a download of `reference` creates `name`. A pull by tag also creates a digest
 /// reference, but a pull by digest creates no tag.
 fn is_created_by(name: &str, reference: &str) -> bool {
-    let (name, reference) = (
-        ImageRef::parse(name).familiar(),
-        ImageRef::parse(reference).familiar(),
-    );
+    let name = ImageRef::parse(name).familiar();
+    let reference = ImageRef::parse(reference).familiar();
     name.name == reference.name && (name.digest.is_some() || name.version() == reference.version())
+}
+
+/// Returns whether `name` is a tag, and a download of `reference` creates it.
+fn is_tag_created_by(name: &str, reference: &str) -> bool {
+    !name.contains('@') && is_created_by(name, reference)
 }
 
 impl ImageLedger {
     /// Returns whether `name` is a tag of an image that this agent did not download under that tag.
     fn is_foreign_tag(&self, name: &str, present: &ImageNames) -> bool {
-        let is_own = |id: &String, tag: &String| {
-            self.images
-                .get(id)
-                .is_some_and(|image| image.names.contains(tag))
-        };
-        let is_same = |tag: &String| !tag.contains('@') && is_created_by(tag, name);
-        present
-            .iter()
-            .any(|(id, names)| names.iter().any(|tag| is_same(tag) && !is_own(id, tag)))
+        present.iter().any(|(id, tags)| {
+            tags.iter()
+                .any(|tag| is_tag_created_by(tag, name) && !self.has_name(id, tag))
+        })
+    }
+
+    fn has_name(&self, id: &str, name: &str) -> bool {
+        self.images
+            .get(id)
+            .is_some_and(|image| image.names.contains(name))
     }
 
     /// Records that a download of `local_name` has left the image `id` with `names`.
@@ -106,36 +109,43 @@ impl ImageLedger {
         let Some(before) = &download.before else {
             return;
         };
+
         // A user has removed these images, and may download them again.
         self.images
             .retain(|id, image| before.contains_key(id) || image.last_used >= download.started);
         self.is_dirty = true;
+
         // A user's tag stays the user's when a pull moves it to a newer image.
-        if self.is_foreign_tag(local_name, before)
-            || before.contains_key(id) && !self.images.contains_key(id)
-        {
+        if self.is_foreign_tag(local_name, before) {
             return;
         }
-        let is_new = |name: &&String| before.get(id).is_none_or(|old| !old.contains(*name));
+        let is_users_image = before.contains_key(id) && !self.images.contains_key(id);
+        if is_users_image {
+            return;
+        }
+
         let entry = self.images.entry(id.to_owned()).or_default();
-        entry.names.extend(
-            names
-                .iter()
-                .filter(is_new)
-                .filter(|name| is_created_by(name, local_name))
-                .cloned(),
-        );
-        entry
-            .digests
-            .extend(ImageRef::parse(image).digest.map(str::to_owned));
+        for name in names {
+            let existed = before.get(id).is_some_and(|old| old.contains(name));
+            if !existed && is_created_by(name, local_name) {
+                entry.names.insert(name.clone());
+            }
+        }
+        if let Some(digest) = ImageRef::parse(image).digest {
+            entry.digests.insert(digest.to_owned());
+        }
         entry.last_used = wall();
     }
 
     /// Writes the entries durably if they have changed. After a failure, the next call tries again.
     pub async fn save(&mut self) -> io::Result<()> {
-        let Some(path) = self.path.clone().filter(|_| self.is_dirty) else {
+        if !self.is_dirty {
+            return Ok(());
+        }
+        let Some(path) = self.path.clone() else {
             return Ok(());
         };
+
         let bytes = serde_json::to_vec(&self.images)?;
         tokio::task::spawn_blocking(move || replace_file(&path, &bytes)).await??;
         self.is_dirty = false;
@@ -143,6 +153,7 @@ impl ImageLedger {
     }
 }
 
+/// Replaces the file at `path` atomically and durably.
 fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("json.new");
     let mut file = File::options()
@@ -151,11 +162,15 @@ fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
         .truncate(true)
         .mode(0o600)
         .open(&temporary)?;
+
     file.write_all(bytes)?;
     file.sync_all()?;
+
     fs::rename(&temporary, path)?;
-    path.parent()
-        .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    if let Some(dir) = path.parent() {
+        File::open(dir)?.sync_all()?;
+    }
+    Ok(())
 }
 
 /// Returns an image's tags and digest references, without the placeholders of older engines.
@@ -174,11 +189,15 @@ impl DockerEngine {
             Ok(images) => images,
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
             Err(error) => {
-                let path = path.display();
-                tracing::warn!(%path, %error, "cannot read the list of downloaded images; they will not be removed");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "cannot read the list of downloaded images; they will not be removed"
+                );
                 BTreeMap::new()
             }
         };
+
         *self.inner.ledger.lock().await = ImageLedger {
             path: Some(path),
             images,
@@ -188,27 +207,34 @@ impl DockerEngine {
 
     /// Records that a task needs `image`. If a cleanup is removing an image, this waits for it.
     pub(super) async fn mark_image_used(&self, image: &str) {
-        let ImageLedger {
-            images, is_dirty, ..
-        } = &mut *self.inner.ledger.lock().await;
-        for entry in images.values_mut().filter(|entry| entry.matches(image)) {
-            (entry.last_used, *is_dirty) = (wall(), true);
+        let ledger = &mut *self.inner.ledger.lock().await;
+        for entry in ledger.images.values_mut() {
+            if entry.matches(image) {
+                entry.last_used = wall();
+                ledger.is_dirty = true;
+            }
         }
     }
 
     /// Notes which images the engine has. Call this before a pull or a load.
     pub(super) async fn begin_download(&self) -> Download {
-        let (started, is_recording) = (wall(), self.inner.ledger.lock().await.path.is_some());
-        let before = if is_recording {
-            self.list_image_names().await.map(Some)
-        } else {
-            Ok(None)
-        };
-        let warn = |error: &OpError| tracing::warn!(%error, "cannot list the images; a cleanup will keep the next one");
-        Download {
-            started,
-            before: before.inspect_err(warn).ok().flatten(),
+        let started = wall();
+        let is_recording = self.inner.ledger.lock().await.path.is_some();
+        if !is_recording {
+            return Download {
+                started,
+                before: None,
+            };
         }
+
+        let before = match self.list_image_names().await {
+            Ok(names) => Some(names),
+            Err(error) => {
+                tracing::warn!(%error, "cannot list the images; a cleanup will keep the next one");
+                None
+            }
+        };
+        Download { started, before }
     }
 
     /// Records a successful download. The engine now has the spec's `image` under `local_name`.
@@ -219,10 +245,15 @@ impl DockerEngine {
         let Ok(Some((id, names))) = self.image_names(local_name).await else {
             return;
         };
+
         let mut ledger = self.inner.ledger.lock().await;
         ledger.record(&download, &id, &names, local_name, image);
         if let Err(error) = ledger.save().await {
-            tracing::warn!(image, %error, "cannot save the list of downloaded images; retrying later");
+            tracing::warn!(
+                image,
+                %error,
+                "cannot save the list of downloaded images; retrying later"
+            );
         }
     }
 
@@ -236,6 +267,7 @@ impl DockerEngine {
             .list_images(Some(options))
             .await
             .map_err(|e| to_op_error(&e))?;
+
         Ok(images
             .into_iter()
             .map(|image| (image.id, real_names(image.repo_tags, image.repo_digests)))

@@ -1,7 +1,7 @@
 //! Saves and loads images, and fetches them from other nodes. See [`crate::images`].
 
 use super::pull::local_name;
-use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
+use super::{CALL_TIMEOUT, DockerEngine, lock, status, to_op_error};
 use crate::images::archive::ArchiveFilter;
 use crate::images::{ImageArchive, ImageDetails, ImageError, PeerImages};
 use crate::refused;
@@ -13,7 +13,7 @@ use peer_model::image::ImageRef;
 use peer_model::limits::PULL_TIMEOUT;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -33,24 +33,23 @@ pub(super) struct PeerFetches {
 
 impl PeerFetches {
     fn peers(&self) -> Option<Arc<dyn PeerImages>> {
-        self.peers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .as_ref()?
-            .upgrade()
+        lock(&self.peers).as_ref()?.upgrade()
     }
 
     pub fn progress(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.progress)
     }
 }
 
 /// Removes the progress of a fetch when it ends or is cancelled.
-struct ProgressGuard<'a>(&'a PeerFetches, &'a str);
+struct ProgressGuard<'a> {
+    fetches: &'a PeerFetches,
+    image: &'a str,
+}
 
 impl Drop for ProgressGuard<'_> {
     fn drop(&mut self) {
-        self.0.progress().remove(self.1);
+        self.fetches.progress().remove(self.image);
     }
 }
 
@@ -63,12 +62,7 @@ fn local_tag(pinned: &str) -> Result<String, OpError> {
 impl DockerEngine {
     /// Lets pulls use the images of other nodes for as long as `peers` exists.
     pub fn use_peer_images(&self, peers: Weak<dyn PeerImages>) {
-        *self
-            .inner
-            .fetches
-            .peers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(peers);
+        *lock(&self.inner.fetches.peers) = Some(peers);
     }
 
     /// Returns the engine's operating system and architecture, in the spelling of images.
@@ -92,17 +86,15 @@ impl DockerEngine {
         let Some(image) = self.inspect_pinned(pinned).await? else {
             return Ok(None);
         };
-        let info = self
-            .client(CALL_TIMEOUT)?
-            .info()
-            .await
-            .map_err(|error| to_op_error(&error))?;
+
+        let info = self.system_info().await?;
         let uses_containerd = info
             .driver_status
             .iter()
             .flatten()
             .flatten()
             .any(|text| text.contains("snapshotter"));
+
         let details = ImageDetails {
             id: image.id.clone().filter(|_| !uses_containerd),
             size: u64::try_from(image.size.unwrap_or(0)).unwrap_or(0),
@@ -115,11 +107,13 @@ impl DockerEngine {
     /// Looks for an image that was pulled, copied or built, in this order.
     async fn inspect_pinned(&self, pinned: &str) -> Result<Option<ImageInspect>, OpError> {
         let image = ImageRef::parse(pinned);
-        for name in [
+        let names = [
             local_name(image),
             local_tag(pinned)?,
             image.version().to_owned(),
-        ] {
+        ];
+
+        for name in names {
             match self.client(CALL_TIMEOUT)?.inspect_image(&name).await {
                 Ok(image) => return Ok(Some(image)),
                 Err(error) if matches!(status(&error), Some(400 | 404)) => {}
@@ -139,20 +133,25 @@ impl DockerEngine {
         else {
             return Ok(false);
         };
+
         let tag = local_tag(pinned)?;
         self.mark_image_used(pinned).await;
-        if !repo_tags.is_some_and(|tags| tags.contains(&tag)) {
-            let (download, parts) = (self.begin_download().await, ImageRef::parse(&tag));
-            let options = TagImageOptionsBuilder::default()
-                .repo(parts.name)
-                .tag(parts.version())
-                .build();
-            self.client(CALL_TIMEOUT)?
-                .tag_image(&id, Some(options))
-                .await
-                .map_err(|error| to_op_error(&error))?;
-            self.finish_download(download, &tag, pinned).await;
+        if repo_tags.is_some_and(|tags| tags.contains(&tag)) {
+            return Ok(true);
         }
+
+        // The ledger records the new tag like a download.
+        let download = self.begin_download().await;
+        let parts = ImageRef::parse(&tag);
+        let options = TagImageOptionsBuilder::default()
+            .repo(parts.name)
+            .tag(parts.version())
+            .build();
+        self.client(CALL_TIMEOUT)?
+            .tag_image(&id, Some(options))
+            .await
+            .map_err(|error| to_op_error(&error))?;
+        self.finish_download(download, &tag, pinned).await;
         Ok(true)
     }
 
@@ -167,8 +166,8 @@ impl DockerEngine {
         }
     }
 
-    /// Returns the archive of an image. `engine_id` is from [`Self::find_image`]. The engine may copy
-    /// the whole image to its disk before it sends the first part.
+    /// Returns the archive of an image. `engine_id` is from [`Self::find_image`]. The engine may
+    /// copy the whole image to its disk before it sends the first part.
     pub fn save_image(&self, engine_id: &str) -> Result<ImageArchive<'static>, OpError> {
         let parts = self.client(PULL_TIMEOUT)?.export_image(engine_id);
         Ok(parts.map_err(|error| to_op_error(&error).into()).boxed())
@@ -176,8 +175,8 @@ impl DockerEngine {
 
     /// Loads one image from an untrusted archive of at most `max_bytes`, and returns its id.
     ///
-    /// The image gets only the local tag of `image`. If `image` has no digest, the id is its digest.
-    /// Nothing is loaded if `expected_id` is set and differs. Cancel-safe.
+    /// The image gets only the local tag of `image`. If `image` has no digest, the id is its
+    /// digest. Nothing is loaded if `expected_id` is set and differs. Cancel-safe.
     pub async fn load_image(
         &self,
         image: &str,
@@ -189,35 +188,39 @@ impl DockerEngine {
         let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
         let mut filter = ArchiveFilter::new(archive, max_bytes, sender);
         let mut loading = std::pin::pin!(self.load_archive(parts));
+
+        // The engine receives the files while they are checked, but loads nothing without the
+        // manifest.
         let copied = tokio::select! {
             files = filter.copy_files(expected_id) => files,
-            result = &mut loading => return Err(result.map_or_else(Into::into, |()| ImageError::LoadEnded)),
+            result = &mut loading => return Err(early_end_error(result)),
         };
         let files = match copied {
             // The engine's response has the reason.
-            Err(ImageError::LoadEnded) => {
-                return Err(loading
-                    .await
-                    .map_or_else(Into::into, |()| ImageError::LoadEnded));
-            }
+            Err(ImageError::LoadEnded) => return Err(early_end_error(loading.await)),
             copied => copied?,
         };
-        let (id, reference) = (files.id.clone(), ImageRef::parse(image));
+
+        let id = files.id.clone();
+        let reference = ImageRef::parse(image);
         let pinned = ImageRef {
             digest: reference.digest.or(Some(&id)),
             ..reference
         }
         .to_string();
         let tag = local_tag(&pinned)?;
+
         let was_present = self.has_image(&tag).await?;
         let (finished, loaded) = tokio::join!(filter.finish(files, tag.clone()), loading);
         if loaded.is_err() && !was_present {
-            // The containerd store keeps an image whose layers it has rejected. Others have no such tag.
+            // The containerd store keeps an image whose layers it has rejected. With other stores,
+            // there is no such tag to remove.
             let _ = self
                 .client(CALL_TIMEOUT)?
                 .remove_image(&tag, None::<RemoveImageOptions>, None)
                 .await;
         }
+
         loaded?;
         finished?;
         self.finish_download(download, &tag, &pinned).await;
@@ -230,19 +233,20 @@ impl DockerEngine {
     ) -> Result<(), OpError> {
         let body =
             stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok::<_, Infallible>);
+
         let mut lines = self
             .client(PULL_TIMEOUT)?
             .import_image_stream(ImportImageOptions::default(), body, None)
             .boxed();
+
         while let Some(line) = lines
             .try_next()
             .await
             .map_err(|error| to_op_error(&error))?
         {
             // The containerd store reports a corrupt layer as ordinary output.
-            if let Some(text) = line
-                .stream
-                .filter(|text| text.starts_with("Error unpacking"))
+            if let Some(text) = line.stream
+                && text.starts_with("Error unpacking")
             {
                 return Err(refused(text));
             }
@@ -257,11 +261,11 @@ impl DockerEngine {
 
     /// Returns the reference to use for a spec's image. A pushed name means its latest push.
     pub(super) async fn resolve_image(&self, image: &str) -> String {
-        let pinned = if ImageRef::parse(image).digest.is_none() {
-            self.pin_pushed(image).await
-        } else {
-            None
-        };
+        if ImageRef::parse(image).digest.is_some() {
+            return image.to_owned();
+        }
+
+        let pinned = self.pin_pushed(image).await;
         pinned.unwrap_or_else(|| image.to_owned())
     }
 
@@ -273,11 +277,19 @@ impl DockerEngine {
     ) -> Result<(), ImageError> {
         let fetches = &self.inner.fetches;
         let peers = fetches.peers().ok_or(ImageError::NoSource)?;
-        let _guard = ProgressGuard(fetches, image);
-        peers
-            .fetch(pinned, &|text| {
-                drop(fetches.progress().insert(image.to_owned(), text))
-            })
-            .await
+
+        let _guard = ProgressGuard { fetches, image };
+        let report = |text| {
+            fetches.progress().insert(image.to_owned(), text);
+        };
+        peers.fetch(pinned, &report).await
+    }
+}
+
+/// Returns the error for a load that the engine ended before it had the whole archive.
+fn early_end_error(load_result: Result<(), OpError>) -> ImageError {
+    match load_result {
+        Ok(()) => ImageError::LoadEnded,
+        Err(error) => error.into(),
     }
 }

@@ -7,7 +7,7 @@
 //! An image that was pushed to the cluster comes from another node. So does an image with a digest
 //! that its registry fails to deliver.
 
-use super::{DockerEngine, status, to_op_error};
+use super::{DockerEngine, lock, status, to_op_error};
 use crate::images::ImageError;
 use crate::refused;
 use bollard::query_parameters::{CreateImageOptions, CreateImageOptionsBuilder};
@@ -16,7 +16,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use peer_model::engine::OpError;
 use peer_model::image::ImageRef;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex as StdMutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout};
@@ -36,6 +36,7 @@ const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 
 /// The time at which each image was last resolved. A pull holds the image's lock while it runs.
 pub(super) struct PullCache {
+    /// The key is the image and the credentials.
     images: StdMutex<BTreeMap<(String, Option<String>), ResolvedAt>>,
     fetches: Semaphore,
     /// The time of the last progress message of any pull. The engine limits concurrent layer
@@ -55,22 +56,35 @@ impl Default for PullCache {
 
 type ResolvedAt = Arc<Mutex<Option<Instant>>>;
 
+/// The time limits of a pull from a registry.
+#[derive(Clone, Copy)]
+struct PullTimeouts {
+    first_response: Duration,
+    /// The limit for the wait between later messages.
+    progress: Duration,
+}
+
+impl PullTimeouts {
+    const WITH_LOCAL_IMAGE: Self = Self {
+        first_response: FIRST_RESPONSE_TIMEOUT,
+        progress: PROGRESS_TIMEOUT,
+    };
+    const WITHOUT_LOCAL_IMAGE: Self = Self {
+        first_response: STALL_TIMEOUT,
+        progress: STALL_TIMEOUT,
+    };
+}
+
 impl PullCache {
     fn last_progress(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.last_progress
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.last_progress)
     }
 
+    /// Returns the entry of an image, and drops the entries that are no longer needed.
     fn entry(&self, image: &str, auth: Option<&str>) -> ResolvedAt {
-        let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
-        // Drop entries that are unused and expired.
-        images.retain(|_, resolved_at| {
-            Arc::strong_count(resolved_at) > 1
-                || resolved_at
-                    .try_lock()
-                    .is_ok_and(|at| at.is_some_and(is_fresh))
-        });
+        let mut images = lock(&self.images);
+        images.retain(|_, resolved_at| is_needed(resolved_at));
+
         images
             .entry((image.to_owned(), auth.map(str::to_owned)))
             .or_default()
@@ -79,9 +93,17 @@ impl PullCache {
 
     /// Discards the cached result, so that the next pull checks again whether the image is present.
     pub(super) fn invalidate(&self, image: &str) {
-        let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
-        images.retain(|(name, _), _| name != image);
+        lock(&self.images).retain(|(name, _), _| name != image);
     }
+}
+
+/// Returns true if a pull is using the entry, or if its result has not expired.
+fn is_needed(resolved_at: &ResolvedAt) -> bool {
+    let is_in_use = Arc::strong_count(resolved_at) > 1;
+    is_in_use
+        || resolved_at
+            .try_lock()
+            .is_ok_and(|at| at.is_some_and(is_fresh))
 }
 
 fn is_fresh(at: Instant) -> bool {
@@ -94,12 +116,15 @@ impl DockerEngine {
         let image = &*self.resolve_image(spec_image).await;
         self.mark_image_used(image).await;
         let reference = ImageRef::parse(image);
+
         let resolved_at = self.inner.pulls.entry(image, auth.as_deref());
         let mut resolved_at = resolved_at.lock().await;
+
         // If the image was deleted since, creating the container fails and calls `invalidate`.
         if reference.digest.is_some() && resolved_at.is_some_and(is_fresh) {
             return Ok(());
         }
+
         let present = self.has_image(&local_name(reference)).await?;
         if present && reference.digest.is_some() {
             *resolved_at = Some(Instant::now());
@@ -108,41 +133,35 @@ impl DockerEngine {
         if present && resolved_at.is_some_and(is_fresh) {
             return Ok(());
         }
+
         // Copies are not cached, so that a task is not rejected if a user has just deleted one.
         let can_copy = reference.local_tag().is_some();
         if can_copy && self.tag_if_present(image).await? {
             return Ok(());
         }
+
         // Cannot fail, because the semaphore is never closed.
         let _permit = self.inner.pulls.fetches.acquire().await;
         if can_copy && self.pin_pushed(image).await.is_some() {
             return self
                 .fetch_from_peers(spec_image, image)
                 .await
-                .map_err(|error| match error {
-                    ImageError::Engine(error @ OpError::Unreachable(_)) => error,
-                    ImageError::NoSource => {
-                        refused(format!("{error}; push it again with: peer image push"))
-                    }
-                    error => refused(format!("cannot fetch the pushed image: {error}")),
-                });
+                .map_err(pushed_image_error);
         }
-        let (first_response_timeout, progress_timeout) = if present {
-            (FIRST_RESPONSE_TIMEOUT, PROGRESS_TIMEOUT)
+
+        let timeouts = if present {
+            PullTimeouts::WITH_LOCAL_IMAGE
         } else {
-            (STALL_TIMEOUT, STALL_TIMEOUT)
+            PullTimeouts::WITHOUT_LOCAL_IMAGE
         };
         let download = self.begin_download().await;
-        match self
-            .fetch(reference, auth, first_response_timeout, progress_timeout)
-            .await
-        {
+        match self.fetch(reference, auth, timeouts).await {
             Ok(()) => {
                 self.finish_download(download, &local_name(reference), image)
-                    .await
+                    .await;
             }
             Err(error) if present => {
-                tracing::warn!(image, %error, "pull failed; using the local image")
+                tracing::warn!(image, %error, "pull failed; using the local image");
             }
             Err(error) if can_copy => {
                 tracing::warn!(image, %error, "pull failed; looking for the image on other nodes");
@@ -154,6 +173,7 @@ impl DockerEngine {
             }
             Err(error) => return Err(error),
         }
+
         *resolved_at = Some(Instant::now());
         Ok(())
     }
@@ -167,14 +187,12 @@ impl DockerEngine {
         }
     }
 
-    /// Pulls from the registry. `first_response_timeout` limits the initial wait, and
-    /// `progress_timeout` the wait between later messages.
+    /// Pulls from the registry.
     async fn fetch(
         &self,
         reference: ImageRef<'_>,
         auth: Option<String>,
-        first_response_timeout: Duration,
-        progress_timeout: Duration,
+        timeouts: PullTimeouts,
     ) -> Result<(), OpError> {
         let mut client = self.client(peer_model::limits::PULL_TIMEOUT)?;
         if let Some(auth) = auth.and_then(|auth| HeaderValue::try_from(auth).ok()) {
@@ -185,35 +203,47 @@ impl DockerEngine {
                 request
             });
         }
+
         let mut progress = client
             .create_image(Some(pull_options(reference)), None, None)
             .boxed();
-        let mut current_timeout = first_response_timeout;
+        let mut current_timeout = timeouts.first_response;
+
         loop {
             let Ok(line) = timeout(current_timeout, progress.next()).await else {
-                let all_pulls_stalled = self
-                    .inner
-                    .pulls
-                    .last_progress()
-                    .is_none_or(|at| at.elapsed() >= current_timeout);
-                if all_pulls_stalled || current_timeout < progress_timeout {
-                    let error = format!(
-                        "no response from the registry within {} s",
-                        current_timeout.as_secs()
-                    );
-                    return Err(OpError::TimedOut(error));
+                // The engine may have queued this pull behind others that are making progress. The
+                // short wait for a first response is not extended.
+                let last_progress = *self.inner.pulls.last_progress();
+                let has_any_progress =
+                    last_progress.is_some_and(|at| at.elapsed() < current_timeout);
+                if has_any_progress && current_timeout >= timeouts.progress {
+                    continue;
                 }
-                continue;
+
+                return Err(OpError::TimedOut(format!(
+                    "no response from the registry within {} s",
+                    current_timeout.as_secs()
+                )));
             };
+
             match line {
                 Some(Ok(_)) => {
-                    current_timeout = progress_timeout;
+                    current_timeout = timeouts.progress;
                     *self.inner.pulls.last_progress() = Some(Instant::now());
                 }
                 Some(Err(error)) => return Err(to_op_error(&error)),
                 None => return Ok(()),
             }
         }
+    }
+}
+
+/// Converts the failure to fetch an image that was pushed to the cluster.
+fn pushed_image_error(error: ImageError) -> OpError {
+    match error {
+        ImageError::Engine(error @ OpError::Unreachable(_)) => error,
+        ImageError::NoSource => refused(format!("{error}; push it again with: peer image push")),
+        error => refused(format!("cannot fetch the pushed image: {error}")),
     }
 }
 
