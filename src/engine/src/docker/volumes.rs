@@ -62,6 +62,7 @@ impl DockerEngine {
             if !self.containers(Some(&marker_name(name))).await?.is_empty() {
                 return Err(marked_error(name, &plan.context.node_hostname));
             }
+
             let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
                 Ok(volume) => describe(owner, volume, &self.containers(Some(name)).await?),
                 // The client cannot parse the status that some plugins add. If the volume is
@@ -71,6 +72,7 @@ impl DockerEngine {
                 }
                 Err(error) => return Err(to_op_error(&error)),
             };
+
             volume.check_mount(mount, &plan.context.node_hostname)?;
             if volume.copy.is_some() {
                 self.commit_copy(name).await?;
@@ -83,21 +85,17 @@ impl DockerEngine {
         &self,
         owner: ContainerOwner,
     ) -> Result<Vec<LocalVolume>, OpError> {
-        let listed = self
-            .client(CALL_TIMEOUT)?
+        let client = self.client(CALL_TIMEOUT)?;
+        let listed = client
             .list_volumes(None::<ListVolumesOptions>)
-            .await;
-        let volumes = listed
-            .map_err(|error| to_op_error(&error))?
-            .volumes
-            .unwrap_or_default();
+            .await
+            .map_err(|error| to_op_error(&error))?;
         let containers = self.containers(None).await?;
-        let is_anonymous =
-            |name: &str| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let named = volumes
+
+        let volumes = listed.volumes.unwrap_or_default();
+        Ok(volumes
             .into_iter()
-            .filter(|volume| !is_anonymous(&volume.name));
-        Ok(named
+            .filter(|volume| !is_anonymous(&volume.name))
             .map(|volume| describe(owner, volume, &containers))
             .collect())
     }
@@ -107,23 +105,23 @@ impl DockerEngine {
         owner: ContainerOwner,
         name: &str,
     ) -> Result<Option<LocalVolume>, OpError> {
-        match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
-            Ok(volume) => Ok(Some(describe(
-                owner,
-                volume,
-                &self.containers(Some(name)).await?,
-            ))),
-            Err(error) if status(&error) == Some(404) => Ok(None),
-            Err(error) => Err(to_op_error(&error)),
-        }
+        let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
+            Ok(volume) => volume,
+            Err(error) if status(&error) == Some(404) => return Ok(None),
+            Err(error) => return Err(to_op_error(&error)),
+        };
+
+        let containers = self.containers(Some(name)).await?;
+        Ok(Some(describe(owner, volume, &containers)))
     }
 
     /// Lists the containers that mount `volume`, or all containers.
     async fn containers(&self, volume: Option<&str>) -> Result<Vec<ContainerSummary>, OpError> {
-        let filters: HashMap<_, _> = volume
-            .map(|name| ("volume", vec![name]))
-            .into_iter()
-            .collect();
+        let mut filters = HashMap::new();
+        if let Some(name) = volume {
+            filters.insert("volume", vec![name]);
+        }
+
         let options = ListContainersOptionsBuilder::default()
             .all(true)
             .filters(&filters)
@@ -139,6 +137,7 @@ impl DockerEngine {
         // A crash may have left the container behind.
         self.close_volume(name).await?;
         self.create_helper(name, None, None).await?;
+
         let options = DownloadFromContainerOptionsBuilder::default()
             .path(&format!("/{MOUNT_DIR}/."))
             .build();
@@ -173,6 +172,7 @@ impl DockerEngine {
             .build();
         let body = bollard::body_stream(stream::poll_fn(move |context| parts.poll_recv(context)));
         let helper = helper_name(name, Some(CopyState::Incomplete));
+
         let uploaded = self
             .client(UPLOAD_TIMEOUT)?
             .upload_to_container(&helper, Some(options), body)
@@ -194,11 +194,13 @@ impl DockerEngine {
         header.set_gid(root.gid);
         header.set_mode(root.mode);
         header.set_mtime(root.mtime);
+
         let mut builder = tar::Builder::new(Vec::new());
         builder
             .append_data(&mut header, MOUNT_DIR, std::io::empty())
             .map_err(refused)?;
         let body = bollard::body_full(builder.into_inner().map_err(refused)?.into());
+
         let options = UploadToContainerOptionsBuilder::default().path("/").build();
         let helper = helper_name(name, Some(CopyState::Incomplete));
         let uploaded = self
@@ -208,23 +210,21 @@ impl DockerEngine {
         uploaded.map_err(|error| to_op_error(&error))
     }
 
+    /// Flushes an incomplete copy to disk, and then changes its state to [`CopyState::Unused`].
     pub(crate) async fn complete_copy(&self, name: &str) -> Result<(), OpError> {
         let client = self.client(CALL_TIMEOUT)?;
-        let directory = client
+        let volume = client
             .inspect_volume(name)
             .await
-            .map_err(|error| to_op_error(&error))?
-            .mountpoint;
-        let flushed = timeout(
-            DISK_TIMEOUT,
-            tokio::task::spawn_blocking(move || flush(&directory)),
-        )
-        .await;
-        let flushed =
-            flushed.map_err(|_| OpError::TimedOut("flushing the volume to disk".to_owned()))?;
-        flushed
+            .map_err(|error| to_op_error(&error))?;
+
+        let flushing = tokio::task::spawn_blocking(move || flush(&volume.mountpoint));
+        timeout(DISK_TIMEOUT, flushing)
+            .await
+            .map_err(|_| OpError::TimedOut("flushing the volume to disk".to_owned()))?
             .map_err(refused)?
             .map_err(|error| refused(format!("cannot flush the volume to disk: {error}")))?;
+
         let options = RenameContainerOptionsBuilder::default()
             .name(&helper_name(name, Some(CopyState::Unused)))
             .build();
@@ -246,14 +246,16 @@ impl DockerEngine {
         for user in &volume.users {
             self.remove(owner, &user.container).await?;
         }
+
         for state in HELPER_STATES {
             self.remove_helper(&volume.name, state).await?;
         }
-        ignore_already_done(
-            self.client(DISK_TIMEOUT)?
-                .remove_volume(&volume.name, None::<RemoveVolumeOptions>)
-                .await,
-        )
+
+        let client = self.client(DISK_TIMEOUT)?;
+        let removed = client
+            .remove_volume(&volume.name, None::<RemoveVolumeOptions>)
+            .await;
+        ignore_already_done(removed)
     }
 
     /// Creates a helper container. The engine creates a missing volume in the same call.
@@ -263,47 +265,22 @@ impl DockerEngine {
         state: Option<CopyState>,
         settings: Option<&VolumeSettings>,
     ) -> Result<(), OpError> {
-        let volume_options = MountVolumeOptions {
-            no_copy: Some(true),
-            labels: settings.map(|settings| settings.labels.clone().into_iter().collect()),
-            driver_config: settings.map(|settings| MountVolumeOptionsDriverConfig {
-                name: Some(settings.driver.clone()),
-                options: Some(settings.options.clone().into_iter().collect()),
-            }),
-            subpath: None,
-        };
-        let mount = Mount {
-            typ: Some(MountType::VOLUME),
-            source: Some(volume.to_owned()),
-            target: Some(format!("/{MOUNT_DIR}")),
-            volume_options: Some(volume_options),
-            ..Default::default()
-        };
-        let host_config = HostConfig {
-            mounts: Some(vec![mount]),
-            network_mode: Some("none".to_owned()),
-            ..Default::default()
-        };
-        let body = ContainerCreateBody {
-            image: Some(HELPER_IMAGE.to_owned()),
-            cmd: Some(vec!["/never-started".to_owned()]),
-            host_config: Some(host_config),
-            ..Default::default()
-        };
+        let body = helper_body(volume, settings);
+
         let options = CreateContainerOptionsBuilder::default()
             .name(&helper_name(volume, state))
             .build();
+
         let client = self.client(CALL_TIMEOUT)?;
         let mut created = client
             .create_container(Some(options.clone()), body.clone())
             .await;
-        if created
-            .as_ref()
-            .is_err_and(|error| status(error) == Some(404))
-        {
+        let lacks_image = matches!(&created, Err(error) if status(error) == Some(404));
+        if lacks_image {
             self.import_helper_image().await?;
             created = client.create_container(Some(options), body).await;
         }
+
         created.map(drop).map_err(|error| to_op_error(&error))
     }
 
@@ -316,20 +293,18 @@ impl DockerEngine {
         let progress =
             self.client(CALL_TIMEOUT)?
                 .create_image(Some(options), Some(empty_archive), None);
-        let imported = timeout(
-            CALL_TIMEOUT,
-            progress.try_for_each(|_| std::future::ready(Ok(()))),
-        )
-        .await;
-        let imported = imported
-            .map_err(|_| OpError::TimedOut(format!("importing the image {HELPER_IMAGE}")))?;
-        imported.map_err(|error| to_op_error(&error))
+
+        let importing = progress.try_for_each(|_| std::future::ready(Ok(())));
+        timeout(CALL_TIMEOUT, importing)
+            .await
+            .map_err(|_| OpError::TimedOut(format!("importing the image {HELPER_IMAGE}")))?
+            .map_err(|error| to_op_error(&error))
     }
 
     async fn remove_helper(&self, volume: &str, state: Option<CopyState>) -> Result<(), OpError> {
         let helper = helper_name(volume, state);
-        match self
-            .client(CALL_TIMEOUT)?
+        let client = self.client(CALL_TIMEOUT)?;
+        match client
             .remove_container(&helper, None::<RemoveContainerOptions>)
             .await
         {
@@ -338,6 +313,42 @@ impl DockerEngine {
             other => ignore_already_done(other),
         }
     }
+}
+
+/// Describes a helper container for `volume`. `settings` apply if the engine creates the volume.
+fn helper_body(volume: &str, settings: Option<&VolumeSettings>) -> ContainerCreateBody {
+    let volume_options = MountVolumeOptions {
+        no_copy: Some(true),
+        labels: settings.map(|settings| settings.labels.clone().into_iter().collect()),
+        driver_config: settings.map(|settings| MountVolumeOptionsDriverConfig {
+            name: Some(settings.driver.clone()),
+            options: Some(settings.options.clone().into_iter().collect()),
+        }),
+        subpath: None,
+    };
+    let mount = Mount {
+        typ: Some(MountType::VOLUME),
+        source: Some(volume.to_owned()),
+        target: Some(format!("/{MOUNT_DIR}")),
+        volume_options: Some(volume_options),
+        ..Default::default()
+    };
+
+    ContainerCreateBody {
+        image: Some(HELPER_IMAGE.to_owned()),
+        cmd: Some(vec!["/never-started".to_owned()]),
+        host_config: Some(HostConfig {
+            mounts: Some(vec![mount]),
+            network_mode: Some("none".to_owned()),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+/// Returns true for the random names that the engine gives to anonymous volumes.
+fn is_anonymous(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Flushes the file system of `directory`, because the engine does not. Flushes all file systems if
@@ -353,39 +364,27 @@ fn flush(directory: &str) -> std::io::Result<()> {
 
 /// Combines a volume with those of `containers` that mount it.
 fn describe(owner: ContainerOwner, volume: Volume, containers: &[ContainerSummary]) -> LocalVolume {
-    use ContainerSummaryStateEnum::{PAUSED, RESTARTING, RUNNING};
-    let (mut copy, mut users) = (None, Vec::new());
+    let mut copy = None;
+    let mut users = Vec::new();
     for container in containers {
-        if !container
-            .mounts
-            .iter()
-            .flatten()
-            .any(|mount| mount.name.as_ref() == Some(&volume.name))
-        {
+        let mut mounts = container.mounts.iter().flatten();
+        if !mounts.any(|mount| mount.name.as_ref() == Some(&volume.name)) {
             continue;
         }
-        let name = container
-            .names
-            .iter()
-            .flatten()
-            .next()
-            .map_or("", |name| name.trim_start_matches('/'));
-        if let Some(state) = HELPER_STATES
+
+        let first_name = container.names.iter().flatten().next();
+        let name = first_name.map_or("", |name| name.trim_start_matches('/'));
+
+        // A helper container is not a user. Its name records the state of the copy.
+        let helper_state = HELPER_STATES
             .into_iter()
-            .find(|state| helper_name(&volume.name, *state) == name)
-        {
-            copy = copy.or(state);
-            continue;
+            .find(|state| helper_name(&volume.name, *state) == name);
+        match helper_state {
+            Some(state) => copy = copy.or(state),
+            None => users.push(describe_user(owner, name, container)),
         }
-        let label = |key: &str| container.labels.as_ref()?.get(key).map(String::as_str);
-        users.push(VolumeUser {
-            container: name.to_owned(),
-            is_running: matches!(container.state, Some(RUNNING | PAUSED | RESTARTING)),
-            service: owned_task(owner, label)
-                .and(label(SERVICE_NAME_LABEL))
-                .map(str::to_owned),
-        });
     }
+
     let settings = VolumeSettings {
         driver: volume.driver,
         options: volume.options.into_iter().collect(),
@@ -396,5 +395,23 @@ fn describe(owner: ContainerOwner, volume: Volume, containers: &[ContainerSummar
         settings,
         copy,
         users,
+    }
+}
+
+fn describe_user(owner: ContainerOwner, name: &str, container: &ContainerSummary) -> VolumeUser {
+    use ContainerSummaryStateEnum::{PAUSED, RESTARTING, RUNNING};
+
+    let label = |key: &str| container.labels.as_ref()?.get(key).map(String::as_str);
+    let is_own_task = owned_task(owner, label).is_some();
+    let service = if is_own_task {
+        label(SERVICE_NAME_LABEL)
+    } else {
+        None
+    };
+
+    VolumeUser {
+        container: name.to_owned(),
+        is_running: matches!(container.state, Some(RUNNING | PAUSED | RESTARTING)),
+        service: service.map(str::to_owned),
     }
 }
