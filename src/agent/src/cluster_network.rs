@@ -5,7 +5,7 @@ use super::options::{AgentConfig, EngineChoice};
 use peer_core::io::NetworkEvent;
 use peer_engine::Bridges;
 use peer_engine::docker::networks::Router;
-use peer_model::ids::NodeId;
+use peer_identity::Identity;
 use peer_model::network::{Attachments, NetworkSupport, NodeNetwork};
 use peer_netd::{RouterConfig, RouterHandle, Unavailable};
 use std::net::SocketAddr;
@@ -36,8 +36,8 @@ enum UnavailableReason {
 /// Fails if the node had a router and cannot start it now.
 pub async fn start(
     config: &AgentConfig,
-    (node, advertise): (NodeId, SocketAddr),
-    wireguard_key: [u8; 32],
+    identity: &Identity,
+    advertise: SocketAddr,
     accepts_ingress: bool,
     events: mpsc::Sender<NetworkEvent>,
     stop: CancellationToken,
@@ -54,13 +54,14 @@ pub async fn start(
             data_dir: config.data_dir.clone(),
             listen: config.listen,
             advertise,
-            node,
+            node: identity.node(),
             accepts_ingress,
         };
-        RouterHandle::start(config, wireguard_key, events, stop)
+        RouterHandle::start(config, identity.derive("WireGuard key"), events, stop)
             .await
             .map_err(UnavailableReason::from)
     };
+
     match started {
         Ok(router) => {
             let network = NodeNetwork {
@@ -72,14 +73,18 @@ pub async fn start(
         }
         Err(UnavailableReason::Router(reason @ Unavailable::RestartFailed(_))) => Err(StartError {
             reason: reason.to_string(),
-            hint: "start the agent again; to run it without the cluster network, delete network.sock in its data directory",
+            hint: "start the agent again; to run it without the cluster network, delete \
+                   network.sock in its data directory",
         }),
         Err(reason) => {
             // An earlier agent with other options may have started a daemon.
             peer_netd::uninstall(&config.data_dir).await;
-            let effect =
-                "containers reach only containers on this node, and services have no virtual IPs";
-            tracing::info!(%reason, "the cluster network is unavailable: {effect}; published ports work");
+
+            tracing::info!(
+                %reason,
+                "the cluster network is unavailable: containers reach only containers on this \
+                 node, and services have no virtual IPs; published ports work"
+            );
             Ok((None, NetworkSupport::Unavailable(reason.to_string())))
         }
     }
@@ -99,6 +104,7 @@ pub fn start_bridges(
         }),
         resolv_conf_dir: config.data_dir.join(RESOLV_CONF_DIR),
     });
+
     let (sink, reports) = mpsc::channel(1);
     if let Some(bridges) = bridges {
         bridges.start(router, sink, stop);
@@ -113,6 +119,7 @@ pub async fn remove_bridges(bridges: &Bridges) {
         Ok(Err(error)) => error.to_string(),
         Err(elapsed) => elapsed.to_string(),
     };
+
     tracing::warn!(
         reason,
         "cannot remove the cluster's networks: run docker network prune --filter label=peer.network"
@@ -125,14 +132,17 @@ async fn is_in_another_namespace(engine: &EngineChoice) -> Option<bool> {
     let EngineChoice::Docker(socket) = engine else {
         return None;
     };
-    let pid = tokio::net::UnixStream::connect(socket)
-        .await
-        .ok()?
-        .peer_cred()
-        .ok()?
-        .pid()?;
+
+    let connection = tokio::net::UnixStream::connect(socket).await.ok()?;
+    let pid = connection.peer_cred().ok()?.pid()?;
+
     // Only the engine's own process counts. The socket may belong to a proxy or to systemd.
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
-    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
-    Some(name.trim() == "dockerd" && namespace(&pid.to_string())? != namespace("thread-self")?)
+    if name.trim() != "dockerd" {
+        return Some(false);
+    }
+
+    let engine_namespace = std::fs::read_link(format!("/proc/{pid}/ns/net")).ok()?;
+    let own_namespace = std::fs::read_link("/proc/thread-self/ns/net").ok()?;
+    Some(engine_namespace != own_namespace)
 }

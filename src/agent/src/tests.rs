@@ -2,11 +2,14 @@
 //! and of the event loop under load.
 
 use super::*;
+use crate::startup::MAX_COMMANDS;
+use peer_core::Core;
 use peer_engine::DemoEngine;
 use peer_model::node::{Availability, NodeSpec};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::Path;
+use tokio::time::Instant;
 
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
