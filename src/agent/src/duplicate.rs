@@ -24,25 +24,38 @@ const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The id of a refused agent's engine operations. Their results are ignored.
 const UNTRACKED_OP: OpId = OpId(u64::MAX);
 
-/// Returns the other nodes' addresses, each with a flag that is true if the node was last seen
-/// down. The member table is saved only periodically, so the nodes' descriptions complete it.
-fn other_nodes(core: &Core, me: NodeId) -> BTreeMap<NodeId, (SocketAddr, bool)> {
-    let described = core
-        .query()
-        .nodes()
-        .into_iter()
-        .filter_map(|node| Some((node.id, (node.description?.addr, false))));
-    let members = core.query().member_table().into_iter();
-    let members = members.map(|member| {
-        (
-            member.node,
-            (member.addr, member.state == MemberState::Down),
-        )
-    });
-    described
-        .chain(members)
-        .filter(|(node, _)| *node != me)
-        .collect()
+struct OtherNode {
+    addr: SocketAddr,
+    /// Whether the node was last seen down.
+    is_down: bool,
+}
+
+/// Returns all known nodes except this one.
+fn other_nodes(core: &Core, me: NodeId) -> BTreeMap<NodeId, OtherNode> {
+    let mut nodes = BTreeMap::new();
+
+    // The member table is saved only periodically, so the nodes' descriptions complete it.
+    for node in core.query().nodes() {
+        if let Some(description) = node.description {
+            let addr = description.addr;
+            nodes.insert(
+                node.id,
+                OtherNode {
+                    addr,
+                    is_down: false,
+                },
+            );
+        }
+    }
+
+    for member in core.query().member_table() {
+        let addr = member.addr;
+        let is_down = member.state == MemberState::Down;
+        nodes.insert(member.node, OtherNode { addr, is_down });
+    }
+
+    nodes.remove(&me);
+    nodes
 }
 
 /// Waits until a member has accepted or refused this agent, or until no member has responded.
@@ -50,10 +63,14 @@ fn other_nodes(core: &Core, me: NodeId) -> BTreeMap<NodeId, (SocketAddr, bool)> 
 /// Dials this node's neighbors, because only they are certain to have a link to an older agent.
 pub(super) fn introduce(core: &Core, me: NodeId, net: Net) -> impl Future<Output = ()> + use<> {
     let mut members = other_nodes(core, me);
-    members.retain(|_, (_, is_down)| !*is_down);
+    members.retain(|_, member| !member.is_down);
+
     let neighbors = peer_core::select_neighbors(me, &Vec::from_iter(members.keys().copied()));
     members.retain(|node, _| neighbors.contains(node));
-    let members = members.into_iter().map(|(node, (addr, _))| (node, addr));
+    let members = members
+        .into_iter()
+        .map(|(node, member)| (node, member.addr));
+
     async move {
         // If this agent is a duplicate, a member refuses it later.
         let _ = tokio::time::timeout(INTRODUCTION_TIMEOUT, net.introduce(members)).await;
@@ -62,18 +79,21 @@ pub(super) fn introduce(core: &Core, me: NodeId, net: Net) -> impl Future<Output
 
 /// Returns a warning for each refused agent that is running.
 pub(super) fn warnings(core: &Core, net: &Net, me: NodeId) -> Vec<String> {
-    let describe = |(node, addr)| {
+    let mut warnings = Vec::new();
+    for (node, addr) in net.duplicates() {
         let hostname = core.query().hostname(node);
         let subject = if node == me {
             format!("this node ({hostname})")
         } else {
             format!("node {hostname}")
         };
-        format!(
-            "the agent at {addr} uses a copy of the data directory of {subject}, so it was refused and runs no tasks: run `peer status` on that machine for the next steps"
-        )
-    };
-    net.duplicates().into_iter().map(describe).collect()
+
+        warnings.push(format!(
+            "the agent at {addr} uses a copy of the data directory of {subject}, so it was refused \
+             and runs no tasks: run `peer status` on that machine for the next steps"
+        ));
+    }
+    warnings
 }
 
 /// An agent that the cluster has refused.
@@ -99,9 +119,10 @@ impl RefusedAgent {
         };
         tracing::error!(by = %refusal.by, "{error}");
         condition.fail(error);
+
         let others = other_nodes(core, me)
             .into_iter()
-            .map(|(node, (addr, _))| (node, addr));
+            .map(|(node, other)| (node, other.addr));
         let recipients = others.chain([(me, refusal.active)]).collect();
         Self {
             recipients,
@@ -113,29 +134,37 @@ impl RefusedAgent {
     pub async fn run(self, drivers: &mut Drivers, inputs: &mut Inputs, stop: &CancellationToken) {
         inputs.mesh.close();
         inputs.network.close();
+
         if self.has_run_tasks {
             drivers.engine.submit(UNTRACKED_OP, EngineOp::List);
         }
+
         if let Some(router) = drivers.router.take() {
             // The tunnel has the original's key, so it would attract the original's traffic.
             router.uninstall().await;
         }
+
+        // An empty route table, with a version above all earlier ones.
         drivers.mesh.apply(u64::MAX, std::sync::Arc::default());
+
         let mut report = tokio::time::interval(DUPLICATE_REPORT_INTERVAL);
         report.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = report.tick() => {
-                    self.recipients.iter().for_each(|(node, addr)| drivers.net.report_duplicate(*node, *addr));
+                    for (node, addr) in &self.recipients {
+                        drivers.net.report_duplicate(*node, *addr);
+                    }
                 }
                 Some(event) = inputs.engine.recv() => self.stop_containers(event, drivers),
                 Some(command) = inputs.commands.recv() => {
                     // The clients of all other commands receive the refusal.
-                    if let Command::Request(request, _, _, reply) = command && *request == Request::Stop {
-                        let receipt = WriteReceipt { id: String::new(), index: Default::default(), warnings: Vec::new() };
+                    if let Command::Request(request, _, _, reply) = command
+                        && *request == Request::Stop
+                    {
                         // The client may have disconnected.
-                        let _ = reply.send(Ok(receipt));
+                        let _ = reply.send(Ok(empty_receipt()));
                         return;
                     }
                 }
@@ -145,24 +174,38 @@ impl RefusedAgent {
 
     /// Stops the running containers in a listing. They are not removed, so their data is kept.
     fn stop_containers(&self, event: EngineEvent, drivers: &Drivers) {
+        if !self.has_run_tasks {
+            return;
+        }
+
         let containers = match event {
-            EngineEvent::Observed(containers) if self.has_run_tasks => containers,
-            // Request the full list, so that a stop that has failed is repeated.
-            EngineEvent::Changed(_) if self.has_run_tasks => {
-                return drivers.engine.submit(UNTRACKED_OP, EngineOp::List);
+            EngineEvent::Observed(containers) => containers,
+            EngineEvent::Changed(_) => {
+                // Request the full list, so that a stop that has failed is repeated.
+                drivers.engine.submit(UNTRACKED_OP, EngineOp::List);
+                return;
             }
             _ => return,
         };
-        for container in containers
-            .into_iter()
-            .filter(|c| matches!(c.state, ContainerState::Running { .. }))
-        {
-            let stop = EngineOp::Stop {
-                name: container.name,
-                signal: None,
-                grace: DEFAULT_STOP_GRACE,
-            };
-            drivers.engine.submit(UNTRACKED_OP, stop);
+
+        for container in containers {
+            if matches!(container.state, ContainerState::Running { .. }) {
+                let stop = EngineOp::Stop {
+                    name: container.name,
+                    signal: None,
+                    grace: DEFAULT_STOP_GRACE,
+                };
+                drivers.engine.submit(UNTRACKED_OP, stop);
+            }
         }
+    }
+}
+
+/// Returns the receipt of a request that wrote nothing.
+fn empty_receipt() -> WriteReceipt {
+    WriteReceipt {
+        id: String::new(),
+        index: Default::default(),
+        warnings: Vec::new(),
     }
 }

@@ -32,12 +32,14 @@ use peer_identity::{DataDir, Identity};
 use peer_io_util::clock::{Clock, aligned_interval};
 use peer_io_util::log_names;
 use peer_mesh::DataPlane;
+use peer_model::audit::Actor;
 use peer_model::engine::{EngineEvent, OpId};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::network::Attachments;
+use peer_model::time::Now;
 use peer_model::trust::Role;
 use peer_netd::RouterHandle;
-use peer_transport::{Net, NetEvent};
+use peer_transport::{Net, NetEvent, Refusal};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -108,6 +110,12 @@ pub struct Observers {
     pub condition: Arc<AgentCondition>,
 }
 
+/// A request for which the core has not replied yet.
+struct PendingRequest {
+    reply: oneshot::Sender<Reply>,
+    span: tracing::Span,
+}
+
 /// The event loop's state: the core and its I/O drivers.
 pub struct EventLoop {
     identity: Arc<Identity>,
@@ -115,11 +123,11 @@ pub struct EventLoop {
     clock: Clock,
     drivers: Drivers,
     observers: Observers,
-    /// The reply channel and tracing span of each request in progress.
-    replies: BTreeMap<RequestId, (oneshot::Sender<Reply>, tracing::Span)>,
+    pending_requests: BTreeMap<RequestId, PendingRequest>,
     key_file: KeyFileUpdater,
     next_request: u64,
     exit_reason: Option<ExitReason>,
+    /// Whether the core has reported that this node is no longer a member.
     removed: bool,
     /// Whether this agent accepted a request to remove its own node.
     leaving: bool,
@@ -147,7 +155,7 @@ impl EventLoop {
             clock,
             drivers,
             observers,
-            replies: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             key_file: KeyFileUpdater::default(),
             next_request: 0,
             exit_reason: None,
@@ -164,34 +172,58 @@ impl EventLoop {
         if !self.bootstrapping {
             duplicate::introduce(&self.core, self.identity.node(), self.drivers.net.clone()).await;
         }
+
+        // An agent that a member has refused as a duplicate must execute no effect.
         let is_admitted = self.drivers.net.refusal().is_none();
         if is_admitted {
             self.execute_effects();
             self.check_condition();
         }
+
+        if let Some(refusal) = self.handle_events(&mut inputs, &stop).await {
+            let me = self.identity.node();
+            let condition = &self.observers.condition;
+            let refused = RefusedAgent::new(&self.core, me, refusal, is_admitted, condition);
+            self.pending_requests.clear();
+            refused.run(&mut self.drivers, &mut inputs, &stop).await;
+        }
+
+        self.shut_down(inputs, &stop).await
+    }
+
+    /// Passes events to the core until it stops or `stop` is cancelled. Returns early, with the
+    /// refusal, if a member refuses this agent as a duplicate.
+    async fn handle_events(
+        &mut self,
+        inputs: &mut Inputs,
+        stop: &CancellationToken,
+    ) -> Option<Refusal> {
         let mut names_refresh = tokio::time::interval(LOG_NAMES_INTERVAL);
+        // Skip the immediate first tick: the startup has just set the names.
         names_refresh.reset();
         let mut condition_check = aligned_interval(CONDITION_CHECK_INTERVAL);
         let mut urgent_streak = 0;
+
         while self.exit_reason.is_none() {
             if self.busy_for >= TIME_SLICE {
                 self.busy_for = Duration::ZERO;
                 tokio::task::yield_now().await;
             }
+
             if let Some(refusal) = self.drivers.net.refusal() {
-                let (me, condition) = (self.identity.node(), &self.observers.condition);
-                let refused = RefusedAgent::new(&self.core, me, refusal, is_admitted, condition);
-                self.replies.clear();
-                refused.run(&mut self.drivers, &mut inputs, &stop).await;
-                break;
+                return Some(refusal);
             }
-            if urgent_streak < MAX_URGENT_STREAK
-                && self.handle_urgent(&mut inputs, urgent_streak == 0)
-            {
-                urgent_streak += 1;
-                continue;
+
+            if urgent_streak < MAX_URGENT_STREAK {
+                let check_timers = urgent_streak == 0;
+                let was_handled = self.handle_urgent(inputs, check_timers);
+                if was_handled {
+                    urgent_streak += 1;
+                    continue;
+                }
             }
             urgent_streak = 0;
+
             let has_backlog = inputs.net.has_backlog() || !inputs.engine.is_empty();
             let accepts_command = !has_backlog || Instant::now() >= self.commands_deferred_until;
             tokio::select! {
@@ -205,53 +237,76 @@ impl EventLoop {
                 }
                 Some(event) = inputs.mesh.recv() => self.handle_event(Event::Mesh(event)),
                 Some(event) = inputs.network.recv() => self.handle_event(Event::Network(event)),
-                Some(report) = inputs.attachments.recv() => self.handle_event(Event::Attachments(report)),
-                Some(space) = inputs.disk_space.recv() => self.handle_event(Event::DiskSpace(space)),
-                Some(command) = inputs.commands.recv(), if accepts_command => self.on_command(command),
+                Some(report) = inputs.attachments.recv() => {
+                    self.handle_event(Event::Attachments(report));
+                }
+                Some(space) = inputs.disk_space.recv() => {
+                    self.handle_event(Event::DiskSpace(space));
+                }
+                Some(command) = inputs.commands.recv(), if accepts_command => {
+                    self.on_command(command);
+                }
                 _ = condition_check.tick() => self.check_condition(),
                 _ = names_refresh.tick() => log_names::refresh(self.core.query().names()),
             }
         }
+
+        None
+    }
+
+    /// Closes the drivers. A removed node also uninstalls them and erases its data directory.
+    async fn shut_down(mut self, mut inputs: Inputs, stop: &CancellationToken) -> ExitReason {
         inputs.commands.close();
         if self.exit_reason == Some(ExitReason::Stopped) {
-            let mut closed = self.drivers.mesh.close();
-            loop {
-                tokio::select! {
-                    () = &mut closed => break,
-                    // Drop new tunnels. The peer then tries another replica, or retries after this
-                    // agent restarts.
-                    Some(event) = inputs.net.recv() => drop(event),
-                }
-            }
+            self.close_mesh(&mut inputs.net).await;
         }
         self.drivers.net.close().await;
-        if let Some(bridges) = self.drivers.bridges.as_ref().filter(|_| self.removed) {
-            cluster_network::remove_bridges(bridges).await;
-        }
-        if let Some(router) = self.drivers.router.as_ref().filter(|_| self.removed) {
-            router.uninstall().await;
-        }
+
         if self.removed {
+            if let Some(bridges) = &self.drivers.bridges {
+                cluster_network::remove_bridges(bridges).await;
+            }
+            if let Some(router) = &self.drivers.router {
+                router.uninstall().await;
+            }
             self.drivers.mesh.uninstall().await;
+
             // The data directory is erased last. After a crash before this point, the next start
             // finds the removal in the state and repeats the cleanup. The API closes afterwards,
             // which signals to `peer leave` that the cleanup is complete.
             drop(self.drivers.disk);
             if let Err(error) = self.drivers.dir.leave_cluster() {
-                tracing::error!(%error, "cannot erase this node's keys and state: delete the data directory");
+                tracing::error!(
+                    %error,
+                    "cannot erase this node's keys and state: delete the data directory"
+                );
             }
         }
+
         stop.cancel();
         tracing::debug!(dir = %self.drivers.dir.path().display(), "stopped");
         self.exit_reason.unwrap_or(ExitReason::Stopped)
     }
 
+    /// Waits until the data plane has closed, and discards the transport's events meanwhile.
+    async fn close_mesh(&mut self, net_events: &mut Inbox) {
+        let mut closed = self.drivers.mesh.close();
+        loop {
+            tokio::select! {
+                () = &mut closed => return,
+                // Drop new tunnels. The peer then tries another replica, or retries after this
+                // agent restarts.
+                Some(event) = net_events.recv() => drop(event),
+            }
+        }
+    }
+
+    /// Returns the time until the core's next timer is due, or an hour if it has none.
     fn time_to_deadline(&self) -> Duration {
-        self.core
-            .deadline()
-            .map_or(Duration::from_secs(3600), |at| {
-                at.since(self.clock.now().mono)
-            })
+        match self.core.deadline() {
+            Some(deadline) => deadline.since(self.clock.now().mono),
+            None => Duration::from_secs(3600),
+        }
     }
 
     /// Handles one urgent event. Returns false if there is none.
@@ -271,60 +326,73 @@ impl EventLoop {
         true
     }
 
+    /// Passes one event to the core, and executes the resulting effects.
     fn handle_event(&mut self, event: Event) {
-        let (started_at, now) = (Instant::now(), self.clock.now());
+        let started_at = Instant::now();
+        let now = self.clock.now();
+
         self.core.handle(event, now);
+        self.update_observers(now);
+        self.key_file.follow(&self.core, &self.drivers.dir);
+        self.execute_effects();
+
+        self.busy_for += started_at.elapsed();
+    }
+
+    /// Copies the changes of the core's state to the trace, the API, the log and the metrics.
+    fn update_observers(&mut self, now: Now) {
         if let Some(trace) = &mut self.observers.trace {
             trace.record_state(&self.core, now);
         }
-        self.observers
-            .condition
-            .set_worker(self.core.query().role(self.identity.node()) == Role::Worker);
+
+        let is_worker = self.core.query().role(self.identity.node()) == Role::Worker;
+        self.observers.condition.set_worker(is_worker);
+
         let cluster_events = self.core.take_events(now);
-        // Only this node's tasks appear in its log. `name_task` adds them.
-        for event in cluster_events
-            .iter()
-            .filter(|event| event.kind != ClusterEventKind::Task)
-        {
-            if let Some(name) = event.attributes.get("name") {
+        for event in &cluster_events {
+            // Only this node's tasks appear in its log. `name_task` adds them.
+            if event.kind != ClusterEventKind::Task
+                && let Some(name) = event.attributes.get("name")
+            {
                 log_names::insert(&event.id, name);
             }
         }
         self.observers.metrics.record_events(&cluster_events);
         self.observers.events.add(cluster_events);
-        self.key_file.follow(&self.core, &self.drivers.dir);
-        self.execute_effects();
-        self.busy_for += started_at.elapsed();
     }
 
     /// Follows a change of the machine's address, updates the agent's warnings and logs new ones.
     /// Also updates the set of links that stay open.
     fn check_condition(&mut self) {
-        self.drivers
-            .net
-            .keep_links(self.core.query().regular_peers());
+        let regular_peers = self.core.query().regular_peers();
+        self.drivers.net.keep_links(regular_peers);
+
         if let Some(addr) = self.drivers.address.check(&self.drivers.dir, &Host) {
             self.drivers.net.reconnect();
-            self.drivers
-                .router
-                .iter()
-                .for_each(|router| router.set_address(addr));
+            if let Some(router) = &self.drivers.router {
+                router.set_address(addr);
+            }
             self.handle_event(Event::AddressChanged(addr));
         }
+
         let mut warnings = duplicate::warnings(&self.core, &self.drivers.net, self.identity.node());
-        warnings.extend(self.drivers.address.warning());
+        if let Some(warning) = self.drivers.address.warning() {
+            warnings.push(warning);
+        }
         if let Err(error) = self.rotate_key_if_due() {
             warnings.push(format!(
                 "cannot replace this node's signing key, so the old key stays valid: {error:#}"
             ));
         }
-        warnings.extend(self.key_file.retry(&self.drivers.dir));
+        if let Some(warning) = self.key_file.retry(&self.drivers.dir) {
+            warnings.push(warning);
+        }
+
         let previous = self.observers.condition.replace_warnings(warnings.clone());
-        for warning in warnings
-            .into_iter()
-            .filter(|warning| !previous.contains(warning))
-        {
-            self.log_notice(Notice::Warning(warning));
+        for warning in warnings {
+            if !previous.contains(&warning) {
+                self.log_notice(Notice::Warning(warning));
+            }
         }
     }
 
@@ -332,14 +400,17 @@ impl EventLoop {
     /// sees it, because other nodes then refuse the old one.
     fn rotate_key_if_due(&mut self) -> anyhow::Result<()> {
         let generation = self.core.query().node_key_generation();
-        if generation > self.identity.key_generation() && !self.removed {
-            let rotated = Arc::new(self.identity.rotated(generation)?);
-            self.drivers.dir.save(&rotated)?;
-            self.drivers.net.replace_identity(rotated.clone())?;
-            self.identity = rotated;
-            self.handle_event(Event::SigningKeyChanged(self.identity.roster_entry().key));
-            tracing::info!("replaced this node's signing key");
+        if generation <= self.identity.key_generation() || self.removed {
+            return Ok(());
         }
+
+        let rotated = Arc::new(self.identity.rotated(generation)?);
+        self.drivers.dir.save(&rotated)?;
+        self.drivers.net.replace_identity(rotated.clone())?;
+        self.identity = rotated;
+
+        self.handle_event(Event::SigningKeyChanged(self.identity.roster_entry().key));
+        tracing::info!("replaced this node's signing key");
         Ok(())
     }
 
@@ -350,6 +421,7 @@ impl EventLoop {
                 tracing::warn!(%error, "cannot remove the bootstrap file after the first start");
             }
         }
+
         self.handle_event(match event {
             DiskEvent::Done(id) => Event::Persisted(id),
             DiskEvent::Failed { id, reason } => Event::PersistFailed { id, reason },
@@ -385,24 +457,21 @@ impl EventLoop {
         send: peer_transport::SendStream,
         mut recv: peer_transport::RecvStream,
     ) {
-        let (
-            mesh,
-            StreamHandlers {
-                runtime,
-                containers,
-                logs,
-                node_stats,
-                probes,
-                doctor,
-                volumes,
-                images,
-                api,
-            },
-        ) = (self.drivers.mesh.clone(), self.drivers.streams.clone());
-        let (is_full, net) = (
-            self.core.query().role(from) == Role::Full,
-            self.drivers.net.clone(),
-        );
+        let StreamHandlers {
+            runtime,
+            containers,
+            logs,
+            node_stats,
+            probes,
+            doctor,
+            volumes,
+            images,
+            api,
+        } = self.drivers.streams.clone();
+        let mesh = self.drivers.mesh.clone();
+        let net = self.drivers.net.clone();
+        let is_full = self.core.query().role(from) == Role::Full;
+
         runtime.spawn(async move {
             match tokio::time::timeout(peer_mesh::TUNNEL_TIMEOUT, recv.read_u8()).await {
                 Ok(Ok(logs::STREAM_KIND)) if is_full => logs.serve(send, recv).await,
@@ -433,30 +502,42 @@ impl EventLoop {
                 let started_at = Instant::now();
                 query(&self.core);
                 let duration = started_at.elapsed();
+
+                // Waiting records and engine events now get as much time as the query took.
                 self.busy_for += duration;
                 self.commands_deferred_until = Instant::now() + duration;
             }
             Command::Request(request, actor, span, reply) => {
-                let request = *request;
-                self.next_request += 1;
-                let id = RequestId(self.next_request);
-                self.replies.insert(id, (reply, span.clone()));
-                self.observers.metrics.start_request(id);
-                let removes_this_node = match request {
-                    Request::RemoveNode { id, .. } => id == self.identity.node(),
-                    _ => request == Request::Leave,
-                };
-                self.leaving |= removes_this_node && !self.removed;
-                span.in_scope(|| {
-                    self.handle_event(Event::Request {
-                        id,
-                        request,
-                        actor: Some(actor),
-                    })
-                });
-                // The core reports the removal at once, unless it rejects the request.
-                self.leaving &= self.removed;
+                self.on_request(*request, actor, PendingRequest { reply, span });
             }
+        }
+    }
+
+    fn on_request(&mut self, request: Request, actor: Actor, pending: PendingRequest) {
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        let span = pending.span.clone();
+        self.pending_requests.insert(id, pending);
+        self.observers.metrics.start_request(id);
+
+        let removes_this_node = match request {
+            Request::RemoveNode { id, .. } => id == self.identity.node(),
+            _ => request == Request::Leave,
+        };
+        if removes_this_node && !self.removed {
+            self.leaving = true;
+        }
+
+        let event = Event::Request {
+            id,
+            request,
+            actor: Some(actor),
+        };
+        span.in_scope(|| self.handle_event(event));
+
+        // The core reports the removal at once, unless it rejects the request.
+        if !self.removed {
+            self.leaving = false;
         }
     }
 
@@ -466,65 +547,80 @@ impl EventLoop {
             if let Some(trace) = &mut self.observers.trace {
                 trace.record_effect(&effect, self.clock.now());
             }
-            match effect {
-                Effect::Send {
-                    to,
-                    addr,
-                    datagram,
-                    bytes,
-                } => {
-                    self.observers.metrics.record_sent(&bytes);
-                    self.drivers.net.send(to, addr, bytes, datagram);
-                }
-                Effect::Persist {
-                    id,
-                    writes,
-                    is_retry: false,
-                } => self.drivers.disk.persist(id, writes),
-                Effect::Persist {
-                    id,
-                    writes,
-                    is_retry: true,
-                } => self.drivers.disk.retry_persist(id, writes),
-                Effect::Engine { op, operation } => {
-                    self.observers.metrics.start_engine_call(op, &operation);
-                    self.span_for_op(op)
-                        .in_scope(|| self.drivers.engine.submit(op, operation));
-                }
-                Effect::Publish { version, table } => self.drivers.mesh.apply(version, table),
-                Effect::AwaitDrained {
-                    task,
-                    deregistered_everywhere: everywhere,
-                } => self.drivers.mesh.await_drained(task, everywhere),
-                Effect::UpdateNetwork { version, changes } => {
-                    if let Some(router) = &self.drivers.router {
-                        router.update(version, changes);
-                    }
-                }
-                Effect::AwaitNetworkDrained { task, addresses } => {
-                    if let Some(router) = &self.drivers.router {
-                        router.await_drained(task, addresses);
-                    }
-                }
-                Effect::Reply { id, reply } => {
-                    self.observers.metrics.finish_request(id, &reply);
-                    if let Some((reply_sender, span)) = self.replies.remove(&id) {
-                        self.log_accepted_change(&reply, &span);
-                        // The client may have disconnected.
-                        let _ = reply_sender.send(reply);
-                    }
-                }
-                Effect::Ban(nodes) => self.drivers.net.ban(nodes),
-                Effect::Roster(entries) => self.drivers.net.update_roster(entries),
-                Effect::Notice(notice) => self.log_notice(notice),
-                Effect::Stopped => {
-                    self.exit_reason = Some(match (self.removed, self.leaving) {
-                        (false, _) => ExitReason::Stopped,
-                        (true, false) => ExitReason::Removed,
-                        (true, true) => ExitReason::Left,
-                    });
+            self.execute(effect);
+        }
+    }
+
+    fn execute(&mut self, effect: Effect) {
+        match effect {
+            Effect::Send {
+                to,
+                addr,
+                datagram,
+                bytes,
+            } => {
+                self.observers.metrics.record_sent(&bytes);
+                self.drivers.net.send(to, addr, bytes, datagram);
+            }
+            Effect::Persist {
+                id,
+                writes,
+                is_retry,
+            } => {
+                if is_retry {
+                    self.drivers.disk.retry_persist(id, writes);
+                } else {
+                    self.drivers.disk.persist(id, writes);
                 }
             }
+            Effect::Engine { op, operation } => {
+                self.observers.metrics.start_engine_call(op, &operation);
+                self.span_for_op(op)
+                    .in_scope(|| self.drivers.engine.submit(op, operation));
+            }
+            Effect::Publish { version, table } => self.drivers.mesh.apply(version, table),
+            Effect::AwaitDrained {
+                task,
+                deregistered_everywhere,
+            } => self
+                .drivers
+                .mesh
+                .await_drained(task, deregistered_everywhere),
+            Effect::UpdateNetwork { version, changes } => {
+                if let Some(router) = &self.drivers.router {
+                    router.update(version, changes);
+                }
+            }
+            Effect::AwaitNetworkDrained { task, addresses } => {
+                if let Some(router) = &self.drivers.router {
+                    router.await_drained(task, addresses);
+                }
+            }
+            Effect::Reply { id, reply } => self.send_reply(id, reply),
+            Effect::Ban(nodes) => self.drivers.net.ban(nodes),
+            Effect::Roster(entries) => self.drivers.net.update_roster(entries),
+            Effect::Notice(notice) => self.log_notice(notice),
+            Effect::Stopped => self.exit_reason = Some(self.reason_for_stop()),
+        }
+    }
+
+    fn send_reply(&mut self, id: RequestId, reply: Reply) {
+        self.observers.metrics.finish_request(id, &reply);
+
+        if let Some(request) = self.pending_requests.remove(&id) {
+            self.log_accepted_change(&reply, &request.span);
+            // The client may have disconnected.
+            let _ = request.reply.send(reply);
+        }
+    }
+
+    fn reason_for_stop(&self) -> ExitReason {
+        if !self.removed {
+            ExitReason::Stopped
+        } else if self.leaving {
+            ExitReason::Left
+        } else {
+            ExitReason::Removed
         }
     }
 
@@ -559,24 +655,24 @@ impl EventLoop {
     /// later rollout and task lines.
     fn log_accepted_change(&self, reply: &Reply, request_span: &tracing::Span) {
         let Ok(receipt) = reply else { return };
-        let service = receipt
-            .id
-            .parse()
-            .ok()
-            .and_then(|id| self.core.query().change_of_service(id));
-        let write_status = receipt
+        let Ok(service_id) = receipt.id.parse() else {
+            return;
+        };
+        let Some((service, change)) = self.core.query().change_of_service(service_id) else {
+            return;
+        };
+
+        let status = receipt
             .pending()
             .map_or("acknowledged", |warning| warning.message.as_str());
-        if let Some((service, change)) = service {
-            request_span.record("change", &change);
-            request_span.in_scope(|| {
-                tracing::info!(service, change, status = write_status, "change accepted")
-            });
-        }
+        request_span.record("change", &change);
+        request_span.in_scope(|| tracing::info!(service, change, status, "change accepted"));
     }
 
+    /// Counts and logs a notice. Also records a removal of this node.
     fn log_notice(&mut self, notice: Notice) {
         self.observers.counters.count(&notice);
+
         match notice {
             Notice::NodeUp(node) => {
                 self.name_new_member(node);
@@ -598,9 +694,10 @@ impl EventLoop {
             Notice::TaskStatus { task, phase, error } => {
                 let change = self.name_task(task);
                 if error.is_empty() {
-                    return tracing::info!(%task, change, phase, "task");
+                    tracing::info!(%task, change, phase, "task");
+                } else {
+                    tracing::warn!(%task, change, phase, error, "task");
                 }
-                tracing::warn!(%task, change, phase, error, "task");
             }
             Notice::RolloutState {
                 service,
@@ -626,13 +723,16 @@ impl EventLoop {
             Notice::Removed => {
                 self.removed = true;
                 if self.leaving {
-                    return tracing::info!(
-                        "this node is leaving the cluster: stopping its containers and erasing its keys and state"
+                    tracing::info!(
+                        "this node is leaving the cluster: stopping its containers and erasing its \
+                         keys and state"
+                    );
+                } else {
+                    tracing::error!(
+                        "this node was removed from the cluster: stopping its containers and \
+                         erasing its keys and state"
                     );
                 }
-                tracing::error!(
-                    "this node was removed from the cluster: stopping its containers and erasing its keys and state"
-                );
             }
             Notice::Warning(text) => tracing::warn!("{text}"),
         }

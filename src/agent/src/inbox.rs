@@ -37,9 +37,11 @@ impl Inbox {
             let Some(size) = deferrable_size(&event) else {
                 return Some(event);
             };
+
             self.backlog_bytes += size;
             self.backlog.push_back(event);
         }
+
         None
     }
 
@@ -53,6 +55,7 @@ impl Inbox {
         let Some(event) = self.backlog.pop_front() else {
             return self.events.recv().await;
         };
+
         self.backlog_bytes -= deferrable_size(&event).unwrap_or_default();
         peer_model::limits::shrink_if_empty(&mut self.backlog);
         Some(event)
@@ -64,7 +67,11 @@ fn deferrable_size(event: &NetEvent) -> Option<usize> {
     let NetEvent::Message { bytes, .. } = event else {
         return None;
     };
-    (!matches!(traffic_category(bytes), "membership" | "lease")).then_some(bytes.len())
+
+    match traffic_category(bytes) {
+        "membership" | "lease" => None,
+        _ => Some(bytes.len()),
+    }
 }
 
 #[cfg(test)]

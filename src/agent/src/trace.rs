@@ -11,7 +11,7 @@ use peer_core::trace::{TraceEntry, TraceEvent, TraceRecorder};
 use peer_model::record::Term;
 use peer_model::time::Now;
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -29,17 +29,17 @@ pub struct TraceWriter {
 impl TraceWriter {
     /// Opens the file for appending, and creates it if needed.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
-        let open = || {
-            // The file is private because it contains service specs.
-            let file = File::options()
-                .create(true)
-                .append(true)
-                .mode(0o600)
-                .open(path)?;
-            let written = file.metadata()?.len();
-            Ok::<_, std::io::Error>((file, written))
-        };
-        let (file, written) = open().with_context(|| format!("--trace-file {}", path.display()))?;
+        let context = || format!("--trace-file {}", path.display());
+
+        // The file is private because it contains service specs.
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(path)
+            .with_context(context)?;
+        let written = file.metadata().with_context(context)?.len();
+
         Ok(Self {
             recorder: TraceRecorder::default(),
             file: Some(file),
@@ -68,36 +68,38 @@ impl TraceWriter {
     }
 
     fn write(&mut self, entry: TraceEntry) {
-        let Some(file) = self.file.as_mut() else {
-            return;
-        };
-        let line = |entry: &TraceEntry| {
-            serde_json::to_vec(entry).map(|bytes| [bytes.as_slice(), b"\n"].concat())
-        };
-        let written = line(&entry)
-            .map_err(std::io::Error::from)
-            .and_then(|bytes| {
-                let len = bytes.len() as u64;
-                let fits = self.remaining_bytes >= len;
-                self.remaining_bytes = self.remaining_bytes.saturating_sub(len);
-                if fits {
-                    return file.write_all(&bytes).map(|()| true);
-                }
-                file.write_all(&line(&TraceEntry {
-                    events: vec![TraceEvent::SizeLimitReached],
-                    ..entry
-                })?)
-                .map(|()| false)
-            });
-        match written {
-            Ok(true) => {}
-            Ok(false) => self.file = None,
-            Err(error) => {
-                tracing::warn!(%error, "cannot write the trace file; tracing is disabled");
-                self.file = None;
-            }
+        if let Err(error) = self.try_write(entry) {
+            tracing::warn!(%error, "cannot write the trace file; tracing is disabled");
+            self.file = None;
         }
     }
+
+    /// Appends `entry`. If it does not fit, appends a marker instead and closes the file.
+    fn try_write(&mut self, entry: TraceEntry) -> io::Result<()> {
+        let Some(file) = &mut self.file else {
+            return Ok(());
+        };
+
+        let line = to_line(&entry)?;
+        if let Some(remaining) = self.remaining_bytes.checked_sub(line.len() as u64) {
+            self.remaining_bytes = remaining;
+            return file.write_all(&line);
+        }
+
+        let marker = TraceEntry {
+            events: vec![TraceEvent::SizeLimitReached],
+            ..entry
+        };
+        file.write_all(&to_line(&marker)?)?;
+        self.file = None;
+        Ok(())
+    }
+}
+
+fn to_line(entry: &TraceEntry) -> io::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(entry)?;
+    line.push(b'\n');
+    Ok(line)
 }
 
 #[cfg(test)]
