@@ -42,6 +42,32 @@ impl Interfaces for Host {
     }
 }
 
+/// Contents of the address file.
+#[derive(Default)]
+struct SavedAddress {
+    ip: Option<IpAddr>,
+    /// Whether `ip` was assigned to a local interface.
+    was_local: bool,
+}
+
+impl SavedAddress {
+    fn read(dir: &DataDir) -> anyhow::Result<Self> {
+        let bytes = dir.read_private(ADDR_FILE)?;
+        let Some(text) = bytes.and_then(|bytes| String::from_utf8(bytes).ok()) else {
+            return Ok(Self::default());
+        };
+
+        let mut fields = text.split_whitespace();
+        let addr = fields
+            .next()
+            .and_then(|field| field.parse::<SocketAddr>().ok());
+        Ok(Self {
+            ip: addr.map(|addr| addr.ip()),
+            was_local: fields.next() == Some(LOCAL_MARKER),
+        })
+    }
+}
+
 /// The address at which other nodes reach this node.
 #[derive(Debug)]
 pub(super) struct AdvertisedAddress {
@@ -72,41 +98,37 @@ impl AdvertisedAddress {
         observed_ip: Option<IpAddr>,
         interfaces: &impl Interfaces,
     ) -> anyhow::Result<Self> {
-        let explicit = config
-            .advertise
-            .or(Some(config.listen).filter(|addr| !addr.ip().is_unspecified()));
-        if let Some(addr) = explicit.filter(|addr| addr.ip().is_unspecified()) {
+        let specific_listen = Some(config.listen).filter(|addr| !addr.ip().is_unspecified());
+        let explicit = config.advertise.or(specific_listen);
+        if let Some(addr) = explicit
+            && addr.ip().is_unspecified()
+        {
             bail!("--advertise-addr {addr}: other nodes cannot connect to a wildcard address");
         }
-        let text = dir
-            .read_private(ADDR_FILE)?
-            .and_then(|bytes| String::from_utf8(bytes).ok())
-            .unwrap_or_default();
-        let mut fields = text.split_whitespace();
-        let saved = fields
-            .next()
-            .and_then(|field| field.parse::<SocketAddr>().ok())
-            .map(|addr| addr.ip());
-        let detected = || {
-            saved
-                .or(observed_ip.filter(|ip| !ip.is_unspecified()))
-                .or_else(|| interfaces.best())
-        };
-        let chosen = explicit.map(|addr| addr.ip()).or_else(detected);
+
+        let saved = SavedAddress::read(dir)?;
+        let chosen = explicit
+            .map(|addr| addr.ip())
+            .or(saved.ip)
+            .or(observed_ip.filter(|ip| !ip.is_unspecified()))
+            .or_else(|| interfaces.best());
         let preferred = chosen.unwrap_or(Ipv4Addr::LOCALHOST.into());
+
         let mut address = Self {
             current: explicit.unwrap_or(SocketAddr::new(preferred, config.listen.port())),
             preferred,
-            was_local: interfaces.has(preferred)
-                || (chosen == saved && fields.next() == Some(LOCAL_MARKER)),
+            was_local: interfaces.has(preferred) || (chosen == saved.ip && saved.was_local),
             is_explicit: explicit.is_some(),
             listen: config.listen.ip(),
+            // The check below then replaces a lost address at once.
             missed_checks: CHECKS_UNTIL_LOST,
         };
+
         // Do not save the loopback address: the machine may have a network at the next start.
         if chosen.is_some() {
             address.save(dir);
         }
+
         address.check(dir, interfaces);
         Ok(address)
     }
@@ -119,53 +141,80 @@ impl AdvertisedAddress {
     /// Compares the address with those of the machine. Returns the new address if it has changed.
     pub fn check(&mut self, dir: &DataDir, interfaces: &impl Interfaces) -> Option<SocketAddr> {
         let old = self.current.ip();
+
         if interfaces.has(self.preferred) {
-            self.current.set_ip(self.preferred);
-            self.missed_checks = 0;
-            if !std::mem::replace(&mut self.was_local, true) {
-                self.save(dir);
-            }
-            if old != self.preferred {
-                tracing::info!(
-                    "this machine has the address {} again; advertising it instead of {old}",
-                    self.preferred
-                );
-            }
+            self.use_preferred(dir);
         } else if !self.was_local || interfaces.has(old) {
+            // The address belongs to a NAT, or it is a substitute that the machine still has.
             self.missed_checks = 0;
         } else {
             self.missed_checks = self.missed_checks.saturating_add(1);
-            if self.missed_checks >= CHECKS_UNTIL_LOST
-                && !self.is_explicit
-                && let Some(new) = interfaces
-                    .best()
-                    .filter(|ip| ip.is_ipv4() || self.listen.is_ipv6())
-            {
-                tracing::warn!(
-                    "this machine no longer has the address {old}; advertising {new} instead (to choose one: peer start --advertise-addr ADDR)"
-                );
-                self.current.set_ip(new);
-                self.missed_checks = 0;
+            if self.is_lost() && !self.is_explicit {
+                self.use_substitute(interfaces);
             }
         }
+
         (self.current.ip() != old).then_some(self.current)
+    }
+
+    /// Advertises the preferred address, which the machine has.
+    fn use_preferred(&mut self, dir: &DataDir) {
+        let old = self.current.ip();
+        self.current.set_ip(self.preferred);
+        self.missed_checks = 0;
+
+        if !self.was_local {
+            self.was_local = true;
+            self.save(dir);
+        }
+
+        if old != self.preferred {
+            tracing::info!(
+                "this machine has the address {} again; advertising it instead of {old}",
+                self.preferred
+            );
+        }
+    }
+
+    /// Advertises the machine's best address, if it has one on which the agent listens.
+    fn use_substitute(&mut self, interfaces: &impl Interfaces) {
+        let Some(new) = interfaces.best() else { return };
+        if new.is_ipv6() && self.listen.is_ipv4() {
+            return;
+        }
+
+        let old = self.current.ip();
+        tracing::warn!(
+            "this machine no longer has the address {old}; advertising {new} instead (to choose \
+             one: peer start --advertise-addr ADDR)"
+        );
+        self.current.set_ip(new);
+        self.missed_checks = 0;
+    }
+
+    fn is_lost(&self) -> bool {
+        self.missed_checks >= CHECKS_UNTIL_LOST
     }
 
     /// Returns a warning if the machine has lost the address that it advertises.
     pub fn warning(&self) -> Option<String> {
-        let remedy = match (self.is_explicit, self.listen.is_unspecified()) {
-            (false, _) => "give the machine an address",
-            (true, true) => "restore the address, or restart the agent with a new --advertise-addr",
-            (true, false) => {
-                "restore the address, or restart the agent with a new --listen-addr and --advertise-addr"
-            }
+        if !self.is_lost() {
+            return None;
+        }
+
+        let remedy = if !self.is_explicit {
+            "give the machine an address"
+        } else if self.listen.is_unspecified() {
+            "restore the address, or restart the agent with a new --advertise-addr"
+        } else {
+            "restore the address, or restart the agent with a new --listen-addr and \
+             --advertise-addr"
         };
         let ip = self.current.ip();
-        (self.missed_checks >= CHECKS_UNTIL_LOST).then(|| {
-            format!(
-                "this machine no longer has its advertised address {ip}, so other nodes cannot connect to it: {remedy}"
-            )
-        })
+        Some(format!(
+            "this machine no longer has its advertised address {ip}, so other nodes cannot connect \
+             to it: {remedy}"
+        ))
     }
 
     fn save(&self, dir: &DataDir) {
@@ -175,17 +224,28 @@ impl AdvertisedAddress {
         } else {
             addr.to_string()
         };
+
         if let Err(error) = dir.write_private(ADDR_FILE, text.as_bytes()) {
             tracing::warn!("cannot save this node's address: {error}");
         }
     }
 }
 
-/// Returns the address of an external interface, preferably IPv4. Skips loopback, link-local
-/// addresses and container bridges.
+/// Returns the address of an external interface, preferably IPv4.
 fn any_external_ip() -> Option<IpAddr> {
     let interfaces = if_addrs::get_if_addrs().ok()?;
-    let bridges = [
+    let ips: Vec<IpAddr> = interfaces
+        .iter()
+        .filter(|interface| is_external(interface))
+        .map(if_addrs::Interface::ip)
+        .collect();
+
+    ips.iter().find(|ip| ip.is_ipv4()).or(ips.first()).copied()
+}
+
+/// Returns false for loopback and link-local addresses, and for container bridges.
+fn is_external(interface: &if_addrs::Interface) -> bool {
+    const BRIDGE_PREFIXES: &[&str] = &[
         "docker",
         "br-",
         "veth",
@@ -194,22 +254,11 @@ fn any_external_ip() -> Option<IpAddr> {
         BRIDGE_PREFIX,
         INGRESS_INTERFACE,
     ];
-    let is_external = |i: &&if_addrs::Interface| {
-        !i.is_loopback()
-            && !i.is_link_local()
-            && !bridges.iter().any(|bridge| i.name.starts_with(bridge))
-    };
-    let mut ips = interfaces
+
+    let is_bridge = BRIDGE_PREFIXES
         .iter()
-        .filter(is_external)
-        .map(if_addrs::Interface::ip);
-    let first = ips.next()?;
-    Some(
-        std::iter::once(first)
-            .chain(ips)
-            .find(IpAddr::is_ipv4)
-            .unwrap_or(first),
-    )
+        .any(|prefix| interface.name.starts_with(prefix));
+    !interface.is_loopback() && !interface.is_link_local() && !is_bridge
 }
 
 /// Returns the source address of the default route. Connecting a UDP socket sends no packet.
@@ -217,11 +266,9 @@ fn default_route_ip() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     // An unused address that RFC 5737 reserves for documentation.
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
-    socket
-        .local_addr()
-        .ok()
-        .map(|a| a.ip())
-        .filter(|ip| !ip.is_unspecified())
+
+    let ip = socket.local_addr().ok()?.ip();
+    (!ip.is_unspecified()).then_some(ip)
 }
 
 #[cfg(test)]

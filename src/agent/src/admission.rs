@@ -1,7 +1,8 @@
-//! The agent's side of a join: admits a node if this node is the leader, and redirects it otherwise.
+//! The agent's side of a join: the leader admits the node, and any other member redirects it.
 
 use peer_api::agent_handle::{ACTOR, AgentHandle};
 use peer_core::io::{AdmissionError, Candidate, Request, RequestError};
+use peer_core::{Core, ValidToken};
 use peer_io_util::log_names;
 use peer_model::audit::Actor;
 use peer_model::ids::TokenId;
@@ -31,20 +32,27 @@ async fn admit(agent: AgentHandle, attempt: JoinAttempt) -> Result<JoinApproval,
         protocol,
         source,
     } = attempt;
-    let check = agent.query(move |core| {
-        (
-            core.query().other_leader_address(),
-            core.query().check_token(&token, node),
-        )
-    });
-    let valid = match check.await.map_err(to_rejection)? {
-        (Some(leader), _) => return Err(JoinRejection::Redirect(leader)),
-        (None, valid) => valid.map_err(to_rejection)?,
-    };
+
+    let (other_leader, token_check) = agent
+        .query(move |core| {
+            let query = core.query();
+            (
+                query.other_leader_address(),
+                query.check_token(&token, node),
+            )
+        })
+        .await
+        .map_err(to_rejection)?;
+    if let Some(leader) = other_leader {
+        return Err(JoinRejection::Redirect(leader));
+    }
+    let valid = token_check.map_err(to_rejection)?;
+
     log_names::insert(node, &hostname);
     if valid.is_limited {
         commit(&agent, Request::UseToken { token, node }).await?;
     }
+
     let candidate = Candidate {
         node,
         keys,
@@ -55,48 +63,56 @@ async fn admit(agent: AgentHandle, attempt: JoinAttempt) -> Result<JoinApproval,
         availability,
     };
     commit(&agent, Request::Admit(Box::new(candidate))).await?;
-    let approval = agent.query(move |core| {
-        let query = core.query();
-        let full_nodes = query
-            .roster()
-            .into_iter()
-            .filter(|(_, entry)| entry.role == Role::Full);
-        JoinApproval {
-            role: valid.role,
-            server_key: valid.server_key,
-            // The new node accepts no worker before it has received the records.
-            members: query
-                .member_table()
-                .into_iter()
-                .filter(|member| query.role(member.node) == Role::Full)
-                .collect(),
-            full_nodes: full_nodes.map(|(node, entry)| (node, entry.key)).collect(),
-            key_generation: query.node_key_generation(),
-            unlock_key: query
-                .autolock()
-                .key()
-                .filter(|_| valid.role == Role::Full)
-                .cloned(),
-            warnings: query.role_warning().into_iter().collect(),
-        }
-    });
-    approval.await.map_err(to_rejection)
+
+    agent
+        .query(move |core| approval(core, valid))
+        .await
+        .map_err(to_rejection)
+}
+
+/// Returns what a node needs to start after it was admitted with `token`.
+fn approval(core: &Core, token: ValidToken) -> JoinApproval {
+    let query = core.query();
+
+    // The new node accepts no worker before it has received the records.
+    let members = query
+        .member_table()
+        .into_iter()
+        .filter(|member| query.role(member.node) == Role::Full)
+        .collect();
+    let full_nodes = query
+        .roster()
+        .into_iter()
+        .filter(|(_, entry)| entry.role == Role::Full)
+        .map(|(node, entry)| (node, entry.key))
+        .collect();
+
+    let unlock_key = match token.role {
+        Role::Full => query.autolock().key().cloned(),
+        Role::Worker => None,
+    };
+
+    JoinApproval {
+        role: token.role,
+        server_key: token.server_key,
+        members,
+        full_nodes,
+        key_generation: query.node_key_generation(),
+        unlock_key,
+        warnings: query.role_warning().into_iter().collect(),
+    }
 }
 
 /// Carries out a request. Fails unless its write is committed.
 async fn commit(agent: &AgentHandle, request: Request) -> Result<(), JoinRejection> {
-    match agent
-        .request(request)
-        .await
-        .map_err(to_rejection)?
-        .pending()
-    {
-        None => Ok(()),
-        Some(_) => Err(JoinRejection::Unavailable(
+    let receipt = agent.request(request).await.map_err(to_rejection)?;
+    if receipt.pending().is_some() {
+        return Err(JoinRejection::Unavailable(
             "a majority of the voters did not store the admission: run `peer status` on a member"
                 .to_owned(),
-        )),
+        ));
     }
+    Ok(())
 }
 
 fn to_rejection(error: RequestError) -> JoinRejection {

@@ -10,6 +10,7 @@ use anyhow::Context;
 use peer_core::io::FirstBoot;
 use peer_identity::data_dir::BOOTSTRAP as BOOTSTRAP_FILE;
 use peer_identity::{DataDir, Identity, Token, random};
+use peer_model::ids::ClusterId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::network::{NetworkSettings, NetworkSettingsChange};
 use peer_model::node::{Availability, NodeSpec};
@@ -37,8 +38,17 @@ pub(super) struct Bootstrap {
 /// Contents of the bootstrap file.
 #[derive(Serialize, Deserialize)]
 struct BootstrapFile {
+    /// The members that were received in the join. `None` if this node creates the cluster.
     members: Option<Vec<MemberEntry>>,
     network_settings: NetworkSettings,
+}
+
+/// The result of creating or joining a cluster, before it is saved.
+struct NewMembership {
+    identity: Identity,
+    file: BootstrapFile,
+    /// This node's address as the member that admitted it saw it.
+    observed_ip: Option<IpAddr>,
 }
 
 /// Loads the identity from `dir`. If there is none, joins or creates a cluster and saves the new
@@ -48,11 +58,10 @@ pub(super) async fn load_or_create_identity(
     config: &AgentConfig,
     now: WallTime,
 ) -> anyhow::Result<Bootstrap> {
-    config
-        .autolock
-        .key
-        .iter()
-        .try_for_each(|key| dir.unlock(key.clone()))?;
+    if let Some(key) = &config.autolock.key {
+        dir.unlock(key.clone())?;
+    }
+
     if let Some(identity) = dir.load()? {
         check_cluster(dir, &identity, config)?;
         let address = AdvertisedAddress::choose(dir, config, None, &Host)?;
@@ -63,36 +72,22 @@ pub(super) async fn load_or_create_identity(
             first_start: false,
         });
     }
+
     let restored_cluster = super::restore::begin(config.restore.as_ref(), dir)?;
-    let (identity, bootstrap_file, observed_ip) = match &config.join {
+    let membership = match &config.join {
         Some(join) => join_cluster(join, dir, config, now).await?,
-        None => {
-            let network_settings = config.network.apply_to(NetworkSettings::default())?;
-            dir.set_unlock_key(
-                config
-                    .autolock
-                    .for_new_cluster
-                    .then(random::unlock_key)
-                    .transpose()?,
-            )?;
-            let bootstrap_file = BootstrapFile {
-                members: None,
-                network_settings,
-            };
-            (
-                Identity::new_cluster(restored_cluster.map_or_else(random::cluster_id, Ok)?, now)?,
-                bootstrap_file,
-                None,
-            )
-        }
+        None => create_cluster(restored_cluster, dir, config, now)?,
     };
-    let address = AdvertisedAddress::choose(dir, config, observed_ip, &Host)?;
-    dir.write_private(BOOTSTRAP_FILE, &codec::encode(&bootstrap_file))?;
-    dir.save(&identity)?;
+    let address = AdvertisedAddress::choose(dir, config, membership.observed_ip, &Host)?;
+
+    // The identity is saved last. See the module's documentation.
+    dir.write_private(BOOTSTRAP_FILE, &codec::encode(&membership.file))?;
+    dir.save(&membership.identity)?;
+
     Ok(Bootstrap {
-        identity,
+        identity: membership.identity,
         address,
-        first_boot: Some(to_first_boot(bootstrap_file, config)),
+        first_boot: Some(to_first_boot(membership.file, config)),
         first_start: true,
     })
 }
@@ -105,19 +100,20 @@ fn check_cluster(
     identity: &Identity,
     config: &AgentConfig,
 ) -> Result<(), StartError> {
-    let token = config
-        .join
-        .as_ref()
-        .and_then(|join| Token::parse(&join.token).ok());
-    match (&config.join, token) {
-        (Some(join), Some(token)) if token.cluster() != identity.cluster() => Err(StartError {
+    let Some(join) = &config.join else {
+        return Ok(());
+    };
+
+    match Token::parse(&join.token) {
+        Ok(token) if token.cluster() != identity.cluster() => Err(StartError {
             reason: format!(
                 "--join {}: {} belongs to a node of another cluster ({})",
                 join.host,
                 dir.path().display(),
                 identity.cluster()
             ),
-            hint: "run `peer leave` to leave that cluster, or use a different --data-dir and --socket to keep both",
+            hint: "run `peer leave` to leave that cluster, or use a different --data-dir and \
+                   --socket to keep both",
         }),
         _ => Ok(()),
     }
@@ -142,6 +138,7 @@ pub(super) fn resume_first_boot(
     let Some(bytes) = dir.read_private(BOOTSTRAP_FILE)? else {
         return Ok(None);
     };
+
     let bootstrap_file: BootstrapFile = codec::decode(&bytes, MAX_MESSAGE_BYTES)
         .with_context(|| dir.path().join(BOOTSTRAP_FILE).display().to_string())?;
     Ok(Some(to_first_boot(bootstrap_file, config)))
@@ -154,25 +151,30 @@ pub(super) fn resume_first_boot(
 pub(super) fn ignored_flags_warning(config: &AgentConfig, node_spec: &NodeSpec) -> Option<String> {
     let mut flags = Vec::new();
     let mut update = Vec::new();
-    for (key, value) in config
-        .labels
-        .iter()
-        .filter(|(key, value)| node_spec.labels.get(*key) != Some(*value))
-    {
-        flags.push(format!("--label {key}={value}"));
-        update.push(format!("--label-add {key}={value}"));
+
+    for (key, value) in &config.labels {
+        if node_spec.labels.get(key) != Some(value) {
+            flags.push(format!("--label {key}={value}"));
+            update.push(format!("--label-add {key}={value}"));
+        }
     }
-    if let Some(requested) = config
-        .availability
-        .filter(|requested| *requested != node_spec.availability)
+    if let Some(requested) = config.availability
+        && requested != node_spec.availability
     {
         flags.push(format!("--availability {}", requested.as_str()));
         update.push(format!("--availability {}", requested.as_str()));
     }
-    let (flags, update, name) = (flags.join(" "), update.join(" "), &config.hostname);
-    (!flags.is_empty()).then(|| {
-        format!("{flags} applies only at a node's first start and is ignored; to apply it, run: peer node update {update} {name}")
-    })
+
+    if flags.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "{} applies only at a node's first start and is ignored; to apply it, run: peer node \
+         update {} {}",
+        flags.join(" "),
+        update.join(" "),
+        config.hostname
+    ))
 }
 
 /// Returns a warning about the network flags that differ from the cluster's `settings`, or about
@@ -182,34 +184,35 @@ pub(super) fn ignored_network_flags_warning(
     settings: Option<&NetworkSettings>,
 ) -> Option<String> {
     let mut flags = Vec::new();
-    if requested.address_pools.as_ref() != settings.map(|settings| &settings.address_pools) {
-        flags.extend(
-            requested
-                .address_pools
-                .iter()
-                .flatten()
-                .map(|pool| format!("--default-addr-pool {pool}")),
-        );
+
+    if let Some(pools) = &requested.address_pools
+        && settings.is_none_or(|settings| settings.address_pools != *pools)
+    {
+        for pool in pools {
+            flags.push(format!("--default-addr-pool {pool}"));
+        }
     }
-    if requested.subnet_prefix_len != settings.map(|settings| settings.subnet_prefix_len) {
-        flags.extend(
-            requested
-                .subnet_prefix_len
-                .map(|length| format!("--default-addr-pool-mask-length {length}")),
-        );
+    if let Some(length) = requested.subnet_prefix_len
+        && settings.is_none_or(|settings| settings.subnet_prefix_len != length)
+    {
+        flags.push(format!("--default-addr-pool-mask-length {length}"));
     }
-    if requested.encrypted != settings.map(|settings| settings.encrypted) {
-        flags.extend(
-            requested
-                .encrypted
-                .map(|on| format!("--network-encryption {}", if on { "on" } else { "off" })),
-        );
+    if let Some(encrypted) = requested.encrypted
+        && settings.is_none_or(|settings| settings.encrypted != encrypted)
+    {
+        let value = if encrypted { "on" } else { "off" };
+        flags.push(format!("--network-encryption {value}"));
+    }
+
+    if flags.is_empty() {
+        return None;
     }
     let flags = flags.join(" ");
     let update = flags.replace("--network-encryption", "--encryption");
-    (!flags.is_empty()).then(|| {
-        format!("{flags} applies only when a cluster is created and is ignored; to apply it, run: peer network settings {update}")
-    })
+    Some(format!(
+        "{flags} applies only when a cluster is created and is ignored; to apply it, run: peer \
+         network settings {update}"
+    ))
 }
 
 /// Removes the bootstrap file once the state is durable. From then on, a missing state file is an
@@ -224,30 +227,63 @@ pub(super) fn check_state(dir: &DataDir) -> anyhow::Result<()> {
     if dir.state_path().exists() || dir.read_private(BOOTSTRAP_FILE)?.is_some() {
         return Ok(());
     }
+
     Err(StartError {
         reason: format!(
             "{} is missing, but this data directory belongs to an existing node",
             dir.state_path().display()
         ),
-        hint: "restore the file, or run `peer node rm` on another node and start here with an empty directory",
+        hint: "restore the file, or run `peer node rm` on another node and start here with an \
+               empty directory",
     }
     .into())
 }
 
 /// Removes the identity and state of a first start that failed before the node announced itself.
 pub(super) fn undo(path: &Path) {
-    let undo = || -> anyhow::Result<()> { Ok(DataDir::open(path)?.remove_identity()?) };
-    if let Err(error) = undo() {
+    let removed = DataDir::open(path).and_then(|dir| dir.remove_identity());
+    if let Err(error) = removed.map_err(anyhow::Error::from) {
         tracing::warn!("cannot clean up after the failed first start: {error:#}");
     }
 }
 
+/// Creates the identity of a cluster's first node. A restored cluster keeps its id.
+fn create_cluster(
+    restored_cluster: Option<ClusterId>,
+    dir: &DataDir,
+    config: &AgentConfig,
+    now: WallTime,
+) -> anyhow::Result<NewMembership> {
+    let network_settings = config.network.apply_to(NetworkSettings::default())?;
+
+    let unlock_key = if config.autolock.for_new_cluster {
+        Some(random::unlock_key()?)
+    } else {
+        None
+    };
+    dir.set_unlock_key(unlock_key)?;
+
+    let cluster = match restored_cluster {
+        Some(cluster) => cluster,
+        None => random::cluster_id()?,
+    };
+    Ok(NewMembership {
+        identity: Identity::new_cluster(cluster, now)?,
+        file: BootstrapFile {
+            members: None,
+            network_settings,
+        },
+        observed_ip: None,
+    })
+}
+
+/// Obtains an identity from the cluster that `join` names.
 async fn join_cluster(
     join: &JoinTarget,
     dir: &DataDir,
     config: &AgentConfig,
     now: WallTime,
-) -> anyhow::Result<(Identity, BootstrapFile, Option<IpAddr>)> {
+) -> anyhow::Result<NewMembership> {
     let token = Token::parse(&join.token)?;
     let addrs = resolve(&join.host).await?;
     let availability = config.availability.unwrap_or(Availability::Active);
@@ -257,49 +293,67 @@ async fn join_cluster(
         availability,
         protocol: super::options::protocol(),
     };
+
     let joined = peer_transport::join(&addrs, params, now).await?;
     dir.set_unlock_key(joined.unlock_key)?;
-    joined
-        .warnings
-        .iter()
-        .for_each(|warning| tracing::warn!("{warning}"));
+
+    for warning in &joined.warnings {
+        tracing::warn!("{warning}");
+    }
     if joined.identity.initial_role() == Role::Worker && !config.labels.is_empty() {
         tracing::warn!(
-            "--label is ignored, because a worker cannot set its own labels: run `peer node update --label-add` on a full node"
+            "--label is ignored, because a worker cannot set its own labels: run `peer node update \
+             --label-add` on a full node"
         );
     }
-    let network_settings = NetworkSettings::default();
-    let bootstrap_file = BootstrapFile {
-        members: Some(joined.members),
-        network_settings,
-    };
-    Ok((joined.identity, bootstrap_file, Some(joined.observed_ip)))
+
+    Ok(NewMembership {
+        identity: joined.identity,
+        file: BootstrapFile {
+            members: Some(joined.members),
+            network_settings: NetworkSettings::default(),
+        },
+        observed_ip: Some(joined.observed_ip),
+    })
 }
 
+/// Returns the addresses of `host`, which is a name or an IP address with an optional port.
 async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
-    let has_port = host.parse::<SocketAddr>().is_ok()
-        || host.rsplit_once(':').is_some_and(|(name, port)| {
-            port.parse::<u16>().is_ok() && (!name.contains(':') || name.ends_with(']'))
-        });
-    let target = match host.parse::<IpAddr>() {
-        Ok(ip) => SocketAddr::new(ip, DEFAULT_PORT).to_string(),
-        Err(_) if has_port => host.to_owned(),
-        Err(_) => format!("{host}:{DEFAULT_PORT}"),
-    };
-    let resolve_error = |reason: String| JoinError::UnknownHost {
+    let unknown_host = |reason: String| JoinError::UnknownHost {
         host: host.to_owned(),
         reason,
     };
+
+    let target = match host.parse::<IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, DEFAULT_PORT).to_string(),
+        Err(_) if has_port(host) => host.to_owned(),
+        Err(_) => format!("{host}:{DEFAULT_PORT}"),
+    };
     let addrs: Vec<SocketAddr> = tokio::net::lookup_host(&target)
         .await
-        .map_err(|error| resolve_error(error.to_string()))?
+        .map_err(|error| unknown_host(error.to_string()))?
         .collect();
-    match addrs.is_empty() {
-        true => Err(resolve_error(
+
+    if addrs.is_empty() {
+        return Err(unknown_host(
             "the name does not resolve to an address".to_owned(),
-        )),
-        false => Ok(addrs),
+        ));
     }
+    Ok(addrs)
+}
+
+/// Returns true if `host` ends with `:PORT`.
+fn has_port(host: &str) -> bool {
+    if host.parse::<SocketAddr>().is_ok() {
+        return true;
+    }
+    let Some((name, port)) = host.rsplit_once(':') else {
+        return false;
+    };
+
+    // Without brackets, the last colon of an IPv6 address is part of the address.
+    let is_bare_ipv6 = name.contains(':') && !name.ends_with(']');
+    port.parse::<u16>().is_ok() && !is_bare_ipv6
 }
 
 #[cfg(test)]

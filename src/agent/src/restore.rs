@@ -1,9 +1,9 @@
 //! Creation of a cluster from a backup (`--restore`).
 //!
-//! The backup's plaintext stays in memory until the core has sealed it, and the core writes all of it
-//! atomically. The data directory only gets a marker with the path of the backup. A service manager can
-//! therefore repeat the flag after the file is gone, and an interrupted restore never starts as an empty
-//! cluster.
+//! The backup's plaintext stays in memory until the core has sealed it, and the core writes all of
+//! it atomically. The data directory only gets a marker with the path of the backup. A service
+//! manager can therefore repeat the flag after the file is gone, and an interrupted restore never
+//! starts as an empty cluster.
 
 use crate::StartError;
 use peer_core::io::FirstBoot;
@@ -35,24 +35,31 @@ impl std::fmt::Debug for Restore {
 }
 
 impl Restore {
-    /// Returns true if a start must read the backup in `path`, and false if the node in `data_dir` was
-    /// already restored from it. Changes nothing.
+    /// Returns true if a start must read the backup in `path`, and false if the node in `data_dir`
+    /// was already restored from it. Changes nothing.
     ///
     /// # Errors
     ///
     /// Fails if `data_dir` belongs to any other node.
     pub fn is_needed(path: &Path, data_dir: &Path, is_member: bool) -> Result<bool, StartError> {
-        let restored_from = std::fs::read(data_dir.join(RESTORED_FROM)).ok();
-        if !is_member || restored_from.as_deref() == Some(path.as_os_str().as_bytes()) {
-            return Ok(!is_member || data_dir.join(BOOTSTRAP).exists());
+        if !is_member {
+            return Ok(true);
         }
+
+        let restored_from = std::fs::read(data_dir.join(RESTORED_FROM)).ok();
+        if restored_from.as_deref() == Some(path.as_os_str().as_bytes()) {
+            // The bootstrap file exists until the restored state is durable.
+            return Ok(data_dir.join(BOOTSTRAP).exists());
+        }
+
         Err(StartError {
             reason: format!(
                 "--restore {}: {} already belongs to a node",
                 path.display(),
                 data_dir.display()
             ),
-            hint: "a restore creates a new cluster: use an empty --data-dir, or omit --restore to start that node",
+            hint: "a restore creates a new cluster: use an empty --data-dir, or omit --restore to \
+                   start that node",
         })
     }
 
@@ -66,26 +73,26 @@ impl Restore {
             reason: format!("--restore {}: {reason}", path.display()),
             hint,
         };
+
         // New revisions must get later timestamps than the restored ones.
-        if backup
+        let ahead_ms = backup
             .created
             .0
-            .saturating_sub(peer_io_util::clock::wall().0)
-            > MAX_CLOCK_DRIFT.as_millis() as u64
-        {
+            .saturating_sub(peer_io_util::clock::wall().0);
+        if ahead_ms > MAX_CLOCK_DRIFT.as_millis() as u64 {
             let reason = format!(
                 "the backup is from the future ({})",
                 backup.created.rfc3339()
             );
             return Err(error(reason, "correct this machine's clock").into());
         }
+
         backup.network_settings = network.apply_to(backup.network_settings)?;
-        let (cluster, summary) = (
-            backup.cluster,
-            format!("{} from {}", backup.summary(), backup.created.rfc3339()),
-        );
+        let cluster = backup.cluster;
+        let summary = format!("{} from {}", backup.summary(), backup.created.rfc3339());
         let values = peer_core::restored_values(backup)
             .map_err(|e| error(e.to_string(), "use another backup"))?;
+
         Ok(Self {
             path,
             cluster,
@@ -114,21 +121,23 @@ pub(super) fn add_records(
     let Some(path) = dir.read_private(RESTORED_FROM)? else {
         return Ok(());
     };
-    let restore = restore
-        .filter(|restore| restore.cluster == cluster)
-        .ok_or_else(|| StartError {
+
+    let Some(restore) = restore.filter(|restore| restore.cluster == cluster) else {
+        return Err(StartError {
             reason: format!(
                 "the restore from {} was interrupted",
                 String::from_utf8_lossy(&path)
             ),
             hint: "repeat the start with --restore and the same backup, or use an empty --data-dir",
-        })?;
-    first_boot.initial_values.append(
-        &mut restore
-            .values
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner),
-    );
+        }
+        .into());
+    };
+
+    let mut values = restore
+        .values
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    first_boot.initial_values.append(&mut values);
     tracing::info!("restoring {}", restore.summary);
     Ok(())
 }
