@@ -61,41 +61,30 @@ impl KeySource {
                     .with_context(|| format!("cannot open {}", path.display()))?;
                 file.take(MAX_SOURCE_BYTES).read_to_string(&mut text)?;
             }
-            Self::Command(line) => {
-                let mut command = tokio::process::Command::new("/bin/sh");
-                command
-                    .args(["-c", line])
-                    .stdin(Stdio::null())
-                    .stdout(Stdio::piped())
-                    .kill_on_drop(true);
-                let mut child = command.spawn()?;
-                let stdout = child.stdout.take().context("the command has no output")?;
-                stdout
-                    .take(MAX_SOURCE_BYTES)
-                    .read_to_string(&mut text)
-                    .await?;
-                let status = child.wait().await?;
-                ensure!(status.success(), "the command failed ({status})");
-            }
+            Self::Command(line) => text = run_command(line).await?,
         }
+
         Ok(UnlockKey::parse(&text)?)
+    }
+
+    /// Reads a key once, and unlocks `dir` with it.
+    async fn try_unlock(&self, dir: &DataDir) -> anyhow::Result<UnlockKey> {
+        let read = tokio::time::timeout(SOURCE_TIMEOUT, self.read()).await;
+        let key = read.context("no key was returned")??;
+
+        dir.unlock(key.clone())?;
+        Ok(key)
     }
 
     /// Retries until the source returns the key of `dir`.
     async fn wait_for_key(&self, dir: &DataDir) -> UnlockKey {
         let mut last_error = String::new();
         loop {
-            let attempt = async {
-                let key = tokio::time::timeout(SOURCE_TIMEOUT, self.read())
-                    .await
-                    .context("no key was returned")??;
-                dir.unlock(key.clone())?;
-                anyhow::Ok(key)
-            };
-            let error = match attempt.await {
+            let error = match self.try_unlock(dir).await {
                 Ok(key) => return key,
                 Err(error) => format!("{error:#}"),
             };
+
             if error != last_error {
                 tracing::error!(
                     "{}: {error}; this node stays locked and keeps trying",
@@ -103,9 +92,31 @@ impl KeySource {
                 );
                 last_error = error;
             }
+
             tokio::time::sleep(SOURCE_RETRY_INTERVAL).await;
         }
     }
+}
+
+/// Runs a shell command and returns the start of its output.
+async fn run_command(line: &str) -> anyhow::Result<String> {
+    let mut child = tokio::process::Command::new("/bin/sh")
+        .args(["-c", line])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+
+    let mut text = String::new();
+    let stdout = child.stdout.take().context("the command has no output")?;
+    stdout
+        .take(MAX_SOURCE_BYTES)
+        .read_to_string(&mut text)
+        .await?;
+
+    let status = child.wait().await?;
+    ensure!(status.success(), "the command failed ({status})");
+    Ok(text)
 }
 
 /// The key of a locked data directory, and the client that waits for the agent to start.
@@ -121,48 +132,58 @@ pub(super) async fn wait_for_key(
     source: Option<&KeySource>,
     requests: &mut mpsc::Receiver<StandbyRequest>,
 ) -> Option<Unlocked> {
-    let from_source = async {
-        let Some(source) = source else {
-            tracing::warn!(
-                "this node is locked: run `peer unlock` on it; its containers keep running"
-            );
-            return std::future::pending().await;
-        };
-        Some(Unlocked {
-            key: source.wait_for_key(dir).await,
-            reply: None,
-        })
-    };
-    let from_client = async {
-        loop {
-            // Sending a reply fails only if the client has disconnected.
-            let StandbyRequest { command, reply } = requests.recv().await?;
-            match command {
-                StandbyCommand::Unlock(key) => match dir.unlock(key.clone()) {
-                    Ok(()) => {
-                        return Some(Unlocked {
-                            key,
-                            reply: Some(reply),
-                        });
-                    }
-                    Err(peer_identity::DataDirError::Unlock(error)) => {
-                        tracing::warn!("{error}");
-                        let _ = reply.send(Err(error.into()));
-                    }
-                    Err(error) => _ = reply.send(Err(error.into())),
-                },
-                StandbyCommand::Stop => {
-                    let _ = reply.send(Ok(NodeId::from_u128(0)));
-                    return None;
-                }
-                // The client receives the error that this node is already a member.
-                StandbyCommand::InitOrJoin(_) => {}
-            }
-        }
-    };
     tokio::select! {
-        unlocked = from_source => unlocked,
-        unlocked = from_client => unlocked,
+        unlocked = wait_for_source(dir, source) => Some(unlocked),
+        unlocked = wait_for_client(dir, requests) => unlocked,
+    }
+}
+
+/// Waits until `source` supplies the key of `dir`. Never returns if there is no source.
+async fn wait_for_source(dir: &DataDir, source: Option<&KeySource>) -> Unlocked {
+    let Some(source) = source else {
+        tracing::warn!("this node is locked: run `peer unlock` on it; its containers keep running");
+        return std::future::pending().await;
+    };
+
+    Unlocked {
+        key: source.wait_for_key(dir).await,
+        reply: None,
+    }
+}
+
+/// Waits until a client supplies the key of `dir`. Returns `None` if a client stops the agent.
+async fn wait_for_client(
+    dir: &DataDir,
+    requests: &mut mpsc::Receiver<StandbyRequest>,
+) -> Option<Unlocked> {
+    loop {
+        // Sending a reply fails only if the client has disconnected.
+        let StandbyRequest { command, reply } = requests.recv().await?;
+
+        match command {
+            StandbyCommand::Unlock(key) => match dir.unlock(key.clone()) {
+                Ok(()) => {
+                    return Some(Unlocked {
+                        key,
+                        reply: Some(reply),
+                    });
+                }
+                Err(peer_identity::DataDirError::Unlock(error)) => {
+                    tracing::warn!("{error}");
+                    let _ = reply.send(Err(error.into()));
+                }
+                Err(error) => {
+                    let _ = reply.send(Err(error.into()));
+                }
+            },
+            StandbyCommand::Stop => {
+                // There is no node id to return.
+                let _ = reply.send(Ok(NodeId::from_u128(0)));
+                return None;
+            }
+            // Dropping `reply` gives the client the error that this node is already a member.
+            StandbyCommand::InitOrJoin(_) => {}
+        }
     }
 }
 
@@ -174,7 +195,8 @@ pub(super) fn check_source(config: &AgentConfig) -> Result<(), StartError> {
                 "--unlock-key-file {}: the file is in the data directory",
                 path.display()
             ),
-            hint: "keep the key on another device or in memory, so that a copy of the disk does not contain it",
+            hint: "keep the key on another device or in memory, so that a copy of the disk does \
+                   not contain it",
         }),
         _ => Ok(()),
     }
@@ -194,9 +216,12 @@ pub(super) struct KeyFileUpdater {
 impl KeyFileUpdater {
     /// Rewrites the file if the setting has changed. Call this before the core's replies are sent.
     pub fn follow(&mut self, core: &Core, dir: &DataDir) {
-        if self.change_count.replace(core.change_count()) == Some(core.change_count()) {
+        let change_count = Some(core.change_count());
+        if self.change_count == change_count {
             return;
         }
+        self.change_count = change_count;
+
         let setting = core.query().autolock();
         if setting != self.setting {
             self.setting = setting;
@@ -218,8 +243,12 @@ impl KeyFileUpdater {
             Autolock::Off => dir.set_unlock_key(None),
             Autolock::On(None) | Autolock::Unset => Ok(()),
         };
+
         self.failure = result.err().map(|error| {
-            format!("cannot apply the autolock setting, so this node's keys keep their previous protection: {error}")
+            format!(
+                "cannot apply the autolock setting, so this node's keys keep their previous \
+                 protection: {error}"
+            )
         });
     }
 }

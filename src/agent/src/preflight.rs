@@ -26,6 +26,7 @@ impl DataDirBaseline {
         let missing = data_dir
             .ancestors()
             .take_while(|dir| std::fs::symlink_metadata(dir).is_err());
+
         Self {
             data_dir: data_dir.to_owned(),
             missing: missing.map(Path::to_owned).collect(),
@@ -39,15 +40,16 @@ impl DataDirBaseline {
     /// down. A new node may not: it would create or join a cluster from a machine that cannot run
     /// containers.
     pub async fn check_engine(&self, config: &AgentConfig) -> anyhow::Result<()> {
+        let EngineChoice::Docker(socket) = &config.engine else {
+            return Ok(());
+        };
+
         let resumes_standby = self.had_settings && config.standby && config.join.is_none();
-        match &config.engine {
-            EngineChoice::Docker(socket)
-                if !resumes_standby && !DataDir::open(&config.data_dir)?.is_member() =>
-            {
-                Ok(ping_engine(socket).await?)
-            }
-            _ => Ok(()),
+        if resumes_standby || DataDir::open(&config.data_dir)?.is_member() {
+            return Ok(());
         }
+
+        Ok(ping_engine(socket).await?)
     }
 
     /// Removes what a failed start created. Does nothing if the directory belongs to a node or
@@ -62,19 +64,26 @@ impl DataDirBaseline {
         if dir.is_member() || dir.state_path().exists() {
             return;
         }
-        let result = (|| {
-            if !self.had_settings {
-                dir.remove_private(SETTINGS_FILE)?;
-                dir.remove_lock()?;
-            }
-            anyhow::Ok(())
-        })();
-        if let Err(error) = result {
+
+        if !self.had_settings
+            && let Err(error) = remove_settings_and_lock(dir)
+        {
             tracing::warn!("cannot clean up after the failed first start: {error:#}");
         }
-        // `remove_dir` fails on a directory that contains other files, which keeps them safe.
-        let _ = self.missing.iter().try_for_each(std::fs::remove_dir);
+
+        for created in &self.missing {
+            // `remove_dir` fails on a directory that contains other files, which keeps them safe.
+            if std::fs::remove_dir(created).is_err() {
+                break;
+            }
+        }
     }
+}
+
+fn remove_settings_and_lock(dir: DataDir) -> anyhow::Result<()> {
+    dir.remove_private(SETTINGS_FILE)?;
+    dir.remove_lock()?;
+    Ok(())
 }
 
 /// Checks that a Docker Engine responds on `socket`. The error names the `--engine` flag.
@@ -85,12 +94,14 @@ pub async fn ping_engine(socket: &Path) -> Result<(), StartError> {
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("no response within {} s", PING_TIMEOUT.as_secs()),
     };
+
     Err(StartError {
         reason: format!(
             "--engine unix://{}: cannot connect to the Docker Engine: {reason}",
             socket.display()
         ),
-        hint: "start Docker, set its socket with --engine unix:///PATH, or use --engine demo to simulate containers",
+        hint: "start Docker, set its socket with --engine unix:///PATH, or use --engine demo to \
+               simulate containers",
     })
 }
 

@@ -19,6 +19,7 @@ use peer_model::ids::NodeId;
 use peer_model::network::{NetworkSettingsChange, PREFERRED_POOL, SWARM_POOL};
 use peer_model::node::Availability;
 use peer_transport::JoinError;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
@@ -55,13 +56,14 @@ async fn run_process(
 ) -> anyhow::Result<ExitReason> {
     raise_descriptor_limit();
     keep_memory_private();
+
     let engine = match &config.engine {
         EngineChoice::Docker(socket) => {
-            AnyEngine::parse(&socket.display().to_string(), &config.hostname)
+            AnyEngine::parse(&socket.display().to_string(), &config.hostname)?
         }
-        EngineChoice::Demo => AnyEngine::parse("demo", &config.hostname),
+        EngineChoice::Demo => AnyEngine::parse("demo", &config.hostname)?,
     };
-    let engine = engine?;
+
     let mut term = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let shutdown = async move {
@@ -72,14 +74,17 @@ async fn run_process(
         }
     };
     let mut shutdown = pin!(shutdown);
+
     autolock::check_source(&config)?;
     if !config.standby && !DataDir::open(&config.data_dir)?.is_locked()? {
         let agent = start_member(with_saved_overrides(&config)?, engine, None).await?;
         return Ok(run_until_shutdown(agent, shutdown.as_mut()).await);
     }
+
     run_with_standby(config, engine, shutdown.as_mut()).await
 }
 
+/// Starts the agent, and prints the next steps after a first start.
 async fn start_member(
     config: AgentConfig,
     engine: AnyEngine,
@@ -87,16 +92,23 @@ async fn start_member(
 ) -> anyhow::Result<Agent> {
     let socket = config.socket.clone();
     let host = config.join.as_ref().map(|join| join.host.clone());
+
     let agent = Agent::start_with_socket(config, engine, api_socket)
         .await
         .map_err(|error| match host {
             Some(host) if error.is::<JoinError>() => error.context(format!("--join {host}")),
             _ => error,
         })?;
-    tracing::info!(node = %agent.node, addr = %agent.addr, socket = %socket.display(), "this node is up");
+    tracing::info!(
+        node = %agent.node,
+        addr = %agent.addr,
+        socket = %socket.display(),
+        "this node is up"
+    );
+
+    let message = welcome_message(&agent).await? + &autolock_message(&agent).await?;
     // A closed stdout must not stop the agent.
-    let _ = std::io::stdout()
-        .write_all((welcome_message(&agent).await? + &autolock_message(&agent).await?).as_bytes());
+    let _ = std::io::stdout().write_all(message.as_bytes());
     Ok(agent)
 }
 
@@ -105,26 +117,22 @@ async fn autolock_message(agent: &Agent) -> anyhow::Result<String> {
     if !agent.created_cluster {
         return Ok(String::new());
     }
+    let autolock = agent.handle.query(|core| core.query().autolock()).await?;
+    let Some(key) = autolock.key() else {
+        return Ok(String::new());
+    };
+
     let advice = "Store it outside the cluster. Without it, a restarted node cannot start.";
-    Ok(
-        match agent
-            .handle
-            .query(|core| core.query().autolock())
-            .await?
-            .key()
-        {
-            Some(key) if std::io::stdout().is_terminal() => {
-                format!(
-                    "Autolock is on. The unlock key is:\n\n    {}\n\n{advice}\n",
-                    key.to_text()
-                )
-            }
-            Some(_) => {
-                format!("Autolock is on. Get the unlock key now with: peer unlock-key\n{advice}\n")
-            }
-            None => String::new(),
-        },
-    )
+    if !std::io::stdout().is_terminal() {
+        // Redirected output may end up in a log, so it must not contain the key.
+        return Ok(format!(
+            "Autolock is on. Get the unlock key now with: peer unlock-key\n{advice}\n"
+        ));
+    }
+    Ok(format!(
+        "Autolock is on. The unlock key is:\n\n    {}\n\n{advice}\n",
+        key.to_text()
+    ))
 }
 
 /// Waits for the unlock key, and starts the agent with it. Returns `None` on shutdown.
@@ -136,78 +144,90 @@ async fn unlock_and_start(
     requests: &mut mpsc::Receiver<StandbyRequest>,
     shutdown: Shutdown<'_>,
 ) -> anyhow::Result<Option<Agent>> {
+    let source = config.autolock.source.as_ref();
     let unlocked = tokio::select! {
-        unlocked = autolock::wait_for_key(&dir, config.autolock.source.as_ref(), requests) => unlocked,
+        unlocked = autolock::wait_for_key(&dir, source, requests) => unlocked,
         () = shutdown => None,
     };
     let Some(Unlocked { key, reply }) = unlocked else {
         return Ok(None);
     };
+
     // Release the directory lock, because the agent acquires it itself.
     drop(dir);
     let mut config = with_saved_overrides(config)?;
     config.autolock.key = Some(key);
     let started = start_member(config, engine.clone(), Some(api_socket.clone())).await;
+
     if let Some(reply) = reply {
-        let _ = reply.send(
-            started
-                .as_ref()
-                .map(|agent| agent.node)
-                .map_err(|error| anyhow::anyhow!("{error:#}")),
-        );
+        let result = match &started {
+            Ok(agent) => Ok(agent.node),
+            Err(error) => Err(anyhow::anyhow!("{error:#}")),
+        };
+        // The client may have disconnected.
+        let _ = reply.send(result);
     }
-    // Drop requests that arrived in the meantime. Their clients receive an error.
-    while requests.try_recv().is_ok() {}
+
+    discard_queued(requests);
     api_socket.set_locked(false);
     started.map(Some)
 }
 
+/// Drops the requests that arrived while the agent was starting. Their clients receive an error.
+fn discard_queued(requests: &mut mpsc::Receiver<StandbyRequest>) {
+    while requests.try_recv().is_ok() {}
+}
+
 /// Returns the next steps to print after a first start, or an empty string.
 async fn welcome_message(agent: &Agent) -> anyhow::Result<String> {
-    if !agent.created_cluster {
-        let joined = "This node has joined the cluster. See its nodes with: peer node ls\n";
-        return Ok(if agent.first_start {
-            joined.to_owned()
-        } else {
-            String::new()
-        });
+    if !agent.first_start {
+        return Ok(String::new());
     }
+    if !agent.created_cluster {
+        return Ok(
+            "This node has joined the cluster. See its nodes with: peer node ls\n".to_owned(),
+        );
+    }
+
     let addr = agent.addr;
     if !std::io::stdout().is_terminal() {
         // Redirected output may end up in a log, so it must not contain the token.
         return Ok(format!(
-            "A new cluster of one node, {addr}, is up.\nTo add a node, get the join command with: peer token\nTo see the cluster: peer dashboard\n"
+            "A new cluster of one node, {addr}, is up.\n\
+             To add a node, get the join command with: peer token\n\
+             To see the cluster: peer dashboard\n"
         ));
     }
+
     let token = agent.token().await?;
-    let dashboard_hint = agent
-        .dashboard_url
-        .as_ref()
-        .map(|link| format!("To see the cluster, open:\n\n    {link}\n\n"))
-        .unwrap_or_default();
+    let dashboard_hint = match &agent.dashboard_url {
+        Some(link) => format!("To see the cluster, open:\n\n    {link}\n\n"),
+        None => String::new(),
+    };
     Ok(format!(
-        "A new cluster of one node, {addr}, is up.\n\nTo add a node within the next hour, run on it:\n\n    peer start --join {addr} --token {token}\n\n{dashboard_hint}"
+        "A new cluster of one node, {addr}, is up.\n\n\
+         To add a node within the next hour, run on it:\n\n    \
+         peer start --join {addr} --token {token}\n\n\
+         {dashboard_hint}"
     ))
 }
 
 /// Raises the open file limit to its maximum. Each proxied connection uses two descriptors, and the
 /// usual default is 1,024.
 fn raise_descriptor_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    ) {
+    let raised = Rlimit {
+        current: maximum,
+        maximum,
+    };
+
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
         tracing::debug!(%error, "cannot raise the open file limit");
     }
 }
 
-/// Disables core dumps and non-root access to this process's memory, which holds the node's keys and
-/// plaintext secrets.
+/// Disables core dumps and non-root access to this process's memory, which holds the node's keys
+/// and plaintext secrets.
 fn keep_memory_private() {
     #[cfg(target_os = "linux")]
     if let Err(error) =
@@ -215,14 +235,12 @@ fn keep_memory_private() {
     {
         tracing::warn!(%error, "cannot disable core dumps");
     }
-    use rustix::process::{Resource, Rlimit, setrlimit};
-    if let Err(error) = setrlimit(
-        Resource::Core,
-        Rlimit {
-            current: Some(0),
-            maximum: Some(0),
-        },
-    ) {
+
+    let zero = Rlimit {
+        current: Some(0),
+        maximum: Some(0),
+    };
+    if let Err(error) = setrlimit(Resource::Core, zero) {
         tracing::warn!(%error, "cannot disable core dumps");
     }
 }
@@ -239,73 +257,84 @@ async fn run_until_shutdown(mut agent: Agent, shutdown: Shutdown<'_>) -> ExitRea
 async fn run_with_standby(
     config: AgentConfig,
     engine: AnyEngine,
-    mut shutdown: Shutdown<'_>,
+    shutdown: Shutdown<'_>,
 ) -> anyhow::Result<ExitReason> {
     let stop = CancellationToken::new();
     let (api_socket, mut requests, serving) =
         ModeSwitch::bind(config.api_config(), config.hostname.clone(), stop.clone()).await?;
     api_socket.set_locked(DataDir::open(&config.data_dir)?.is_locked()?);
     let serving = tokio::spawn(serving);
-    let membership_loop = async {
-        loop {
-            let dir = DataDir::open(&config.data_dir)?;
-            let agent = if dir.is_locked()? {
-                unlock_and_start(
-                    dir,
-                    &config,
-                    &engine,
-                    &api_socket,
-                    &mut requests,
-                    shutdown.as_mut(),
-                )
-                .await?
-            } else if dir.is_member() || config.join.is_some() {
-                drop(dir);
-                Some(
-                    start_member(
-                        with_saved_overrides(&config)?,
-                        engine.clone(),
-                        Some(api_socket.clone()),
-                    )
-                    .await?,
-                )
-            } else {
-                tracing::info!(socket = %config.socket.display(), "on standby: waiting for docker swarm init or join");
-                wait_for_membership(
-                    dir,
-                    &config,
-                    &engine,
-                    &api_socket,
-                    &mut requests,
-                    shutdown.as_mut(),
-                )
-                .await?
-            };
-            let Some(agent) = agent else {
-                return Ok(ExitReason::Stopped);
-            };
-            let exit_reason = run_until_shutdown(agent, shutdown.as_mut()).await;
-            if exit_reason == ExitReason::Stopped {
-                return Ok(exit_reason);
-            }
-            let is_erased = !DataDir::open(&config.data_dir)?.is_member();
-            anyhow::ensure!(
-                is_erased,
-                "cannot return to standby: this node's keys and state were not erased"
-            );
-            // This also completes the request that made the node leave.
-            api_socket.set_standby();
-            if config.join.is_some() || !config.standby {
-                // `--join` ties this node to one cluster, so it does not return to standby.
-                return Ok(exit_reason);
-            }
-        }
-    };
-    let exit_reason = membership_loop.await;
+
+    let exit_reason = run_memberships(&config, &engine, &api_socket, &mut requests, shutdown).await;
+
     stop.cancel();
     // Wait for the server to remove its socket file.
     serving.await??;
     exit_reason
+}
+
+/// Runs one agent for each cluster that this node is a member of, until the process must exit.
+async fn run_memberships(
+    config: &AgentConfig,
+    engine: &AnyEngine,
+    api_socket: &Arc<ModeSwitch>,
+    requests: &mut mpsc::Receiver<StandbyRequest>,
+    mut shutdown: Shutdown<'_>,
+) -> anyhow::Result<ExitReason> {
+    loop {
+        let agent =
+            start_next_agent(config, engine, api_socket, requests, shutdown.as_mut()).await?;
+        let Some(agent) = agent else {
+            return Ok(ExitReason::Stopped);
+        };
+
+        let exit_reason = run_until_shutdown(agent, shutdown.as_mut()).await;
+        if exit_reason == ExitReason::Stopped {
+            return Ok(exit_reason);
+        }
+
+        // The node has left its cluster or was removed.
+        let is_erased = !DataDir::open(&config.data_dir)?.is_member();
+        anyhow::ensure!(
+            is_erased,
+            "cannot return to standby: this node's keys and state were not erased"
+        );
+        // This also completes the request that made the node leave.
+        api_socket.set_standby();
+
+        // `--join` ties this node to one cluster, so it does not return to standby.
+        if config.join.is_some() || !config.standby {
+            return Ok(exit_reason);
+        }
+    }
+}
+
+/// Starts an agent once the node is unlocked and has a cluster. Returns `None` on shutdown.
+async fn start_next_agent(
+    config: &AgentConfig,
+    engine: &AnyEngine,
+    api_socket: &Arc<ModeSwitch>,
+    requests: &mut mpsc::Receiver<StandbyRequest>,
+    shutdown: Shutdown<'_>,
+) -> anyhow::Result<Option<Agent>> {
+    let dir = DataDir::open(&config.data_dir)?;
+    if dir.is_locked()? {
+        return unlock_and_start(dir, config, engine, api_socket, requests, shutdown).await;
+    }
+
+    if dir.is_member() || config.join.is_some() {
+        // Release the directory lock, because the agent acquires it itself.
+        drop(dir);
+        let config = with_saved_overrides(config)?;
+        let agent = start_member(config, engine.clone(), Some(api_socket.clone())).await?;
+        return Ok(Some(agent));
+    }
+
+    tracing::info!(
+        socket = %config.socket.display(),
+        "on standby: waiting for docker swarm init or join"
+    );
+    wait_for_membership(dir, config, engine, api_socket, requests, shutdown).await
 }
 
 /// Handles standby requests until an init or join succeeds. Returns `None` on shutdown.
@@ -326,6 +355,7 @@ async fn wait_for_membership(
         let Some(StandbyRequest { command, reply }) = request else {
             return Ok(None);
         };
+
         let params = match command {
             StandbyCommand::InitOrJoin(params) => params,
             StandbyCommand::Unlock(_) => continue,
@@ -336,6 +366,7 @@ async fn wait_for_membership(
                 return Ok(None);
             }
         };
+
         let is_join = params.join.is_some();
         // Release the directory lock, because the agent acquires it itself.
         drop(dir.take());
@@ -343,6 +374,7 @@ async fn wait_for_membership(
             result = become_member(params, config, engine, api_socket) => result,
             () = shutdown.as_mut() => return Ok(None),
         };
+
         match result {
             Ok(agent) => {
                 if is_join {
@@ -350,8 +382,7 @@ async fn wait_for_membership(
                     agent.wait_until_registered(REGISTRATION_TIMEOUT).await;
                 }
                 let _ = reply.send(Ok(agent.node));
-                // Drop requests that arrived in the meantime. Their clients receive an error.
-                while requests.try_recv().is_ok() {}
+                discard_queued(requests);
                 return Ok(Some(agent));
             }
             Err(error) => {
@@ -365,6 +396,7 @@ async fn wait_for_membership(
     }
 }
 
+/// Carries out `docker swarm init` or `join`, and returns the started agent.
 async fn become_member(
     params: BootstrapParams,
     config: &AgentConfig,
@@ -376,28 +408,19 @@ async fn become_member(
     config.autolock.for_new_cluster |= params.autolock;
     // These settings are part of the cluster's state, so they are not saved with the overrides.
     if params.join.is_none() && config.network.address_pools.is_none() {
-        config
-            .network
-            .subnet_prefix_len
-            .get_or_insert(SWARM_SUBNET_SIZE);
-        // A machine with a route to all of Swarm's pool cannot use it, and gets peer's defaults.
-        config.network.address_pools =
-            (!peer_netd::is_routed(PREFERRED_POOL)).then(|| vec![SWARM_POOL]);
+        use_swarm_address_pool(&mut config.network);
     }
-    config.network = NetworkSettingsChange {
-        address_pools: params
-            .network
-            .address_pools
-            .or(config.network.address_pools),
-        subnet_prefix_len: params
-            .network
-            .subnet_prefix_len
-            .or(config.network.subnet_prefix_len),
-        ..config.network
-    };
+    if let Some(pools) = params.network.address_pools {
+        config.network.address_pools = Some(pools);
+    }
+    if let Some(length) = params.network.subnet_prefix_len {
+        config.network.subnet_prefix_len = Some(length);
+    }
+
     let Some((hosts, token)) = params.join else {
         return Agent::start_with_socket(config, engine.clone(), Some(api_socket.clone())).await;
     };
+
     let mut last_error = None;
     for host in hosts {
         let join = Some(JoinTarget {
@@ -408,6 +431,7 @@ async fn become_member(
             join,
             ..config.clone()
         };
+
         match Agent::start_with_socket(config, engine.clone(), Some(api_socket.clone())).await {
             Ok(agent) => return Ok(agent),
             Err(error) if matches!(error.downcast_ref(), Some(JoinError::Unreachable { .. })) => {
@@ -416,7 +440,20 @@ async fn become_member(
             Err(error) => return Err(error),
         }
     }
+
     Err(last_error.unwrap_or_else(|| JoinError::NoAddress.into()))
+}
+
+/// Gives a cluster that `docker swarm init` creates the default addresses of Swarm.
+fn use_swarm_address_pool(network: &mut NetworkSettingsChange) {
+    if network.subnet_prefix_len.is_none() {
+        network.subnet_prefix_len = Some(SWARM_SUBNET_SIZE);
+    }
+
+    // A machine with a route to all of Swarm's pool cannot use it, and gets peer's defaults.
+    if !peer_netd::is_routed(PREFERRED_POOL) {
+        network.address_pools = Some(vec![SWARM_POOL]);
+    }
 }
 
 /// Settings from `docker swarm init` or `join` that override the agent's options. They are saved
@@ -431,6 +468,7 @@ struct MemberOverrides {
 
 const MEMBER_VERSION: u32 = 1;
 
+/// Saves the overrides in `params`, and returns `config` with them applied.
 fn save_overrides(params: &BootstrapParams, config: &AgentConfig) -> anyhow::Result<AgentConfig> {
     let port = params.listen.unwrap_or(config.listen).port();
     let overrides = MemberOverrides {
@@ -441,8 +479,10 @@ fn save_overrides(params: &BootstrapParams, config: &AgentConfig) -> anyhow::Res
             .map(|(ip, explicit_port)| SocketAddr::new(ip, explicit_port.unwrap_or(port))),
         availability: params.availability,
     };
+
     let config = overrides.apply_to(config.clone());
     check_address_family(&config)?;
+
     DataDir::open(&config.data_dir)?
         .write_private(MEMBER, &serde_json::to_vec_pretty(&overrides)?)?;
     Ok(config)
@@ -463,12 +503,14 @@ impl MemberOverrides {
 fn with_saved_overrides(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
     let dir = DataDir::open(&config.data_dir)?;
     if !dir.is_member() {
+        // The overrides are left over from an init or join that did not complete.
         dir.remove_private(MEMBER)?;
         return Ok(config.clone());
     }
     let Some(bytes) = dir.read_private(MEMBER)? else {
         return Ok(config.clone());
     };
+
     let error_context = || {
         format!(
             "cannot use {}; it was not modified",
@@ -488,5 +530,6 @@ fn with_saved_overrides(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
         )
         .context(error_context()));
     }
+
     Ok(overrides.apply_to(config.clone()))
 }
