@@ -14,21 +14,21 @@ use std::sync::Arc;
 
 /// Writes the CA of a new cluster, unless a backup has provided one.
 pub(super) fn create_ca(core: &mut Core, now: Now) -> anyhow::Result<()> {
-    if core.query().api_ca().is_none() {
-        let request = Request::SetApiCa {
-            replaces: None,
-            ca: certs::new_ca(None, now.wall)?,
-        };
-        // The event loop numbers its requests from 1, so it ignores the reply.
-        core.handle(
-            Event::Request {
-                id: RequestId(0),
-                request,
-                actor: None,
-            },
-            now,
-        );
+    if core.query().api_ca().is_some() {
+        return Ok(());
     }
+
+    let request = Request::SetApiCa {
+        replaces: None,
+        ca: certs::new_ca(None, now.wall)?,
+    };
+    // The event loop numbers its requests from 1, so it ignores the reply.
+    let event = Event::Request {
+        id: RequestId(0),
+        request,
+        actor: None,
+    };
+    core.handle(event, now);
     Ok(())
 }
 
@@ -41,15 +41,18 @@ pub(super) async fn start(
     relay: Relay,
 ) -> anyhow::Result<Arc<TlsServer>> {
     let server = TlsServer::new(api);
+
     if let Some(listen_addr) = config.api {
         let listener = tls_listener::bind(listen_addr).await?;
-        tracing::info!(api = %listen_addr, "the API is listening on TCP; clients need a certificate (peer cert issue)");
-        tokio::spawn(server.clone().listen(
-            listener,
-            server_names(config, addr, listen_addr),
-            relay,
-        ));
+        tracing::info!(
+            api = %listen_addr,
+            "the API is listening on TCP; clients need a certificate (peer cert issue)"
+        );
+
+        let names = server_names(config, addr, listen_addr);
+        tokio::spawn(server.clone().listen(listener, names, relay));
     }
+
     Ok(server)
 }
 
@@ -64,7 +67,11 @@ pub(super) fn server_names(
         .filter(|ip| !ip.is_unspecified());
     let mut names: BTreeSet<String> = addrs.map(|ip| ip.to_string()).collect();
     names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
-    // A certificate cannot contain other characters.
-    names.extend(Some(config.hostname.clone()).filter(|name| name.is_ascii()));
+
+    // A certificate can contain only ASCII names.
+    if config.hostname.is_ascii() {
+        names.insert(config.hostname.clone());
+    }
+
     names.into_iter().collect()
 }

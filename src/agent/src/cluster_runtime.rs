@@ -26,8 +26,9 @@ impl ClusterRuntime {
             .worker_threads(THREADS)
             .thread_name("peer-cluster")
             .enable_all()
-            .build();
-        let runtime = runtime.context("cannot start the threads of the event loop")?;
+            .build()
+            .context("cannot start the threads of the event loop")?;
+
         Ok(Self {
             handle: runtime.handle().clone(),
             runtime: Some(runtime),

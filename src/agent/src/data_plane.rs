@@ -39,6 +39,7 @@ pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<Da
         MeshChoice::Userspace => Err(UserspaceReason::Configured),
         MeshChoice::Auto | MeshChoice::Kernel => check_kernel_support(config, addr).await,
     };
+
     match kernel_support {
         Ok(support) => {
             tracing::info!(
@@ -53,6 +54,7 @@ pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<Da
         .into()),
         Err(reason) => {
             tracing::info!(%reason, "using the userspace data plane for published ports");
+
             // A demo node shares the machine with other agents, so it must not remove their rules.
             if matches!(config.engine, EngineChoice::Docker(_)) {
                 kernel::remove_stale_rules().await;
@@ -62,6 +64,7 @@ pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<Da
     }
 }
 
+/// Acquires access to nftables, or returns the reason why this agent cannot use the kernel.
 async fn check_kernel_support(
     config: &AgentConfig,
     addr: SocketAddr,
@@ -69,21 +72,24 @@ async fn check_kernel_support(
     if config.engine == EngineChoice::Demo {
         return Err(UserspaceReason::DemoEngine);
     }
+
     let publish_on = match config.publish_on {
         IpAddr::V4(ip) if ip.is_loopback() => return Err(UserspaceReason::LoopbackOnly),
         IpAddr::V4(ip) => Some(ip).filter(|ip| !ip.is_unspecified()),
         IpAddr::V6(ip) if ip.is_unspecified() => None,
         IpAddr::V6(_) => return Err(UserspaceReason::Ipv6Only),
     };
+
+    // The offset should differ between nodes, as the last byte of their addresses usually does.
     let last_byte = match addr.ip() {
         IpAddr::V4(ip) => ip.octets()[3],
         IpAddr::V6(ip) => ip.octets()[15],
     };
-    Ok(kernel::acquire(RuleConfig {
+    let rules = RuleConfig {
         publish_on,
         round_robin_offset: last_byte.into(),
-    })
-    .await?)
+    };
+    Ok(kernel::acquire(rules).await?)
 }
 
 impl DataPlaneSelection {

@@ -29,20 +29,17 @@ pub async fn start(
     stop: &CancellationToken,
 ) -> mpsc::Receiver<Option<DiskSpace>> {
     let (measurements, queue) = mpsc::channel(1);
-    if let AnyEngine::Docker(engine) = engine {
-        engine.open_image_ledger(data_dir.join(LEDGER_FILE)).await;
-        let (cleanup_trigger, triggers) = watch::channel(None);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(measure(
-            engine.clone(),
-            measurements,
-            cleanup_trigger,
-        )));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(clean_up(
-            engine.clone(),
-            agent,
-            triggers,
-        )));
-    }
+    let AnyEngine::Docker(engine) = engine else {
+        return queue;
+    };
+
+    engine.open_image_ledger(data_dir.join(LEDGER_FILE)).await;
+
+    let (cleanup_trigger, triggers) = watch::channel(None);
+    let measuring = measure(engine.clone(), measurements, cleanup_trigger);
+    let cleaning = clean_up(engine.clone(), agent, triggers);
+    tokio::spawn(stop.clone().run_until_cancelled_owned(measuring));
+    tokio::spawn(stop.clone().run_until_cancelled_owned(cleaning));
     queue
 }
 
@@ -52,37 +49,39 @@ async fn measure(
     measurements: mpsc::Sender<Option<DiskSpace>>,
     cleanup: watch::Sender<Option<EngineRoot>>,
 ) {
-    let (mut root, mut refresh_at, mut has_warned) = (None, Instant::now(), false);
+    let mut root = None;
+    let mut refresh_at = Instant::now();
+    let mut has_warned = false;
     let mut ticks = aligned_interval(MEASURE_INTERVAL);
+
     loop {
         // An unreachable engine is reported elsewhere. Its last directory is still measured.
         if refresh_at <= Instant::now()
             && let Ok(current) = engine.root().await
         {
-            (root, refresh_at) = (Some(current), Instant::now() + ROOT_REFRESH_INTERVAL);
+            root = Some(current);
+            refresh_at = Instant::now() + ROOT_REFRESH_INTERVAL;
         }
+
         if let Some(root) = &root {
             let result = root.measure().await;
-            if let Some(error) = result.as_ref().err().filter(|_| !has_warned) {
+            if !has_warned && let Err(error) = &result {
                 tracing::warn!(
                     "{error}; this node removes no images and reports no shortage of disk space"
                 );
-            }
-            if result.is_err() && !has_warned {
                 // The engine may have restarted with another directory.
                 refresh_at = Instant::now();
             }
             has_warned = result.is_err();
+
             let space = result.ok();
-            cleanup.send_replace(
-                space
-                    .is_some_and(DiskSpace::needs_cleanup)
-                    .then(|| root.clone()),
-            );
+            let needs_cleanup = space.is_some_and(DiskSpace::needs_cleanup);
+            cleanup.send_replace(needs_cleanup.then(|| root.clone()));
             if measurements.send(space).await.is_err() {
                 return;
             }
         }
+
         ticks.tick().await;
     }
 }
@@ -103,9 +102,11 @@ async fn clean_up(
                 tracing::warn!(%error, "cannot remove unused images; retrying later");
             }
         }
+
         if let Err(error) = engine.save_image_ledger().await {
             tracing::debug!(%error, "cannot save the list of downloaded images; retrying later");
         }
+
         if root.is_some() {
             sleep(CLEANUP_INTERVAL).await;
         }

@@ -28,30 +28,41 @@ pub async fn check_machine(
     engine: Option<PathBuf>,
     is_port_unused: bool,
 ) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(DataDir::verify(&data_dir).err().and_then(data_dir_finding));
-    let settings = read_settings(&data_dir).unwrap_or_else(|error| {
-        let fix = "delete the file, and pass all options to `peer start` again";
-        findings.push(Finding::error(Check::Agent, format!("{error:#}"), fix));
-        None
-    });
-    let listen = settings
-        .as_ref()
-        .map_or(DEFAULT_LISTEN, |settings| settings.listen);
-    if is_port_unused {
-        findings.extend(check_port(listen));
+    let mut findings = Vec::new();
+    if let Err(error) = DataDir::verify(&data_dir)
+        && let Some(finding) = data_dir_finding(error)
+    {
+        findings.push(finding);
     }
+
+    let settings = match read_settings(&data_dir) {
+        Ok(settings) => settings,
+        Err(error) => {
+            let fix = "delete the file, and pass all options to `peer start` again";
+            findings.push(Finding::error(Check::Agent, format!("{error:#}"), fix));
+            None
+        }
+    };
+    let settings = settings.as_ref();
+
+    let listen = settings.map_or(DEFAULT_LISTEN, |settings| settings.listen);
+    if is_port_unused && let Some(finding) = check_port(listen) {
+        findings.push(finding);
+    }
+
     let advertise = settings
-        .as_ref()
         .and_then(|settings| settings.advertise)
         .unwrap_or(listen);
+    let mesh = settings.and_then(|settings| settings.mesh);
+    let saved_engine = match settings {
+        Some(settings) => settings.engine.clone(),
+        None => Some(DEFAULT_ENGINE.into()),
+    };
     let machine = Machine {
         data_dir,
         addr: SocketAddr::new(advertise.ip(), listen.port()),
-        wants_kernel_mesh: settings
-            .as_ref()
-            .is_none_or(|settings| settings.mesh != Some(MeshChoice::Userspace)),
-        engine: engine
-            .or(settings.map_or_else(|| Some(DEFAULT_ENGINE.into()), |settings| settings.engine)),
+        wants_kernel_mesh: mesh != Some(MeshChoice::Userspace),
+        engine: engine.or(saved_engine),
     };
     findings.extend(machine.check(false).await);
     findings
@@ -62,30 +73,47 @@ fn data_dir_finding(error: DataDirError) -> Option<Finding> {
         // Locked keys are normal with autolock.
         DataDirError::Locked { .. } => return None,
         DataDirError::Left { marker } => (
-            "this node has left its cluster or was removed, so the agent refuses to start".to_owned(),
-            format!("to create or join a cluster, check /etc/peer/peer.env and run `rm {}`", marker.display()),
+            "this node has left its cluster or was removed, so the agent refuses to start"
+                .to_owned(),
+            format!(
+                "to create or join a cluster, check /etc/peer/peer.env and run `rm {}`",
+                marker.display()
+            ),
         ),
-        DataDirError::Io { .. } => {
-            (format!("cannot read the data directory: {error}"), "run `sudo peer doctor`".to_owned())
-        }
-        DataDirError::NewerVersion { .. } => (error.to_string(), "install the latest release of peer".to_owned()),
+        DataDirError::Io { .. } => (
+            format!("cannot read the data directory: {error}"),
+            "run `sudo peer doctor`".to_owned(),
+        ),
+        DataDirError::NewerVersion { .. } => (
+            error.to_string(),
+            "install the latest release of peer".to_owned(),
+        ),
         _ => (
             error.to_string(),
-            "run `peer node rm NODE` on another node, empty the data directory, and join the cluster again".to_owned(),
+            "run `peer node rm NODE` on another node, empty the data directory, and join the \
+             cluster again"
+                .to_owned(),
         ),
     };
+
     Some(Finding::error(Check::Agent, problem, fix))
 }
 
+/// Returns a finding if the UDP address cannot be bound.
 fn check_port(listen: SocketAddr) -> Option<Finding> {
-    let (error, port) = (UdpSocket::bind(listen).err()?, listen.port());
+    let Err(error) = UdpSocket::bind(listen) else {
+        return None;
+    };
+
+    let port = listen.port();
     let fix = match error.kind() {
         ErrorKind::AddrInUse => format!(
-            "find the process that uses it with `ss -ulpn 'sport = :{port}'`, or choose another port with \
-             `peer start --listen-addr`"
+            "find the process that uses it with `ss -ulpn 'sport = :{port}'`, or choose another \
+             port with `peer start --listen-addr`"
         ),
         _ => "choose an address of this machine with `peer start --listen-addr`".to_owned(),
     };
+
     Some(Finding::error(
         Check::Ports,
         format!("the agent cannot listen on UDP address {listen}: {error}"),

@@ -68,13 +68,9 @@ pub struct AgentConfig {
 
 impl AgentConfig {
     pub(super) fn api_config(&self) -> ApiConfig {
-        let engine = match &self.engine {
-            EngineChoice::Docker(socket) => Some(socket.clone()),
-            EngineChoice::Demo => None,
-        };
         ApiConfig {
             socket: self.socket.clone(),
-            engine,
+            engine: self.engine.docker_socket(),
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         }
     }
@@ -119,6 +115,15 @@ pub enum EngineChoice {
     Docker(PathBuf),
     /// The built-in engine, which simulates containers.
     Demo,
+}
+
+impl EngineChoice {
+    fn docker_socket(&self) -> Option<PathBuf> {
+        match self {
+            Self::Docker(socket) => Some(socket.clone()),
+            Self::Demo => None,
+        }
+    }
 }
 
 /// Options from the command line. A field that is `None` falls back to the saved setting, then to
@@ -179,84 +184,31 @@ pub(super) struct Settings {
     api: Option<SocketAddr>,
 }
 
-impl StartOptions {
-    /// Fills unset options from the saved settings or the defaults, and saves the result for the
-    /// next start.
-    pub fn resolve(self) -> anyhow::Result<AgentConfig> {
-        let dir = DataDir::open_with_retry(&self.data_dir)?;
-        let saved = match dir.read_private(SETTINGS_FILE)? {
-            Some(bytes) => Some(parse_settings(&bytes).with_context(|| {
-                format!(
-                    "cannot use {}; it was not modified",
-                    dir.path().join(SETTINGS_FILE).display()
-                )
-            })?),
-            None => None,
-        };
-        let listen = self
-            .listen
-            .or(saved.as_ref().map(|settings| settings.listen))
-            .unwrap_or(DEFAULT_LISTEN);
-        let advertise = self
-            .advertise
-            .map(|(ip, port)| SocketAddr::new(ip, port.unwrap_or(listen.port())));
-        let engine = self.engine.or_else(|| {
-            saved.as_ref().map(|settings| {
-                settings
-                    .engine
-                    .clone()
-                    .map_or(EngineChoice::Demo, EngineChoice::Docker)
-            })
-        });
-        let config = AgentConfig {
-            data_dir: self.data_dir,
-            listen,
-            advertise: advertise.or(saved.as_ref().and_then(|settings| settings.advertise)),
-            join: self.join,
-            standby: self
-                .standby
-                .unwrap_or_else(|| saved.as_ref().is_some_and(|settings| settings.standby)),
-            engine: engine.unwrap_or_else(|| EngineChoice::Docker(DEFAULT_ENGINE.into())),
-            socket: self
-                .socket
-                .or_else(|| saved.as_ref().map(|settings| settings.socket.clone()))
-                .unwrap_or(self.default_socket),
-            hostname: self
-                .hostname
-                .or_else(|| saved.as_ref().map(|settings| settings.hostname.clone()))
-                .unwrap_or_else(system_hostname),
-            labels: self.labels,
-            availability: self.availability,
-            network: self.network,
-            publish_on: self
-                .publish_on
-                .or(saved.as_ref().and_then(|settings| settings.publish_on))
-                .unwrap_or(ALL_INTERFACES),
-            mesh: self
-                .mesh
-                .or(saved.as_ref().and_then(|settings| settings.mesh))
-                .unwrap_or_default(),
-            dashboard: self
-                .dashboard
-                .or(saved.as_ref().and_then(|settings| settings.dashboard))
-                .unwrap_or(DashboardChoice::Default),
-            api: self
-                .api
-                .unwrap_or_else(|| saved.as_ref().and_then(|settings| settings.api)),
-            autolock: crate::AutolockOptions::default(),
-            restore: None,
-            timing: Timing::default(),
-            trace_file: None,
-        };
-        check_address_family(&config)?;
-        let settings = Settings {
+impl Settings {
+    /// Returns the settings of a data directory in which none are saved.
+    fn defaults(socket: PathBuf) -> Self {
+        Self {
+            version: SETTINGS_VERSION,
+            listen: DEFAULT_LISTEN,
+            advertise: None,
+            engine: Some(DEFAULT_ENGINE.into()),
+            socket,
+            hostname: system_hostname(),
+            dashboard: None,
+            standby: false,
+            mesh: None,
+            publish_on: None,
+            api: None,
+        }
+    }
+
+    /// Returns the part of `config` that is saved.
+    fn from_config(config: &AgentConfig) -> Self {
+        Self {
             version: SETTINGS_VERSION,
             listen: config.listen,
             advertise: config.advertise,
-            engine: match &config.engine {
-                EngineChoice::Docker(path) => Some(path.clone()),
-                EngineChoice::Demo => None,
-            },
+            engine: config.engine.docker_socket(),
             socket: config.socket.clone(),
             hostname: config.hostname.clone(),
             dashboard: Some(config.dashboard),
@@ -264,9 +216,68 @@ impl StartOptions {
             mesh: Some(config.mesh),
             publish_on: Some(config.publish_on),
             api: config.api,
+        }
+    }
+}
+
+impl StartOptions {
+    /// Fills unset options from the saved settings or the defaults, and saves the result for the
+    /// next start.
+    pub fn resolve(self) -> anyhow::Result<AgentConfig> {
+        let dir = DataDir::open_with_retry(&self.data_dir)?;
+        let saved = match dir.read_private(SETTINGS_FILE)? {
+            Some(bytes) => parse_settings(&bytes).with_context(|| {
+                let path = dir.path().join(SETTINGS_FILE);
+                format!("cannot use {}; it was not modified", path.display())
+            })?,
+            None => Settings::defaults(self.default_socket.clone()),
         };
+
+        let config = self.fill_from(saved);
+        check_address_family(&config)?;
+
+        let settings = Settings::from_config(&config);
         dir.write_private(SETTINGS_FILE, &serde_json::to_vec_pretty(&settings)?)?;
         Ok(config)
+    }
+
+    /// Takes each option that is not set from `saved`.
+    fn fill_from(self, saved: Settings) -> AgentConfig {
+        let listen = self.listen.unwrap_or(saved.listen);
+        let advertise = self
+            .advertise
+            .map(|(ip, port)| SocketAddr::new(ip, port.unwrap_or(listen.port())));
+        let saved_engine = saved
+            .engine
+            .map_or(EngineChoice::Demo, EngineChoice::Docker);
+
+        AgentConfig {
+            data_dir: self.data_dir,
+            listen,
+            advertise: advertise.or(saved.advertise),
+            join: self.join,
+            standby: self.standby.unwrap_or(saved.standby),
+            engine: self.engine.unwrap_or(saved_engine),
+            socket: self.socket.unwrap_or(saved.socket),
+            hostname: self.hostname.unwrap_or(saved.hostname),
+            labels: self.labels,
+            availability: self.availability,
+            network: self.network,
+            publish_on: self
+                .publish_on
+                .or(saved.publish_on)
+                .unwrap_or(ALL_INTERFACES),
+            mesh: self.mesh.or(saved.mesh).unwrap_or_default(),
+            dashboard: self
+                .dashboard
+                .or(saved.dashboard)
+                .unwrap_or(DashboardChoice::Default),
+            api: self.api.unwrap_or(saved.api),
+            autolock: crate::AutolockOptions::default(),
+            restore: None,
+            timing: Timing::default(),
+            trace_file: None,
+        }
     }
 }
 
@@ -277,6 +288,7 @@ pub(super) fn read_settings(data_dir: &std::path::Path) -> anyhow::Result<Option
     let Ok(bytes) = std::fs::read(&path) else {
         return Ok(None);
     };
+
     parse_settings(&bytes)
         .map(Some)
         .with_context(|| format!("cannot use {}", path.display()))
@@ -284,16 +296,21 @@ pub(super) fn read_settings(data_dir: &std::path::Path) -> anyhow::Result<Option
 
 fn parse_settings(bytes: &[u8]) -> anyhow::Result<Settings> {
     let settings: Settings = serde_json::from_slice(bytes)?;
+
     anyhow::ensure!(
         settings.version <= SETTINGS_VERSION,
         "version {} is newer than this build reads ({SETTINGS_VERSION}): upgrade peer on this node",
         settings.version
     );
-    if let Some(engine) = settings.engine.as_ref().filter(|path| !path.is_absolute()) {
+    if let Some(engine) = &settings.engine
+        && !engine.is_absolute()
+    {
         anyhow::bail!(
-            "invalid engine {engine:?}: expected the absolute path of a Docker Engine socket, or null for the demo engine"
+            "invalid engine {engine:?}: expected the absolute path of a Docker Engine socket, or \
+             null for the demo engine"
         );
     }
+
     Ok(settings)
 }
 
@@ -302,6 +319,7 @@ fn parse_settings(bytes: &[u8]) -> anyhow::Result<Settings> {
 pub(super) fn check_address_family(config: &AgentConfig) -> anyhow::Result<()> {
     let listen = config.listen.ip();
     let is_dual_stack = listen.is_ipv6() && listen.is_unspecified();
+
     match config.advertise {
         Some(addr) if addr.is_ipv4() != listen.is_ipv4() && !is_dual_stack => anyhow::bail!(
             "--advertise-addr {addr}: its IP version differs from that of --listen-addr {}",
