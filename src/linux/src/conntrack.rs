@@ -3,7 +3,7 @@
 //! The rules of the mesh and of the router set [`MARK`] on every connection that they forward. This
 //! module lists and deletes the entries with that mark.
 
-use super::netlink::{Attributes, Netlink, be16, be32, put_attribute};
+use super::netlink::{Attributes, Netlink, be16, be32, find_attribute, put_attribute};
 use peer_model::limits::DRAIN_IDLE_TIME;
 use peer_model::spec::Protocol;
 use std::io;
@@ -15,6 +15,7 @@ pub const MARK: u32 = 0x1000_0000;
 /// A protocol and the address of a backend.
 pub type Target = (Protocol, SocketAddrV4);
 
+// Constants of the kernel's conntrack interface, from `linux/netfilter/nfnetlink_conntrack.h`.
 pub(crate) const AF_INET: u8 = 2;
 const CT_GET: u16 = 1 << 8 | 1;
 const CT_DELETE: u16 = 1 << 8 | 2;
@@ -91,14 +92,12 @@ pub enum ConnectionState {
 impl ConntrackEntry {
     /// Returns the protocol and the address to which the connection is forwarded.
     pub fn target(&self) -> Target {
-        (
-            if self.state == ConnectionState::Udp {
-                Protocol::Udp
-            } else {
-                Protocol::Tcp
-            },
-            self.backend_addr,
-        )
+        let protocol = if self.state == ConnectionState::Udp {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        };
+        (protocol, self.backend_addr)
     }
 
     /// Returns bytes that distinguish this entry from all others that exist at the same time.
@@ -127,44 +126,67 @@ pub enum EntryFilter {
     BackendIp(Ipv4Addr),
 }
 
-/// Lists the marked conntrack entries that match `selector`.
-pub fn list(netlink: &mut Netlink, selector: EntryFilter) -> io::Result<Vec<ConntrackEntry>> {
-    let mut filter = Vec::new();
-    put_attribute(&mut filter, CTA_MARK, &MARK.to_be_bytes());
-    put_attribute(&mut filter, CTA_MARK_MASK, &MARK.to_be_bytes());
-    match selector {
-        EntryFilter::All => {}
-        EntryFilter::Unreplied => {
-            put_attribute(&mut filter, CTA_STATUS, &0u32.to_be_bytes());
-            put_attribute(&mut filter, CTA_STATUS_MASK, &SEEN_REPLY.to_be_bytes());
+impl EntryFilter {
+    /// Returns the netlink attributes of a dump request with this filter.
+    fn encode(self) -> Vec<u8> {
+        let mut attributes = Vec::new();
+        put_attribute(&mut attributes, CTA_MARK, &MARK.to_be_bytes());
+        put_attribute(&mut attributes, CTA_MARK_MASK, &MARK.to_be_bytes());
+
+        match self {
+            Self::All => {}
+            Self::Unreplied => {
+                put_attribute(&mut attributes, CTA_STATUS, &0u32.to_be_bytes());
+                put_attribute(&mut attributes, CTA_STATUS_MASK, &SEEN_REPLY.to_be_bytes());
+            }
+            Self::BackendIp(ip) => {
+                // The backend is the source of the replies.
+                let address = nested(CTA_TUPLE_IP, &[(CTA_IP_V4_SRC, &ip.octets())]);
+                put_attribute(&mut attributes, CTA_TUPLE_REPLY | NESTED, &address);
+
+                let by_source = CTA_FILTER_BY_SOURCE.to_ne_bytes();
+                attributes.extend(nested(CTA_FILTER, &[(CTA_FILTER_REPLY_FLAGS, &by_source)]));
+            }
         }
-        EntryFilter::BackendIp(ip) => {
-            let address = nested(CTA_TUPLE_IP, &[(CTA_IP_V4_SRC, &ip.octets())]);
-            put_attribute(&mut filter, CTA_TUPLE_REPLY | NESTED, &address);
-            let by_source = CTA_FILTER_BY_SOURCE.to_ne_bytes();
-            filter.extend(nested(CTA_FILTER, &[(CTA_FILTER_REPLY_FLAGS, &by_source)]));
+
+        attributes
+    }
+
+    fn matches(self, entry: &ConntrackEntry) -> bool {
+        match self {
+            Self::All => true,
+            Self::Unreplied => !entry.replied,
+            Self::BackendIp(ip) => *entry.backend_addr.ip() == ip,
         }
     }
-    // Older kernels ignore filters that they do not support, so filter again here.
-    let is_selected = |entry: &ConntrackEntry| match selector {
-        EntryFilter::All => true,
-        EntryFilter::Unreplied => !entry.replied,
-        EntryFilter::BackendIp(ip) => *entry.backend_addr.ip() == ip,
-    };
+}
+
+/// Lists the marked conntrack entries that match `filter`.
+pub fn list(netlink: &mut Netlink, filter: EntryFilter) -> io::Result<Vec<ConntrackEntry>> {
     let mut entries = Vec::new();
-    netlink.dump(CT_GET, AF_INET, &filter, |attributes| {
-        entries.extend(decode(attributes).filter(is_selected))
+    netlink.dump(CT_GET, AF_INET, &filter.encode(), |attributes| {
+        // Older kernels ignore filters that they do not support, so filter again here.
+        if let Some(entry) = decode(attributes)
+            && filter.matches(&entry)
+        {
+            entries.push(entry);
+        }
     })?;
+
     Ok(entries)
 }
 
 /// Returns the total number of entries in this network namespace, including those of other
 /// programs. Returns 0 if the count is unavailable.
 pub fn count() -> usize {
-    let text = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
-    text.ok()
-        .and_then(|text| text.trim().parse().ok())
-        .unwrap_or(0)
+    read_sysctl("count").unwrap_or(0)
+}
+
+/// Reads the number in `/proc/sys/net/netfilter/nf_conntrack_NAME`.
+fn read_sysctl<T: std::str::FromStr>(name: &str) -> Option<T> {
+    let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
+    let text = std::fs::read_to_string(path).ok()?;
+    text.trim().parse().ok()
 }
 
 /// Deletes `entry`, so that the kernel treats the connection's next packet as a new connection. A
@@ -176,10 +198,17 @@ pub fn delete(netlink: &mut Netlink, entry: &ConntrackEntry) -> io::Result<()> {
     }
 }
 
+/// Decodes one message of a dump. Returns `None` if the entry is incomplete, lacks the [`MARK`], or
+/// is neither TCP nor UDP.
 fn decode(attributes: &[u8]) -> Option<ConntrackEntry> {
-    let (mut backend_addr, mut status, mut remaining_s, mut tcp_state, mut mark) =
-        (None, 0, 0, 0, 0);
-    let (mut destination, mut key) = (None, Vec::new());
+    let mut destination = None;
+    let mut backend = None;
+    let mut status = 0;
+    let mut remaining_s = 0;
+    let mut tcp_state = 0;
+    let mut mark = 0;
+    let mut key = Vec::new();
+
     for (kind, value) in Attributes(attributes) {
         match kind {
             CTA_ID => put_attribute(&mut key, CTA_ID, value),
@@ -187,45 +216,56 @@ fn decode(attributes: &[u8]) -> Option<ConntrackEntry> {
                 destination = decode_address(value, CTA_IP_V4_DST, CTA_PROTO_DST_PORT)
             }
             CTA_TUPLE_REPLY => {
-                backend_addr = decode_address(value, CTA_IP_V4_SRC, CTA_PROTO_SRC_PORT);
+                backend = decode_address(value, CTA_IP_V4_SRC, CTA_PROTO_SRC_PORT);
                 put_attribute(&mut key, CTA_TUPLE_REPLY | NESTED, value);
             }
             CTA_STATUS => status = be32(value)?,
             CTA_TIMEOUT => remaining_s = be32(value)?,
             CTA_MARK => mark = be32(value)?,
-            CTA_PROTOINFO => {
-                let tcp = Attributes(value).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP);
-                let attribute = tcp.and_then(|(_, tcp)| {
-                    Attributes(tcp).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP_STATE)
-                });
-                tcp_state = attribute
-                    .and_then(|(_, state)| state.first().copied())
-                    .unwrap_or(0);
-            }
+            CTA_PROTOINFO => tcp_state = decode_tcp_state(value).unwrap_or(0),
             _ => {}
         }
     }
-    let (protocol, backend_addr) = backend_addr?;
-    let connection_state = match (protocol, tcp_state) {
-        (Protocol::Udp, _) => ConnectionState::Udp,
-        // State 9 is a simultaneous open.
-        (_, 1 | 9) => ConnectionState::SynSent,
-        (_, 2) => ConnectionState::SynReceived,
-        (_, 3) => ConnectionState::Established,
-        (_, 4) => ConnectionState::FinWait,
-        (_, 5) => ConnectionState::CloseWait,
-        (_, 8) => ConnectionState::Reset,
-        _ => ConnectionState::Finished,
-    };
+
     // Check the mark again, because an old kernel may ignore the filter.
-    (mark & MARK == MARK).then_some(ConntrackEntry {
-        destination: destination?.1,
+    if mark & MARK != MARK {
+        return None;
+    }
+
+    let (_, destination) = destination?;
+    let (protocol, backend_addr) = backend?;
+    Some(ConntrackEntry {
+        destination,
         backend_addr,
-        state: connection_state,
+        state: connection_state(protocol, tcp_state),
         replied: status & SEEN_REPLY != 0,
         remaining_s,
         key,
     })
+}
+
+fn decode_tcp_state(protocol_info: &[u8]) -> Option<u8> {
+    let tcp = find_attribute(protocol_info, CTA_PROTOINFO_TCP)?;
+    let state = find_attribute(tcp, CTA_PROTOINFO_TCP_STATE)?;
+    state.first().copied()
+}
+
+/// Converts `tcp_state`, which is a value of the kernel's `enum tcp_conntrack`.
+fn connection_state(protocol: Protocol, tcp_state: u8) -> ConnectionState {
+    if protocol == Protocol::Udp {
+        return ConnectionState::Udp;
+    }
+
+    match tcp_state {
+        // State 9 is a simultaneous open.
+        1 | 9 => ConnectionState::SynSent,
+        2 => ConnectionState::SynReceived,
+        3 => ConnectionState::Established,
+        4 => ConnectionState::FinWait,
+        5 => ConnectionState::CloseWait,
+        8 => ConnectionState::Reset,
+        _ => ConnectionState::Finished,
+    }
 }
 
 /// Encodes a nested attribute from `parts`.
@@ -234,6 +274,7 @@ fn nested(kind: u16, parts: &[(u16, &[u8])]) -> Vec<u8> {
     for (kind, part) in parts {
         put_attribute(&mut value, *kind, part);
     }
+
     let mut encoded = Vec::new();
     put_attribute(&mut encoded, kind | NESTED, &value);
     encoded
@@ -241,25 +282,18 @@ fn nested(kind: u16, parts: &[(u16, &[u8])]) -> Vec<u8> {
 
 /// Decodes the source or the destination of `tuple`.
 fn decode_address(tuple: &[u8], ip_kind: u16, port_kind: u16) -> Option<(Protocol, SocketAddrV4)> {
-    let find_attribute = |attributes: &'_ [u8], wanted_kind: u16| {
-        Attributes(attributes)
-            .find(|(kind, _)| *kind == wanted_kind)
-            .map(|(_, v)| v.to_vec())
-    };
-    let (ip, proto) = (
-        find_attribute(tuple, CTA_TUPLE_IP)?,
-        find_attribute(tuple, CTA_TUPLE_PROTO)?,
-    );
-    let protocol = match *find_attribute(&proto, CTA_PROTO_NUM)?.first()? {
+    let ip_part = find_attribute(tuple, CTA_TUPLE_IP)?;
+    let protocol_part = find_attribute(tuple, CTA_TUPLE_PROTO)?;
+
+    let protocol = match *find_attribute(protocol_part, CTA_PROTO_NUM)?.first()? {
         TCP => Protocol::Tcp,
         UDP => Protocol::Udp,
         _ => return None,
     };
-    let address = Ipv4Addr::from(be32(&find_attribute(&ip, ip_kind)?)?);
-    Some((
-        protocol,
-        SocketAddrV4::new(address, be16(&find_attribute(&proto, port_kind)?)?),
-    ))
+    let ip = be32(find_attribute(ip_part, ip_kind)?)?;
+    let port = be16(find_attribute(protocol_part, port_kind)?)?;
+
+    Some((protocol, SocketAddrV4::new(ip.into(), port)))
 }
 
 /// How long a finished connection counts as recent, in seconds. Includes up to one second of kernel
@@ -288,24 +322,17 @@ impl Timeouts {
     /// Reads the timeouts of this network namespace. Uses the kernel's default for any that cannot
     /// be read.
     pub fn read() -> Self {
-        let read_sysctl = |name: &str, default_s: u32| {
-            let text =
-                std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
-            text.ok()
-                .and_then(|text| text.trim().parse().ok())
-                .unwrap_or(default_s)
-        };
         Self {
-            syn_sent: read_sysctl("tcp_timeout_syn_sent", 120),
-            syn_received: read_sysctl("tcp_timeout_syn_recv", 60),
-            established: read_sysctl("tcp_timeout_established", 432_000),
-            fin_wait: read_sysctl("tcp_timeout_fin_wait", 120),
-            close_wait: read_sysctl("tcp_timeout_close_wait", 60),
-            time_wait: read_sysctl("tcp_timeout_time_wait", 120),
-            unacknowledged: read_sysctl("tcp_timeout_unacknowledged", 300),
-            retransmitted: read_sysctl("tcp_timeout_max_retrans", 300),
-            udp: read_sysctl("udp_timeout", 30),
-            udp_stream: read_sysctl("udp_timeout_stream", 120),
+            syn_sent: read_sysctl("tcp_timeout_syn_sent").unwrap_or(120),
+            syn_received: read_sysctl("tcp_timeout_syn_recv").unwrap_or(60),
+            established: read_sysctl("tcp_timeout_established").unwrap_or(432_000),
+            fin_wait: read_sysctl("tcp_timeout_fin_wait").unwrap_or(120),
+            close_wait: read_sysctl("tcp_timeout_close_wait").unwrap_or(60),
+            time_wait: read_sysctl("tcp_timeout_time_wait").unwrap_or(120),
+            unacknowledged: read_sysctl("tcp_timeout_unacknowledged").unwrap_or(300),
+            retransmitted: read_sysctl("tcp_timeout_max_retrans").unwrap_or(300),
+            udp: read_sysctl("udp_timeout").unwrap_or(30),
+            udp_stream: read_sysctl("udp_timeout_stream").unwrap_or(120),
         }
     }
 
@@ -327,9 +354,11 @@ impl Timeouts {
             | ConnectionState::SynReceived
             | ConnectionState::Finished
             | ConnectionState::Reset => true,
-            // The kernel rounds the remaining time down.
             ConnectionState::Established => {
-                entry.remaining_s.saturating_add(2) <= self.unacknowledged.max(self.retransmitted)
+                // One second without an acknowledgement, and one because the kernel rounds the
+                // remaining time down.
+                let shortened_timeout = self.unacknowledged.max(self.retransmitted);
+                entry.remaining_s.saturating_add(2) <= shortened_timeout
             }
             ConnectionState::FinWait | ConnectionState::CloseWait => !self.is_active(entry),
         }
@@ -338,11 +367,13 @@ impl Timeouts {
     /// Returns true if the connection is open and had traffic within [`DRAIN_IDLE_TIME`]. An
     /// unknown idle time counts as active.
     pub fn is_active(&self, entry: &ConntrackEntry) -> bool {
-        // The kernel rounds the remaining time down.
-        !entry.has_ended()
-            && self
-                .idle_s(entry)
-                .is_none_or(|idle| u64::from(idle) <= DRAIN_IDLE_TIME.as_secs())
+        if entry.has_ended() {
+            return false;
+        }
+
+        // The limit is inclusive, because the idle time is rounded up.
+        self.idle_s(entry)
+            .is_none_or(|idle_s| u64::from(idle_s) <= DRAIN_IDLE_TIME.as_secs())
     }
 
     /// Returns true if a UDP flow is idle. This becomes true one second before [`Self::is_active`]
@@ -368,6 +399,9 @@ impl Timeouts {
                 (self.close_wait, &[self.unacknowledged, self.retransmitted])
             }
         };
+
+        // The entry does not show which timeout its last packet set. Assume the one that gives the
+        // shortest idle time.
         shorter_timeouts
             .iter()
             .chain([&state_timeout])

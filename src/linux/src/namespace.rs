@@ -50,6 +50,7 @@ impl Namespace {
     }
 }
 
+/// Calls `work` on a new thread and waits for it, so that the caller's namespace does not change.
 fn on_new_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, work)?;

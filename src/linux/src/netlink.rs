@@ -27,8 +27,10 @@ const NFTA_GEN_ID: u16 = 1;
 /// A blocking `NETLINK_NETFILTER` socket.
 pub struct Netlink {
     socket: socket2::Socket,
+    /// The sequence number of the last request. The kernel repeats it in each response.
     seq: u32,
     buffer: Vec<u8>,
+    /// The number of reads that returned data for the last request.
     batches: u32,
 }
 
@@ -36,12 +38,14 @@ impl Netlink {
     /// Opens a socket in the calling thread's network namespace.
     pub fn open() -> io::Result<Self> {
         use socket2::{Domain, Protocol, Socket, Type};
+
         let socket = Socket::new(
             Domain::from(AF_NETLINK),
             Type::RAW,
             Some(Protocol::from(NETLINK_NETFILTER)),
         )?;
         socket.set_read_timeout(Some(READ_TIMEOUT))?;
+
         Ok(Self {
             socket,
             seq: 0,
@@ -79,10 +83,9 @@ impl Netlink {
         let mut generation = None;
         let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN;
         self.request(kind, NLM_F_ACK, 0, &[], |attributes| {
-            generation = Attributes(attributes)
-                .find(|(kind, _)| *kind == NFTA_GEN_ID)
-                .and_then(|(_, v)| be32(v));
+            generation = find_attribute(attributes, NFTA_GEN_ID).and_then(be32);
         })?;
+
         generation.ok_or_else(|| {
             io::Error::other("the kernel's response contains no nftables generation")
         })
@@ -94,46 +97,69 @@ impl Netlink {
         flags: u16,
         family: u8,
         attributes: &[u8],
-        mut on_message: impl FnMut(&[u8]),
+        on_message: impl FnMut(&[u8]),
     ) -> io::Result<()> {
+        self.send(kind, flags, family, attributes)?;
+        self.receive(on_message)
+    }
+
+    fn send(&mut self, kind: u16, flags: u16, family: u8, attributes: &[u8]) -> io::Result<()> {
         self.seq = self.seq.wrapping_add(1);
         let length = (HEADER_BYTES + NF_HEADER_BYTES + attributes.len()) as u32;
         let mut request = Vec::with_capacity(length as usize);
+
+        // The netlink header. Its last field is the sender's port id, which may be zero.
         request.extend(length.to_ne_bytes());
         request.extend(kind.to_ne_bytes());
         request.extend((NLM_F_REQUEST | flags).to_ne_bytes());
         request.extend(self.seq.to_ne_bytes());
         request.extend(0u32.to_ne_bytes());
+
+        // The netfilter header, and the body.
         request.extend([family, 0, 0, 0]);
         request.extend(attributes);
+
         self.socket.send(&request)?;
+        Ok(())
+    }
+
+    /// Reads the responses to the last request, until the end of a dump or an acknowledgement.
+    fn receive(&mut self, mut on_message: impl FnMut(&[u8])) -> io::Result<()> {
         self.batches = 0;
         loop {
             let received = (&self.socket).read(&mut self.buffer)?;
             let mut has_data = false;
+
             for message in Messages(&self.buffer[..received]) {
+                // Skip what is left of the responses to earlier requests.
                 if message.seq != self.seq {
                     continue;
                 }
+
                 match message.kind {
                     NLMSG_DONE => return Ok(()),
-                    NLMSG_ERROR => {
-                        let code = message
-                            .body
-                            .first_chunk()
-                            .map_or(0, |code| i32::from_ne_bytes(*code));
-                        return if code == 0 {
-                            Ok(())
-                        } else {
-                            Err(io::Error::from_raw_os_error(-code))
-                        };
-                    }
+                    NLMSG_ERROR => return decode_acknowledgement(message.body),
                     _ => on_message(message.body.get(NF_HEADER_BYTES..).unwrap_or_default()),
                 }
                 has_data = true;
             }
-            self.batches += u32::from(has_data);
+
+            if has_data {
+                self.batches += 1;
+            }
         }
+    }
+}
+
+/// Decodes the body of an `NLMSG_ERROR` message: a negative error number, or zero for success.
+fn decode_acknowledgement(body: &[u8]) -> io::Result<()> {
+    let code = body
+        .first_chunk()
+        .map_or(0, |code| i32::from_ne_bytes(*code));
+    if code == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::from_raw_os_error(-code))
     }
 }
 
@@ -143,6 +169,7 @@ struct Message<'a> {
     body: &'a [u8],
 }
 
+/// Iterator over the netlink messages in a buffer.
 struct Messages<'a>(&'a [u8]);
 
 impl<'a> Iterator for Messages<'a> {
@@ -152,6 +179,7 @@ impl<'a> Iterator for Messages<'a> {
         let length = u32::from_ne_bytes(*self.0.first_chunk()?) as usize;
         let message = self.0.get(..length).filter(|m| m.len() >= HEADER_BYTES)?;
         self.0 = self.0.get(aligned(length)..).unwrap_or_default();
+
         let kind = u16::from_ne_bytes([message[4], message[5]]);
         let seq = u32::from_ne_bytes([message[8], message[9], message[10], message[11]]);
         Some(Message {
@@ -169,15 +197,23 @@ impl<'a> Iterator for Attributes<'a> {
     type Item = (u16, &'a [u8]);
 
     fn next(&mut self) -> Option<(u16, &'a [u8])> {
+        // An attribute starts with two 16-bit fields: its length, including them, and its type.
         let [l0, l1, k0, k1, ..] = *self.0 else {
             return None;
         };
         let length = usize::from(u16::from_ne_bytes([l0, l1]));
         let value = self.0.get(4..length)?;
         self.0 = self.0.get(aligned(length)..).unwrap_or_default();
+
         // The upper two bits are the flags "nested" and "network byte order".
         Some((u16::from_ne_bytes([k0, k1]) & 0x3fff, value))
     }
+}
+
+/// Returns the value of the first attribute of type `kind`.
+pub(crate) fn find_attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    let (_, value) = Attributes(attributes).find(|(candidate, _)| *candidate == kind)?;
+    Some(value)
 }
 
 /// Appends one attribute to `buffer`, padded to four bytes.

@@ -1,7 +1,7 @@
 //! Reader of named nftables counters. It uses netlink, which is much cheaper than running `nft`.
 
 use crate::conntrack::AF_INET;
-use crate::netlink::{Attributes, NFNL_SUBSYS_NFTABLES, Netlink, put_attribute};
+use crate::netlink::{NFNL_SUBSYS_NFTABLES, Netlink, find_attribute, put_attribute};
 use std::collections::BTreeMap;
 use std::io;
 
@@ -23,23 +23,26 @@ pub fn read(netlink: &mut Netlink, table: &str) -> io::Result<BTreeMap<String, u
         NFTA_OBJ_TYPE,
         &NFT_OBJECT_COUNTER.to_be_bytes(),
     );
+
     let mut counters = BTreeMap::new();
     let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETOBJ;
     netlink.dump(kind, AF_INET, &filter, |attributes| {
-        counters.extend(decode(attributes))
+        if let Some((name, packets)) = decode(attributes) {
+            counters.insert(name, packets);
+        }
     })?;
+
     Ok(counters)
 }
 
+/// Returns the name of a counter object and its number of packets.
 fn decode(object: &[u8]) -> Option<(String, u64)> {
-    let find = |attributes, wanted| {
-        Attributes(attributes)
-            .find(|(kind, _)| *kind == wanted)
-            .map(|(_, value)| value)
-    };
-    let name = std::str::from_utf8(find(object, NFTA_OBJ_NAME)?)
-        .ok()?
-        .trim_end_matches('\0');
-    let packets = find(find(object, NFTA_OBJ_DATA)?, NFTA_COUNTER_PACKETS)?;
-    Some((name.to_owned(), u64::from_be_bytes(*packets.first_chunk()?)))
+    let name = find_attribute(object, NFTA_OBJ_NAME)?;
+    let name = std::str::from_utf8(name).ok()?.trim_end_matches('\0');
+
+    let data = find_attribute(object, NFTA_OBJ_DATA)?;
+    let packets = find_attribute(data, NFTA_COUNTER_PACKETS)?;
+    let packets = u64::from_be_bytes(*packets.first_chunk()?);
+
+    Some((name.to_owned(), packets))
 }

@@ -8,15 +8,21 @@ use std::hash::{BuildHasher, RandomState};
 /// The pattern starts at a random position, because replacing a rule restarts it. A fixed start
 /// would distort the share of a rule that is often replaced after a few packets.
 pub fn match_share(percent: u8) -> String {
-    let positions: Vec<String> = positions(percent, RandomState::new().hash_one(()))
+    let random_start = RandomState::new().hash_one(());
+    let positions: Vec<String> = positions(percent, random_start)
         .map(|n| n.to_string())
         .collect();
     format!("numgen inc mod 100 {{ {} }}", positions.join(", "))
 }
 
+/// Returns `percent` evenly spaced numbers below 100.
+///
+/// These are the positions at which a sum that grows by `percent` per position passes a multiple of
+/// 100.
 fn positions(percent: u8, start: u64) -> impl Iterator<Item = u64> {
     let percent = u64::from(percent);
-    (0..100).filter(move |position| (position + start % 100) * percent % 100 < percent)
+    let offset = start % 100;
+    (0..100).filter(move |position| (position + offset) * percent % 100 < percent)
 }
 
 #[cfg(test)]

@@ -42,19 +42,21 @@ impl NftTable {
     /// # Errors
     /// Fails if `nft` fails. The next call then installs the rules again.
     pub async fn install(&mut self, rules: String) -> io::Result<bool> {
-        if self
-            .installed
-            .as_ref()
-            .is_some_and(|table| table.rules == rules)
+        if let Some(table) = &self.installed
+            && table.rules == rules
         {
             return Ok(false);
         }
+
+        // The table's content is unknown if one of the following steps fails.
         self.installed = None;
         let name = self.name;
         let script = format!("{}table {name} {{\n{rules}\n}}\n", delete_script(name));
         tool::run_in(Some(&self.namespace), "nft", &["-f", "-"], &script)
             .await
             .map_err(|error| failed(name, &error))?;
+
+        // Record the result, so that `verify` can detect changes.
         let generation = self.netlink.generation().ok();
         let listing = list(&self.namespace, name)
             .await
@@ -64,6 +66,7 @@ impl NftTable {
             listing,
             generation,
         });
+
         Ok(true)
     }
 
@@ -73,16 +76,19 @@ impl NftTable {
         let Some(table) = &mut self.installed else {
             return false;
         };
+
+        // The generation also changes with other tables, so only the listing proves a change.
         let generation = self.netlink.generation().ok();
-        let is_unchanged = generation.is_some() && generation == table.generation;
-        if is_unchanged
-            || list(&self.namespace, self.name)
-                .await
-                .is_ok_and(|listing| listing == table.listing)
-        {
+        if generation.is_some() && generation == table.generation {
+            return true;
+        }
+
+        let listing = list(&self.namespace, self.name).await;
+        if listing.is_ok_and(|listing| listing == table.listing) {
             table.generation = generation;
             return true;
         }
+
         tracing::warn!(
             "another program changed the nftables table {}; restoring it",
             self.name

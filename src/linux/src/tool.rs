@@ -9,6 +9,8 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 const TOOL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The length to which a tool's error message is cut.
+const MAX_ERROR_CHARS: usize = 300;
 
 /// The reason why an `nft` or `iptables` command failed.
 #[derive(Debug, thiserror::Error)]
@@ -51,11 +53,11 @@ pub async fn run_in(
     command
         .args(args)
         .kill_on_drop(true)
-        .env("PATH", search_path());
-    command
+        .env("PATH", search_path())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
+
     let running = async {
         let mut child = match namespace {
             Some(namespace) => namespace.run(|| command.spawn())?,
@@ -67,26 +69,30 @@ pub async fn run_in(
         }
         child.wait_with_output().await
     };
+
     match timeout(TOOL_TIMEOUT, running).await {
-        Ok(Ok(Output { status, stdout, .. })) if status.success() => {
-            Ok(String::from_utf8_lossy(&stdout).into_owned())
-        }
-        Ok(Ok(output)) => {
-            let text = String::from_utf8_lossy(&output.stderr);
-            let first_line = text.lines().find(|line| !line.trim().is_empty());
-            Err(ToolError::Failed {
-                stderr: first_line.map(|line| line.chars().take(300).collect()),
-            })
-        }
+        Ok(Ok(output)) => stdout_or_error(&output),
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
             Err(ToolError::NotInstalled(tool))
         }
         Ok(Err(error)) => Err(ToolError::Io(error)),
-        Err(_) => Err(ToolError::TimedOut {
+        Err(_elapsed) => Err(ToolError::TimedOut {
             tool,
             timeout: TOOL_TIMEOUT,
         }),
     }
+}
+
+fn stdout_or_error(output: &Output) -> Result<String, ToolError> {
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let first_line = stderr.lines().find(|line| !line.trim().is_empty());
+    Err(ToolError::Failed {
+        stderr: first_line.map(|line| line.chars().take(MAX_ERROR_CHARS).collect()),
+    })
 }
 
 /// Returns `PATH` plus the `sbin` directories, which some unit files and shells omit.
