@@ -114,6 +114,25 @@ impl ConntrackEntry {
     }
 }
 
+/// The entries that one or more dumps returned.
+#[derive(Debug)]
+pub struct ConntrackDump {
+    /// The entries.
+    pub entries: Vec<ConntrackEntry>,
+    /// False if an entry may be missing. See [`Netlink::last_dump_was_atomic`].
+    pub is_atomic: bool,
+}
+
+impl ConntrackDump {
+    /// Returns the result of a dump that found no entry and cannot have missed one.
+    pub fn empty() -> Self {
+        Self {
+            entries: Vec::new(),
+            is_atomic: true,
+        }
+    }
+}
+
 /// Selects entries in a dump. The kernel applies the filter, so only matching entries of a large
 /// table are copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -407,6 +426,44 @@ impl Timeouts {
             .chain([&state_timeout])
             .filter_map(|timeout| timeout.checked_sub(entry.remaining_s))
             .min()
+    }
+}
+
+#[cfg(test)]
+impl Timeouts {
+    /// Returns timeouts of 100 s in every state.
+    pub(crate) fn for_test() -> Self {
+        Self {
+            syn_sent: 100,
+            syn_received: 100,
+            established: 100,
+            fin_wait: 100,
+            close_wait: 100,
+            time_wait: 100,
+            unacknowledged: 100,
+            retransmitted: 100,
+            udp: 100,
+            udp_stream: 100,
+        }
+    }
+}
+
+#[cfg(test)]
+impl ConntrackEntry {
+    /// Returns an entry that has been idle for `idle_s` under [`Timeouts::for_test`].
+    pub(crate) fn for_test(
+        backend_addr: SocketAddrV4,
+        state: ConnectionState,
+        idle_s: u32,
+    ) -> Self {
+        Self {
+            destination: SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 1), 80),
+            backend_addr,
+            state,
+            replied: state != ConnectionState::SynSent,
+            remaining_s: 100 - idle_s,
+            key: Vec::new(),
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! - [`namespace`] creates network namespaces and runs code inside them.
 //! - [`conntrack`] reads the kernel's connection tracking table through [`netlink`].
+//! - [`removal`] decides from that table when a backend can be stopped without failing a request.
 //! - [`nft_share`] selects a percentage of the connections in a rule, and [`nft_counters`] reads
 //!   named counters.
 //! - [`tool`] runs `nft` and `iptables`, and [`nft_table`] keeps a table installed.
@@ -21,4 +22,5 @@ pub mod netlink;
 pub mod nft_counters;
 pub mod nft_share;
 pub mod nft_table;
+pub mod removal;
 pub mod tool;
