@@ -5,18 +5,24 @@
 //! - It deletes the entries that would keep a client on a removed backend. The client's next packet
 //!   is then balanced again.
 //!
-//! It reads the table only while a task drains or a removed backend has connections. Reading takes
-//! long if the table is large, so it happens on another thread.
+//! A [`RemovalTracker`] decides when to send the two reports. This task reads the table only while
+//! a task drains or a removed backend has connections. Reading takes long if the table is large, so
+//! it happens on another thread.
 
 use crate::protocol::Reporter;
 use crate::{SharedTable, probe, read};
-use peer_linux::conntrack::{self, ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
+use peer_linux::conntrack::{
+    self, ConnectionState, ConntrackDump, ConntrackEntry, EntryFilter, Timeouts,
+};
 use peer_linux::namespace::Namespace;
 use peer_linux::netlink::Netlink;
+use peer_linux::removal::{
+    DrainingTask, EndedEntries, FIRST_POLL_DELAY, REROUTE_AFTER, RemovalTracker,
+};
 use peer_model::ids::TaskId;
 use peer_network::NetworkEvent;
 use peer_network::table::Target;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,18 +30,10 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-/// How long a removed backend has to respond to pending connection attempts and UDP requests.
-const REROUTE_AFTER: Duration = Duration::from_millis(500);
-/// Delay before the first poll after a change. By then, connections that matched the old rules have
-/// entries.
-const FIRST_POLL_DELAY: Duration = Duration::from_millis(2);
 /// The poll interval while the agent waits for a report.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The poll interval while removed backends only have established connections.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Number of consecutive polls that must find a task idle, unless the kernel returns the table in
-/// one batch. Between batches it can skip an entry.
-const REQUIRED_IDLE_POLLS: u32 = 3;
 
 /// The addresses that were added to virtual IPs (true) or removed from them (false).
 pub type BackendChanges = BTreeMap<Ipv4Addr, bool>;
@@ -65,61 +63,71 @@ pub fn start(
 ) -> io::Result<mpsc::UnboundedSender<Job>> {
     let (netlink, timeouts) = namespace.run(|| Ok((Netlink::open()?, Timeouts::read())))?;
     let (sender, jobs) = mpsc::unbounded_channel();
-    let tracker = Tracker {
+    let poller = Poller {
         netlink: Arc::new(Mutex::new(netlink)),
         timeouts,
         table,
         probes,
+        tracker: RemovalTracker::new(EndedEntries::Ignore),
         removed: BTreeMap::new(),
-        confirmations: VecDeque::new(),
         drains: BTreeMap::new(),
         next_poll: None,
     };
-    tokio::spawn(tracker.run(jobs));
+
+    tokio::spawn(poller.run(jobs));
     Ok(sender)
 }
 
 /// A backend that was removed from its virtual IP and may still have connections.
 struct RemovedBackend {
     since: Instant,
-    /// True until a poll finds no pending connection attempt, or deletes those that it finds.
-    is_awaited: bool,
     /// True once its connection attempts and UDP flows were deleted.
     is_rerouted: bool,
+}
+
+impl RemovedBackend {
+    /// Returns true if the backend's time to answer connection attempts and UDP requests is over.
+    fn is_overdue(&self, now: Instant) -> bool {
+        now >= self.since + REROUTE_AFTER
+    }
 }
 
 /// A version that is not reported yet.
 struct Confirmation {
     version: u64,
-    since: Instant,
     not_before: Instant,
     agent: Reporter,
 }
 
+/// A task that is not reported as drained yet.
 struct Drain {
     addresses: Vec<Ipv4Addr>,
-    idle_polls: u32,
     agent: Reporter,
 }
 
-struct Tracker {
+struct Poller {
     netlink: Arc<Mutex<Netlink>>,
     timeouts: Timeouts,
     table: SharedTable,
     probes: watch::Receiver<probe::Report>,
+    tracker: RemovalTracker<Confirmation>,
     removed: BTreeMap<Ipv4Addr, RemovedBackend>,
-    confirmations: VecDeque<Confirmation>,
     drains: BTreeMap<TaskId, Drain>,
+    /// `None` while there is nothing to watch.
     next_poll: Option<Instant>,
 }
 
-impl Tracker {
+impl Poller {
     async fn run(mut self, mut jobs: mpsc::UnboundedReceiver<Job>) {
         loop {
             if self.next_poll.is_some_and(|at| at <= Instant::now()) {
                 self.poll().await;
             }
-            let wake_at = self.confirm().into_iter().chain(self.next_poll).min();
+            self.report_applied();
+
+            // A version that is still in the tracker, but not blocked, waits only for its time.
+            let next_report = self.tracker.next_applied().map(|next| next.not_before);
+            let wake_at = [next_report, self.next_poll].into_iter().flatten().min();
             tokio::select! {
                 job = jobs.recv() => match job {
                     Some(job) => self.add(job),
@@ -131,191 +139,200 @@ impl Tracker {
     }
 
     fn add(&mut self, job: Job) {
-        let since = Instant::now();
-        let needs_poll = match job {
+        let now = Instant::now();
+        match job {
             Job::Confirm {
                 version,
                 backends,
                 not_before,
                 agent,
             } => {
-                for (address, is_added) in &backends {
-                    if *is_added {
-                        self.removed.remove(address);
-                    } else {
-                        self.removed.insert(
-                            *address,
-                            RemovedBackend {
-                                since,
-                                is_awaited: true,
-                                is_rerouted: false,
-                            },
-                        );
-                    }
-                }
-                self.confirmations.push_back(Confirmation {
+                self.record_backend_changes(backends, now);
+                let confirmation = Confirmation {
                     version,
-                    since,
                     not_before,
                     agent,
-                });
-                backends.values().any(|is_added| !is_added)
+                };
+                self.tracker.add_version(confirmation, now);
             }
             Job::Drain {
                 task,
                 addresses,
                 agent,
             } => {
-                self.drains.insert(
-                    task,
-                    Drain {
-                        addresses,
-                        idle_polls: 0,
-                        agent,
-                    },
-                );
-                true
+                self.drains.insert(task, Drain { addresses, agent });
+                self.tracker.restart_drain(task);
+                self.poll_soon(now);
             }
-        };
-        if needs_poll {
-            self.next_poll = self
-                .next_poll
-                .into_iter()
-                .chain([since + FIRST_POLL_DELAY])
-                .min();
         }
     }
 
-    /// Reports the versions that are in effect. Returns when the next one can be, unless that
-    /// depends on a poll.
-    fn confirm(&mut self) -> Option<Instant> {
-        let awaited_since = self
-            .removed
-            .values()
-            .filter(|backend| backend.is_awaited)
-            .map(|backend| backend.since)
-            .min();
-        while let Some(next) = self.confirmations.front() {
-            if awaited_since.is_some_and(|since| since <= next.since) {
-                break;
+    fn record_backend_changes(&mut self, backends: BackendChanges, now: Instant) {
+        for (address, is_added) in backends {
+            if is_added {
+                self.removed.remove(&address);
+                continue;
             }
-            if next.not_before > Instant::now() {
-                return Some(next.not_before);
-            }
-            next.agent.event(NetworkEvent::Applied {
-                version: next.version,
-            });
-            self.confirmations.pop_front();
+
+            let backend = RemovedBackend {
+                since: now,
+                is_rerouted: false,
+            };
+            self.removed.insert(address, backend);
+            self.tracker.record_removal();
+            self.poll_soon(now);
         }
-        None
+    }
+
+    fn poll_soon(&mut self, now: Instant) {
+        let soon = now + FIRST_POLL_DELAY;
+        self.next_poll = Some(self.next_poll.map_or(soon, |planned| planned.min(soon)));
+    }
+
+    fn report_applied(&mut self) {
+        let now = Instant::now();
+        for applied in self.tracker.take_applied(|next| next.not_before <= now) {
+            let version = applied.version;
+            applied.agent.event(NetworkEvent::Applied { version });
+        }
     }
 
     async fn poll(&mut self) {
         let started = Instant::now();
-        self.drains.retain(|_, drain| !drain.agent.0.is_closed());
+        self.drains.retain(|_, drain| !drain.agent.is_closed());
+
         let draining = self.drains.values().flat_map(|drain| &drain.addresses);
         let watched: BTreeSet<Ipv4Addr> = self.removed.keys().chain(draining).copied().collect();
         match self
             .with_netlink(move |netlink| list(netlink, &watched))
             .await
         {
-            Ok((entries, is_complete)) => {
-                self.report_drained(&entries, is_complete);
+            Ok(dump) => {
+                self.report_drained(&dump);
                 self.forget_returned_backends();
-                let stale = self.check_removed(entries, is_complete, started);
-                let delete = move |netlink: &mut _| {
-                    stale
-                        .iter()
-                        .try_for_each(|entry| conntrack::delete(netlink, entry))
-                };
-                if let Err(error) = self.with_netlink(delete).await {
-                    tracing::warn!(%error, "cannot delete a connection to a removed task");
-                }
+                let stale = self.check_removed(&dump, started);
+                self.delete(stale).await;
             }
-            // The agent's timeouts end the waits.
             Err(error) => {
+                // Give up. The next poll then finds no removed backend and releases the pending
+                // versions. The agent's timeout ends the drains.
                 tracing::warn!(%error, "cannot list the router's connections");
                 self.removed.clear();
                 self.drains.clear();
             }
         }
-        let is_urgent =
-            !self.drains.is_empty() || self.removed.values().any(|backend| !backend.is_rerouted);
-        let interval = if is_urgent {
-            FAST_POLL_INTERVAL
-        } else {
-            SLOW_POLL_INTERVAL
-        };
+
         // Spend at most a fifth of the time on polls.
-        self.next_poll = (is_urgent || !self.removed.is_empty())
-            .then(|| Instant::now() + interval.max(started.elapsed() * 4));
+        let shortest_pause = started.elapsed() * 4;
+        self.next_poll = self
+            .poll_interval()
+            .map(|interval| Instant::now() + interval.max(shortest_pause));
     }
 
-    fn report_drained(&mut self, entries: &[ConntrackEntry], is_complete: bool) {
-        let active = entries
+    /// Returns the time until the next poll, or `None` if there is nothing to watch.
+    fn poll_interval(&self) -> Option<Duration> {
+        let is_agent_waiting = !self.drains.is_empty() || self.tracker.needs_attempt_check();
+        let must_reroute = self.removed.values().any(|backend| !backend.is_rerouted);
+
+        if is_agent_waiting || must_reroute {
+            Some(FAST_POLL_INTERVAL)
+        } else if self.removed.is_empty() {
+            None
+        } else {
+            Some(SLOW_POLL_INTERVAL)
+        }
+    }
+
+    fn report_drained(&mut self, dump: &ConntrackDump) {
+        let tasks: Vec<DrainingTask<Ipv4Addr>> = self
+            .drains
             .iter()
-            .filter(|entry| self.timeouts.is_active(entry));
-        let busy: BTreeSet<&Ipv4Addr> = active.map(|entry| entry.backend_addr.ip()).collect();
-        self.drains.retain(|task, drain| {
-            let is_idle = !drain.addresses.iter().any(|address| busy.contains(address));
-            drain.idle_polls = if is_idle { drain.idle_polls + 1 } else { 0 };
-            let is_drained = is_idle && (is_complete || drain.idle_polls >= REQUIRED_IDLE_POLLS);
-            if is_drained {
-                drain.agent.event(NetworkEvent::Drained { task: *task });
+            .map(|(task, drain)| DrainingTask {
+                id: *task,
+                backends: drain.addresses.clone(),
+                has_other_connections: false,
+                may_be_routed: false,
+            })
+            .collect();
+
+        // With `EndedEntries::Ignore`, the outcome has no entries to delete.
+        let backend_of = |entry: &ConntrackEntry| *entry.backend_addr.ip();
+        let outcome = self
+            .tracker
+            .check_drains(&tasks, dump, backend_of, &self.timeouts);
+
+        for task in outcome.drained {
+            if let Some(drain) = self.drains.remove(&task) {
+                drain.agent.event(NetworkEvent::Drained { task });
             }
-            !is_drained
-        });
+        }
     }
 
     /// Stops watching the removed backends that the table lists again.
     ///
-    /// Their new rules take effect before the next [`Job::Confirm`] arrives. Deleting the entry of a
-    /// new connection in between would reset that connection. The table changes before the rules,
+    /// Their new rules take effect before the next [`Job::Confirm`] arrives. Deleting the entry of
+    /// a new connection in between would reset that connection. The table changes before the rules,
     /// so it covers every entry that was listed earlier.
     fn forget_returned_backends(&mut self) {
-        if !self.removed.is_empty() {
-            let table = read(&self.table);
-            table
-                .virtual_ips()
-                .flat_map(|(_, backends)| backends)
-                .for_each(|ip| _ = self.removed.remove(ip));
+        if self.removed.is_empty() {
+            return;
+        }
+
+        let table = read(&self.table);
+        for (_, backends) in table.virtual_ips() {
+            for address in backends {
+                self.removed.remove(address);
+            }
         }
     }
 
     /// Updates the state of the removed backends, and returns the entries to delete.
-    fn check_removed(
-        &mut self,
-        entries: Vec<ConntrackEntry>,
-        is_complete: bool,
-        now: Instant,
-    ) -> Vec<ConntrackEntry> {
-        let is_overdue = |backend: &RemovedBackend| now >= backend.since + REROUTE_AFTER;
-        let (mut stale, mut connecting, mut in_use) =
-            (Vec::new(), BTreeSet::new(), BTreeSet::new());
-        for entry in entries.into_iter().filter(|entry| !entry.has_ended()) {
-            let address = *entry.backend_addr.ip();
-            let Some(backend) = self.removed.get(&address) else {
-                continue;
-            };
-            let is_connecting = entry.state == ConnectionState::SynSent;
-            let is_stale = if backend.is_rerouted {
-                self.timeouts.is_stuck(&entry) && self.is_lost(address)
+    fn check_removed(&mut self, dump: &ConntrackDump, now: Instant) -> Vec<ConntrackEntry> {
+        // The attempts to a backend are rerouted only once. Later ones cannot have come through
+        // its virtual IP, so they do not delay a version.
+        let removed_at = |entry: &ConntrackEntry| {
+            let backend = self.removed.get(entry.backend_addr.ip())?;
+            (!backend.is_rerouted).then_some(backend.since)
+        };
+        let overdue_attempts = self.tracker.check_attempts(&dump.entries, removed_at, now);
+        let mut to_delete: Vec<ConntrackEntry> = overdue_attempts.into_iter().cloned().collect();
+
+        let mut in_use = BTreeSet::new();
+        for entry in dump.entries.iter().filter(|entry| !entry.has_ended()) {
+            if self.is_stale(entry, now) {
+                to_delete.push(entry.clone());
             } else {
-                is_overdue(backend) && (is_connecting || entry.state == ConnectionState::Udp)
-            };
-            if is_stale {
-                stale.push(entry);
-            } else {
-                in_use.insert(address);
-                connecting.extend(is_connecting.then_some(address));
+                in_use.insert(*entry.backend_addr.ip());
             }
         }
+
+        for backend in self.removed.values_mut() {
+            backend.is_rerouted = backend.is_overdue(now);
+        }
+
+        // If the dump can have missed an entry, keep watching until the backend is rerouted.
         self.removed.retain(|address, backend| {
-            backend.is_rerouted = is_overdue(backend);
-            backend.is_awaited &= connecting.contains(address) && !backend.is_rerouted;
-            in_use.contains(address) || !(is_complete || backend.is_rerouted)
+            let may_have_missed_entry = !dump.is_atomic && !backend.is_rerouted;
+            in_use.contains(address) || may_have_missed_entry
         });
-        stale
+
+        to_delete
+    }
+
+    /// Returns true if `entry` keeps a client on a removed backend and must be deleted. The tracker
+    /// decides this for the connection attempts that were pending at the removal.
+    fn is_stale(&self, entry: &ConntrackEntry, now: Instant) -> bool {
+        let address = *entry.backend_addr.ip();
+        let Some(backend) = self.removed.get(&address) else {
+            return false;
+        };
+
+        if backend.is_rerouted {
+            self.timeouts.is_stuck(entry) && self.is_lost(address)
+        } else {
+            // A UDP flow never closes, so it would stay on the backend.
+            entry.state == ConnectionState::Udp && backend.is_overdue(now)
+        }
     }
 
     /// Returns true if the task at `address` has ended, or its node is down or unreachable.
@@ -323,13 +340,28 @@ impl Tracker {
         let table = read(&self.table);
         match table.address(address).map(|entry| &entry.target) {
             Some(Target::Node(node)) => {
-                table.peers.get(node).is_none_or(|peer| peer.is_down)
-                    || self.probes.borrow().unreachable.contains(node)
+                let is_down = table.peers.get(node).is_none_or(|peer| peer.is_down);
+                is_down || self.probes.borrow().unreachable.contains(node)
             }
-            target => target.is_none(),
+            Some(_) => false,
+            None => true,
         }
     }
 
+    async fn delete(&self, entries: Vec<ConntrackEntry>) {
+        let deleted = self.with_netlink(move |netlink| {
+            for entry in &entries {
+                conntrack::delete(netlink, entry)?;
+            }
+            Ok(())
+        });
+
+        if let Err(error) = deleted.await {
+            tracing::warn!(%error, "cannot delete a connection to a removed task");
+        }
+    }
+
+    /// Calls `work` on a thread that may block.
     async fn with_netlink<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Netlink) -> io::Result<T> + Send + 'static,
@@ -342,16 +374,19 @@ impl Tracker {
     }
 }
 
-/// Lists the connections to `addresses`. Also returns true if none can be missing.
-fn list(
-    netlink: &mut Netlink,
-    addresses: &BTreeSet<Ipv4Addr>,
-) -> io::Result<(Vec<ConntrackEntry>, bool)> {
-    let only = addresses.first().filter(|_| addresses.len() == 1);
-    let mut entries = conntrack::list(
-        netlink,
-        only.map_or(EntryFilter::All, |ip| EntryFilter::BackendIp(*ip)),
-    )?;
+/// Lists the connections to `addresses`.
+fn list(netlink: &mut Netlink, addresses: &BTreeSet<Ipv4Addr>) -> io::Result<ConntrackDump> {
+    // The kernel can filter by only one address.
+    let filter = match addresses.first() {
+        None => return Ok(ConntrackDump::empty()),
+        Some(only) if addresses.len() == 1 => EntryFilter::BackendIp(*only),
+        Some(_) => EntryFilter::All,
+    };
+
+    let mut entries = conntrack::list(netlink, filter)?;
     entries.retain(|entry| addresses.contains(entry.backend_addr.ip()));
-    Ok((entries, netlink.last_dump_was_atomic()))
+    Ok(ConntrackDump {
+        entries,
+        is_atomic: netlink.last_dump_was_atomic(),
+    })
 }

@@ -90,6 +90,11 @@ impl Reporter {
     pub fn event(&self, event: NetworkEvent) {
         self.send(Report::Event(event));
     }
+
+    /// Returns true if the connection has closed.
+    pub fn is_closed(&self) -> bool {
+        self.0.is_closed()
+    }
 }
 
 /// A connection that sends `S` and receives `R`. Sending never waits for the other process.
