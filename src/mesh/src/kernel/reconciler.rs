@@ -11,9 +11,12 @@ use super::{BackendsByPort, RuleWriter};
 use crate::routing::RoutingState;
 use crate::{MeshEventSender, UserspaceDataPlane};
 use peer_io_util::clock::aligned_interval;
-use peer_linux::conntrack::{self, ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
+use peer_linux::conntrack::{
+    self, ConnectionState, ConntrackDump, ConntrackEntry, EntryFilter, Timeouts,
+};
 use peer_linux::netlink::Netlink;
 use peer_linux::nft_counters;
+use peer_linux::removal::{DrainingTask, EndedEntries, FIRST_POLL_DELAY, RemovalTracker};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::DRAIN_GRACE;
 use peer_model::spec::Protocol;
@@ -26,12 +29,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum time for which pending connection attempts to a removed replica delay
-/// [`MeshEvent::Applied`].
-const PENDING_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time after which the entries of pending connection attempts to a removed replica are deleted.
-/// The client's retransmitted SYN then goes to another replica.
-const REROUTE_PENDING_AFTER: Duration = Duration::from_millis(500);
 /// Lower bound of the conntrack poll interval. During a drain, the interval is one eighth of the
 /// time waited so far, up to [`SLOW_POLL_INTERVAL`].
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -39,12 +36,6 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Upper bound of the poll interval, even if polls are slow. The worker stops the replica when its
 /// drain timeout expires, so polls must not be too rare.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before the first poll after a rule change. By then, connections that matched the old rules
-/// have conntrack entries.
-const FIRST_POLL_DELAY: Duration = Duration::from_millis(2);
-/// Number of consecutive polls that must find a replica idle. A dump that the kernel returns in
-/// several batches can miss an entry.
-const REQUIRED_IDLE_POLLS: u32 = 3;
 /// Interval between checks that the installed rules are unchanged.
 const RULE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The rule in `FORWARD` is checked at least once per this many rule checks.
@@ -79,13 +70,6 @@ struct AdoptedRules {
     ingress_ports: BTreeSet<Target>,
 }
 
-/// A route table whose rules are installed, but for which [`MeshEvent::Applied`] has not been sent
-/// yet.
-struct PendingTable {
-    version: u64,
-    since: Instant,
-}
-
 /// Progress of draining one task.
 struct DrainState {
     since: Instant,
@@ -93,15 +77,6 @@ struct DrainState {
     deregistered_everywhere: bool,
     /// The userspace data plane has reported the task as drained.
     userspace_drained: bool,
-    /// Number of consecutive polls that found no active connection.
-    idle_polls: u32,
-}
-
-/// The result of a conntrack dump. If `is_atomic` is false, the dump came in several batches and
-/// may have missed entries.
-struct ConntrackDump {
-    entries: Vec<ConntrackEntry>,
-    is_atomic: bool,
 }
 
 /// The background task that keeps the rules and the conntrack table in line with the route table.
@@ -137,9 +112,6 @@ pub struct Reconciler {
     removed_targets: BTreeMap<Target, Instant>,
     /// The node behind each remote target in `table`, `installed` and `removed_targets`.
     nodes_by_target_ip: BTreeMap<Ipv4Addr, NodeId>,
-    /// True from the removal of a target until a poll finds no pending connection attempt to a
-    /// removed target.
-    may_have_stale_connects: bool,
     /// UDP flows to removed targets still exist. Each must be deleted as soon as it is idle, before
     /// its replica is stopped for being idle. Otherwise, the next client with the same source port
     /// would be sent to the stopped replica.
@@ -154,7 +126,8 @@ pub struct Reconciler {
     needs_rewrite: bool,
     /// The last logged error, used to suppress duplicates.
     last_error: String,
-    pending_tables: Vec<PendingTable>,
+    /// Holds the versions of the route tables for which [`MeshEvent::Applied`] is not sent yet.
+    tracker: RemovalTracker<u64>,
     draining: BTreeMap<TaskId, DrainState>,
     traffic: TrafficCounter,
     withdrawn_canaries: WithdrawnCanaries,
@@ -176,6 +149,10 @@ impl Reconciler {
         let removed_targets = previous_targets
             .map(|target| (target, Instant::now()))
             .collect();
+
+        let mut tracker = RemovalTracker::new(EndedEntries::DeleteAndWait);
+        tracker.record_removal();
+
         Self {
             backends_by_port: Arc::default(),
             userspace: userspace.routing().clone(),
@@ -195,7 +172,6 @@ impl Reconciler {
             direct_probe: DirectProbe::default(),
             removed_targets,
             nodes_by_target_ip: BTreeMap::new(),
-            may_have_stale_connects: true,
             has_stale_udp_flows: false,
             needs_rewrite: existing_rules.is_some(),
             adopted: existing_rules
@@ -207,7 +183,7 @@ impl Reconciler {
             generation: None,
             docker_rule_present: false,
             last_error: String::new(),
-            pending_tables: Vec::new(),
+            tracker,
             draining: BTreeMap::new(),
             traffic: TrafficCounter::default(),
             withdrawn_canaries: WithdrawnCanaries::default(),
@@ -237,7 +213,7 @@ impl Reconciler {
         let mut traffic_report = aligned_interval(TRAFFIC_INTERVAL);
         let (mut next_poll, mut tick) = (Instant::now(), 0u32);
         loop {
-            let needs_poll = !self.pending_tables.is_empty()
+            let needs_poll = self.tracker.pending_since().is_some()
                 || !self.draining.is_empty()
                 || self.has_stale_udp_flows;
             let move_flows_at = self.withdrawn_canaries.deadline();
@@ -252,7 +228,7 @@ impl Reconciler {
                 task = drains.recv() => {
                     let Some((task, deregistered_everywhere)) = task else { return };
                     let since = Instant::now();
-                    let state = DrainState { since, deregistered_everywhere, userspace_drained: false, idle_polls: 0 };
+                    let state = DrainState { since, deregistered_everywhere, userspace_drained: false };
                     self.draining.entry(task).or_insert(state).deregistered_everywhere = deregistered_everywhere;
                     let _ = self.userspace_drains.send(task);
                     self.timeouts = Timeouts::read();
@@ -293,7 +269,7 @@ impl Reconciler {
 
     /// Returns the minimum delay before the next conntrack poll.
     fn poll_interval(&self) -> Duration {
-        if !self.pending_tables.is_empty() {
+        if self.tracker.pending_since().is_some() {
             return FAST_POLL_INTERVAL;
         }
         let waited = self
@@ -519,7 +495,7 @@ impl Reconciler {
                 .filter(|target| !targets.contains(target))
             {
                 self.removed_targets.insert(target, Instant::now());
-                self.may_have_stale_connects = true;
+                self.tracker.record_removal();
             }
             for (protocol, port) in rules.host_ports.difference(&self.installed.host_ports) {
                 let protocol = protocol.as_str();
@@ -537,14 +513,11 @@ impl Reconciler {
             self.last_error.clear();
         }
         if self
-            .pending_tables
-            .last()
-            .is_none_or(|last| last.version < self.version)
+            .tracker
+            .newest_pending()
+            .is_none_or(|newest| *newest < self.version)
         {
-            self.pending_tables.push(PendingTable {
-                version: self.version,
-                since: Instant::now(),
-            });
+            self.tracker.add_version(self.version, Instant::now());
         }
     }
 
@@ -713,14 +686,11 @@ impl Reconciler {
     }
 
     async fn poll_conntrack(&mut self) {
-        if !self.pending_tables.is_empty() {
-            let pending_connects = if self.may_have_stale_connects {
-                self.dump_entries(EntryFilter::Unreplied)
-                    .map(|dump| dump.entries)
-            } else {
-                Some(Vec::new())
-            };
-            self.report_applied(pending_connects.as_deref()).await;
+        if let Some(pending_since) = self.tracker.pending_since() {
+            if self.tracker.needs_attempt_check() {
+                self.check_attempts(pending_since);
+            }
+            self.report_applied().await;
         }
         if !self.draining.is_empty() {
             self.report_drained().await;
@@ -751,10 +721,7 @@ impl Reconciler {
     /// Dumps the entries that are forwarded to any of `ips`. Uses one full dump if that is cheaper
     /// than one filtered dump per address.
     fn dump_entries_for(&mut self, ips: &BTreeSet<Ipv4Addr>) -> Option<ConntrackDump> {
-        let mut dump = ConntrackDump {
-            entries: Vec::new(),
-            is_atomic: true,
-        };
+        let mut dump = ConntrackDump::empty();
         if ips.len() > 1 + conntrack::count() / FILTERED_DUMP_COST {
             dump = self.dump_entries(EntryFilter::All)?;
             dump.entries
@@ -769,127 +736,86 @@ impl Reconciler {
         Some(dump)
     }
 
-    /// Sends [`MeshEvent::Applied`] for the newest table that is fully active. `entries` contains
-    /// the unreplied conntrack entries, or is `None` if the dump failed.
-    async fn report_applied(&mut self, entries: Option<&[ConntrackEntry]>) {
-        let dump_succeeded = entries.is_some();
+    /// Passes the pending connection attempts to the tracker, and deletes the overdue ones.
+    /// `pending_since` is when the oldest unreported table was installed.
+    fn check_attempts(&mut self, pending_since: Instant) {
+        let Some(dump) = self.dump_entries(EntryFilter::Unreplied) else {
+            self.tracker.record_failed_dump(Instant::now());
+            return;
+        };
+
+        // Every target that is not in the rules counts as removed, including those of a previous
+        // agent process. Their time of removal is unknown, so all use the same time.
         let targets: BTreeSet<Target> = self.installed.targets().collect();
-        let is_stale = |entry: &&ConntrackEntry| {
-            entry.state == ConnectionState::SynSent && !targets.contains(&entry.target())
-        };
-        let stale_connects: Vec<&ConntrackEntry> = entries
-            .unwrap_or_default()
-            .iter()
-            .filter(is_stale)
-            .collect();
-        self.may_have_stale_connects &= !dump_succeeded || !stale_connects.is_empty();
-        if let Some(oldest) = self.pending_tables.first()
-            && oldest.since.elapsed() >= REROUTE_PENDING_AFTER
+        let removed_at =
+            |entry: &ConntrackEntry| (!targets.contains(&entry.target())).then_some(pending_since);
+
+        for entry in self
+            .tracker
+            .check_attempts(&dump.entries, removed_at, Instant::now())
         {
-            for entry in &stale_connects {
-                let _ = conntrack::delete(&mut self.netlink, entry);
-            }
-        }
-        let is_applied = |table: &PendingTable| {
-            dump_succeeded && stale_connects.is_empty()
-                || table.since.elapsed() >= PENDING_CONNECT_TIMEOUT
-        };
-        let userspace_version = self.userspace_version;
-        let done = self
-            .pending_tables
-            .iter()
-            .take_while(|table| is_applied(table) && table.version <= userspace_version)
-            .count();
-        if let Some(newest) = self.pending_tables.drain(..done).next_back() {
-            let _ = self
-                .events
-                .send(MeshEvent::Applied {
-                    version: newest.version,
-                })
-                .await;
+            let _ = conntrack::delete(&mut self.netlink, entry);
         }
     }
 
-    /// Sends [`MeshEvent::Drained`] for each draining task that has no active connections.
-    ///
-    /// Also deletes the entries of ended connections to a draining replica, before its container
-    /// stops. When a container stops, dockerd lists its entries and then deletes them by their
-    /// original tuple. If a client reuses its source port in between, dockerd deletes the entry of
-    /// a different connection, which then breaks or hangs. So dockerd must find no entries.
+    /// Sends [`MeshEvent::Applied`] for the newest table that both data planes have applied.
+    async fn report_applied(&mut self) {
+        let applied = self
+            .tracker
+            .take_applied(|version| *version <= self.userspace_version);
+        if let Some(&version) = applied.last() {
+            let _ = self.events.send(MeshEvent::Applied { version }).await;
+        }
+    }
+
+    /// Sends [`MeshEvent::Drained`] for each draining task that has no active connections. Also
+    /// deletes the entries of its ended connections: see [`EndedEntries::DeleteAndWait`].
     async fn report_drained(&mut self) {
-        let local = self
-            .table
-            .local_targets
-            .iter()
-            .chain(&self.table.draining_targets);
-        let local = local.filter(|((task, _), _)| self.draining.contains_key(task));
-        let tasks_by_addr: BTreeMap<SocketAddrV4, TaskId> = local
-            .filter_map(|((task, _), addr)| Some((rules::as_ipv4(addr)?, *task)))
-            .collect();
-        // If the dump fails, do not report any task as drained. The worker's drain timeout ends the
-        // wait.
-        let Some(dump) =
-            self.dump_entries_for(&tasks_by_addr.keys().map(|addr| *addr.ip()).collect())
-        else {
+        let tasks = self.draining_tasks();
+        let backends = tasks.iter().flat_map(|task| &task.backends);
+        let ips = backends.map(|addr| *addr.ip()).collect();
+
+        // If the dump fails, do not report any task as drained. The executor's drain timeout ends
+        // the wait.
+        let Some(dump) = self.dump_entries_for(&ips) else {
             return;
         };
-        let recently_finished = dump
-            .entries
-            .iter()
-            .filter(|entry| self.timeouts.recently_finished(entry));
-        let recently_finished: BTreeSet<Ipv4Addr> = recently_finished
-            .map(|entry| *entry.backend_addr.ip())
-            .collect();
-        let mut busy_tasks = BTreeSet::new();
-        for entry in &dump.entries {
-            let Some(task) = tasks_by_addr.get(&entry.backend_addr) else {
-                continue;
-            };
-            // While another node still routes to this replica, a new connection may already have
-            // replaced an ended entry.
-            let deregistered_everywhere = self
-                .draining
-                .get(task)
-                .is_some_and(|draining| draining.deregistered_everywhere);
-            // A UDP flow never closes, so treat an idle one as ended. The client's next datagram
-            // then goes to a routable replica.
-            let has_ended = entry.has_ended()
-                || entry.state == ConnectionState::Udp && !self.timeouts.is_active(entry);
-            if has_ended
-                && (deregistered_everywhere || !recently_finished.contains(entry.backend_addr.ip()))
-            {
-                let _ = conntrack::delete(&mut self.netlink, entry);
-            }
-            // An ended entry also delays the drain, until a later poll no longer finds it.
-            if entry.has_ended() || self.timeouts.is_active(entry) {
-                busy_tasks.insert(*task);
-            }
+
+        let backend_of = |entry: &ConntrackEntry| entry.backend_addr;
+        let outcome = self
+            .tracker
+            .check_drains(&tasks, &dump, backend_of, &self.timeouts);
+        for entry in outcome.to_delete {
+            let _ = conntrack::delete(&mut self.netlink, entry);
         }
-        for (task, draining) in &mut self.draining {
-            let is_idle = draining.userspace_drained && !busy_tasks.contains(task);
-            // An atomic dump cannot miss an entry, so one idle poll is enough.
-            let polls = if dump.is_atomic {
-                REQUIRED_IDLE_POLLS
-            } else {
-                1
-            };
-            draining.idle_polls = if is_idle {
-                draining.idle_polls + polls
-            } else {
-                0
-            };
-        }
-        let is_done = |draining: &DrainState| draining.idle_polls >= REQUIRED_IDLE_POLLS;
-        let drained: Vec<TaskId> = self
-            .draining
-            .iter()
-            .filter(|(_, d)| is_done(d))
-            .map(|(task, _)| *task)
-            .collect();
-        for task in drained {
+        for task in outcome.drained {
             self.draining.remove(&task);
             let _ = self.events.send(MeshEvent::Drained { task }).await;
         }
+    }
+
+    /// Returns the draining tasks, each with the addresses of its container in the route table.
+    fn draining_tasks(&self) -> Vec<DrainingTask<SocketAddrV4>> {
+        let mut addrs_by_task: BTreeMap<TaskId, Vec<SocketAddrV4>> = BTreeMap::new();
+        let local_targets = self.table.local_targets.iter();
+        for ((task, _), addr) in local_targets.chain(&self.table.draining_targets) {
+            if self.draining.contains_key(task)
+                && let Some(addr) = rules::as_ipv4(addr)
+            {
+                addrs_by_task.entry(*task).or_default().push(addr);
+            }
+        }
+
+        let mut tasks = Vec::new();
+        for (task, drain) in &self.draining {
+            tasks.push(DrainingTask {
+                id: *task,
+                backends: addrs_by_task.remove(task).unwrap_or_default(),
+                has_other_connections: !drain.userspace_drained,
+                may_be_routed: !drain.deregistered_everywhere,
+            });
+        }
+        tasks
     }
 
     /// Deletes the entries for containers that have stopped and for nodes that have gone down since
