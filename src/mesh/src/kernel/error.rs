@@ -56,4 +56,6 @@ pub enum SyncError {
     Counters(io::Error),
     #[error("connection tracking: {0}")]
     Conntrack(io::Error),
+    #[error("cannot delete a connection tracking entry: {0}")]
+    DeleteEntry(io::Error),
 }

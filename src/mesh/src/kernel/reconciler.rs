@@ -394,7 +394,7 @@ impl Reconciler {
                 .port_of(entry)
                 .is_some_and(|port| due.contains(&(port, entry.backend_addr)))
             {
-                let _ = conntrack::delete(&mut self.netlink, entry);
+                self.delete_entry(entry);
             }
         }
     }
@@ -653,6 +653,7 @@ impl Reconciler {
         }) else {
             return;
         };
+        let mut to_delete = Vec::new();
         let can_delete = |e: &ConntrackEntry| match e.state {
             ConnectionState::SynSent | ConnectionState::Reset => true,
             ConnectionState::Finished => !self.timeouts.recently_finished(e),
@@ -674,11 +675,14 @@ impl Reconciler {
             if is_stale && can_delete(entry)
                 || is_down(&entry.backend_addr) && self.timeouts.is_stuck(entry)
             {
-                let _ = conntrack::delete(&mut self.netlink, entry);
+                to_delete.push(entry);
             } else if is_stale && entry.state == ConnectionState::Udp {
                 self.has_stale_udp_flows = true;
             }
             targets_with_entries.insert(entry.target());
+        }
+        for entry in to_delete {
+            self.delete_entry(entry);
         }
         self.removed_targets.retain(|target, since| {
             targets_with_entries.contains(target) || since.elapsed() < REMOVED_TARGET_MIN_AGE
@@ -718,6 +722,13 @@ impl Reconciler {
         }
     }
 
+    /// Deletes a conntrack entry. Logs the error on failure.
+    fn delete_entry(&mut self, entry: &ConntrackEntry) {
+        if let Err(error) = conntrack::delete(&mut self.netlink, entry) {
+            self.log_error_once(SyncError::DeleteEntry(error));
+        }
+    }
+
     /// Dumps the entries that are forwarded to any of `ips`. Uses one full dump if that is cheaper
     /// than one filtered dump per address.
     fn dump_entries_for(&mut self, ips: &BTreeSet<Ipv4Addr>) -> Option<ConntrackDump> {
@@ -754,7 +765,7 @@ impl Reconciler {
             .tracker
             .check_attempts(&dump.entries, removed_at, Instant::now())
         {
-            let _ = conntrack::delete(&mut self.netlink, entry);
+            self.delete_entry(entry);
         }
     }
 
@@ -786,7 +797,7 @@ impl Reconciler {
             .tracker
             .check_drains(&tasks, &dump, backend_of, &self.timeouts);
         for entry in outcome.to_delete {
-            let _ = conntrack::delete(&mut self.netlink, entry);
+            self.delete_entry(entry);
         }
         for task in outcome.drained {
             self.draining.remove(&task);
@@ -851,7 +862,7 @@ impl Reconciler {
             .flat_map(|dump| &dump.entries)
             .filter(|entry| is_dead(entry))
         {
-            let _ = conntrack::delete(&mut self.netlink, entry);
+            self.delete_entry(entry);
         }
     }
 }
