@@ -183,8 +183,8 @@ impl<V> RemovalTracker<V> {
         to_delete
     }
 
-    /// Replaces [`Self::check_attempts`] if the dump failed. It unblocks only the versions that have
-    /// waited too long.
+    /// Replaces [`Self::check_attempts`] if the dump failed. It unblocks only the versions that
+    /// have waited too long.
     pub fn record_failed_dump(&mut self, now: Instant) {
         for pending in &mut self.pending {
             if pending.has_timed_out(now) {
