@@ -5,7 +5,7 @@
 //!
 //! No packet shows that an attempt was never answered, so those attempts come from conntrack.
 
-use super::rules::Rules;
+use super::rules::{CountedGroup, Rules};
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry};
 use peer_model::ids::TaskId;
 use peer_model::spec::Protocol;
@@ -27,36 +27,43 @@ const MOVE_FLOWS_AFTER: Duration = Duration::from_millis(500);
 pub struct TrafficCounter {
     /// The values of the installed counters at the last read.
     last_read: BTreeMap<String, u64>,
-    /// When each unanswered attempt was first seen, by its conntrack key. `None` once it is
-    /// counted.
-    unanswered: BTreeMap<Vec<u8>, Option<Instant>>,
+    /// The unanswered attempts, by their conntrack key.
+    unanswered: BTreeMap<Vec<u8>, UnansweredAttempt>,
     unreported: BTreeMap<TaskId, TrafficCounts>,
+}
+
+#[derive(Clone, Copy)]
+struct UnansweredAttempt {
+    first_seen: Instant,
+    /// True once it was counted as failed.
+    is_counted: bool,
 }
 
 impl TrafficCounter {
     /// Adds what the counters of the `installed` rules have counted since the last call.
     pub fn add_counters(&mut self, installed: &Rules, values: BTreeMap<String, u64>) {
-        let increment = |name: &str| {
-            let value = values.get(name).copied().unwrap_or(0);
-            // A lower value means that another program has reset the counter.
-            value
-                .checked_sub(self.last_read.get(name).copied().unwrap_or(0))
-                .unwrap_or(value)
-        };
-        for (_, group, names) in installed.counted_groups() {
-            let (connections, failed_connections) =
-                (increment(&names.attempts), increment(&names.refused));
-            if connections > 0 || failed_connections > 0 {
-                let counts = TrafficCounts {
-                    connections,
-                    failed_connections,
-                    ..TrafficCounts::default()
-                };
+        for CountedGroup { group, names, .. } in installed.counted_groups() {
+            let counts = TrafficCounts {
+                connections: self.increment(&names.attempts, &values),
+                failed_connections: self.increment(&names.refused, &values),
+                ..TrafficCounts::default()
+            };
+            if counts.connections > 0 || counts.failed_connections > 0 {
                 self.unreported.entry(group.task).or_default().add(&counts);
             }
         }
+
         // A dump can skip a counter. Forgetting its value would count its packets twice.
         self.last_read.extend(values);
+    }
+
+    /// Returns how much the counter `name` has grown from the last read to `values`.
+    fn increment(&self, name: &str, values: &BTreeMap<String, u64>) -> u64 {
+        let value = values.get(name).copied().unwrap_or(0);
+        let previous = self.last_read.get(name).copied().unwrap_or(0);
+
+        // A lower value means that another program has reset the counter.
+        value.checked_sub(previous).unwrap_or(value)
     }
 
     /// Records that the table was replaced, so that all counters are zero.
@@ -67,31 +74,28 @@ impl TrafficCounter {
     /// Counts the attempts that have been unanswered for too long, each once. `entries` are all
     /// unreplied conntrack entries.
     pub fn add_unanswered(&mut self, installed: &Rules, entries: &[ConntrackEntry], now: Instant) {
+        // Attempts that are not in `entries` have ended, and are forgotten.
         let previous = std::mem::take(&mut self.unanswered);
-        for entry in entries
-            .iter()
-            .filter(|entry| entry.state == ConnectionState::SynSent)
-        {
-            let mut groups = installed
-                .port_of(entry)
-                .and_then(|port| installed.splits.get(&port))
-                .into_iter()
-                .flatten();
-            let Some(group) = groups.find(|group| group.targets.contains(&entry.backend_addr))
-            else {
+
+        for entry in entries {
+            if entry.state != ConnectionState::SynSent {
+                continue;
+            }
+            let Some(group) = installed.group_of(entry) else {
                 continue;
             };
-            let mut first_seen = previous.get(entry.key()).copied().unwrap_or(Some(now));
-            if first_seen
-                .take_if(|at| now >= *at + UNANSWERED_AFTER)
-                .is_some()
-            {
-                self.unreported
-                    .entry(group.task)
-                    .or_default()
-                    .failed_connections += 1;
+
+            let new_attempt = UnansweredAttempt {
+                first_seen: now,
+                is_counted: false,
+            };
+            let mut attempt = previous.get(entry.key()).copied().unwrap_or(new_attempt);
+            if !attempt.is_counted && now >= attempt.first_seen + UNANSWERED_AFTER {
+                attempt.is_counted = true;
+                let counts = self.unreported.entry(group.task).or_default();
+                counts.failed_connections += 1;
             }
-            self.unanswered.insert(entry.key().to_vec(), first_seen);
+            self.unanswered.insert(entry.key().to_vec(), attempt);
         }
     }
 
@@ -111,38 +115,40 @@ impl TrafficCounter {
 /// A busy flow to any other removed replica stays for the whole drain. That would keep clients on a
 /// release that was aborted.
 #[derive(Default)]
-pub struct WithdrawnCanaries(BTreeMap<(Port, SocketAddrV4), Instant>);
+pub struct WithdrawnCanaries {
+    due_at: BTreeMap<(Port, SocketAddrV4), Instant>,
+}
 
 impl WithdrawnCanaries {
     /// Records that the rules `new` have replaced `old`.
     pub fn update(&mut self, old: &Rules, new: &Rules, now: Instant) {
-        for (port, groups) in old
-            .splits
-            .iter()
-            .filter(|(port, _)| port.0 == Protocol::Udp)
-        {
-            let canaries = groups
-                .iter()
-                .filter(|group| group.is_canary)
-                .flat_map(|group| &group.targets);
-            self.0
-                .extend(canaries.map(|addr| ((*port, *addr), now + MOVE_FLOWS_AFTER)));
+        // Add all canary replicas of the old rules, and then remove those that are still in use.
+        for (&port, groups) in &old.splits {
+            let (protocol, _) = port;
+            if protocol != Protocol::Udp {
+                continue;
+            }
+
+            let canaries = groups.iter().filter(|group| group.is_canary);
+            for addr in canaries.flat_map(|group| &group.targets) {
+                self.due_at.insert((port, *addr), now + MOVE_FLOWS_AFTER);
+            }
         }
-        self.0.retain(|(port, addr), _| {
-            !new.ports
-                .get(port)
-                .is_some_and(|targets| targets.contains(addr))
+
+        self.due_at.retain(|(port, addr), _| {
+            let targets = new.ports.get(port);
+            targets.is_none_or(|targets| !targets.contains(addr))
         });
     }
 
     /// Returns when [`Self::take_due`] next returns a replica.
     pub fn deadline(&self) -> Option<Instant> {
-        self.0.values().min().copied()
+        self.due_at.values().min().copied()
     }
 
     /// Removes and returns the replicas whose flows must be deleted now.
     pub fn take_due(&mut self, now: Instant) -> Vec<(Port, SocketAddrV4)> {
-        self.0
+        self.due_at
             .extract_if(.., |_, at| *at <= now)
             .map(|(key, _)| key)
             .collect()

@@ -30,8 +30,8 @@ impl TargetIndex {
     /// Records the targets of newly installed rules.
     pub fn update(&mut self, targets: BTreeSet<Target>, ranges: RangeTargets) {
         self.installed = targets;
-        self.earlier_ranges
-            .extend(std::mem::replace(&mut self.installed_ranges, ranges));
+        let previous_ranges = std::mem::replace(&mut self.installed_ranges, ranges);
+        self.earlier_ranges.extend(previous_ranges);
     }
 
     /// Forgets the earlier ranges of all addresses except `in_use`.
@@ -42,15 +42,15 @@ impl TargetIndex {
 
     /// Sets the backend port of each connection through a range to the range's first port.
     pub fn normalize(&self, entries: &mut [ConntrackEntry]) {
-        for entry in entries
-            .iter_mut()
-            .filter(|entry| !self.installed.contains(&entry.target()))
-        {
-            let ranges = [&self.installed_ranges, &self.earlier_ranges];
-            if let Some(first) = ranges
-                .into_iter()
-                .find_map(|ranges| first_port(ranges, entry.target()))
-            {
+        for entry in entries {
+            let target = entry.target();
+            if self.installed.contains(&target) {
+                continue;
+            }
+
+            let first = first_port(&self.installed_ranges, target)
+                .or_else(|| first_port(&self.earlier_ranges, target));
+            if let Some(first) = first {
                 entry.backend_addr.set_port(first);
             }
         }
@@ -59,72 +59,97 @@ impl TargetIndex {
 
 /// Returns the first port of the range that includes `target`, if there is one.
 fn first_port(ranges: &RangeTargets, target: Target) -> Option<u16> {
-    let (((protocol, first), last), addr) = (ranges.range(..=target).next_back()?, target.1);
-    (*protocol == target.0 && first.ip() == addr.ip() && addr.port() <= *last)
-        .then_some(first.port())
+    let (protocol, addr) = target;
+    let ((range_protocol, first), last) = ranges.range(..=target).next_back()?;
+
+    let is_same_replica = *range_protocol == protocol && first.ip() == addr.ip();
+    (is_same_replica && addr.port() <= *last).then_some(first.port())
+}
+
+/// Returns the first port of the published range that includes `port`, if there is one. `ranges`
+/// maps each first port to the last.
+pub fn range_of(ranges: &BTreeMap<Port, u16>, port: Port) -> Option<Port> {
+    let (protocol, number) = port;
+    let (&(range_protocol, first), &last) = ranges.range(..=port).next_back()?;
+    (range_protocol == protocol && number <= last).then_some((protocol, first))
 }
 
 /// Returns the ranges that have replicas but none that the kernel can reach, each with the reason.
 pub fn unreachable(table: &RouteTable) -> BTreeMap<Port, String> {
-    let reason = |(port, last): (&Port, &u16)| {
-        let backends = table
-            .ports
-            .get(port)
-            .filter(|backends| !backends.is_empty())?;
-        let reason = format!(
-            "the range {}-{last}/{} needs a replica on this node, or on a reachable node with the kernel data plane and the cluster network",
-            port.1,
-            port.0.as_str()
-        );
-        backends
+    let mut reasons = BTreeMap::new();
+    for (port, last) in &table.ranges {
+        let Some(backends) = table.ports.get(port) else {
+            continue;
+        };
+        let is_reachable = backends
             .iter()
-            .all(|backend| dnat_target(backend).is_none())
-            .then_some((*port, reason))
-    };
-    table.ranges.iter().filter_map(reason).collect()
+            .any(|backend| dnat_target(backend).is_some());
+        if backends.is_empty() || is_reachable {
+            continue;
+        }
+
+        let (protocol, first) = port;
+        let reason = format!(
+            "the range {first}-{last}/{} needs a replica on this node, or on a reachable node with \
+             the kernel data plane and the cluster network",
+            protocol.as_str()
+        );
+        reasons.insert(*port, reason);
+    }
+
+    reasons
 }
 
 /// Returns the ports inside `ranges` on which a program on this machine listens. For a single port,
 /// the listener's failure to bind shows the same.
 pub fn host_ports(ranges: &BTreeMap<Port, u16>) -> BTreeSet<Port> {
     let mut ports = BTreeSet::new();
-    for (protocol, open_state) in [
-        (Protocol::Tcp, TCP_LISTEN),
-        (Protocol::Udp, UDP_UNCONNECTED),
-    ] {
-        if !ranges.keys().any(|first| first.0 == protocol) {
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let has_range = ranges
+            .keys()
+            .any(|(range_protocol, _)| *range_protocol == protocol);
+        if !has_range {
             continue;
         }
-        // The second file is missing if IPv6 is disabled.
-        let files = ["", "6"].map(|family| {
-            File::open(format!(
-                "/proc/thread-self/net/{}{family}",
-                protocol.as_str()
-            ))
-        });
-        for file in files.into_iter().flatten() {
-            for line in BufReader::new(file).lines().skip(1).map_while(Result::ok) {
-                let [_, local, _, state, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
-                else {
-                    continue;
-                };
-                if state == open_state {
-                    let number = local
-                        .rsplit(':')
-                        .next()
-                        .and_then(|hex| u16::from_str_radix(hex, 16).ok());
-                    ports.extend(number.map(|number| (protocol, number)));
-                } else if protocol == Protocol::Tcp {
-                    break; // The kernel lists all listeners before the connections.
-                }
+
+        for family in ["", "6"] {
+            // The second file is missing if IPv6 is disabled.
+            let path = format!("/proc/thread-self/net/{}{family}", protocol.as_str());
+            if let Ok(sockets) = File::open(path) {
+                ports.extend(listening_ports(sockets, protocol));
             }
         }
     }
-    ports.retain(|port| {
-        ranges
-            .range(..=*port)
-            .next_back()
-            .is_some_and(|(first, last)| *port <= (first.0, *last))
-    });
+
+    ports.retain(|port| range_of(ranges, *port).is_some());
+    ports
+}
+
+/// Returns the ports that accept traffic, from a list of `sockets` such as `/proc/net/tcp`.
+fn listening_ports(sockets: File, protocol: Protocol) -> Vec<Port> {
+    let is_tcp = protocol == Protocol::Tcp;
+    let listening_state = if is_tcp { TCP_LISTEN } else { UDP_UNCONNECTED };
+
+    // The first line is a header.
+    let lines = BufReader::new(sockets).lines().skip(1);
+    let mut ports = Vec::new();
+    for line in lines.map_while(Result::ok) {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, local_address, _, state, ..] = fields[..] else {
+            continue;
+        };
+
+        if state == listening_state {
+            // The address has the form `IP:PORT`, in hexadecimal.
+            let hex_port = local_address.rsplit(':').next().unwrap_or_default();
+            if let Ok(number) = u16::from_str_radix(hex_port, 16) {
+                ports.push((protocol, number));
+            }
+        } else if is_tcp {
+            // The kernel lists all listeners before the connections.
+            break;
+        }
+    }
+
     ports
 }

@@ -32,6 +32,8 @@ pub const TABLE: &str = "peer";
 pub const INGRESS_PORTS: &str = "ingress_ports";
 /// The engine's default bridge, to which a task without networks is attached.
 const DEFAULT_BRIDGE: &str = "docker0";
+/// The type of a map from a published port to its chain.
+const PORT_VERDICT_TYPE: &str = "inet_proto . inet_service : verdict";
 
 /// Node-wide settings for the rules, independent of the route table.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -75,16 +77,20 @@ pub fn dnat_targets(
     backends: &Backends,
     direct_peers: &BTreeSet<Ipv4Addr>,
 ) -> Option<Vec<SocketAddrV4>> {
-    if port.0 == Protocol::Sctp {
+    let (protocol, _) = port;
+    if protocol == Protocol::Sctp || backends.is_empty() {
         return None;
     }
-    let target = |backend: &Backend| {
-        direct_target(port, backend)
-            .filter(|addr| direct_peers.contains(addr.ip()))
-            .or_else(|| dnat_target(backend))
-    };
-    let targets: Vec<SocketAddrV4> = backends.iter().map(target).collect::<Option<_>>()?;
-    (!targets.is_empty()).then_some(targets)
+
+    let mut targets = Vec::new();
+    for backend in backends.iter() {
+        let target = match direct_target(port, backend) {
+            Some(addr) if direct_peers.contains(addr.ip()) => addr,
+            _ => dnat_target(backend)?,
+        };
+        targets.push(target);
+    }
+    Some(targets)
 }
 
 /// Returns the DNAT target for `backend`, or `None` if the kernel cannot reach it directly.
@@ -104,7 +110,8 @@ pub fn direct_target(port: Port, backend: &Backend) -> Option<SocketAddrV4> {
     let BackendAddress::Remote { agent, .. } = &backend.address else {
         return None;
     };
-    Some(SocketAddrV4::new(*as_ipv4(agent)?.ip(), port.1))
+    let (_, published_port) = port;
+    Some(SocketAddrV4::new(*as_ipv4(agent)?.ip(), published_port))
 }
 
 /// Returns `addr` if it is an IPv4 address. The rules support only IPv4.
@@ -128,77 +135,107 @@ pub struct HostState {
     pub routes: String,
 }
 
+/// A group of replicas whose connections the rules count.
+pub struct CountedGroup<'a> {
+    /// The published port, or the first port of a range.
+    pub port: Port,
+    /// The replicas.
+    pub group: &'a Group,
+    /// The names of their counters.
+    pub names: CounterNames,
+}
+
+/// Returns the DNAT targets of a port or a range, or `None` if it gets no rule.
+fn forwarded_targets(
+    table: &RouteTable,
+    port: Port,
+    backends: &Backends,
+    open_ports: &BTreeSet<Port>,
+    direct_peers: &BTreeSet<Ipv4Addr>,
+) -> Option<Vec<SocketAddrV4>> {
+    // No listener can take over a range, so use the replicas that the kernel can reach.
+    if table.ranges.contains_key(&port) {
+        return Some(backends.iter().filter_map(dnat_target).collect());
+    }
+
+    if !open_ports.contains(&port) {
+        return None;
+    }
+
+    // All options except `preview` need features that only the userspace listener has.
+    let options = PortOptions {
+        preview: false,
+        ..table.options(port)
+    };
+    if options != PortOptions::default() {
+        return None;
+    }
+
+    // A split never uses direct ports. See `Group::from_split`.
+    if table.splits.contains_key(&port) {
+        return dnat_targets(port, backends, &BTreeSet::new());
+    }
+
+    dnat_targets(port, backends, direct_peers)
+}
+
+/// Makes a round robin over `targets` start at [`RuleConfig::round_robin_offset`].
+fn rotate(targets: &mut [SocketAddrV4], config: &RuleConfig) {
+    if !targets.is_empty() {
+        targets.rotate_left(config.round_robin_offset % targets.len());
+    }
+}
+
 impl Rules {
     /// Builds the rules for `table`.
     pub fn from_table(table: &RouteTable, config: &RuleConfig, host: HostState) -> Self {
-        let HostState {
-            open_ports,
-            host_ports,
-            blocked_peers,
-            routes,
-        } = host;
-        let direct_peers = &*table.direct_peers - &blocked_peers;
-        let targets = |port: &Port, backends: &Backends| {
-            if table.ranges.contains_key(port) {
-                // No listener can take over, so use the replicas that the kernel can reach.
-                return Some(backends.iter().filter_map(dnat_target).collect());
-            }
-            // Ports with options need features that only the userspace listener has.
-            let options = PortOptions {
-                preview: false,
-                ..table.options(*port)
-            };
-            let can_forward = open_ports.contains(port) && options == PortOptions::default();
-            let direct_peers = if table.splits.contains_key(port) {
-                &BTreeSet::new()
-            } else {
-                &direct_peers
-            };
-            dnat_targets(*port, backends, direct_peers).filter(|_| can_forward)
-        };
-        let mut ports: BTreeMap<Port, Vec<SocketAddrV4>> = table
-            .ports
-            .iter()
-            .filter_map(|(port, backends)| Some((*port, targets(port, backends)?)))
-            .collect();
+        let usable_peers = &*table.direct_peers - &host.blocked_peers;
+
+        let mut ports = BTreeMap::new();
         let mut splits = BTreeMap::new();
-        for (port, split) in &table.splits {
-            if let Some(targets) = ports.get_mut(port) {
-                let groups = Group::from_split(split);
-                *targets = groups
-                    .iter()
-                    .flat_map(|group| &group.targets)
-                    .copied()
-                    .collect();
-                splits.insert(*port, groups);
+        for (&port, backends) in &table.ports {
+            let targets = forwarded_targets(table, port, backends, &host.open_ports, &usable_peers);
+            let Some(mut targets) = targets else {
+                continue;
+            };
+
+            // With a split, the only targets are those of the groups that receive connections.
+            if let Some(split) = table.splits.get(&port) {
+                let mut groups = Group::from_split(split);
+                targets.clear();
+                for group in &mut groups {
+                    targets.extend_from_slice(&group.targets);
+                    rotate(&mut group.targets, config);
+                }
+                splits.insert(port, groups);
             }
+
+            rotate(&mut targets, config);
+            ports.insert(port, targets);
         }
-        for targets in ports.values_mut().chain(
-            splits
-                .values_mut()
-                .flatten()
-                .map(|group| &mut group.targets),
-        ) {
-            let count = targets.len().max(1);
-            targets.rotate_left(config.round_robin_offset % count);
-        }
+
         let ingress_targets = table
             .ingress_targets
             .iter()
-            .filter_map(|(from, to)| Some((*from, as_ipv4(to)?)));
-        let local_addrs = table.local_targets.values().filter_map(as_ipv4);
+            .filter_map(|(from, to)| Some((*from, as_ipv4(to)?)))
+            .collect();
+        let hairpin_subnets = table
+            .local_targets
+            .values()
+            .filter_map(as_ipv4)
+            .filter_map(|addr| connected_subnet(*addr.ip(), &host.routes))
+            .collect();
+
         Self {
             ports,
             splits,
             ranges: table.ranges.clone(),
-            host_ports,
-            ingress_targets: ingress_targets.collect(),
+            host_ports: host.host_ports,
+            ingress_targets,
             ingress_ranges: table.ingress_ranges.clone().into_iter().collect(),
             direct_peers: BTreeSet::clone(&table.direct_peers),
             subnets: table.subnets.clone(),
-            hairpin_subnets: local_addrs
-                .filter_map(|addr| connected_subnet(*addr.ip(), &routes))
-                .collect(),
+            hairpin_subnets,
         }
     }
 
@@ -207,47 +244,54 @@ impl Rules {
         self.targets().next().is_some()
     }
 
-    /// Returns true if no table is needed. The ingress interface needs its filter even if nothing is
-    /// forwarded.
+    /// Returns true if no table is needed. The ingress interface needs its filter even if nothing
+    /// is forwarded.
     pub fn is_empty(&self) -> bool {
         !self.has_targets() && self.ranges.is_empty() && self.subnets.ingress.is_none()
     }
 
     /// Returns all DNAT targets of published ports and ingress addresses.
     pub fn targets(&self) -> impl Iterator<Item = Target> {
-        let port_targets = self
+        let published = self
             .ports
             .iter()
-            .flat_map(|(port, addrs)| addrs.iter().map(|addr| (port.0, *addr)));
-        port_targets.chain(
-            self.ingress_targets
-                .iter()
-                .map(|((protocol, _), addr)| (*protocol, *addr)),
-        )
+            .flat_map(|((protocol, _), addrs)| addrs.iter().map(|addr| (*protocol, *addr)));
+        let ingress = self
+            .ingress_targets
+            .iter()
+            .map(|((protocol, _), addr)| (*protocol, *addr));
+        published.chain(ingress)
     }
 
     /// Returns the last port of each target that stands for a range.
     pub fn range_targets(&self) -> ranges::RangeTargets {
-        let published = self.ranges.iter().flat_map(|(port, last)| {
-            self.ports
-                .get(port)
-                .into_iter()
-                .flatten()
-                .map(move |addr| ((port.0, *addr), *last))
-        });
-        let ingress = self.ingress_ranges.iter();
-        let ingress = ingress
-            .filter_map(|(from, last)| Some(((from.0, *self.ingress_targets.get(from)?), *last)));
-        published.chain(ingress).collect()
+        let mut last_ports = ranges::RangeTargets::new();
+
+        for (&port, &last) in &self.ranges {
+            let (protocol, _) = port;
+            for addr in self.ports.get(&port).into_iter().flatten() {
+                last_ports.insert((protocol, *addr), last);
+            }
+        }
+
+        for (&from, &last) in &self.ingress_ranges {
+            let (protocol, _) = from;
+            if let Some(addr) = self.ingress_targets.get(&from) {
+                last_ports.insert((protocol, *addr), last);
+            }
+        }
+
+        last_ports
     }
 
     /// Iterates over the groups that have counters.
-    pub fn counted_groups(&self) -> impl Iterator<Item = (Port, &Group, CounterNames)> {
-        let groups = self
-            .splits
-            .iter()
-            .flat_map(|(port, groups)| groups.iter().map(move |group| (*port, group)));
-        groups.filter_map(|(port, group)| Some((port, group, group.counters(port)?)))
+    pub fn counted_groups(&self) -> impl Iterator<Item = CountedGroup<'_>> {
+        self.splits.iter().flat_map(|(&port, groups)| {
+            groups.iter().filter_map(move |group| {
+                let names = group.counters(port)?;
+                Some(CountedGroup { port, group, names })
+            })
+        })
     }
 
     /// Returns true if the table has counters.
@@ -258,24 +302,33 @@ impl Rules {
     /// Returns the published port or range that a connection was addressed to, or `None` if it was
     /// addressed to an ingress address.
     pub fn port_of(&self, entry: &ConntrackEntry) -> Option<Port> {
-        let port = (entry.target().0, entry.destination.port());
-        let range = self
-            .ranges
-            .range(..=port)
-            .next_back()
-            .filter(|(first, last)| port <= (first.0, **last));
-        let is_ingress = self
-            .subnets
-            .ingress
-            .is_some_and(|subnet| subnet.contains(entry.destination.ip()));
-        (!is_ingress).then(|| range.map_or(port, |(first, _)| *first))
+        let destination = entry.destination;
+        if self.is_ingress_address(destination.ip()) {
+            return None;
+        }
+
+        let (protocol, _) = entry.target();
+        let port = (protocol, destination.port());
+        Some(ranges::range_of(&self.ranges, port).unwrap_or(port))
     }
 
-    fn is_local(&self, ip: Ipv4Addr) -> bool {
+    /// Returns the group that a connection was sent to, if its port has a split.
+    pub fn group_of(&self, entry: &ConntrackEntry) -> Option<&Group> {
+        let groups = self.splits.get(&self.port_of(entry)?)?;
+        groups
+            .iter()
+            .find(|group| group.targets.contains(&entry.backend_addr))
+    }
+
+    fn is_ingress_address(&self, ip: &Ipv4Addr) -> bool {
         self.subnets
             .ingress
-            .is_none_or(|subnet| !subnet.contains(&ip))
-            && !self.direct_peers.contains(&ip)
+            .is_some_and(|subnet| subnet.contains(ip))
+    }
+
+    /// Returns true if the target address `ip` belongs to a container on this node.
+    fn is_local(&self, ip: &Ipv4Addr) -> bool {
+        !self.is_ingress_address(ip) && !self.direct_peers.contains(ip)
     }
 
     /// Renders an `nft` script that replaces the mesh's table with these rules in one transaction.
@@ -284,6 +337,7 @@ impl Rules {
         if self.is_empty() {
             return text;
         }
+
         // Writing to a String can't fail.
         let _ = self.write(&mut text, config);
         text
@@ -291,6 +345,7 @@ impl Rules {
 
     fn write(&self, out: &mut String, config: &RuleConfig) -> std::fmt::Result {
         writeln!(out, "table ip {TABLE} {{")?;
+
         let internal = self.subnets.internal.iter().map(Ipv4Net::to_string);
         write_collection(
             out,
@@ -298,13 +353,11 @@ impl Rules {
             "ipv4_addr; flags interval",
             internal,
         )?;
-        for (_, _, names) in self.counted_groups() {
-            writeln!(
-                out,
-                "\tcounter {} {{}}\n\tcounter {} {{}}",
-                names.attempts, names.refused
-            )?;
+        for CountedGroup { names, .. } in self.counted_groups() {
+            writeln!(out, "\tcounter {} {{}}", names.attempts)?;
+            writeln!(out, "\tcounter {} {{}}", names.refused)?;
         }
+
         self.write_published_ports(out, config)?;
         if let Some(subnet) = self.subnets.ingress {
             self.write_ingress_targets(out)?;
@@ -313,218 +366,226 @@ impl Rules {
         self.write_destination_nat(out)?;
         self.write_source_nat(out)?;
         self.write_retry_refused(out)?;
+
         writeln!(out, "}}")
     }
 
     /// Returns the statements that select one of `targets` for a port or a range.
     fn select_replica(&self, port: &Port, targets: &[SocketAddrV4]) -> Vec<String> {
-        let last = self.ranges.get(port);
-        let host_ports = last
-            .into_iter()
-            .flat_map(|last| self.host_ports.range(*port..=(port.0, *last)));
-        let host_ports: Vec<String> = host_ports.map(|port| port.1.to_string()).collect();
-        let skip = (!host_ports.is_empty())
-            .then(|| format!("th dport {{ {} }} return", host_ports.join(", ")));
-        if targets.is_empty() {
-            // A dropped packet leaves no conntrack entry, which would keep a UDP flow away from the
-            // first replica.
-            return skip.into_iter().chain(["drop".to_owned()]).collect();
-        }
-        let format = |addr: &SocketAddrV4| {
-            if last.is_some() {
-                addr.ip().to_string()
-            } else {
-                format_target(addr)
+        let mut statements = Vec::new();
+
+        // A range skips the ports that other programs use.
+        if let Some(last) = self.ranges.get(port) {
+            let (protocol, _) = *port;
+            let host_ports = self.host_ports.range(*port..=(protocol, *last));
+            let numbers = comma_separated(host_ports.map(|(_, number)| number));
+            if !numbers.is_empty() {
+                statements.push(format!("th dport {{ {numbers} }} return"));
             }
-        };
-        let translate = |targets: &[SocketAddrV4]| round_robin(port.0, targets.iter().map(format));
-        let select_group = |group: &Group| {
-            let counter = group
-                .counters(*port)
-                .map(|names| format!("counter name \"{}\"", names.attempts));
-            let parts = group
-                .percent
-                .map(match_share)
-                .into_iter()
-                .chain(counter)
-                .chain([translate(&group.targets)]);
-            parts.collect::<Vec<_>>().join(" ")
-        };
-        let forward = match self.splits.get(port) {
-            Some(groups) => groups.iter().map(select_group).collect(),
-            None => vec![translate(targets)],
-        };
-        skip.into_iter()
-            .chain([set_mark()])
-            .chain(forward)
-            .collect()
+        }
+
+        // A dropped packet leaves no conntrack entry, which would keep a UDP flow away from the
+        // first replica.
+        if targets.is_empty() {
+            statements.push("drop".to_owned());
+            return statements;
+        }
+
+        statements.push(set_mark());
+        match self.splits.get(port) {
+            Some(groups) => {
+                for group in groups {
+                    statements.push(self.select_in_group(port, group));
+                }
+            }
+            None => statements.push(self.round_robin(port, targets)),
+        }
+        statements
+    }
+
+    /// Returns the statement that counts a group's share of the connections and sends it there.
+    fn select_in_group(&self, port: &Port, group: &Group) -> String {
+        let mut parts = Vec::new();
+        if let Some(percent) = group.percent {
+            parts.push(match_share(percent));
+        }
+        if let Some(names) = group.counters(*port) {
+            parts.push(format!("counter name \"{}\"", names.attempts));
+        }
+        parts.push(self.round_robin(port, &group.targets));
+
+        parts.join(" ")
+    }
+
+    /// Returns the statement that translates each new connection to the next of `targets`.
+    fn round_robin(&self, port: &Port, targets: &[SocketAddrV4]) -> String {
+        // A range keeps the connection's port, because nftables cannot add an offset to it.
+        let is_range = self.ranges.contains_key(port);
+        let slots = comma_separated(targets.iter().enumerate().map(|(index, addr)| {
+            if is_range {
+                format!("{index} : {}", addr.ip())
+            } else {
+                format!("{index} : {}", format_target(addr))
+            }
+        }));
+
+        let (protocol, _) = port;
+        format!(
+            "meta l4proto {} dnat to numgen inc mod {} map {{ {slots} }}",
+            protocol.as_str(),
+            targets.len()
+        )
     }
 
     /// Writes the chain `published`, and one chain per port or range that selects a replica.
     fn write_published_ports(&self, out: &mut String, config: &RuleConfig) -> std::fmt::Result {
-        let ports = self
+        let verdicts = self
             .ports
             .keys()
-            .filter(|port| !self.ranges.contains_key(port));
-        let ports = ports.map(|port| format!("{} : goto {}", format_port(port), port_chain(port)));
-        write_collection(
-            out,
-            "map published_ports",
-            "inet_proto . inet_service : verdict",
-            ports,
-        )?;
+            .filter(|port| !self.ranges.contains_key(port))
+            .map(|port| port_verdict(port, &port_chain(port)));
+        write_collection(out, "map published_ports", PORT_VERDICT_TYPE, verdicts)?;
+
         for (port, targets) in &self.ports {
-            // A bridge does not send a packet back through the port on which it arrived. So
-            // connections from this port's own local replicas go to the userspace listener.
-            let local_ips = targets
-                .iter()
-                .map(SocketAddrV4::ip)
-                .filter(|ip| self.is_local(**ip));
-            let local_ips: Vec<String> = local_ips.map(Ipv4Addr::to_string).collect();
-            let skip = (!local_ips.is_empty())
-                .then(|| format!("ip saddr {{ {} }} return", local_ips.join(", ")));
-            write_chain(
-                out,
-                &port_chain(port),
-                skip.into_iter().chain(self.select_replica(port, targets)),
-            )?;
+            self.write_port_chain(out, port, targets)?;
         }
-        let direct = self.write_direct_ports(out)?;
-        let other_address = config
-            .publish_on
-            .map(|address| format!("ip daddr != {address} return"));
-        let rules = [
-            "fib daddr type != local return",
-            // The userspace listener handles loopback. DNAT would require enabling routing of
-            // loopback addresses on the host.
-            "ip daddr 127.0.0.0/8 return",
-            "meta l4proto . th dport vmap @published_ports",
-        ];
-        let ranges = self
-            .ranges
-            .iter()
-            .map(|(port, last)| format!("{} goto {}", match_range(port, *last), port_chain(port)));
-        let rules = rules.map(str::to_owned).into_iter().chain(ranges);
-        write_chain(
-            out,
-            "published",
-            direct
-                .map(str::to_owned)
-                .into_iter()
-                .chain(other_address)
-                .chain(rules),
-        )
+
+        let mut rules = Vec::new();
+        if !self.direct_peers.is_empty() {
+            self.write_direct_ports(out)?;
+            let from_direct_peer = "ip saddr @direct_peers fib daddr type local";
+            rules.push(format!(
+                "{from_direct_peer} meta l4proto . th dport vmap @direct_ports"
+            ));
+        }
+
+        if let Some(address) = config.publish_on {
+            rules.push(format!("ip daddr != {address} return"));
+        }
+        rules.push("fib daddr type != local return".to_owned());
+        // The userspace listener handles loopback. DNAT would require enabling routing of loopback
+        // addresses on the host.
+        rules.push("ip daddr 127.0.0.0/8 return".to_owned());
+
+        rules.push("meta l4proto . th dport vmap @published_ports".to_owned());
+        for (port, last) in &self.ranges {
+            let in_range = match_range(port, *last);
+            rules.push(format!("{in_range} goto {}", port_chain(port)));
+        }
+
+        write_chain(out, "published", rules)
     }
 
-    /// Writes one chain per port that selects a local replica, and returns the rule that passes the
-    /// direct peers' connections to those chains. A port without a local replica has no such chain,
-    /// so a connection from a peer with an outdated table is forwarded again. So is one to a port
-    /// with a split, because the local replicas alone would not get the right shares.
-    fn write_direct_ports(
+    /// Writes the chain that selects a replica for one port or range.
+    fn write_port_chain(
         &self,
         out: &mut String,
-    ) -> Result<Option<&'static str>, std::fmt::Error> {
-        if self.direct_peers.is_empty() {
-            return Ok(None);
+        port: &Port,
+        targets: &[SocketAddrV4],
+    ) -> std::fmt::Result {
+        let mut rules = Vec::new();
+
+        // A bridge does not send a packet back through the port on which it arrived. So
+        // connections from this port's own local replicas go to the userspace listener.
+        let ips = targets.iter().map(SocketAddrV4::ip);
+        let local_ips = comma_separated(ips.filter(|ip| self.is_local(ip)));
+        if !local_ips.is_empty() {
+            rules.push(format!("ip saddr {{ {local_ips} }} return"));
         }
-        write_collection(
-            out,
-            "set direct_peers",
-            "ipv4_addr",
-            self.direct_peers.iter().map(Ipv4Addr::to_string),
-        )?;
+
+        rules.extend(self.select_replica(port, targets));
+        write_chain(out, &port_chain(port), rules)
+    }
+
+    /// Writes the set `direct_peers`, and the map `direct_ports` for their connections. The map
+    /// leads to one chain per port, which selects a local replica.
+    ///
+    /// A port without a local replica has no such chain, so a connection from a peer with an
+    /// outdated table is forwarded again.
+    fn write_direct_ports(&self, out: &mut String) -> std::fmt::Result {
+        write_collection(out, "set direct_peers", "ipv4_addr", &self.direct_peers)?;
+
         let mut verdicts = Vec::new();
-        for (port, targets) in self
-            .ports
-            .iter()
-            .filter(|(port, _)| !self.ranges.contains_key(port))
-        {
-            let local: Vec<SocketAddrV4> = targets
-                .iter()
-                .copied()
-                .filter(|addr| self.is_local(*addr.ip()))
-                .collect();
+        for (port, targets) in &self.ports {
+            if self.ranges.contains_key(port) {
+                continue;
+            }
+
+            // The local replicas alone would not get the right shares, so use the normal chain.
             if self.splits.contains_key(port) {
-                verdicts.push(format!("{} : goto {}", format_port(port), port_chain(port)));
-            } else if !local.is_empty() {
+                verdicts.push(port_verdict(port, &port_chain(port)));
+                continue;
+            }
+
+            let mut local_targets = targets.clone();
+            local_targets.retain(|addr| self.is_local(addr.ip()));
+            if !local_targets.is_empty() {
                 let chain = format!("direct_{}", port_chain(port));
-                write_chain(out, &chain, self.select_replica(port, &local))?;
-                verdicts.push(format!("{} : goto {chain}", format_port(port)));
+                write_chain(out, &chain, self.select_replica(port, &local_targets))?;
+                verdicts.push(port_verdict(port, &chain));
             }
         }
-        write_collection(
-            out,
-            "map direct_ports",
-            "inet_proto . inet_service : verdict",
-            verdicts.into_iter(),
-        )?;
-        Ok(Some(
-            "ip saddr @direct_peers fib daddr type local meta l4proto . th dport vmap @direct_ports",
-        ))
+
+        write_collection(out, "map direct_ports", PORT_VERDICT_TYPE, verdicts)
     }
 
     /// Writes the chain `ingress`, which translates ingress addresses to local replicas.
     fn write_ingress_targets(&self, out: &mut String) -> std::fmt::Result {
         const KEY: &str = "ip daddr . meta l4proto . th dport";
         const KEY_TYPE: &str = "ipv4_addr . inet_proto . inet_service";
-        let key = |(protocol, addr): &Target| {
-            format!("{} . {}", addr.ip(), format_port(&(*protocol, addr.port())))
-        };
+
         // Older versions of nft cannot test whether a map has a key, so the keys are also in a set.
-        write_collection(
-            out,
-            &format!("set {INGRESS_PORTS}"),
-            KEY_TYPE,
-            self.ingress_targets.keys().map(key),
-        )?;
-        let targets = self
+        let keys = self.ingress_targets.keys().map(format_ingress_key);
+        write_collection(out, &format!("set {INGRESS_PORTS}"), KEY_TYPE, keys)?;
+
+        let map_type = format!("{KEY_TYPE} : ipv4_addr . inet_service");
+        let elements = self
             .ingress_targets
             .iter()
-            .map(|(from, to)| format!("{} : {}", key(from), format_target(to)));
-        write_collection(
-            out,
-            "map ingress_targets",
-            &format!("{KEY_TYPE} : ipv4_addr . inet_service"),
-            targets,
-        )?;
-        let rules = [
-            format!("{KEY} != @{INGRESS_PORTS} return"),
-            set_mark(),
-            format!("dnat to {KEY} map @ingress_targets"),
-        ];
-        let range = |(from, last): (&Target, &u16)| {
-            let (ports, to) = (
-                match_range(&(from.0, from.1.port()), *last),
-                self.ingress_targets.get(from)?,
-            );
-            Some(format!(
-                "ip daddr {} {ports} {} dnat to {}",
-                from.1.ip(),
+            .map(|(from, to)| format!("{} : {}", format_ingress_key(from), format_target(to)));
+        write_collection(out, "map ingress_targets", &map_type, elements)?;
+
+        // The map cannot match a range, so each range has a rule of its own.
+        let mut rules = Vec::new();
+        for (from, last) in &self.ingress_ranges {
+            let Some(to) = self.ingress_targets.get(from) else {
+                continue;
+            };
+            let (protocol, first) = from;
+            let in_range = match_range(&(*protocol, first.port()), *last);
+            rules.push(format!(
+                "ip daddr {} {in_range} {} dnat to {}",
+                first.ip(),
                 set_mark(),
                 to.ip()
-            ))
-        };
-        write_chain(
-            out,
-            "ingress",
-            self.ingress_ranges.iter().filter_map(range).chain(rules),
-        )
+            ));
+        }
+
+        rules.push(format!("{KEY} != @{INGRESS_PORTS} return"));
+        rules.push(set_mark());
+        rules.push(format!("dnat to {KEY} map @ingress_targets"));
+        write_chain(out, "ingress", rules)
     }
 
     /// Writes the base chains that pass new connections to `published` and `ingress`.
     fn write_destination_nat(&self, out: &mut String) -> std::fmt::Result {
         let mut prerouting = vec!["type nat hook prerouting priority dstnat - 5".to_owned()];
         let mut output = vec!["type nat hook output priority -105".to_owned()];
+
         if let Some(subnet) = self.subnets.ingress {
             // With `goto`, traffic from the ingress network never reaches a published port, which
             // could send it back.
             prerouting.push(format!("iifname \"{INGRESS_INTERFACE}\" goto ingress"));
-            let from_container = |bridge| {
-                format!("ip daddr {subnet} {bridge} ip saddr != @internal_subnets jump ingress")
-            };
-            prerouting.extend(from_container_bridges().map(from_container));
+
+            // Containers and the host itself may also connect to ingress addresses.
+            for bridge in from_container_bridges() {
+                prerouting.push(format!(
+                    "ip daddr {subnet} {bridge} ip saddr != @internal_subnets jump ingress"
+                ));
+            }
             output.push(format!("ip daddr {subnet} jump ingress"));
         }
+
         for (name, mut rules) in [("prerouting", prerouting), ("output", output)] {
             rules.push("goto published".to_owned());
             write_chain(out, name, rules)?;
@@ -541,71 +602,65 @@ impl Rules {
             // A container on an internal network has no default route.
             "ip daddr @internal_subnets masquerade".to_owned(),
         ];
-        rules.extend(
-            (!self.direct_peers.is_empty()).then(|| "ip daddr @direct_peers masquerade".to_owned()),
-        );
-        // Until the ingress interface exists, these packets would follow the default route.
-        rules.extend(
-            self.subnets
-                .ingress
-                .map(|subnet| format!("ip daddr {subnet} drop")),
-        );
-        rules.extend(
-            self.hairpin_subnets
-                .iter()
-                .map(|subnet| format!("ip saddr {subnet} ip daddr {subnet} masquerade")),
-        );
+
+        if !self.direct_peers.is_empty() {
+            rules.push("ip daddr @direct_peers masquerade".to_owned());
+        }
+        if let Some(subnet) = self.subnets.ingress {
+            // Until the ingress interface exists, these packets would follow the default route.
+            rules.push(format!("ip daddr {subnet} drop"));
+        }
+        for subnet in &self.hairpin_subnets {
+            rules.push(format!("ip saddr {subnet} ip daddr {subnet} masquerade"));
+        }
+
         write_chain(out, "postrouting", rules)
     }
 
     /// Writes the chain that drops the reset from a replica that has stopped or is not listening
-    /// yet. The client retransmits its SYN a second later. The kernel has deleted the entry by then,
-    /// so the retry goes to another replica.
+    /// yet. The client retransmits its SYN a second later. The kernel has deleted the entry by
+    /// then, so the retry goes to another replica.
     fn write_retry_refused(&self, out: &mut String) -> std::fmt::Result {
         const REFUSAL: &str =
             "tcp flags & (syn | rst | ack) == (rst | ack) tcp sequence 0 ct direction reply";
-        let mut rules = vec!["type filter hook prerouting priority mangle".to_owned()];
-        // An ingress address has one replica. The reset must reach the node that selected it.
-        let via_ingress = self
-            .subnets
-            .ingress
-            .map(|subnet| format!(" ct original ip daddr != {subnet}"));
-        let verdict = self.write_count_refused(out)?;
-        rules.push(format!(
-            "{REFUSAL} {}{} {verdict}",
-            has_mark(),
-            via_ingress.unwrap_or_default()
-        ));
-        write_chain(out, "retry_refused", rules)
+
+        let mut rule = format!("{REFUSAL} {}", has_mark());
+        if let Some(subnet) = self.subnets.ingress {
+            // An ingress address has one replica. The reset must reach the node that selected it.
+            write!(rule, " ct original ip daddr != {subnet}")?;
+        }
+
+        if self.has_counters() {
+            self.write_count_refused(out)?;
+            rule.push_str(" goto count_refused");
+        } else {
+            rule.push_str(" drop");
+        }
+
+        let hook = "type filter hook prerouting priority mangle";
+        write_chain(out, "retry_refused", [hook, &rule])
     }
 
-    /// Writes the chain that counts each group's refusals, if one is needed. Returns the verdict
-    /// for a refusal.
-    fn write_count_refused(&self, out: &mut String) -> Result<&'static str, std::fmt::Error> {
-        if !self.has_counters() {
-            return Ok("drop");
+    /// Writes the chain that counts each group's refusals, and then drops them.
+    fn write_count_refused(&self, out: &mut String) -> std::fmt::Result {
+        let mut rules = Vec::new();
+        for CountedGroup { port, group, names } in self.counted_groups() {
+            let (_, first) = port;
+            let ports = match self.ranges.get(&port) {
+                Some(last) => format!("{first}-{last}"),
+                None => first.to_string(),
+            };
+            let ips = comma_separated(group.targets.iter().map(SocketAddrV4::ip));
+
+            rules.push(format!(
+                "meta l4proto tcp ct original proto-dst {ports} ip saddr {{ {ips} }} \
+                 counter name \"{}\"",
+                names.refused
+            ));
         }
-        let count = |(port, group, names): (Port, &Group, CounterNames)| {
-            let ports = self
-                .ranges
-                .get(&port)
-                .map_or(port.1.to_string(), |last| format!("{}-{last}", port.1));
-            let ips: Vec<String> = group
-                .targets
-                .iter()
-                .map(|addr| addr.ip().to_string())
-                .collect();
-            let (ips, counter) = (ips.join(", "), names.refused);
-            format!(
-                "meta l4proto tcp ct original proto-dst {ports} ip saddr {{ {ips} }} counter name \"{counter}\""
-            )
-        };
-        write_chain(
-            out,
-            "count_refused",
-            self.counted_groups().map(count).chain(["drop".to_owned()]),
-        )?;
-        Ok("goto count_refused")
+
+        rules.push("drop".to_owned());
+        write_chain(out, "count_refused", rules)
     }
 }
 
@@ -616,47 +671,37 @@ impl Rules {
 fn write_ingress_filter(out: &mut String, subnet: Ipv4Net) -> std::fmt::Result {
     let interface = format!("\"{INGRESS_INTERFACE}\"");
     let accept_forwarded = format!("{} accept", has_mark());
-    // With a rejection, the sending node retries on another replica, or resets its client.
-    let reject = ["meta l4proto tcp reject with tcp reset", "reject"];
-    write_chain(
-        out,
-        "from_ingress",
-        [&accept_forwarded, "ct direction reply accept"]
-            .into_iter()
-            .chain(reject),
-    )?;
-    let accept_containers = from_container_bridges().map(|bridge| format!("{bridge} accept"));
-    write_chain(
-        out,
-        "to_ingress",
-        [accept_forwarded]
-            .into_iter()
-            .chain(accept_containers)
-            .chain(["drop".to_owned()]),
-    )?;
 
-    let from_ingress = format!("iifname {interface} goto from_ingress");
-    write_chain(
-        out,
-        "input",
-        ["type filter hook input priority filter - 5", &from_ingress],
-    )?;
-    let to_ingress = format!("oifname {interface} goto to_ingress");
+    // With a rejection, the sending node retries on another replica, or resets its client.
+    let from_ingress = [
+        &accept_forwarded,
+        "ct direction reply accept",
+        "meta l4proto tcp reject with tcp reset",
+        "reject",
+    ];
+    write_chain(out, "from_ingress", from_ingress)?;
+
+    let mut to_ingress = vec![accept_forwarded];
+    for bridge in from_container_bridges() {
+        to_ingress.push(format!("{bridge} accept"));
+    }
+    to_ingress.push("drop".to_owned());
+    write_chain(out, "to_ingress", to_ingress)?;
+
+    let check_incoming = format!("iifname {interface} goto from_ingress");
+    let check_outgoing = format!("oifname {interface} goto to_ingress");
+    let input_hook = "type filter hook input priority filter - 5";
+    write_chain(out, "input", [input_hook, &check_incoming])?;
+    let forward_hook = "type filter hook forward priority filter - 5";
     write_chain(
         out,
         "forward",
-        [
-            "type filter hook forward priority filter - 5",
-            &from_ingress,
-            &to_ingress,
-        ],
+        [forward_hook, &check_incoming, &check_outgoing],
     )?;
-    let forged = format!("ip saddr {subnet} iifname != {{ {interface}, \"lo\" }} drop");
-    write_chain(
-        out,
-        "drop_forged",
-        ["type filter hook prerouting priority raw", &forged],
-    )
+
+    let drop_forged = format!("ip saddr {subnet} iifname != {{ {interface}, \"lo\" }} drop");
+    let raw_hook = "type filter hook prerouting priority raw";
+    write_chain(out, "drop_forged", [raw_hook, &drop_forged])
 }
 
 /// Returns one match for each kind of bridge that tasks are attached to.
@@ -677,6 +722,7 @@ pub fn sample() -> Rules {
         targets: vec![addr],
         task: TaskId::from_u128(0),
     };
+
     Rules {
         ports: BTreeMap::from([
             ((Protocol::Tcp, 80), vec![addr, addr]),
@@ -699,29 +745,25 @@ pub fn sample() -> Rules {
     }
 }
 
-/// Returns the statement that translates each new connection to the next of `targets`.
-fn round_robin(protocol: Protocol, targets: impl Iterator<Item = String>) -> String {
-    let slots: Vec<String> = targets
-        .enumerate()
-        .map(|(n, target)| format!("{n} : {target}"))
-        .collect();
-    let (count, slots) = (slots.len(), slots.join(", "));
-    format!(
-        "meta l4proto {} dnat to numgen inc mod {count} map {{ {slots} }}",
-        protocol.as_str()
-    )
+fn port_chain((protocol, number): &Port) -> String {
+    format!("{}_{number}", protocol.as_str())
 }
 
-fn port_chain(port: &Port) -> String {
-    format!("{}_{}", port.0.as_str(), port.1)
+/// Returns an element of a map with the type [`PORT_VERDICT_TYPE`].
+fn port_verdict(port: &Port, chain: &str) -> String {
+    format!("{} : goto {chain}", format_port(port))
 }
 
-fn match_range(first: &Port, last: u16) -> String {
-    format!("{} dport {}-{last}", first.0.as_str(), first.1)
+fn match_range((protocol, first): &Port, last: u16) -> String {
+    format!("{} dport {first}-{last}", protocol.as_str())
 }
 
-fn format_port(port: &Port) -> String {
-    format!("{} . {}", port.0.as_str(), port.1)
+fn format_port((protocol, number): &Port) -> String {
+    format!("{} . {number}", protocol.as_str())
+}
+
+fn format_ingress_key((protocol, addr): &Target) -> String {
+    format!("{} . {}", addr.ip(), format_port(&(*protocol, addr.port())))
 }
 
 fn format_target(addr: &SocketAddrV4) -> String {
@@ -736,17 +778,25 @@ fn has_mark() -> String {
     format!("ct mark & {MARK:#x} == {MARK:#x}")
 }
 
+fn comma_separated(items: impl IntoIterator<Item: Display>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join(", ")
+}
+
+/// Writes a set or a map. `name` starts with that keyword.
 fn write_collection(
     out: &mut String,
     name: &str,
     kind: &str,
-    elements: impl Iterator<Item = String>,
+    elements: impl IntoIterator<Item: Display>,
 ) -> std::fmt::Result {
     writeln!(out, "\t{name} {{\n\t\ttype {kind}")?;
-    let elements: Vec<String> = elements.collect();
+
+    let elements = comma_separated(elements);
     if !elements.is_empty() {
-        writeln!(out, "\t\telements = {{ {} }}", elements.join(", "))?;
+        writeln!(out, "\t\telements = {{ {elements} }}")?;
     }
+
     writeln!(out, "\t}}")
 }
 
@@ -765,21 +815,31 @@ fn write_chain(
 /// Returns the most specific directly connected subnet that contains `address`. `routes` is the
 /// content of `/proc/net/route`.
 fn connected_subnet(address: Ipv4Addr, routes: &str) -> Option<Ipv4Net> {
-    let parse_route = |line: &str| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let hex = |n: usize| {
-            u32::from_str_radix(fields.get(n)?, 16)
-                .ok()
-                .map(u32::from_be)
-        };
-        let (destination, gateway, mask) = (hex(1)?, hex(2)?, hex(7)?);
-        let subnet = Ipv4Net::with_netmask(destination.into(), mask.into()).ok()?;
-        (gateway == 0 && mask != 0 && subnet.contains(&address)).then_some(subnet)
-    };
     routes
         .lines()
-        .filter_map(parse_route)
+        .filter_map(parse_connected_route)
+        .filter(|subnet| subnet.contains(&address))
         .max_by_key(Ipv4Net::prefix_len)
+}
+
+/// Parses a line of `/proc/net/route`. Returns `None` for a default route or one with a gateway.
+fn parse_connected_route(line: &str) -> Option<Ipv4Net> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let [_, destination, gateway, _, _, _, _, mask, ..] = fields[..] else {
+        return None;
+    };
+
+    let mask = parse_hex_address(mask)?;
+    if mask.is_unspecified() || !parse_hex_address(gateway)?.is_unspecified() {
+        return None;
+    }
+    Ipv4Net::with_netmask(parse_hex_address(destination)?, mask).ok()
+}
+
+/// Parses an address in `/proc/net/route`, which prints the bytes in network order as one number.
+fn parse_hex_address(hex: &str) -> Option<Ipv4Addr> {
+    let number = u32::from_str_radix(hex, 16).ok()?;
+    Some(u32::from_be(number).into())
 }
 
 #[cfg(test)]

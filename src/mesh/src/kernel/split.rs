@@ -33,47 +33,45 @@ impl Group {
     /// The targets never use direct ports. The receiving node would select a replica again, and
     /// could not tell which group this node selected.
     pub fn from_split(split: &Split) -> Vec<Self> {
-        let group = |backends: &Backends, is_canary| {
-            let targets = backends.iter().filter_map(dnat_target).collect();
-            let task = backends
-                .iter()
-                .find(|backend| dnat_target(backend).is_some())?
-                .task;
-            Some(Self {
-                is_canary,
-                percent: None,
-                targets,
-                task,
-            })
-        };
-        match (
-            group(&split.canary, true).filter(|_| split.percent > 0),
-            group(&split.stable, false),
-        ) {
-            (Some(canary), Some(stable)) if split.percent < 100 => {
-                vec![
-                    Self {
-                        percent: Some(split.percent),
-                        ..canary
-                    },
-                    stable,
-                ]
+        let canary = Self::new(&split.canary, true).filter(|_| split.percent > 0);
+        let stable = Self::new(&split.stable, false);
+
+        match (canary, stable) {
+            (Some(mut canary), Some(stable)) if split.percent < 100 => {
+                canary.percent = Some(split.percent);
+                vec![canary, stable]
             }
-            (canary, stable) => canary.or(stable).into_iter().collect(),
+            (Some(only), _) | (None, Some(only)) => vec![only],
+            (None, None) => Vec::new(),
         }
+    }
+
+    /// Returns a group that receives all connections, or `None` if the kernel can reach none of
+    /// `backends`.
+    fn new(backends: &Backends, is_canary: bool) -> Option<Self> {
+        let first_reachable = backends
+            .iter()
+            .find(|backend| dnat_target(backend).is_some())?;
+        Some(Self {
+            is_canary,
+            percent: None,
+            targets: backends.iter().filter_map(dnat_target).collect(),
+            task: first_reachable.task,
+        })
     }
 
     /// Returns the group's counters on `port`. UDP has none, because it has no handshake that could
     /// fail.
     pub fn counters(&self, port: Port) -> Option<CounterNames> {
-        let prefix = format!(
-            "tcp_{}_{}",
-            port.1,
-            if self.is_canary { "canary" } else { "stable" }
-        );
-        (port.0 == Protocol::Tcp).then(|| CounterNames {
-            attempts: format!("{prefix}_attempts"),
-            refused: format!("{prefix}_refused"),
+        let (protocol, number) = port;
+        if protocol != Protocol::Tcp {
+            return None;
+        }
+
+        let group = if self.is_canary { "canary" } else { "stable" };
+        Some(CounterNames {
+            attempts: format!("tcp_{number}_{group}_attempts"),
+            refused: format!("tcp_{number}_{group}_refused"),
         })
     }
 }
