@@ -1,9 +1,9 @@
 //! Detection of firewalls that block direct ports between nodes.
 //!
-//! A direct peer is suspected when a client's connection attempt to it is unanswered. The agent then
-//! connects to the same port itself, and repeats that for as long as it fails. A working port is
-//! never probed continuously, because each probe is a connection to a replica. UDP has no handshake,
-//! so blocked UDP ports are not detected.
+//! A direct peer is suspected when a client's connection attempt to it is unanswered. The agent
+//! then connects to the same port itself, and repeats that for as long as it fails. A working port
+//! is never probed continuously, because each probe is a connection to a replica. UDP has no
+//! handshake, so blocked UDP ports are not detected.
 
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
@@ -21,6 +21,7 @@ const MAX_PROBES: usize = 256;
 #[derive(Default)]
 pub struct DirectProbe {
     blocked: BTreeSet<SocketAddrV4>,
+    /// The round of probes that is in progress, if any. It returns the addresses that failed.
     round: JoinSet<BTreeSet<SocketAddrV4>>,
 }
 
@@ -42,6 +43,10 @@ impl DirectProbe {
         unanswered: impl Iterator<Item = SocketAddrV4>,
         is_direct: impl Fn(&SocketAddrV4) -> bool,
     ) {
+        if !self.round.is_empty() {
+            return;
+        }
+
         let suspects: BTreeSet<SocketAddrV4> = self
             .blocked
             .iter()
@@ -50,31 +55,37 @@ impl DirectProbe {
             .filter(is_direct)
             .take(MAX_PROBES)
             .collect();
-        if self.round.is_empty() && !(suspects.is_empty() && self.blocked.is_empty()) {
-            self.round.spawn(async {
-                join_all(suspects.into_iter().map(probe))
-                    .await
-                    .into_iter()
-                    .flatten()
-                    .collect()
-            });
+
+        // A round without suspects is still needed to forget the blocked addresses.
+        if suspects.is_empty() && self.blocked.is_empty() {
+            return;
         }
+
+        self.round.spawn(async {
+            let failures = join_all(suspects.into_iter().map(probe)).await;
+            failures.into_iter().flatten().collect()
+        });
     }
 
     /// Completes when a round of probes has changed [`Self::blocked`]. It is cancel safe.
     pub async fn changed(&mut self) {
         while let Some(result) = self.round.join_next().await {
-            if let Some(blocked) = result.ok().filter(|blocked| *blocked != self.blocked) {
+            if let Ok(blocked) = result
+                && blocked != self.blocked
+            {
                 self.blocked = blocked;
                 return;
             }
         }
+
         std::future::pending().await
     }
 }
 
 /// Returns `addr` if it does not accept a connection.
 async fn probe(addr: SocketAddrV4) -> Option<SocketAddrV4> {
-    let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(addr)).await;
-    (!matches!(connected, Ok(Ok(_)))).then_some(addr)
+    match tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(addr)).await {
+        Ok(Ok(_stream)) => None,
+        Ok(Err(_)) | Err(_) => Some(addr),
+    }
 }

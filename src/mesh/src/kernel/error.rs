@@ -35,7 +35,8 @@ pub enum AcquireError {
     Iptables(ToolError),
     /// The Docker Engine would drop the forwarded traffic.
     #[error(
-        "the Docker Engine uses its nftables backend, whose filter cannot be opened for mesh traffic"
+        "the Docker Engine uses its nftables backend, whose filter cannot be opened for mesh \
+         traffic"
     )]
     DockerUsesNftables,
 }

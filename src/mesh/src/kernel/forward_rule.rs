@@ -20,10 +20,14 @@ const JUMP_GRACE: Duration = Duration::from_millis(250);
 /// rule, if the jump to `DOCKER-USER` does not exist.
 pub async fn install() -> Result<bool, ToolError> {
     let mut listing = list().await?;
-    if jump_position(&listing).is_none() && own_rules(&listing).next().is_some() {
+
+    // Do not remove the rule only because the engine is moving its jump right now.
+    let has_own_rule = own_rules(&listing).next().is_some();
+    if has_own_rule && jump_position(&listing).is_none() {
         tokio::time::sleep(JUMP_GRACE).await;
         listing = list().await?;
     }
+
     commit(&install_commands(&listing)).await?;
     Ok(jump_position(&listing).is_some())
 }
@@ -42,6 +46,7 @@ async fn commit(commands: &[String]) -> Result<(), ToolError> {
     if commands.is_empty() {
         return Ok(());
     }
+
     let input = format!("*filter\n{}\nCOMMIT\n", commands.join("\n"));
     run("iptables-restore", &["-w", "5", "--noflush"], &input)
         .await
@@ -75,23 +80,29 @@ fn delete_commands(listing: &str) -> Vec<String> {
         .collect()
 }
 
+/// Returns the commands that leave exactly one rule of the mesh, directly after the jump.
 fn install_commands(listing: &str) -> Vec<String> {
     let after_jump = forward_rules(listing)
         .skip_while(|rule| *rule != JUMP)
         .nth(1);
-    if after_jump.is_some_and(|rule| rule.contains(COMMENT)) && own_rules(listing).count() == 1 {
+    let is_in_place = after_jump.is_some_and(|rule| rule.contains(COMMENT));
+    if is_in_place && own_rules(listing).count() == 1 {
         return Vec::new();
     }
+
     let mut commands = delete_commands(listing);
     if let Some(position) = jump_position(listing) {
+        let matches_mark = format!("-m connmark --mark {MARK:#x}/{MARK:#x}");
+
         // Rule numbers shift if another program changes the chain after the listing. Inserting the
         // jump again in the same transaction keeps the two rules in order in any case.
         commands.extend([
             format!("-D {JUMP}"),
-            format!("-I FORWARD {position} -m connmark --mark {MARK:#x}/{MARK:#x} -m comment {COMMENT} -j ACCEPT"),
+            format!("-I FORWARD {position} {matches_mark} -m comment {COMMENT} -j ACCEPT"),
             format!("-I FORWARD {position} -j DOCKER-USER"),
         ]);
     }
+
     commands
 }
 

@@ -27,8 +27,8 @@ pub struct RulesLock {
 impl RulesLock {
     /// Takes the lock. Fails with `AddrInUse` if another agent holds it.
     pub fn take() -> io::Result<Self> {
-        UnixListener::bind_addr(&SocketAddr::from_abstract_name(LOCK_NAME)?)
-            .map(|_socket| Self { _socket })
+        let socket = UnixListener::bind_addr(&SocketAddr::from_abstract_name(LOCK_NAME)?)?;
+        Ok(Self { _socket: socket })
     }
 }
 
@@ -41,6 +41,7 @@ pub async fn acquire(config: RuleConfig) -> Result<KernelAccess, AcquireError> {
         io::ErrorKind::AddrInUse => AcquireError::InUse,
         _ => AcquireError::Lock(error),
     })?;
+
     check_support(&config).await?;
     Ok(KernelAccess { config, lock })
 }
@@ -56,21 +57,26 @@ pub async fn check_support(config: &RuleConfig) -> Result<(), AcquireError> {
         _ => AcquireError::Nftables(error),
     })?;
     conntrack::list(&mut netlink, EntryFilter::Unreplied).map_err(AcquireError::Conntrack)?;
+
     nft(&["-c"], &rules::sample().render(config))
         .await
         .map_err(AcquireError::InvalidRules)?;
     run("nft", &["-j", "list", "tables"], "")
         .await
         .map_err(AcquireError::NoJson)?;
+
     run("iptables", &["--version"], "")
         .await
         .map_err(AcquireError::Iptables)?;
     run("iptables-restore", &["--version"], "")
         .await
         .map_err(AcquireError::Iptables)?;
+
+    // The engine creates this table only with its nftables backend.
     if has_table("docker-bridges").await {
         return Err(AcquireError::DockerUsesNftables);
     }
+
     Ok(())
 }
 
@@ -85,6 +91,7 @@ pub async fn list_rules() -> Option<Listing> {
     let json = run("nft", &["-j", "list", "table", "ip", TABLE], "")
         .await
         .ok()?;
+
     let listing = Listing::parse(&json)
         .inspect_err(|error| tracing::warn!(%error, "cannot parse the output of nft"));
     Some(listing.unwrap_or_default())

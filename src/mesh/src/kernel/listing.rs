@@ -24,39 +24,50 @@ impl Listing {
     pub fn parse(json: &str) -> serde_json::Result<Self> {
         let output: Output = serde_json::from_str(json)?;
         let mut listing = Self::default();
+
         for object in output.nftables.into_iter().filter_map(Entry::known) {
             match object {
                 Object::Set { name, elem } if name == INGRESS_PORTS => {
-                    let target = |(ip, name, port): (_, String, _)| {
-                        Some((protocol(&name)?, SocketAddrV4::new(ip, port)))
-                    };
-                    listing
-                        .ingress_ports
-                        .extend(elem.into_iter().filter_map(|key| target(key.concat)));
+                    listing.add_ingress_ports(elem)
                 }
                 Object::Set { .. } => {}
-                Object::Rule { chain, expr } => {
-                    let Some(port) = port_of_chain(&chain) else {
-                        continue;
-                    };
-                    let Some(dnat) = expr.into_iter().find_map(Entry::known) else {
-                        continue;
-                    };
-                    let Statement::Dnat {
-                        addr: Address::Map { data },
-                    } = dnat;
-                    let targets = data.set.into_iter().map(|(_, target)| match target {
-                        DnatTarget::Port(Concatenation {
-                            concat: (ip, number),
-                        }) => SocketAddrV4::new(ip, number),
-                        DnatTarget::Range(ip) => SocketAddrV4::new(ip, port.1),
-                    });
-                    // A port with a split has one rule for each group.
-                    listing.ports.entry(port).or_default().extend(targets);
-                }
+                Object::Rule { chain, expr } => listing.add_rule(&chain, expr),
             }
         }
+
         Ok(listing)
+    }
+
+    fn add_ingress_ports(&mut self, keys: Vec<IngressKey>) {
+        for key in keys {
+            let (ip, protocol_name, port) = key.concat;
+            if let Some(protocol) = protocol(&protocol_name) {
+                self.ingress_ports
+                    .insert((protocol, SocketAddrV4::new(ip, port)));
+            }
+        }
+    }
+
+    /// Records the targets of a rule, if it is the DNAT rule of a published port.
+    fn add_rule(&mut self, chain: &str, statements: Vec<Entry<Statement>>) {
+        let Some(port) = port_of_chain(chain) else {
+            return;
+        };
+        let Some(Statement::Dnat { addr }) = statements.into_iter().find_map(Entry::known) else {
+            return;
+        };
+        let Address::Map { data: round_robin } = addr;
+
+        // A port with a split has one rule for each group, so add to the earlier targets.
+        let targets = self.ports.entry(port).or_default();
+        let (_, published_port) = port;
+        for (_, target) in round_robin.set {
+            let (ip, target_port) = match target {
+                DnatTarget::Port(addr) => addr.concat,
+                DnatTarget::Range(ip) => (ip, published_port),
+            };
+            targets.insert(SocketAddrV4::new(ip, target_port));
+        }
     }
 }
 
@@ -94,14 +105,17 @@ impl<T> Entry<T> {
     }
 }
 
+/// An element of the set [`INGRESS_PORTS`]: an address, a protocol name and a port.
+type IngressKey = Concatenation<(Ipv4Addr, String, u16)>;
+
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Object {
-    /// A set of addresses, protocol names and ports. `nft` omits `elem` if the set is empty.
+    /// `nft` omits `elem` if the set is empty.
     Set {
         name: String,
         #[serde(default)]
-        elem: Vec<Concatenation<(Ipv4Addr, String, u16)>>,
+        elem: Vec<IngressKey>,
     },
     Rule {
         chain: String,

@@ -4,6 +4,7 @@ use super::rules::{direct_target, dnat_target};
 use super::{BackendsByPort, MeshView};
 use crate::{PortView, ReplicaState, ReplicaView};
 use peer_linux::conntrack::{ConnectionState, ConntrackEntry};
+use peer_model::ids::TaskId;
 use peer_routing::{Backend, BackendAddress, Port};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
@@ -26,59 +27,83 @@ pub fn merge(
     entries: &[ConntrackEntry],
 ) -> MeshView {
     view.plane = "kernel";
-    let mut counts_by_addr: BTreeMap<SocketAddrV4, ConnectionCounts> = BTreeMap::new();
-    for entry in entries.iter().filter(|entry| !entry.has_ended()) {
-        let counts = counts_by_addr.entry(entry.backend_addr).or_default();
-        counts.open += 1;
-        counts.unreplied += u64::from(!entry.replied && entry.state != ConnectionState::Udp);
-    }
+    let mut counts_by_addr = count_connections(entries);
+
     for port in &mut view.ports {
         let key = (port.protocol, port.port);
+
+        // A range has no listener, so only the kernel can forward it.
         if port.last_port.is_some() {
             port.path = "kernel";
             port.blocked = blocked_ranges.get(&key).cloned();
         }
+
         let Some(targets) = rules.get(&key) else {
             continue;
         };
         port.path = "kernel";
-        let Some(backends) = backends_by_port.get_mut(&key) else {
-            continue;
-        };
-        backends.retain(|task, backend| {
-            let (is_routable, counts) =
-                match direct_target(key, backend).filter(|addr| targets.contains(addr)) {
-                    // The other node selects the replica, so its first one gets all of its connections.
-                    Some(addr) if port.replicas.iter().any(|replica| replica.task == *task) => {
-                        (true, counts_by_addr.remove(&addr).unwrap_or_default())
-                    }
-                    _ => {
-                        let Some(addr) = dnat_target(backend) else {
-                            return false;
-                        };
-                        (
-                            targets.contains(&addr),
-                            counts_by_addr.get(&addr).copied().unwrap_or_default(),
-                        )
-                    }
-                };
-            let is_listed = port.replicas.iter().any(|replica| replica.task == *task);
-            if !is_listed && !is_routable && counts.open == 0 {
-                return false;
-            }
-            if !is_listed {
-                port.replicas.push(draining_replica(backend));
-            }
-            add_counts(port, backend, is_routable, counts);
-            true
-        });
+        if let Some(backends) = backends_by_port.get_mut(&key) {
+            merge_replicas(port, backends, targets, &mut counts_by_addr);
+        }
     }
+
     view
+}
+
+fn count_connections(entries: &[ConntrackEntry]) -> BTreeMap<SocketAddrV4, ConnectionCounts> {
+    let mut counts_by_addr: BTreeMap<SocketAddrV4, ConnectionCounts> = BTreeMap::new();
+    for entry in entries.iter().filter(|entry| !entry.has_ended()) {
+        let counts = counts_by_addr.entry(entry.backend_addr).or_default();
+        counts.open += 1;
+        if !entry.replied && entry.state != ConnectionState::Udp {
+            counts.unreplied += 1;
+        }
+    }
+    counts_by_addr
+}
+
+/// Adds the state and the connections of `backends` to `port`, whose rules have `targets`. Removes
+/// the backends that are no longer in use.
+fn merge_replicas(
+    port: &mut PortView,
+    backends: &mut BTreeMap<TaskId, Backend>,
+    targets: &BTreeSet<SocketAddrV4>,
+    counts_by_addr: &mut BTreeMap<SocketAddrV4, ConnectionCounts>,
+) {
+    let key = (port.protocol, port.port);
+    for (task, backend) in std::mem::take(backends) {
+        let is_listed = port.replicas.iter().any(|replica| replica.task == task);
+        let direct_addr = direct_target(key, &backend).filter(|addr| targets.contains(addr));
+
+        let is_routable;
+        let counts;
+        if is_listed && let Some(addr) = direct_addr {
+            // The other node selects the replica, so all connections to that node are shown for
+            // its first replica.
+            is_routable = true;
+            counts = counts_by_addr.remove(&addr).unwrap_or_default();
+        } else if let Some(addr) = dnat_target(&backend) {
+            is_routable = targets.contains(&addr);
+            counts = counts_by_addr.get(&addr).copied().unwrap_or_default();
+        } else {
+            continue;
+        }
+
+        if !is_listed {
+            if !is_routable && counts.open == 0 {
+                continue;
+            }
+            port.replicas.push(draining_replica(&backend));
+        }
+        add_counts(port, &backend, is_routable, counts);
+        backends.insert(task, backend);
+    }
 }
 
 fn add_counts(port: &mut PortView, backend: &Backend, is_routable: bool, counts: ConnectionCounts) {
     port.totals.open += counts.open;
     port.totals.failures += counts.unreplied;
+
     for replica in port
         .replicas
         .iter_mut()
