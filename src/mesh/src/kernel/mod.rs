@@ -23,10 +23,12 @@ mod error;
 mod forward_rule;
 mod host;
 mod listing;
+mod netfilter;
 mod ranges;
 mod reconciler;
 mod rules;
 mod split;
+mod stale_entries;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -60,10 +62,16 @@ pub struct KernelDataPlane {
     userspace: UserspaceDataPlane,
     /// The latest table and its version. A table that is replaced before it is applied is skipped.
     tables: watch::Sender<(u64, Arc<RouteTable>)>,
-    drains: mpsc::UnboundedSender<(TaskId, bool)>,
+    drains: mpsc::UnboundedSender<DrainRequest>,
     writer: Arc<RuleWriter>,
     backends_by_port: Arc<std::sync::Mutex<BackendsByPort>>,
     target_index: watch::Receiver<TargetIndex>,
+}
+
+/// The arguments of [`DataPlane::await_drained`].
+struct DrainRequest {
+    task: TaskId,
+    deregistered_everywhere: bool,
 }
 
 /// Current and recent backends of the rules, per port. Used to map addresses in rules and conntrack
@@ -100,9 +108,12 @@ impl KernelDataPlane {
         let KernelAccess { config, lock } = access;
         let netlink = Netlink::open()?;
         let existing_rules = host::list_rules().await;
+
+        // The userspace data plane reports to the reconciler, which combines the events of both.
         let (event_sender, userspace_events) = mpsc::channel(MAX_EVENTS);
         let userspace =
             UserspaceDataPlane::start_with(bind, tunnels, event_sender, stop.clone(), true);
+
         let (tables, latest_table) = watch::channel((0, Arc::default()));
         let (drains, drain_queue) = mpsc::unbounded_channel();
         let writer = Arc::new(RuleWriter {
@@ -113,6 +124,7 @@ impl KernelDataPlane {
             Reconciler::new(&userspace, writer.clone(), netlink, events, existing_rules);
         let (backends_by_port, target_index) = reconciler.shared_state();
         tokio::spawn(reconciler.run(latest_table, drain_queue, userspace_events, stop));
+
         Ok(Self {
             userspace,
             tables,
@@ -131,7 +143,10 @@ impl DataPlane for KernelDataPlane {
     }
 
     fn await_drained(&self, task: TaskId, deregistered_everywhere: bool) {
-        let _ = self.drains.send((task, deregistered_everywhere));
+        let _ = self.drains.send(DrainRequest {
+            task,
+            deregistered_everywhere,
+        });
     }
 
     fn accept_tunnel(
@@ -146,17 +161,16 @@ impl DataPlane for KernelDataPlane {
 
     /// Reads the rules and the connections back from the kernel.
     fn view(&self) -> MeshView {
-        let read = || {
-            let rules = tokio::runtime::Handle::current()
-                .block_on(host::list_rules())
-                .unwrap_or_default();
-            // If conntrack cannot be read, report no open connections.
+        let (listing, mut entries) = tokio::task::block_in_place(|| {
+            let listing = tokio::runtime::Handle::current().block_on(host::list_rules());
             let entries = Netlink::open()
                 .and_then(|mut netlink| conntrack::list(&mut netlink, EntryFilter::All));
-            (rules.ports, entries.unwrap_or_default())
-        };
-        let (rules, mut entries) = tokio::task::block_in_place(read);
+
+            // If conntrack cannot be read, report no open connections.
+            (listing.unwrap_or_default(), entries.unwrap_or_default())
+        });
         self.target_index.borrow().normalize(&mut entries);
+
         let blocked_ranges = ranges::unreachable(&self.userspace.routing().table());
         let mut backends_by_port = self
             .backends_by_port
@@ -165,7 +179,7 @@ impl DataPlane for KernelDataPlane {
         view::merge(
             self.userspace.view(),
             &mut backends_by_port,
-            &rules,
+            &listing.ports,
             &blocked_ranges,
             &entries,
         )
@@ -187,6 +201,7 @@ impl RuleWriter {
         if lock.is_none() {
             return Err(SyncError::Uninstalled);
         }
+
         if rules.has_targets() {
             host::enable_ip_forwarding().map_err(SyncError::IpForwarding)?;
         }
@@ -200,6 +215,7 @@ impl RuleWriter {
         if lock.is_none() {
             return Err(SyncError::Uninstalled);
         }
+
         forward_rule::install().await.map_err(SyncError::Iptables)
     }
 
@@ -213,21 +229,32 @@ impl RuleWriter {
 
 async fn remove_rules() {
     if let Err(error) = host::write_rules(&Rules::default(), &RuleConfig::default()).await {
-        tracing::warn!(%error, "failed to remove the mesh's rules; run `nft delete table ip {}`", rules::TABLE);
+        tracing::warn!(
+            %error,
+            "failed to remove the mesh's rules; run `nft delete table ip {}`",
+            rules::TABLE
+        );
     }
+
     if let Err(error) = forward_rule::remove().await {
-        tracing::warn!(%error, "failed to remove the iptables rule with the comment \"peer mesh\"");
+        tracing::warn!(
+            %error,
+            "failed to remove the iptables rule with the comment \"peer mesh\""
+        );
     }
 }
 
 /// Removes rules left by an agent that is no longer running. Called by an agent that uses the
 /// userspace data plane.
 pub async fn remove_stale_rules() {
+    // If another agent holds the lock, the rules are in use.
     let Ok(_lock) = RulesLock::take() else { return };
+
     if host::has_table(rules::TABLE).await {
         tracing::info!("removing mesh rules left by a previous agent");
         return remove_rules().await;
     }
+
     // The previous agent may have left its iptables rule without a table. This fails if the agent
     // may not use iptables.
     let _ = forward_rule::remove().await;

@@ -1,0 +1,214 @@
+//! Deletion of the conntrack entries that would keep clients on a replica that is gone.
+//!
+//! A client that reuses its source port matches the old entry and goes to the old target, even if
+//! that replica is gone. The kernel drops the entry of a refused attempt only if the entry never
+//! saw a reply. Deleting the entry lets the client's next attempt reach another replica.
+
+use super::netfilter::Netfilter;
+use super::rules::{self, Rules, Target};
+use peer_linux::conntrack::{ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
+use peer_model::ids::NodeId;
+use peer_model::limits::DRAIN_GRACE;
+use peer_routing::{BackendAddress, RouteTable};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Maximum time for which a removed target is scanned on every check. Scanning ends earlier if it
+/// has no entries left.
+const REMOVED_TARGET_MAX_AGE: Duration = Duration::from_secs(130);
+/// Minimum time for which a removed target is scanned. By then, connections that matched the old
+/// rules have entries.
+const REMOVED_TARGET_MIN_AGE: Duration = Duration::from_secs(1);
+
+/// The entries that [`StaleEntryCleaner::delete_stale`] examines.
+#[derive(Clone, Copy)]
+pub enum Scan {
+    /// All entries.
+    Full,
+    /// The entries of recently removed targets, and of targets on nodes that are down.
+    Recent,
+}
+
+/// Remembers the targets that may have stale entries, and deletes those entries.
+#[derive(Default)]
+pub struct StaleEntryCleaner {
+    /// Targets that were removed from the rules, with the time of removal. Each is kept while it
+    /// has conntrack entries.
+    removed_targets: BTreeMap<Target, Instant>,
+    /// The node behind each remote target in the route table, the rules and `removed_targets`.
+    nodes_by_target_ip: BTreeMap<Ipv4Addr, NodeId>,
+    has_stale_udp_flows: bool,
+}
+
+impl StaleEntryCleaner {
+    /// Records that `target` was removed from the rules.
+    pub fn record_removal(&mut self, target: Target) {
+        self.removed_targets.insert(target, Instant::now());
+    }
+
+    /// Returns true if the last scan left UDP flows to removed targets.
+    ///
+    /// Each must be deleted as soon as it is idle, before its replica is stopped for being idle.
+    /// Otherwise, the next client with the same source port would be sent to the stopped replica.
+    pub fn has_stale_udp_flows(&self) -> bool {
+        self.has_stale_udp_flows
+    }
+
+    /// Returns the node behind a current or recent remote target.
+    pub fn node_of(&self, ip: &Ipv4Addr) -> Option<NodeId> {
+        self.nodes_by_target_ip.get(ip).copied()
+    }
+
+    /// Returns the addresses of the installed and the recently removed targets.
+    pub fn ips_in_use(&self, installed: &Rules) -> BTreeSet<Ipv4Addr> {
+        let removed = self.removed_targets.keys().copied();
+        let targets = installed.targets().chain(removed);
+        targets.map(|(_, addr)| *addr.ip()).collect()
+    }
+
+    /// Records the nodes of the remote backends in `table`. Of the addresses from earlier tables,
+    /// it keeps only those `in_use`.
+    pub fn record_remote_nodes(&mut self, table: &RouteTable, in_use: &BTreeSet<Ipv4Addr>) {
+        self.nodes_by_target_ip.retain(|ip, _| in_use.contains(ip));
+
+        for backend in table.ports.values().flat_map(|backends| backends.iter()) {
+            let BackendAddress::Remote { ingress_ip, agent } = &backend.address else {
+                continue;
+            };
+
+            if let Some(agent) = rules::as_ipv4(agent)
+                && table.direct_peers.contains(agent.ip())
+            {
+                self.nodes_by_target_ip.insert(*agent.ip(), backend.node);
+            }
+            if let Some(ip) = ingress_ip {
+                self.nodes_by_target_ip.insert(*ip, backend.node);
+            }
+        }
+    }
+
+    /// Returns the addresses of the current and recent targets on `nodes`.
+    fn target_ips_on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<Ipv4Addr> {
+        self.nodes_by_target_ip
+            .iter()
+            .filter(|(_, node)| nodes.contains(node))
+            .map(|(ip, _)| *ip)
+            .collect()
+    }
+
+    /// Deletes ended connections to targets that are not `installed`, and stuck connections to
+    /// `down_nodes`.
+    pub fn delete_stale(
+        &mut self,
+        netfilter: &mut Netfilter,
+        installed: &Rules,
+        down_nodes: &BTreeSet<NodeId>,
+        scan: Scan,
+    ) {
+        self.has_stale_udp_flows = false;
+        let targets: BTreeSet<Target> = installed.targets().collect();
+
+        // A connection to a node that is down can become stuck at any later time.
+        let down_ips = self.target_ips_on(down_nodes);
+        self.removed_targets.retain(|(_, addr), since| {
+            since.elapsed() < REMOVED_TARGET_MAX_AGE || down_ips.contains(addr.ip())
+        });
+
+        let dump = match scan {
+            Scan::Full => netfilter.dump(EntryFilter::All),
+            Scan::Recent => {
+                let down = targets
+                    .iter()
+                    .filter(|(_, addr)| down_ips.contains(addr.ip()));
+                let scanned = down.chain(self.removed_targets.keys());
+                netfilter.dump_for(&scanned.map(|(_, addr)| *addr.ip()).collect())
+            }
+        };
+        let Some(dump) = dump else {
+            return;
+        };
+
+        let mut targets_with_entries = BTreeSet::new();
+        for entry in &dump.entries {
+            targets_with_entries.insert(entry.target());
+
+            let is_removed = !targets.contains(&entry.target());
+            let is_obsolete = is_removed && self.is_obsolete(entry, &netfilter.timeouts);
+            if is_obsolete || is_stuck_on(&down_ips, entry, &netfilter.timeouts) {
+                netfilter.delete(entry);
+            } else if is_removed && entry.state == ConnectionState::Udp {
+                self.has_stale_udp_flows = true;
+            }
+        }
+
+        self.removed_targets.retain(|target, since| {
+            targets_with_entries.contains(target) || since.elapsed() < REMOVED_TARGET_MIN_AGE
+        });
+    }
+
+    /// Returns true if `entry`, whose target is no longer in the rules, must be deleted.
+    fn is_obsolete(&self, entry: &ConntrackEntry, timeouts: &Timeouts) -> bool {
+        match entry.state {
+            ConnectionState::SynSent | ConnectionState::Reset => true,
+            ConnectionState::Finished => !timeouts.recently_finished(entry),
+            // Delete an idle flow, because a new client may reuse its source port. Delete a busy
+            // flow after the drain grace period, because it would otherwise keep sending to the
+            // stopped replica forever.
+            ConnectionState::Udp => {
+                let removed_at = self.removed_targets.get(&entry.target());
+                let grace_expired = removed_at.is_none_or(|at| at.elapsed() >= DRAIN_GRACE);
+                grace_expired || timeouts.is_idle(entry)
+            }
+            ConnectionState::SynReceived
+            | ConnectionState::Established
+            | ConnectionState::FinWait
+            | ConnectionState::CloseWait => false,
+        }
+    }
+
+    /// Deletes the entries for containers that have stopped and for nodes that have gone down since
+    /// `previous`. The client's next packet is then rerouted or rejected.
+    pub fn delete_dead(
+        &self,
+        netfilter: &mut Netfilter,
+        previous: &RouteTable,
+        table: &RouteTable,
+    ) {
+        let stopped = &container_addrs(previous) - &container_addrs(table);
+        let newly_down = &*table.down_nodes - &*previous.down_nodes;
+        let down_ips = self.target_ips_on(&newly_down);
+
+        let stopped_ips = stopped.iter().map(SocketAddrV4::ip);
+        let ips = stopped_ips.chain(&down_ips).copied().collect();
+        let Some(dump) = netfilter.dump_for(&ips) else {
+            return;
+        };
+
+        for entry in &dump.entries {
+            let has_stopped = stopped.contains(&entry.backend_addr);
+            if has_stopped || is_stuck_on(&down_ips, entry, &netfilter.timeouts) {
+                netfilter.delete(entry);
+            }
+        }
+    }
+}
+
+/// Returns true if `entry` leads to one of `down_ips` and makes no progress.
+///
+/// The other connections to a node that is down are kept, because its containers may still run
+/// while only its agent is down. Later scans check them again.
+fn is_stuck_on(down_ips: &BTreeSet<Ipv4Addr>, entry: &ConntrackEntry, timeouts: &Timeouts) -> bool {
+    down_ips.contains(entry.backend_addr.ip()) && timeouts.is_stuck(entry)
+}
+
+/// Returns the target addresses of the local containers that are running.
+fn container_addrs(table: &RouteTable) -> BTreeSet<SocketAddrV4> {
+    table
+        .local_targets
+        .values()
+        .chain(table.draining_targets.values())
+        .filter_map(rules::as_ipv4)
+        .collect()
+}
