@@ -47,36 +47,42 @@ impl Connector {
     ) -> io::Result<ReplicaStream> {
         let agent = match backend.address {
             BackendAddress::Local(ip) => {
-                let socket = if ip.is_ipv4() {
-                    TcpSocket::new_v4()
-                } else {
-                    TcpSocket::new_v6()
-                }?;
-                configure_socket(&socket);
-                if has_data {
-                    // Delay the handshake's final ACK, so that it shares a packet with the first
-                    // data.
-                    #[cfg(target_os = "linux")]
-                    let _ = socket2::SockRef::from(&socket).set_tcp_quickack(false);
-                }
-                let connect = socket.connect(SocketAddr::new(ip, backend.target));
-                let stream = timeout(CONNECT_TIMEOUT, connect)
-                    .await
-                    .map_err(|_| io::ErrorKind::TimedOut)??;
+                let stream = connect_local(SocketAddr::new(ip, backend.target), has_data).await?;
                 return Ok(ReplicaStream::Tcp(stream));
             }
             BackendAddress::Remote { agent, .. } => agent,
         };
-        let open = async {
+
+        let open_tunnel = async {
             let (send, recv) = self.tunnels.open(backend.node, agent).await?;
             let mut replica = ReplicaStream::Quic(tokio::io::join(recv, send));
             tunnel::handshake(&mut replica, kind, backend.task, backend.target).await?;
             Ok(replica)
         };
-        timeout(TUNNEL_TIMEOUT, open)
+        timeout(TUNNEL_TIMEOUT, open_tunnel)
             .await
             .map_err(|_| io::ErrorKind::TimedOut)?
     }
+}
+
+/// Connects to a replica on this node. See [`Connector::connect`] for `has_data`.
+async fn connect_local(addr: SocketAddr, has_data: bool) -> io::Result<TcpStream> {
+    let socket = if addr.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
+    configure_socket(&socket);
+
+    if has_data {
+        // Delay the handshake's final ACK, so that it shares a packet with the first data.
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(&socket).set_tcp_quickack(false);
+    }
+
+    timeout(CONNECT_TIMEOUT, socket.connect(addr))
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 impl ReplicaStream {
@@ -84,8 +90,10 @@ impl ReplicaStream {
     pub fn reset_on_close(&mut self) {
         match self {
             Self::Tcp(stream) => reset_on_close(stream),
-            // This fails only if the connection, and with it the stream, is already closed.
-            Self::Quic(stream) => _ = stream.writer_mut().reset(quinn::VarInt::from_u32(0)),
+            Self::Quic(stream) => {
+                // This fails only if the connection, and with it the stream, is already closed.
+                let _ = stream.writer_mut().reset(quinn::VarInt::from_u32(0));
+            }
         }
     }
 }

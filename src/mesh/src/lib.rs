@@ -67,9 +67,11 @@ use std::sync::Arc;
 pub trait DataPlane: Send + Sync {
     /// Switches to `table`, and sends [`MeshEvent::Applied`] when it is active.
     fn apply(&self, version: u64, table: Arc<RouteTable>);
+
     /// Sends [`MeshEvent::Drained`] when all connections through this node to `task` are closed or
     /// idle. `deregistered_everywhere` is true if no node routes new connections to the task.
     fn await_drained(&self, task: TaskId, deregistered_everywhere: bool);
+
     /// Serves a tunnel that another node opened to a local replica. The caller has already read the
     /// first byte, which encodes `kind`.
     fn accept_tunnel(
@@ -79,15 +81,18 @@ pub trait DataPlane: Send + Sync {
         send: peer_transport::SendStream,
         recv: peer_transport::RecvStream,
     );
+
     /// Returns the current ports, replicas and counters of this node's data plane.
     fn view(&self) -> MeshView {
         MeshView::default()
     }
+
     /// Shuts down gracefully. Stops accepting connections, closes HTTP connections between
     /// requests, and waits a bounded time for traffic in progress.
     fn close(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
+
     /// Removes all state that would outlive the process, such as nftables rules. Called when this
     /// node leaves the cluster.
     fn uninstall(&self) -> BoxFuture<'static, ()> {

@@ -22,6 +22,7 @@ pub const REPLICA_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Attempts {
     /// The time at which the client stops waiting for a replica.
     deadline: Instant,
+    /// The replicas that have failed since the last pause.
     failed: Vec<TaskId>,
 }
 
@@ -57,11 +58,13 @@ impl Attempts {
             {
                 return Some(selection);
             }
+
             let retry_at = (Instant::now() + RETRY_DELAY).min(self.deadline);
             let _ = tokio::time::timeout_at(retry_at, table_changed).await;
             if Instant::now() >= self.deadline {
                 return None;
             }
+
             self.failed.clear();
         }
     }

@@ -4,23 +4,22 @@
 //! HTTP-aware port, by a reverse proxy ([`super::http`]). Each published UDP port has one socket
 //! ([`super::udp`]). A range of ports would need thousands of sockets, so it gets none.
 
-use super::connector::Connector;
+use super::connector::{Connector, ReplicaStream};
 use super::copy::{
     IDLE_TIMEOUT, close_gracefully, configure_socket, copy_with_timeout, cork_until_close,
     reset_on_close,
 };
 use super::http::{self, ClientInfo, Pool, ProxyContext};
 use super::retry::Attempts;
-use super::routing::{RoutingState, Selection};
+use super::routing::{RoutingState, Selection, TrackedConnection};
 use super::tunnel::{self, TunnelKind, TunnelOpener};
 use super::view::MeshView;
 use super::{DataPlane, MeshEventSender, proxy_protocol, traffic, udp};
 use futures_util::future::BoxFuture;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::MAX_PROXIED_RANGE;
-use peer_model::spec::Protocol;
-use peer_routing::MeshEvent;
-use peer_routing::{Port, RouteTable};
+use peer_model::spec::{PortOptions, Protocol};
+use peer_routing::{Backend, MeshEvent, Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -52,6 +51,15 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// [`MeshEvent::Applied`].
 const PENDING_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How this node handles the published ranges of ports, which have no listener.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Ranges {
+    /// The kernel data plane forwards them.
+    ForwardedByKernel,
+    /// Nothing forwards them, so they are reported as blocked.
+    Blocked,
+}
+
 /// The data plane that proxies all traffic through this process.
 pub struct UserspaceDataPlane {
     routing: Arc<RoutingState>,
@@ -75,20 +83,18 @@ impl UserspaceDataPlane {
         events: MeshEventSender,
         stop: CancellationToken,
     ) -> Self {
-        Self::start_with(bind, tunnels, events, stop, false)
+        Self::start_with(bind, tunnels, events, stop, Ranges::Blocked)
     }
 
-    /// Like [`Self::start`]. If `kernel_forwards_ranges` is true, ranges are not reported as blocked.
+    /// Like [`Self::start`], with a choice of how ranges are handled.
     pub(super) fn start_with(
         bind: IpAddr,
         tunnels: Arc<dyn TunnelOpener>,
         events: MeshEventSender,
         stop: CancellationToken,
-        kernel_forwards_ranges: bool,
+        ranges: Ranges,
     ) -> Self {
         let routing = RoutingState::new();
-        let (tables, latest_table) = watch::channel((0, Arc::default()));
-        let (drains, drain_queue) = mpsc::unbounded_channel();
         let connection_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let context = Arc::new(ProxyContext {
             routing: routing.clone(),
@@ -98,10 +104,12 @@ impl UserspaceDataPlane {
             buffered_body_permits: Arc::new(Semaphore::new(http::MAX_BUFFERED_BODIES)),
             stop: stop.clone(),
         });
-        let (http_clients, closing) = (TaskTracker::new(), stop.child_token());
+
+        let http_clients = TaskTracker::new();
+        let closing = stop.child_token();
         let listeners = Listeners {
             bind,
-            kernel_forwards_ranges,
+            ranges,
             context,
             events: events.clone(),
             connection_permits: connection_permits.clone(),
@@ -111,17 +119,20 @@ impl UserspaceDataPlane {
             open: BTreeMap::new(),
             blocked: BTreeMap::new(),
         };
+        let (tables, latest_table) = watch::channel((0, Arc::default()));
         tokio::spawn(listeners.run(latest_table));
-        tokio::spawn(
-            stop.clone()
-                .run_until_cancelled_owned(traffic::report(routing.clone(), events.clone())),
-        );
+
+        let report_traffic = traffic::report(routing.clone(), events.clone());
+        tokio::spawn(stop.clone().run_until_cancelled_owned(report_traffic));
+
+        let (drains, drain_queue) = mpsc::unbounded_channel();
         tokio::spawn(watch_drains(
             routing.clone(),
             drain_queue,
             events,
             stop.clone(),
         ));
+
         Self {
             routing,
             http_clients,
@@ -136,6 +147,17 @@ impl UserspaceDataPlane {
     /// Returns a sender for the queue behind [`DataPlane::await_drained`].
     pub(super) fn drains(&self) -> mpsc::UnboundedSender<TaskId> {
         self.drains.clone()
+    }
+
+    /// Returns true if all connections to `task` are closed or idle.
+    #[cfg(test)]
+    pub fn is_idle(&self, task: TaskId) -> bool {
+        self.routing.is_idle(task)
+    }
+
+    /// Returns the routing state. The kernel data plane reads the bound ports from it.
+    pub(super) fn routing(&self) -> &Arc<RoutingState> {
+        &self.routing
     }
 }
 
@@ -158,7 +180,9 @@ impl DataPlane for UserspaceDataPlane {
         let Ok(permit) = self.connection_permits.clone().try_acquire_owned() else {
             return;
         };
-        let (routing, stop) = (self.routing.clone(), self.stop.clone());
+
+        let routing = self.routing.clone();
+        let stop = self.stop.clone();
         tokio::spawn(async move {
             if let Err(mut send) = tunnel::serve(routing, stop, kind, send, recv).await {
                 // This fails only if the connection, and with it the stream, is already closed.
@@ -173,9 +197,11 @@ impl DataPlane for UserspaceDataPlane {
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {
-        let (routing, http_clients) = (self.routing.clone(), self.http_clients.clone());
         self.closing.cancel();
-        http_clients.close();
+        self.http_clients.close();
+
+        let routing = self.routing.clone();
+        let http_clients = self.http_clients.clone();
         Box::pin(async move {
             let finished = async {
                 http_clients.wait().await;
@@ -183,22 +209,10 @@ impl DataPlane for UserspaceDataPlane {
                     tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
                 }
             };
+
             // Traffic that is still in progress after the timeout is aborted.
             let _ = timeout(CLOSE_TIMEOUT, finished).await;
         })
-    }
-}
-
-impl UserspaceDataPlane {
-    /// Returns true if all connections to `task` are closed or idle.
-    #[cfg(test)]
-    pub fn is_idle(&self, task: TaskId) -> bool {
-        self.routing.is_idle(task)
-    }
-
-    /// Returns the routing state. The kernel data plane reads the bound ports from it.
-    pub(super) fn routing(&self) -> &Arc<RoutingState> {
-        &self.routing
     }
 }
 
@@ -213,12 +227,13 @@ async fn watch_drains(
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            task = queue.recv() => match task {
-                Some(task) => drop(waiting.insert(task)),
-                None => return,
-            },
+            task = queue.recv() => {
+                let Some(task) = task else { return };
+                waiting.insert(task);
+            }
             () = tokio::time::sleep(DRAIN_POLL_INTERVAL), if !waiting.is_empty() => {}
         }
+
         let drained: Vec<TaskId> = waiting
             .iter()
             .copied()
@@ -236,7 +251,7 @@ async fn watch_drains(
 /// The background task that applies route tables and opens and closes listeners.
 struct Listeners {
     bind: IpAddr,
-    kernel_forwards_ranges: bool,
+    ranges: Ranges,
     context: Arc<ProxyContext>,
     events: MeshEventSender,
     connection_permits: Arc<Semaphore>,
@@ -244,7 +259,9 @@ struct Listeners {
     udp_limits: udp::FlowLimits,
     http_clients: TaskTracker,
     stop: CancellationToken,
+    /// The ports that have a listener, each with the token that closes it.
     open: BTreeMap<Port, CancellationToken>,
+    /// The ports that cannot be opened, each with the reason.
     blocked: BTreeMap<Port, String>,
 }
 
@@ -259,12 +276,12 @@ struct PendingTable {
 
 /// Completes when `oldest` can be reported as applied. Never completes for `None`.
 async fn wait_until_applied(oldest: Option<&mut PendingTable>) {
-    match oldest {
-        Some(pending) => {
-            drop(tokio::time::timeout_at(pending.deadline, pending.earlier_connects.recv()).await)
-        }
-        None => std::future::pending().await,
-    }
+    let Some(pending) = oldest else {
+        return std::future::pending().await;
+    };
+
+    // Nothing is sent on the channel, so this waits until it closes.
+    let _ = tokio::time::timeout_at(pending.deadline, pending.earlier_connects.recv()).await;
 }
 
 impl Listeners {
@@ -273,12 +290,14 @@ impl Listeners {
         // Each table stays in this queue until all connections that were routed with earlier tables
         // have connected.
         let mut pending: VecDeque<PendingTable> = VecDeque::new();
+
         loop {
-            let next = tokio::select! {
+            tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = tables.changed() => {
                     let Ok(()) = changed else { return };
-                    Some(tables.borrow_and_update().clone())
+                    let (version, table) = tables.borrow_and_update().clone();
+                    pending.push_back(self.activate_table(version, &table));
                 }
                 () = wait_until_applied(pending.front_mut()) => {
                     let version = pending.pop_front().map_or(0, |pending| pending.version);
@@ -287,19 +306,23 @@ impl Listeners {
                     }
                     continue;
                 }
-                () = tokio::time::sleep_until(rebind), if !self.blocked.is_empty() => None,
-            };
-            if let Some((version, table)) = next {
-                let earlier_connects = self.context.routing.replace_table(table.clone());
-                self.context.pool.retain_routable(&table);
-                pending.push_back(PendingTable {
-                    version,
-                    earlier_connects,
-                    deadline: Instant::now() + PENDING_CONNECT_TIMEOUT,
-                });
+                () = tokio::time::sleep_until(rebind), if !self.blocked.is_empty() => {}
             }
+
             rebind = Instant::now() + REBIND_INTERVAL;
             self.reconcile_listeners().await;
+        }
+    }
+
+    /// Routes new connections and requests with `table`.
+    fn activate_table(&self, version: u64, table: &Arc<RouteTable>) -> PendingTable {
+        let earlier_connects = self.context.routing.replace_table(table.clone());
+        self.context.pool.retain_routable(table);
+
+        PendingTable {
+            version,
+            earlier_connects,
+            deadline: Instant::now() + PENDING_CONNECT_TIMEOUT,
         }
     }
 
@@ -312,77 +335,88 @@ impl Listeners {
             .filter(|port| !table.ranges.contains_key(port))
             .copied()
             .collect();
-        self.open.retain(|port, listener| {
-            let keep = desired.contains(port);
-            if !keep {
-                listener.cancel();
-            }
-            keep
-        });
-        let mut blocked = BTreeMap::new();
-        for (port, last) in table.ranges.iter().filter(|_| !self.kernel_forwards_ranges) {
-            let reason = format!(
-                "the range {}-{last}/{} needs the kernel data plane, because the userspace data plane opens ranges of at most {MAX_PROXIED_RANGE} ports",
-                port.1,
-                port.0.as_str()
-            );
-            blocked.insert(*port, reason);
+
+        for (_, stop) in self.open.extract_if(.., |port, _| !desired.contains(port)) {
+            stop.cancel();
         }
+
+        let mut blocked = BTreeMap::new();
+        if self.ranges == Ranges::Blocked {
+            for (port, last) in &table.ranges {
+                blocked.insert(*port, blocked_range_reason(*port, *last));
+            }
+        }
+
         for port in desired {
             if self.open.contains_key(&port) {
                 continue;
             }
+
             let stop = self.stop.child_token();
-            match self.open_listener(port, stop.clone()) {
-                Ok(()) => drop(self.open.insert(port, stop)),
-                Err(error) => drop(blocked.insert(port, error.to_string())),
+            if let Err(error) = self.open_listener(port, stop.clone()) {
+                blocked.insert(port, error.to_string());
+            } else {
+                self.open.insert(port, stop);
             }
         }
+
         if blocked != self.blocked {
-            self.blocked.clone_from(&blocked);
-            self.context.routing.set_blocked(blocked.clone());
-            let errors_by_port = blocked
-                .into_iter()
-                .map(|((_, number), reason)| (number, reason))
-                .collect();
-            let _ = self
-                .events
-                .send(MeshEvent::PortsBlocked(errors_by_port))
-                .await;
+            self.report_blocked(blocked).await;
         }
     }
 
+    /// Records the ports that cannot be opened, and sends [`MeshEvent::PortsBlocked`].
+    async fn report_blocked(&mut self, blocked: BTreeMap<Port, String>) {
+        self.blocked.clone_from(&blocked);
+        self.context.routing.set_blocked(blocked.clone());
+
+        let reasons_by_number = blocked
+            .into_iter()
+            .map(|((_, number), reason)| (number, reason))
+            .collect();
+        let event = MeshEvent::PortsBlocked(reasons_by_number);
+        let _ = self.events.send(event).await;
+    }
+
+    /// Binds `port`, and spawns a task that serves it until `stop` is cancelled.
     fn open_listener(&self, port: Port, stop: CancellationToken) -> io::Result<()> {
-        let (addr, context) = (SocketAddr::new(self.bind, port.1), self.context.clone());
-        if port.0 == Protocol::Udp {
+        let (protocol, number) = port;
+        let addr = SocketAddr::new(self.bind, number);
+        let context = self.context.clone();
+
+        if protocol == Protocol::Udp {
             let listener = udp::Listener::bind(addr)?;
-            tokio::spawn(udp::serve(
-                listener,
-                port,
-                context,
-                self.udp_limits.clone(),
-                stop,
-            ));
+            let limits = self.udp_limits.clone();
+            tokio::spawn(udp::serve(listener, port, context, limits, stop));
             return Ok(());
         }
+
         let listener = listen(addr)?;
-        let port_permits = Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS));
         let limits = ConnectionLimits {
-            port: port.1,
-            port_permits,
+            port: number,
+            port_permits: Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS)),
             node_permits: self.connection_permits.clone(),
             last_warning: None,
         };
+        let http_clients = self.http_clients.clone();
         tokio::spawn(accept_loop(
             listener,
             port,
             context,
             limits,
-            self.http_clients.clone(),
+            http_clients,
             stop,
         ));
         Ok(())
     }
+}
+
+fn blocked_range_reason((protocol, first): Port, last: u16) -> String {
+    format!(
+        "the range {first}-{last}/{} needs the kernel data plane, because the userspace data plane \
+         opens ranges of at most {MAX_PROXIED_RANGE} ports",
+        protocol.as_str()
+    )
 }
 
 /// Binds a TCP listener. For `0.0.0.0`, first tries a dual-stack socket, so that IPv6 clients are
@@ -393,18 +427,22 @@ fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
     {
         return Ok(listener);
     }
+
     listen_on(addr)
 }
 
 fn listen_on(addr: SocketAddr) -> io::Result<TcpListener> {
     use socket2::{Domain, Socket, Type};
+
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
     if addr.is_ipv6() {
         socket.set_only_v6(!addr.ip().is_unspecified())?;
     }
+
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     configure_socket(&socket);
+
     socket.bind(&addr.into())?;
     socket.listen(4096)?;
     TcpListener::from_std(socket.into())
@@ -418,37 +456,48 @@ struct ConnectionLimits {
     last_warning: Option<Instant>,
 }
 
+/// Counts one connection against both limits until it is dropped.
+pub struct ConnectionPermits {
+    _port: OwnedSemaphorePermit,
+    _node: OwnedSemaphorePermit,
+}
+
 impl ConnectionLimits {
     /// Waits for a permit from both limits. Meanwhile, new clients wait in the listener's backlog.
-    async fn acquire(&mut self) -> Option<(OwnedSemaphorePermit, OwnedSemaphorePermit)> {
-        let free = self
-            .port_permits
-            .available_permits()
-            .min(self.node_permits.available_permits());
-        if free == 0
-            && self
-                .last_warning
-                .is_none_or(|last_warning| last_warning.elapsed() >= LIMIT_WARNING_INTERVAL)
-        {
-            self.last_warning = Some(Instant::now());
-            let scope = if self.port_permits.available_permits() == 0 {
-                "this port"
-            } else {
-                "this node's mesh"
-            };
-            tracing::warn!(
-                port = self.port,
-                "{scope} has reached its connection limit ({MAX_PORT_CONNECTIONS} per port, {MAX_CONNECTIONS} per node); new connections must wait"
-            );
+    async fn acquire(&mut self) -> Option<ConnectionPermits> {
+        self.warn_if_reached();
+
+        Some(ConnectionPermits {
+            _port: self.port_permits.clone().acquire_owned().await.ok()?,
+            _node: self.node_permits.clone().acquire_owned().await.ok()?,
+        })
+    }
+
+    /// Logs that a limit is reached, at most once per [`LIMIT_WARNING_INTERVAL`].
+    fn warn_if_reached(&mut self) {
+        let scope = if self.port_permits.available_permits() == 0 {
+            "this port"
+        } else if self.node_permits.available_permits() == 0 {
+            "this node's mesh"
+        } else {
+            return;
+        };
+
+        let since_warning = self.last_warning.map(|at| at.elapsed());
+        if since_warning.is_some_and(|elapsed| elapsed < LIMIT_WARNING_INTERVAL) {
+            return;
         }
-        let port_permit = self.port_permits.clone().acquire_owned().await.ok()?;
-        Some((
-            port_permit,
-            self.node_permits.clone().acquire_owned().await.ok()?,
-        ))
+
+        self.last_warning = Some(Instant::now());
+        tracing::warn!(
+            port = self.port,
+            "{scope} has reached its connection limit ({MAX_PORT_CONNECTIONS} per port, \
+             {MAX_CONNECTIONS} per node); new connections must wait"
+        );
     }
 }
 
+/// Accepts the clients of a TCP port until `stop` is cancelled, and spawns a task for each.
 async fn accept_loop(
     listener: TcpListener,
     port: Port,
@@ -462,6 +511,7 @@ async fn accept_loop(
             () = stop.cancelled() => return,
             accepted = listener.accept() => accepted,
         };
+
         let (client, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -472,32 +522,33 @@ async fn accept_loop(
                 continue;
             }
         };
+
         let permits = tokio::select! {
             () = stop.cancelled() => return,
             permits = limits.acquire() => permits,
         };
-        let Some((port_permit, permit)) = permits else {
+        let Some(permits) = permits else {
             return;
         };
+
         let from = canonical(from);
+        let context = context.clone();
         if context.routing.options(port).is_http() {
             // This fails if the client has already disconnected.
             let Ok(to) = client.local_addr().map(canonical) else {
                 continue;
             };
-            let (context, stop) = (context.clone(), stop.clone());
             let client_info = ClientInfo {
                 port,
                 remote_addr: from,
                 local_addr: to,
-                _permits: Arc::new((port_permit, permit)),
+                _permits: permits,
             };
-            http_clients.spawn(http::serve(client, context, client_info, stop));
+            http_clients.spawn(http::serve(client, context, client_info, stop.clone()));
         } else {
-            let context = context.clone();
             tokio::spawn(async move {
                 proxy_connection(client, port, from, &context).await;
-                drop((port_permit, permit));
+                drop(permits);
             });
         }
     }
@@ -516,9 +567,7 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// Proxies one client connection to a replica, and tries others if it is unreachable. If the
-/// transfer fails or the replica's node goes down, both sides are reset so that truncated data does
-/// not look complete.
+/// Proxies one client connection to a replica, and tries others if it is unreachable.
 async fn proxy_connection(
     mut client: TcpStream,
     port: Port,
@@ -527,6 +576,7 @@ async fn proxy_connection(
 ) {
     let routing = &context.routing;
     let mut attempts = Attempts::new();
+
     while let Some(Selection {
         backend,
         options,
@@ -535,54 +585,94 @@ async fn proxy_connection(
         traffic,
     }) = attempts.next(routing, port, from.ip()).await
     {
-        let connected = async {
-            // The futures are boxed because they are large. An idle connection should not keep
-            // their memory.
-            let has_data = options.proxy_protocol.is_some() || has_pending_data(&client);
-            let mut replica = Box::pin(context.connector.connect(
-                &backend,
-                TunnelKind::Connection,
-                has_data,
-            ))
-            .await?;
-            if let Some(version) = options.proxy_protocol {
-                let header = proxy_protocol::encode(version, from, canonical(client.local_addr()?));
-                timeout(tunnel::CONNECT_TIMEOUT, replica.write_all(&header)).await??;
-            }
-            Ok::<_, io::Error>(replica)
-        };
-        let connected = Box::pin(connected).await;
+        // The futures are boxed because they are large. An idle connection should not keep the
+        // memory that connecting needs.
+        let connected = Box::pin(connect_replica(context, &backend, &options, &client, from)).await;
         if let Some(traffic) = traffic {
             traffic.record_connection(connected.as_ref().err());
         }
+
         match connected {
             Ok(mut replica) => {
-                drop((connect_guard, attempts));
-                // Reset by default until the copy succeeds, because the agent may exit during the
-                // transfer.
-                reset_on_close(&client);
-                let copied = Box::pin(async {
-                    tokio::select! {
-                        copied = copy_with_timeout(&connection, &mut client, &mut replica, IDLE_TIMEOUT, |client| cork_until_close(client)) => copied,
-                        // A tunnel is slow to detect a dead node, so also watch the membership
-                        // state.
-                        () = routing.wait_for_node_down(&backend) => Err(io::ErrorKind::NotConnected.into()),
-                    }
-                });
-                match copied.await {
-                    Ok(()) => close_gracefully(&client),
-                    Err(_) => replica.reset_on_close(),
-                }
+                drop(connect_guard);
+                drop(attempts);
+                Box::pin(transfer(
+                    routing,
+                    &backend,
+                    &connection,
+                    &mut client,
+                    &mut replica,
+                ))
+                .await;
                 return;
             }
             Err(error) => {
-                tracing::debug!(port = port.1, task = %backend.task, %error, "a replica could not be reached; trying another");
+                tracing::debug!(
+                    port = port.1,
+                    task = %backend.task,
+                    %error,
+                    "a replica could not be reached; trying another"
+                );
             }
         }
+
         routing.record_replica_failure(port, backend.task);
         attempts.record_failure(backend.task);
     }
-    routing.record_client_failure(port);
+
     // No replica is reachable. A reset makes the client fail immediately.
+    routing.record_client_failure(port);
     reset_on_close(&client);
+}
+
+/// Connects to `backend` for the client at `from`. Sends a PROXY protocol header if the port uses
+/// that protocol.
+async fn connect_replica(
+    context: &ProxyContext,
+    backend: &Backend,
+    options: &PortOptions,
+    client: &TcpStream,
+    from: SocketAddr,
+) -> io::Result<ReplicaStream> {
+    let has_data = options.proxy_protocol.is_some() || has_pending_data(client);
+    let connector = &context.connector;
+    let mut replica =
+        Box::pin(connector.connect(backend, TunnelKind::Connection, has_data)).await?;
+
+    if let Some(version) = options.proxy_protocol {
+        let header = proxy_protocol::encode(version, from, canonical(client.local_addr()?));
+        timeout(tunnel::CONNECT_TIMEOUT, replica.write_all(&header)).await??;
+    }
+
+    Ok(replica)
+}
+
+/// Copies in both directions. If that fails or the replica's node goes down, both sides are reset,
+/// so that truncated data does not look complete.
+async fn transfer(
+    routing: &RoutingState,
+    backend: &Backend,
+    connection: &TrackedConnection,
+    client: &mut TcpStream,
+    replica: &mut ReplicaStream,
+) {
+    // Reset by default until the copy succeeds, because the agent may exit during the transfer.
+    reset_on_close(client);
+
+    let copied = tokio::select! {
+        copied = copy_with_timeout(
+            connection,
+            &mut *client,
+            &mut *replica,
+            IDLE_TIMEOUT,
+            |client| cork_until_close(client),
+        ) => copied,
+        // A tunnel is slow to detect a dead node, so also watch the membership state.
+        () = routing.wait_for_node_down(backend) => Err(io::ErrorKind::NotConnected.into()),
+    };
+
+    match copied {
+        Ok(()) => close_gracefully(client),
+        Err(_) => replica.reset_on_close(),
+    }
 }

@@ -26,6 +26,7 @@ pub use pool::Pool;
 use super::connector::Connector;
 use super::copy::{IDLE_TIMEOUT, reset_on_close};
 use super::routing::RoutingState;
+use super::userspace::ConnectionPermits;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -39,7 +40,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -80,8 +81,8 @@ pub struct ClientInfo {
     pub remote_addr: SocketAddr,
     /// The local address to which the client connected.
     pub local_addr: SocketAddr,
-    /// The connection's per-port and per-node permits. An upgraded connection keeps them.
-    pub _permits: Arc<(OwnedSemaphorePermit, OwnedSemaphorePermit)>,
+    /// Counts the connection against the limits. An upgraded connection keeps it.
+    pub _permits: ConnectionPermits,
 }
 
 /// Serves one client connection. Cancelling `stop` closes it gracefully between requests.
@@ -97,12 +98,57 @@ pub async fn serve(
         received_request: false.into(),
         truncated: false.into(),
     });
+    let io = TokioIo::new(MonitoredStream {
+        inner: client,
+        activity: activity.clone(),
+    });
+
     let client_info = Arc::new(client_info);
     let service = service_fn(|request| {
         activity.received_request.store(true, Ordering::Relaxed);
-        let (context, client_info) = (context.clone(), client_info.clone());
-        async move { Ok::<_, Infallible>(forward::handle_request(context, client_info, request).await) }
+        let response = forward::handle_request(context.clone(), client_info.clone(), request);
+        async move { Ok::<_, Infallible>(response.await) }
     });
+
+    let server = new_server();
+    let mut connection = pin!(server.serve_connection_with_upgrades(io, service));
+    let mut timer = pin!(tokio::time::sleep(HEAD_TIMEOUT));
+    let mut closing = false;
+
+    let may_be_truncated = loop {
+        tokio::select! {
+            biased;
+            // The agent may stop in the middle of a response.
+            () = context.stop.cancelled() => break true,
+            // The client detects errors on its own connection. But if the response body failed, a
+            // body that is delimited by end of file would look complete.
+            result = connection.as_mut() => break result.is_err_and(|e| is_body_error(&*e)),
+            () = stop.cancelled(), if !closing => {
+                closing = true;
+                connection.as_mut().graceful_shutdown();
+                timer.as_mut().reset(Instant::now() + CLOSE_GRACE);
+            }
+            () = timer.as_mut() => {
+                // The requests in progress have not finished in time.
+                if closing {
+                    break true;
+                }
+                match activity.time_left() {
+                    Some(time_left) => timer.as_mut().reset(Instant::now() + time_left),
+                    None => break false,
+                }
+            }
+        }
+    };
+
+    // The stream reads this flag when it is dropped.
+    activity
+        .truncated
+        .store(may_be_truncated, Ordering::Relaxed);
+}
+
+/// Returns a server for HTTP/1.1 and h2c with the proxy's limits and timeouts.
+fn new_server() -> auto::Builder<TokioExecutor> {
     let mut server = auto::Builder::new(TokioExecutor::new());
     server
         .http1()
@@ -117,40 +163,13 @@ pub async fn serve(
         .max_header_list_size(MAX_HEAD_BYTES as u32)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let io = TokioIo::new(MonitoredStream {
-        inner: client,
-        activity: activity.clone(),
-    });
-    let mut connection = pin!(server.serve_connection_with_upgrades(io, service));
-    let mut timer = pin!(tokio::time::sleep(HEAD_TIMEOUT));
-    let mut closing = false;
-    loop {
-        tokio::select! {
-            biased;
-            // The agent may stop in the middle of a response, so reset the connection.
-            () = context.stop.cancelled() => return activity.truncated.store(true, Ordering::Relaxed),
-            // The client detects errors on its own connection. But if the response body failed,
-            // reset the connection: a body that is delimited by end of file would otherwise look
-            // complete.
-            result = connection.as_mut() => {
-                let is_body_error = |error: &hyper::Error| error.is_user();
-                let body_failed = result.err().is_some_and(|e| e.downcast_ref::<hyper::Error>().is_some_and(is_body_error));
-                activity.truncated.store(body_failed, Ordering::Relaxed);
-                return;
-            }
-            () = stop.cancelled(), if !closing => {
-                closing = true;
-                connection.as_mut().graceful_shutdown();
-                timer.as_mut().reset(Instant::now() + CLOSE_GRACE);
-            }
-            () = timer.as_mut() => match activity.idle_time() {
-                _ if closing => return activity.truncated.store(true, Ordering::Relaxed),
-                _ if !activity.received_request.load(Ordering::Relaxed) => return,
-                idle_time if idle_time >= IDLE_TIMEOUT => return,
-                idle_time => timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT.saturating_sub(idle_time)),
-            },
-        }
-    }
+    server
+}
+
+/// Returns true if a client connection ended because the response body failed. hyper calls that a
+/// user error.
+fn is_body_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    error.downcast_ref().is_some_and(hyper::Error::is_user)
 }
 
 /// Activity on one client connection.
@@ -170,10 +189,16 @@ impl ClientActivity {
         self.last_active_ms.store(now, Ordering::Relaxed);
     }
 
-    fn idle_time(&self) -> Duration {
-        self.started.elapsed().saturating_sub(Duration::from_millis(
-            self.last_active_ms.load(Ordering::Relaxed),
-        ))
+    /// Returns how much longer the connection may stay idle, or `None` if it must be closed. It is
+    /// first called after [`HEAD_TIMEOUT`].
+    fn time_left(&self) -> Option<Duration> {
+        if !self.received_request.load(Ordering::Relaxed) {
+            return None;
+        }
+
+        let last_active = Duration::from_millis(self.last_active_ms.load(Ordering::Relaxed));
+        let idle_time = self.started.elapsed().saturating_sub(last_active);
+        (idle_time < IDLE_TIMEOUT).then(|| IDLE_TIMEOUT - idle_time)
     }
 }
 
@@ -218,6 +243,7 @@ impl AsyncWrite for MonitoredStream {
         }
         polled
     }
+
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -229,12 +255,15 @@ impl AsyncWrite for MonitoredStream {
         }
         polled
     }
+
     fn is_write_vectored(&self) -> bool {
         self.inner.is_write_vectored()
     }
+
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.inner).poll_flush(cx)
     }
+
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.inner).poll_shutdown(cx)
     }

@@ -34,6 +34,7 @@ mod tests;
 mod view;
 
 use super::{DataPlane, MeshEventSender, MeshView, TunnelKind, TunnelOpener, UserspaceDataPlane};
+use crate::userspace::Ranges;
 pub use error::AcquireError;
 use error::SyncError;
 use futures_util::future::BoxFuture;
@@ -111,8 +112,13 @@ impl KernelDataPlane {
 
         // The userspace data plane reports to the reconciler, which combines the events of both.
         let (event_sender, userspace_events) = mpsc::channel(MAX_EVENTS);
-        let userspace =
-            UserspaceDataPlane::start_with(bind, tunnels, event_sender, stop.clone(), true);
+        let userspace = UserspaceDataPlane::start_with(
+            bind,
+            tunnels,
+            event_sender,
+            stop.clone(),
+            Ranges::ForwardedByKernel,
+        );
 
         let (tables, latest_table) = watch::channel((0, Arc::default()));
         let (drains, drain_queue) = mpsc::unbounded_channel();
