@@ -34,6 +34,7 @@ const MAX_READS_PER_POLL: u32 = 16;
 pub fn configure_socket<'s>(socket: impl Into<socket2::SockRef<'s>>) {
     let socket = socket.into();
     let _ = socket.set_tcp_nodelay(true);
+
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(KEEPALIVE_AFTER)
         .with_interval(KEEPALIVE_INTERVAL)
@@ -81,11 +82,18 @@ fn recycle_buffer(buffer: Buffer) {
     });
 }
 
+/// Bytes that were read but not yet written: `buffer[start..end]`.
+struct PendingBytes {
+    buffer: Buffer,
+    start: usize,
+    end: usize,
+}
+
 /// State of the copy in one direction.
 #[derive(Default)]
 struct HalfCopy {
-    /// Bytes that were read but not yet written: the buffer, the start offset and the end offset.
-    pending: Option<(Buffer, usize, usize)>,
+    pending: Option<PendingBytes>,
+    /// Bytes were written since the last flush.
     unflushed: bool,
     /// The source reached end of file.
     eof: bool,
@@ -96,6 +104,7 @@ struct HalfCopy {
 }
 
 impl HalfCopy {
+    /// Copies until the end of file is forwarded. Calls `on_read` with the size of each read.
     fn poll<R, W>(
         &mut self,
         cx: &mut Context<'_>,
@@ -111,23 +120,10 @@ impl HalfCopy {
         if self.done {
             return Poll::Ready(Ok(()));
         }
+
         for _ in 0..MAX_READS_PER_POLL {
-            while let Some((bytes, start, end)) = &mut self.pending {
-                let count = ready!(
-                    Pin::new(&mut *writer)
-                        .poll_write(cx, bytes.get(*start..*end).unwrap_or_default())
-                )?;
-                if count == 0 {
-                    return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-                }
-                *start += count;
-                self.unflushed = true;
-                if start >= end
-                    && let Some((bytes, ..)) = self.pending.take()
-                {
-                    recycle_buffer(bytes);
-                }
-            }
+            ready!(self.poll_write_pending(cx, writer))?;
+
             if let Some(error) = self.read_error.take() {
                 return Poll::Ready(Err(error));
             }
@@ -136,52 +132,100 @@ impl HalfCopy {
                 self.done = true;
                 return Poll::Ready(Ok(()));
             }
-            let mut bytes = take_buffer();
-            let mut read_buf = ReadBuf::new(&mut bytes);
-            let polled = Pin::new(&mut *reader).poll_read(cx, &mut read_buf);
-            let mut count = read_buf.filled().len();
-            if count > 0 && read_buf.remaining() > 0 {
-                // A server usually closes the connection right after its response, so check for end
-                // of file now. This makes no system call unless the socket is already marked as
-                // readable.
-                match Pin::new(&mut *reader).poll_read(cx, &mut read_buf) {
-                    Poll::Ready(Ok(())) if read_buf.filled().len() == count => {
-                        self.eof = true;
-                        before_last_write(writer);
-                    }
-                    Poll::Ready(Err(error)) => self.read_error = Some(error),
-                    Poll::Ready(Ok(())) | Poll::Pending => {}
+
+            let Poll::Ready(count) = self.poll_read(cx, reader)? else {
+                // No more bytes are available for now, so the written ones must not wait for them.
+                if self.unflushed {
+                    ready!(Pin::new(&mut *writer).poll_flush(cx))?;
+                    self.unflushed = false;
                 }
-                count = read_buf.filled().len();
-            }
+                return Poll::Pending;
+            };
+
             if count > 0 {
-                on_read(count);
-                self.pending = Some((bytes, 0, count));
-            } else {
-                recycle_buffer(bytes);
-            }
-            match polled {
-                Poll::Ready(Ok(())) => self.eof |= count == 0,
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-                Poll::Pending => {
-                    if self.unflushed {
-                        ready!(Pin::new(&mut *writer).poll_flush(cx))?;
-                        self.unflushed = false;
-                    }
-                    return Poll::Pending;
+                if self.eof {
+                    before_last_write(writer);
                 }
+                on_read(count);
             }
         }
+
+        // Let other tasks run, and then continue.
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    /// Writes all pending bytes, and recycles their buffer.
+    fn poll_write_pending(
+        &mut self,
+        cx: &mut Context<'_>,
+        writer: &mut (impl AsyncWrite + Unpin),
+    ) -> Poll<io::Result<()>> {
+        while let Some(PendingBytes { buffer, start, end }) = &mut self.pending {
+            let bytes = buffer.get(*start..*end).unwrap_or_default();
+            let count = ready!(Pin::new(&mut *writer).poll_write(cx, bytes))?;
+            if count == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+
+            *start += count;
+            self.unflushed = true;
+            if start >= end {
+                self.recycle_pending();
+            }
+        }
+
+        Poll::Ready(Ok(()))
+    }
+
+    /// Reads into `self.pending`, which must be empty. Returns the number of bytes, and sets
+    /// `self.eof` if no more will follow.
+    fn poll_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        reader: &mut (impl AsyncRead + Unpin),
+    ) -> Poll<io::Result<usize>> {
+        let mut buffer = take_buffer();
+        let mut read_buf = ReadBuf::new(&mut buffer);
+        let polled = Pin::new(&mut *reader).poll_read(cx, &mut read_buf);
+
+        let first_count = read_buf.filled().len();
+        if first_count == 0 {
+            recycle_buffer(buffer);
+            ready!(polled)?;
+            self.eof = true;
+            return Poll::Ready(Ok(0));
+        }
+
+        // A server usually closes the connection right after its response, so check for end of file
+        // now. This makes no system call unless the socket is already marked as readable.
+        if read_buf.remaining() > 0 {
+            match Pin::new(&mut *reader).poll_read(cx, &mut read_buf) {
+                Poll::Ready(Ok(())) => self.eof = read_buf.filled().len() == first_count,
+                Poll::Ready(Err(error)) => self.read_error = Some(error),
+                Poll::Pending => {}
+            }
+        }
+
+        let count = read_buf.filled().len();
+        self.pending = Some(PendingBytes {
+            buffer,
+            start: 0,
+            end: count,
+        });
+        polled.map_ok(|()| count)
+    }
+
+    fn recycle_pending(&mut self) {
+        if let Some(pending) = self.pending.take() {
+            recycle_buffer(pending.buffer);
+        }
     }
 }
 
 impl Drop for HalfCopy {
     fn drop(&mut self) {
-        if let Some((bytes, ..)) = self.pending.take() {
-            recycle_buffer(bytes);
-        }
+        self.recycle_pending();
     }
 }
 
@@ -211,35 +255,43 @@ where
     A: AsyncRead + AsyncWrite + Unpin,
     B: AsyncRead + AsyncWrite + Unpin,
 {
-    // One task polls both directions in turn, so the streams do not need to be split.
-    let (client, replica) = (&mut client, &mut replica);
-    let (mut to_replica, mut to_client) = (HalfCopy::default(), HalfCopy::default());
+    let mut to_replica = HalfCopy::default();
+    let mut to_client = HalfCopy::default();
+    let mut on_sent = |count| {
+        connection.touch();
+        connection.record_sent(count);
+    };
+    let mut on_received = |count| {
+        connection.touch();
+        connection.record_received(count);
+    };
+
     connection.touch();
     let mut timer = std::pin::pin!(tokio::time::sleep(idle_timeout));
+
+    // One task polls both directions in turn, so the streams do not need to be split.
     poll_fn(|cx| {
-        let mut on_sent = |count| {
-            connection.touch();
-            connection.record_sent(count);
-        };
-        let to_replica_poll = to_replica.poll(cx, client, replica, &mut on_sent, &|_| ())?;
-        let mut on_received = |count| {
-            connection.touch();
-            connection.record_received(count);
-        };
-        let to_client_poll =
-            to_client.poll(cx, replica, client, &mut on_received, &before_last_write)?;
-        if to_replica_poll.is_ready() && to_client_poll.is_ready() {
+        let sent = to_replica.poll(cx, &mut client, &mut replica, &mut on_sent, &|_| ())?;
+        let received = to_client.poll(
+            cx,
+            &mut replica,
+            &mut client,
+            &mut on_received,
+            &before_last_write,
+        )?;
+        if sent.is_ready() && received.is_ready() {
             return Poll::Ready(Ok(()));
         }
+
+        // Traffic does not reset the timer. When it fires, it is set to the time that is left.
         while timer.as_mut().poll(cx).is_ready() {
-            let Some(remaining) = idle_timeout
-                .checked_sub(connection.idle_time())
-                .filter(|remaining| !remaining.is_zero())
-            else {
+            let remaining = idle_timeout.saturating_sub(connection.idle_time());
+            if remaining.is_zero() {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-            };
+            }
             timer.as_mut().reset(Instant::now() + remaining);
         }
+
         Poll::Pending
     })
     .await
