@@ -16,7 +16,7 @@ pub struct LoadBalancer {
 }
 
 impl LoadBalancer {
-    /// Selects one of a port's `backends` that is not in `tried`, or returns `None` if there is none.
+    /// Selects one of a port's `backends` that is not in `tried`. Returns `None` if there is none.
     ///
     /// A retry prefers the stable group. A canary that fails therefore fails no request that can be
     /// retried, and a failing stable task does not increase the canary's share.
@@ -27,30 +27,46 @@ impl LoadBalancer {
         client: IpAddr,
         tried: &[TaskId],
     ) -> Option<&'a Backend> {
-        let select_in = |(backends, previous): (&'a Backends, &mut Option<TaskId>)| {
-            select_backend(backends, options, *previous, client, tried)
-                .inspect(|b| *previous = Some(b.task))
-        };
         let Some(split) = split else {
-            return select_in((backends, &mut self.previous_stable));
+            let backend = select_backend(backends, options, self.previous_stable, client, tried)?;
+            self.previous_stable = Some(backend.task);
+            return Some(backend);
         };
-        let is_canary = tried.is_empty()
-            && match options.sticky_source {
-                // The hash is the same on every node and in every step, so a client that has reached
-                // the canary stays there as the share grows.
-                true => {
-                    rendezvous_hash(client, TaskId::from_u128(0)) % 100 < u64::from(split.percent)
-                }
-                false => self.split_cursor.next_is_canary(split.percent),
-            };
+
+        // Only a first attempt counts towards the canary's share.
+        let mut prefers_canary = false;
+        if tried.is_empty() {
+            prefers_canary = self.next_is_canary(split, options, client);
+        }
+
         let mut groups = [
             (&split.stable, &mut self.previous_stable),
             (&split.canary, &mut self.previous_canary),
         ];
-        if is_canary {
+        if prefers_canary {
             groups.reverse();
         }
-        groups.into_iter().find_map(select_in)
+
+        // Fall back to the other group if the preferred one has no replica left.
+        for (backends, previous) in groups {
+            if let Some(backend) = select_backend(backends, options, *previous, client, tried) {
+                *previous = Some(backend.task);
+                return Some(backend);
+            }
+        }
+
+        None
+    }
+
+    /// Decides whether a new connection from `client` belongs to the canary's share.
+    fn next_is_canary(&mut self, split: &Split, options: &PortOptions, client: IpAddr) -> bool {
+        if options.sticky_source {
+            // The hash is the same on every node and in every step, so a client that has reached
+            // the canary stays there as the share grows.
+            return rendezvous_hash(client, TaskId::from_u128(0)) % 100 < u64::from(split.percent);
+        }
+
+        self.split_cursor.next_is_canary(split.percent)
     }
 }
 
@@ -67,6 +83,7 @@ fn select_backend<'a>(
     let untried = |b: &Backend| !tried.contains(&b.task);
     let only_local = options.prefer_local && backends.iter().any(|b| is_local(b) && untried(b));
     let is_eligible = |b: &&Backend| untried(b) && (!only_local || is_local(b));
+
     if options.sticky_source {
         // Rendezvous hashing gives the same result on every node. Adding or removing a replica
         // moves only that replica's clients.
@@ -75,27 +92,31 @@ fn select_backend<'a>(
             .filter(is_eligible)
             .max_by_key(|b| rendezvous_hash(client, b.task));
     }
+
     backends.iter_after(previous).find(is_eligible)
 }
 
-/// Returns the rendezvous hash of `client` and `task`. Uses the SplitMix64 finalizer, so every
-/// input bit affects every output bit.
+/// Returns the rendezvous hash of `client` and `task`.
 fn rendezvous_hash(client: IpAddr, task: TaskId) -> u64 {
-    let mix = |mut x: u64| {
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ (x >> 31)
-    };
-    let bits = match client.to_canonical() {
+    let client_bits = match client.to_canonical() {
         IpAddr::V4(ip) => ip.to_bits().into(),
         IpAddr::V6(ip) => ip.to_bits(),
     };
-    let halves = [bits, task.as_u128()]
-        .into_iter()
-        .flat_map(|x| [x as u64, (x >> 64) as u64]);
-    halves.fold(0x9e37_79b9_7f4a_7c15, |seed, half| {
-        mix(seed.wrapping_mul(31) ^ mix(half.wrapping_add(seed)))
-    })
+
+    let mut hash: u64 = 0x9e37_79b9_7f4a_7c15;
+    for bits in [client_bits, task.as_u128()] {
+        for half in [bits as u64, (bits >> 64) as u64] {
+            hash = mix(hash.wrapping_mul(31) ^ mix(half.wrapping_add(hash)));
+        }
+    }
+    hash
+}
+
+/// The finalizer of SplitMix64. Every input bit affects every output bit.
+fn mix(mut x: u64) -> u64 {
+    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    x ^ (x >> 31)
 }
 
 #[cfg(test)]

@@ -31,14 +31,18 @@ pub struct RoutingState {
 
 struct Inner {
     table: Arc<RouteTable>,
-    /// The sender is cloned for each connection that is routed with this table. The receiver closes
-    /// when all senders are dropped.
-    connect_guard: (ConnectGuard, mpsc::Receiver<()>),
+    /// Cloned for each connection that is routed with `table`.
+    connect_guard: ConnectGuard,
+    /// Closes when `connect_guard` and all its clones are dropped.
+    connects: mpsc::Receiver<()>,
     balancers: BTreeMap<Port, LoadBalancer>,
-    /// The counters of the replicas on ports that have a split. See [`RoutingState::traffic_counters`].
+    /// The counters of the replicas on ports that have a split. See
+    /// [`RoutingState::traffic_counters`].
     traffic: BTreeMap<(Port, TaskId), Arc<TaskCounters>>,
+    /// The open connections to each task, by their id.
     open: BTreeMap<TaskId, BTreeMap<u64, Arc<ConnectionActivity>>>,
-    next_id: u64,
+    /// The id of the newest connection.
+    last_id: u64,
     /// Counters of each port, kept while the port is in the table.
     totals: BTreeMap<Port, Arc<PortCounters>>,
     /// Statistics of routable replicas, and of deregistered replicas that still have connections.
@@ -58,6 +62,7 @@ pub struct PortCounters {
     received: AtomicU64,
 }
 
+/// The live counters behind a [`ReplicaView`].
 struct ReplicaStats {
     node: NodeId,
     target: u16,
@@ -73,6 +78,18 @@ pub struct ConnectionActivity {
     last_active_ms: AtomicU64,
     /// If true, the connection delays its replica's stop until it closes, even while it is idle.
     blocks_drain: AtomicBool,
+}
+
+impl ConnectionActivity {
+    /// Returns true if the connection no longer delays a drain.
+    fn is_idle(&self, now_ms: u64) -> bool {
+        if self.blocks_drain.load(Ordering::Relaxed) {
+            return false;
+        }
+
+        let idle_ms = now_ms.saturating_sub(self.last_active_ms.load(Ordering::Relaxed));
+        Duration::from_millis(idle_ms) >= DRAIN_IDLE_TIME
+    }
 }
 
 /// One connection or request to a replica. It counts as open from before the connect until this
@@ -157,17 +174,20 @@ pub struct Selection {
 impl RoutingState {
     /// Creates the state with an empty route table.
     pub fn new() -> Arc<Self> {
+        let (connect_guard, connects) = mpsc::channel(1);
         let inner = Inner {
             table: Arc::default(),
-            connect_guard: mpsc::channel(1),
+            connect_guard,
+            connects,
             balancers: BTreeMap::new(),
             traffic: BTreeMap::new(),
             open: BTreeMap::new(),
-            next_id: 0,
+            last_id: 0,
             totals: BTreeMap::new(),
             replicas: BTreeMap::new(),
             blocked: BTreeMap::new(),
         };
+
         Arc::new(Self {
             started: Instant::now(),
             inner: Mutex::new(inner),
@@ -189,23 +209,24 @@ impl RoutingState {
     pub fn replace_table(&self, table: Arc<RouteTable>) -> mpsc::Receiver<()> {
         let mut inner = self.lock();
         inner.table = table.clone();
-        let is_routable = |port: &Port, task: TaskId| {
-            table
-                .ports
-                .get(port)
-                .is_some_and(|backends| backends.contains(task))
-        };
+
+        // Forget the ports and the unused replicas that have left the table.
         inner
             .replicas
-            .retain(|(port, task), replica| replica.open > 0 || is_routable(port, *task));
+            .retain(|(port, task), replica| replica.open > 0 || is_routable(&table, *port, *task));
         inner
             .totals
             .retain(|port, _| table.ports.contains_key(port));
         inner
             .balancers
             .retain(|port, _| table.ports.contains_key(port));
-        let (_, earlier_connects) = std::mem::replace(&mut inner.connect_guard, mpsc::channel(1));
+
+        // The previous guard is dropped here, so only its clones keep the previous channel open.
+        let (connect_guard, connects) = mpsc::channel(1);
+        inner.connect_guard = connect_guard;
+        let earlier_connects = std::mem::replace(&mut inner.connects, connects);
         drop(inner);
+
         self.table_changed.notify_waiters();
         earlier_connects
     }
@@ -231,14 +252,11 @@ impl RoutingState {
     /// Completes when `target` of the local `task` is no longer in the table, for example because
     /// its container has stopped.
     pub async fn wait_for_local_removal(&self, task: TaskId, target: Port) {
+        let key = (task, target);
         loop {
+            // Subscribe before reading the table, so that no update is missed.
             let table_changed = self.next_table_change();
-            if !self
-                .lock()
-                .table
-                .local_targets
-                .contains_key(&(task, target))
-            {
+            if !self.lock().table.local_targets.contains_key(&key) {
                 return;
             }
             table_changed.await;
@@ -258,51 +276,47 @@ impl RoutingState {
         let backends = table.ports.get(&port)?;
         let options = table.options(port);
         let split = table.splits.get(&port);
+
         let balancer = inner.balancers.entry(port).or_default();
         let backend = balancer
             .select((backends, split), &options, client, tried)?
             .clone();
-        let new_counters = || Arc::new(TaskCounters::new(&backend));
-        let traffic = split.map(|_| {
-            inner
+
+        let mut traffic = None;
+        if split.is_some() {
+            let counters = inner
                 .traffic
                 .entry((port, backend.task))
-                .or_insert_with(new_counters)
-                .clone()
-        });
-        let connect_guard = inner.connect_guard.0.clone();
-        let counters = inner.totals.entry(port).or_default().clone();
-        let replica = inner
-            .replicas
-            .entry((port, backend.task))
-            .or_insert_with(|| ReplicaStats::new(&backend));
-        replica.open += 1;
-        replica.total += 1;
-        counters.open.fetch_add(1, Ordering::Relaxed);
-        counters.connections.fetch_add(1, Ordering::Relaxed);
+                .or_insert_with(|| Arc::new(TaskCounters::new(&backend)));
+            traffic = Some(counters.clone());
+        }
+
+        let counters = inner.count_connection(port, &backend);
         let connection = self.track(&mut inner, backend.task, Some((port, counters)));
         Some(Selection {
             backend,
             options,
             connection,
-            connect_guard,
+            connect_guard: inner.connect_guard.clone(),
             traffic,
         })
     }
 
-    /// Returns all traffic counters. Those that can no longer change are returned for the last time.
+    /// Returns all traffic counters. Those that can no longer change are returned for the last
+    /// time.
     pub fn traffic_counters(&self) -> Vec<((Port, TaskId), Arc<TaskCounters>)> {
-        let Inner { table, traffic, .. } = &mut *self.lock();
-        let mut all = Vec::with_capacity(traffic.len());
-        traffic.retain(|(port, task), counters| {
-            let is_in_use = Arc::strong_count(counters) > 1;
-            all.push(((*port, *task), counters.clone()));
-            is_in_use
-                || table
-                    .splits
-                    .get(port)
-                    .is_some_and(|s| s.stable.contains(*task) || s.canary.contains(*task))
-        });
+        let mut inner = self.lock();
+        let mut all = Vec::with_capacity(inner.traffic.len());
+
+        for ((port, task), counters) in std::mem::take(&mut inner.traffic) {
+            // A request or connection that is in progress holds another reference.
+            let is_in_use = Arc::strong_count(&counters) > 1;
+            if is_in_use || is_in_split(&inner.table, port, task) {
+                inner.traffic.insert((port, task), counters.clone());
+            }
+            all.push(((port, task), counters));
+        }
+
         all
     }
 
@@ -324,14 +338,16 @@ impl RoutingState {
         Some((address, self.track(&mut inner, task, None)))
     }
 
+    /// Registers an open connection to `task`.
     fn track(
         self: &Arc<Self>,
         inner: &mut Inner,
         task: TaskId,
         port: Option<(Port, Arc<PortCounters>)>,
     ) -> TrackedConnection {
-        inner.next_id += 1;
-        let id = inner.next_id;
+        inner.last_id += 1;
+        let id = inner.last_id;
+
         let activity = Arc::new(ConnectionActivity {
             last_active_ms: AtomicU64::new(self.now_ms()),
             blocks_drain: AtomicBool::new(false),
@@ -341,6 +357,7 @@ impl RoutingState {
             .entry(task)
             .or_default()
             .insert(id, activity.clone());
+
         TrackedConnection {
             routing: self.clone(),
             task,
@@ -356,22 +373,16 @@ impl RoutingState {
         if let Some(replica) = inner.replicas.get_mut(&(port, task)) {
             replica.failures += 1;
         }
-        inner
-            .totals
-            .entry(port)
-            .or_default()
-            .retries
-            .fetch_add(1, Ordering::Relaxed);
+
+        let counters = inner.totals.entry(port).or_default();
+        counters.retries.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that a client could not be served.
     pub fn record_client_failure(&self, port: Port) {
-        self.lock()
-            .totals
-            .entry(port)
-            .or_default()
-            .failures
-            .fetch_add(1, Ordering::Relaxed);
+        let mut inner = self.lock();
+        let counters = inner.totals.entry(port).or_default();
+        counters.failures.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns true if every connection to `task` is closed or has been idle for
@@ -387,13 +398,8 @@ impl RoutingState {
     }
 
     fn are_idle(&self, open: &BTreeMap<u64, Arc<ConnectionActivity>>) -> bool {
-        let idle_ms = DRAIN_IDLE_TIME.as_millis() as u64;
-        let now = self.now_ms();
-        let is_idle = |activity: &Arc<ConnectionActivity>| {
-            let last = activity.last_active_ms.load(Ordering::Relaxed);
-            !activity.blocks_drain.load(Ordering::Relaxed) && now.saturating_sub(last) >= idle_ms
-        };
-        open.values().all(is_idle)
+        let now_ms = self.now_ms();
+        open.values().all(|activity| activity.is_idle(now_ms))
     }
 
     /// Returns the active route table.
@@ -408,11 +414,7 @@ impl RoutingState {
 
     /// Returns true if new connections on `port` may go to `task`.
     pub fn is_routable(&self, port: Port, task: TaskId) -> bool {
-        self.lock()
-            .table
-            .ports
-            .get(&port)
-            .is_some_and(|backends| backends.contains(task))
+        is_routable(&self.lock().table, port, task)
     }
 
     /// Returns true if a pooled connection to this target of `task` may be kept for `port`.
@@ -440,40 +442,72 @@ impl RoutingState {
     /// Returns the current ports, replicas and counters.
     pub fn view(&self) -> MeshView {
         let inner = self.lock();
-        let port_view = |(port, backends): (&Port, &Backends)| {
-            let routable = backends.iter().map(|b| {
-                let replica = inner.replicas.get(&(*port, b.task));
-                replica
-                    .map_or_else(|| ReplicaStats::new(b), ReplicaStats::copy)
-                    .view(b.task, ReplicaState::Routable)
-            });
-            let is_routable = |task: TaskId| backends.contains(task);
-            let port_replicas = inner
-                .replicas
-                .range((*port, TaskId::from_u128(0))..=(*port, TaskId::from_u128(u128::MAX)));
-            let draining = port_replicas
-                .filter(|((_, task), replica)| replica.open > 0 && !is_routable(*task))
-                .map(|((_, task), replica)| replica.view(*task, ReplicaState::Draining));
-            PortView {
-                protocol: port.0,
-                port: port.1,
-                last_port: inner.table.ranges.get(port).copied(),
-                options: inner.table.options(*port),
-                path: "userspace",
-                blocked: inner.blocked.get(port).cloned(),
-                totals: inner
-                    .totals
-                    .get(port)
-                    .map(|counters| counters.totals())
-                    .unwrap_or_default(),
-                replicas: routable.chain(draining).collect(),
-            }
-        };
+        let ports = inner.table.ports.iter();
         MeshView {
             plane: "userspace",
-            ports: inner.table.ports.iter().map(port_view).collect(),
+            ports: ports
+                .map(|(port, backends)| inner.port_view(*port, backends))
+                .collect(),
         }
     }
+}
+
+impl Inner {
+    /// Counts a new connection through `port` to `backend`. Returns the port's counters.
+    fn count_connection(&mut self, port: Port, backend: &Backend) -> Arc<PortCounters> {
+        let replica = self
+            .replicas
+            .entry((port, backend.task))
+            .or_insert_with(|| ReplicaStats::new(backend));
+        replica.open += 1;
+        replica.total += 1;
+
+        let counters = self.totals.entry(port).or_default();
+        counters.open.fetch_add(1, Ordering::Relaxed);
+        counters.connections.fetch_add(1, Ordering::Relaxed);
+        counters.clone()
+    }
+
+    fn port_view(&self, port: Port, backends: &Backends) -> PortView {
+        let mut replicas = Vec::new();
+        for backend in backends.iter() {
+            let unused = ReplicaStats::new(backend);
+            let stats = self.replicas.get(&(port, backend.task)).unwrap_or(&unused);
+            replicas.push(stats.view(backend.task, ReplicaState::Routable));
+        }
+
+        let all_tasks = (port, TaskId::from_u128(0))..=(port, TaskId::from_u128(u128::MAX));
+        for ((_, task), stats) in self.replicas.range(all_tasks) {
+            if stats.open > 0 && !backends.contains(*task) {
+                replicas.push(stats.view(*task, ReplicaState::Draining));
+            }
+        }
+
+        let (protocol, number) = port;
+        let totals = self.totals.get(&port).map(|counters| counters.totals());
+        PortView {
+            protocol,
+            port: number,
+            last_port: self.table.ranges.get(&port).copied(),
+            options: self.table.options(port),
+            path: "userspace",
+            blocked: self.blocked.get(&port).cloned(),
+            totals: totals.unwrap_or_default(),
+            replicas,
+        }
+    }
+}
+
+/// Returns true if `table` sends new connections on `port` to `task`.
+fn is_routable(table: &RouteTable, port: Port, task: TaskId) -> bool {
+    let backends = table.ports.get(&port);
+    backends.is_some_and(|backends| backends.contains(task))
+}
+
+/// Returns true if `port` has a split, and `task` is in one of its groups.
+fn is_in_split(table: &RouteTable, port: Port, task: TaskId) -> bool {
+    let split = table.splits.get(&port);
+    split.is_some_and(|split| split.stable.contains(task) || split.canary.contains(task))
 }
 
 impl PortCounters {
@@ -503,10 +537,6 @@ impl ReplicaStats {
         }
     }
 
-    fn copy(&self) -> Self {
-        Self { ..*self }
-    }
-
     fn view(&self, task: TaskId, state: ReplicaState) -> ReplicaView {
         ReplicaView {
             task,
@@ -530,23 +560,20 @@ impl Drop for TrackedConnection {
                 inner.open.remove(&self.task);
             }
         }
+
         let Some((port, counters)) = &self.port else {
             return;
         };
         counters.open.fetch_sub(1, Ordering::Relaxed);
+
         let key = (*port, self.task);
-        let was_last = inner.replicas.get_mut(&key).is_some_and(|replica| {
-            replica.open = replica.open.saturating_sub(1);
-            replica.open == 0
-        });
-        let routable = || {
-            inner
-                .table
-                .ports
-                .get(port)
-                .is_some_and(|backends| backends.contains(self.task))
+        let Some(replica) = inner.replicas.get_mut(&key) else {
+            return;
         };
-        if was_last && !routable() {
+        replica.open = replica.open.saturating_sub(1);
+
+        // A deregistered replica is remembered only until its last connection ends.
+        if replica.open == 0 && !is_routable(&inner.table, *port, self.task) {
             inner.replicas.remove(&key);
         }
     }

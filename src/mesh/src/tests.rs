@@ -85,9 +85,9 @@ impl Mesh {
             < total
         {
             if let MeshEvent::Traffic(report) = self.event().await {
-                report
-                    .iter()
-                    .for_each(|(task, counts)| by_task.entry(*task).or_default().add(counts));
+                for (task, counts) in &report {
+                    by_task.entry(*task).or_default().add(counts);
+                }
             }
         }
         by_task.into_values().collect()

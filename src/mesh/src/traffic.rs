@@ -3,10 +3,10 @@
 //! An [`Attempt`] measures one request or connection, and adds it with one atomic operation.
 //! [`report`] sends the increments as [`MeshEvent::Traffic`].
 //!
-//! A failure of the path to a node must not count against a revision. A tunnel that cannot be opened
-//! is therefore not counted. A request that gets no response through a tunnel is ambiguous, because
-//! a dead node looks like a task that hangs. It is reported after [`CONFIRMATION_DELAY`], and only
-//! if the task has stayed in the route table.
+//! A failure of the path to a node must not count against a revision. A tunnel that cannot be
+//! opened is therefore not counted. A request that gets no response through a tunnel is ambiguous,
+//! because a dead node looks like a task that hangs. It is reported after [`CONFIRMATION_DELAY`],
+//! and only if the task has stayed in the route table.
 
 use super::MeshEventSender;
 use super::routing::RoutingState;
@@ -55,23 +55,18 @@ impl RequestCounters {
         buckets[LatencyHistogram::bucket(latency)].fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Returns the counts, and resets them.
     fn take(&self) -> TrafficCounts {
         let mut counts = TrafficCounts::default();
-        for ((total, succeeded), failed) in counts
-            .latency
-            .0
-            .iter_mut()
-            .zip(&self.succeeded)
-            .zip(&self.failed)
-        {
-            let failed = failed.swap(0, Ordering::Relaxed);
-            *total = succeeded.swap(0, Ordering::Relaxed) + failed;
+        for (bucket, total) in counts.latency.0.iter_mut().enumerate() {
+            let failed = self.failed[bucket].swap(0, Ordering::Relaxed);
+            let succeeded = self.succeeded[bucket].swap(0, Ordering::Relaxed);
+            *total = succeeded + failed;
             counts.errors += failed;
         }
-        TrafficCounts {
-            requests: counts.latency.count(),
-            ..counts
-        }
+
+        counts.requests = counts.latency.count();
+        counts
     }
 }
 
@@ -86,13 +81,12 @@ impl TaskCounters {
 
     /// Counts an attempt to connect on a plain TCP port.
     pub fn record_connection(&self, error: Option<&io::Error>) {
-        match error {
-            None => _ = self.accepted_connections.fetch_add(1, Ordering::Relaxed),
-            Some(error) if self.is_caused_by_task(error) => {
-                _ = self.failed_connections.fetch_add(1, Ordering::Relaxed)
-            }
-            Some(_) => {}
-        }
+        let counter = match error {
+            None => &self.accepted_connections,
+            Some(error) if self.is_caused_by_task(error) => &self.failed_connections,
+            Some(_) => return,
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns true if the task caused this failure to connect, and not a node or the network. The
@@ -114,6 +108,7 @@ impl TaskCounters {
         }
     }
 
+    /// Returns and resets all counts except the unconfirmed ones.
     fn take_confirmed(&self) -> TrafficCounts {
         let failed_connections = self.failed_connections.swap(0, Ordering::Relaxed);
         let connections = self.accepted_connections.swap(0, Ordering::Relaxed) + failed_connections;
@@ -125,8 +120,8 @@ impl TaskCounters {
     }
 }
 
-/// One attempt to forward an HTTP request. It is counted at most once, and it does nothing on a port
-/// without a split.
+/// One attempt to forward an HTTP request. It is counted at most once, and it does nothing on a
+/// port without a split.
 ///
 /// An attempt that is dropped before its response has begun counts as an error. This includes a
 /// client that gives up.
@@ -179,9 +174,15 @@ impl Attempt {
 
     /// Counts a failure to connect as an error, if the task caused it.
     pub fn fail_to_connect(&mut self, error: &io::Error) {
-        self.0
-            .take_if(|pending| !pending.counters.is_caused_by_task(error));
-        self.finish(true);
+        let Some(pending) = &self.0 else {
+            return;
+        };
+
+        if pending.counters.is_caused_by_task(error) {
+            self.finish(true);
+        } else {
+            self.discard();
+        }
     }
 
     /// Ends the measurement without counting it, because the task did not cause the result.
@@ -198,46 +199,71 @@ impl PendingAttempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        match &self.0 {
-            Some(PendingAttempt {
-                latency: Some(_), ..
-            }) => self.finish(false),
-            _ => self.finish_unanswered(),
+        let Some(pending) = &self.0 else {
+            return;
+        };
+
+        let has_headers = pending.latency.is_some();
+        if has_headers {
+            self.finish(false);
+        } else {
+            self.finish_unanswered();
         }
     }
+}
+
+/// Requests to a remote task that got no response, and are withheld from the reports.
+struct UnconfirmedCounts {
+    report_at: Instant,
+    port: Port,
+    task: TaskId,
+    counts: TrafficCounts,
 }
 
 /// Turns the counters into reports.
 #[derive(Default)]
 struct Reporter {
-    /// The withheld counts, each with the time at which it is reported. Oldest first.
-    unconfirmed: VecDeque<(Instant, (Port, TaskId), TrafficCounts)>,
+    /// Oldest first.
+    unconfirmed: VecDeque<UnconfirmedCounts>,
 }
 
 impl Reporter {
     /// Returns the counts of each task since the previous call.
     fn collect(&mut self, routing: &RoutingState, now: Instant) -> Vec<(TaskId, TrafficCounts)> {
         let mut by_task = BTreeMap::<TaskId, TrafficCounts>::new();
-        for (key, counters) in routing.traffic_counters() {
+        for ((port, task), counters) in routing.traffic_counters() {
             by_task
-                .entry(key.1)
+                .entry(task)
                 .or_default()
                 .add(&counters.take_confirmed());
-            let unconfirmed = counters.unconfirmed.take();
-            self.unconfirmed
-                .extend((unconfirmed.requests > 0).then_some((
-                    now + CONFIRMATION_DELAY,
-                    key,
-                    unconfirmed,
-                )));
-        }
-        self.unconfirmed.retain(|(due, (port, task), counts)| {
-            let is_routable = routing.is_routable(*port, *task);
-            if is_routable && *due <= now {
-                by_task.entry(*task).or_default().add(counts);
+
+            let counts = counters.unconfirmed.take();
+            if counts.requests > 0 {
+                self.unconfirmed.push_back(UnconfirmedCounts {
+                    report_at: now + CONFIRMATION_DELAY,
+                    port,
+                    task,
+                    counts,
+                });
             }
-            is_routable && *due > now
-        });
+        }
+
+        for withheld in std::mem::take(&mut self.unconfirmed) {
+            // The task has left the table, so its node may have caused the failures.
+            if !routing.is_routable(withheld.port, withheld.task) {
+                continue;
+            }
+
+            if withheld.report_at <= now {
+                by_task
+                    .entry(withheld.task)
+                    .or_default()
+                    .add(&withheld.counts);
+            } else {
+                self.unconfirmed.push_back(withheld);
+            }
+        }
+
         by_task
             .into_iter()
             .filter(|(_, counts)| *counts != TrafficCounts::default())
@@ -245,7 +271,8 @@ impl Reporter {
     }
 }
 
-/// Sends [`MeshEvent::Traffic`] until `events` is closed. Does not wake up while nothing is counted.
+/// Sends [`MeshEvent::Traffic`] until `events` is closed. Does not wake up while nothing is
+/// counted.
 pub async fn report(routing: Arc<RoutingState>, events: MeshEventSender) {
     let mut reporter = Reporter::default();
     loop {
@@ -255,9 +282,13 @@ pub async fn report(routing: Arc<RoutingState>, events: MeshEventSender) {
             reporter.unconfirmed.clear();
             table_changed.await;
         }
+
         tokio::time::sleep(REPORT_INTERVAL).await;
         let counts = reporter.collect(&routing, Instant::now());
-        if !counts.is_empty() && events.send(MeshEvent::Traffic(counts)).await.is_err() {
+        if counts.is_empty() {
+            continue;
+        }
+        if events.send(MeshEvent::Traffic(counts)).await.is_err() {
             return;
         }
     }
