@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -59,6 +59,7 @@ pub struct FlowLimits {
 
 #[derive(Default)]
 struct FlowTable {
+    /// The number of flows so far, which is also the id of the newest one.
     flows_started: u64,
     slots: BTreeMap<u64, Arc<FlowSlot>>,
     /// The time of the last scan, if it found no flow to evict.
@@ -70,6 +71,7 @@ struct FlowSlot {
     id: u64,
     /// Time of the last datagram in either direction.
     last_active: Mutex<Instant>,
+    /// True once a replica has replied.
     replied: AtomicBool,
     /// Cancelled when the flow is evicted.
     evicted: CancellationToken,
@@ -111,30 +113,27 @@ impl FlowLimits {
     /// flow can be evicted.
     fn allocate_slot(&self) -> Option<Arc<FlowSlot>> {
         let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
-        if flows.slots.len() >= MAX_FLOWS {
-            if flows
-                .full_at
-                .is_some_and(|at| at.elapsed() < EVICTION_RETRY_DELAY)
-            {
+        if flows.is_full() {
+            let since_failed_scan = flows.full_at.map(|at| at.elapsed());
+            if since_failed_scan.is_some_and(|elapsed| elapsed < EVICTION_RETRY_DELAY) {
                 return None;
             }
+
             flows.evict_idle();
-            flows.full_at = (flows.slots.len() >= MAX_FLOWS).then(Instant::now);
-            if flows.full_at.is_some() {
+            if flows.is_full() {
+                flows.full_at = Some(Instant::now());
                 return None;
             }
+            flows.full_at = None;
         }
+
         flows.flows_started += 1;
-        let (id, last_active, evicted) = (
-            flows.flows_started,
-            Mutex::new(Instant::now()),
-            CancellationToken::new(),
-        );
+        let id = flows.flows_started;
         let slot = Arc::new(FlowSlot {
             id,
-            last_active,
+            last_active: Mutex::new(Instant::now()),
             replied: AtomicBool::new(false),
-            evicted,
+            evicted: CancellationToken::new(),
         });
         flows.slots.insert(id, slot.clone());
         Some(slot)
@@ -152,26 +151,37 @@ impl FlowLimits {
     /// byte limit.
     fn reserve(&self, datagram: &[u8], port_bytes: &Arc<Semaphore>) -> Option<QueuedDatagram> {
         let length = u32::try_from(datagram.len()).ok()?;
-        let acquire =
-            |semaphore: &Arc<Semaphore>| semaphore.clone().try_acquire_many_owned(length).ok();
+        let port_permit = port_bytes.clone().try_acquire_many_owned(length).ok()?;
+        let node_permit = self
+            .queued_bytes
+            .clone()
+            .try_acquire_many_owned(length)
+            .ok()?;
+
         Some(QueuedDatagram {
-            _permits: [acquire(port_bytes)?, acquire(&self.queued_bytes)?],
             datagram: datagram.to_vec(),
+            _permits: [port_permit, node_permit],
         })
     }
 }
 
 impl FlowTable {
+    fn is_full(&self) -> bool {
+        self.slots.len() >= MAX_FLOWS
+    }
+
+    /// Evicts a batch of the flows that got a reply and have been idle longest.
     fn evict_idle(&mut self) {
-        let evictable = |slot: &Arc<FlowSlot>| {
+        let mut candidates = Vec::new();
+        for slot in self.slots.values() {
             let idle_time = slot.idle_time();
-            (slot.replied.load(Ordering::Relaxed) && idle_time >= EVICTABLE_AFTER)
-                .then_some((idle_time, slot.id))
-        };
-        let mut candidates: Vec<(Duration, u64)> =
-            self.slots.values().filter_map(evictable).collect();
-        candidates.sort_unstable_by(|a, b| b.cmp(a));
-        for (_, id) in candidates.into_iter().take(EVICTION_BATCH) {
+            if slot.replied.load(Ordering::Relaxed) && idle_time >= EVICTABLE_AFTER {
+                candidates.push((idle_time, slot.id));
+            }
+        }
+        candidates.sort_unstable();
+
+        for (_, id) in candidates.into_iter().rev().take(EVICTION_BATCH) {
             if let Some(slot) = self.slots.remove(&id) {
                 slot.evicted.cancel();
             }
@@ -179,8 +189,13 @@ impl FlowTable {
     }
 }
 
-/// Identifies a flow by the client's address and the local address to which it sent.
-type FlowKey = (SocketAddr, Option<IpAddr>);
+/// Identifies a flow.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct FlowKey {
+    client: SocketAddr,
+    /// The local address to which the client sent. It is the source of the replies.
+    local_ip: Option<IpAddr>,
+}
 
 /// The socket of a published UDP port.
 pub struct Listener {
@@ -199,16 +214,19 @@ impl Listener {
         {
             return Ok(listener);
         }
+
         Self::bind_to(addr)
     }
 
     fn bind_to(addr: SocketAddr) -> io::Result<Self> {
         use socket2::{Domain, Socket, Type};
+
         let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, None)?;
         if addr.is_ipv6() {
             socket.set_only_v6(!addr.ip().is_unspecified())?;
         }
         socket.bind(&addr.into())?;
+
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
         allow_fragmentation(&socket, addr.is_ipv6());
         Ok(Self {
@@ -233,13 +251,13 @@ impl Listener {
     }
 
     /// Sends a reply to a client. Drops it if the socket buffer is full.
-    fn send_reply(&self, (to, from): FlowKey, datagram: &[u8]) {
+    fn send_reply(&self, flow: FlowKey, datagram: &[u8]) {
         let transmit = Transmit {
-            destination: to,
+            destination: flow.client,
             ecn: None,
             contents: datagram,
             segment_size: None,
-            src_ip: from,
+            src_ip: flow.local_ip,
         };
         let _ = self.socket.try_io(Interest::WRITABLE, || {
             self.state
@@ -256,6 +274,7 @@ fn allow_fragmentation(socket: &socket2::Socket, v6: bool) {
         use rustix::net::sockopt::{
             Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
         };
+
         let _ = set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::WANT);
         if v6 {
             let _ = set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::WANT);
@@ -273,70 +292,125 @@ pub async fn serve(
     limits: FlowLimits,
     stop: CancellationToken,
 ) {
-    let listener = Arc::new(listener);
-    let mut flows: BTreeMap<FlowKey, mpsc::Sender<QueuedDatagram>> = BTreeMap::new();
-    let queued_bytes = Arc::new(Semaphore::new(MAX_QUEUED_BYTES_PER_PORT));
-    let (mut flows_started, mut last_warning) = (0usize, None::<Instant>);
+    let mut proxy = PortProxy {
+        listener: Arc::new(listener),
+        port,
+        context,
+        limits,
+        flows: BTreeMap::new(),
+        flows_started: 0,
+        queued_bytes: Arc::new(Semaphore::new(MAX_QUEUED_BYTES_PER_PORT)),
+        last_warning: None,
+    };
     let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
+
     loop {
         let received = tokio::select! {
             () = stop.cancelled() => return,
-            received = listener.receive(&mut buffer) => received,
+            received = proxy.listener.receive(&mut buffer) => received,
         };
-        let meta = match received {
-            Ok(meta) => meta,
+
+        match received {
+            Ok(meta) => proxy.dispatch_batch(&meta, &buffer),
             Err(error) => {
                 tracing::warn!(port = port.1, %error, "cannot receive a datagram");
                 tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
             }
+        }
+    }
+}
+
+/// The flows of one published port. Each flow has a task, and a queue of datagrams for it.
+struct PortProxy {
+    listener: Arc<Listener>,
+    port: Port,
+    context: Arc<ProxyContext>,
+    limits: FlowLimits,
+    /// The queue of each flow. A queue is closed once its flow has ended.
+    flows: BTreeMap<FlowKey, mpsc::Sender<QueuedDatagram>>,
+    flows_started: usize,
+    /// Enforces [`MAX_QUEUED_BYTES_PER_PORT`].
+    queued_bytes: Arc<Semaphore>,
+    last_warning: Option<Instant>,
+}
+
+impl PortProxy {
+    /// Passes the result of one [`Listener::receive`] to its flow, which is started if necessary.
+    fn dispatch_batch(&mut self, meta: &RecvMeta, buffer: &[u8]) {
+        let key = FlowKey {
+            client: meta.addr,
+            local_ip: meta.dst_ip,
         };
-        let client = (meta.addr, meta.dst_ip);
+
+        // The body runs at least once, because an empty datagram must be forwarded too.
         let mut rest = buffer.get(..meta.len).unwrap_or_default();
         loop {
             let (datagram, more) = rest.split_at(meta.stride.min(rest.len()));
             rest = more;
-            let mut undelivered = limits.reserve(datagram, &queued_bytes);
-            if let Some(flow) = flows.get(&client)
-                && let Some(queued) = undelivered.take()
-                && let Err(TrySendError::Closed(queued)) = flow.try_send(queued)
-            {
-                undelivered = Some(queued);
-            }
-            if let Some(queued) = undelivered {
-                let Some(slot) = limits.allocate_slot() else {
-                    if last_warning
-                        .is_none_or(|last_warning| last_warning.elapsed() >= LIMIT_WARNING_INTERVAL)
-                    {
-                        last_warning = Some(Instant::now());
-                        tracing::warn!(
-                            port = port.1,
-                            "reached the limit of {MAX_FLOWS} UDP flows; dropping datagrams from new clients"
-                        );
-                    }
-                    break;
+
+            if let Some(first_of_flow) = self.enqueue(key, datagram) {
+                let Some(slot) = self.limits.allocate_slot() else {
+                    self.warn_about_flow_limit();
+                    return;
                 };
-                flows_started += 1;
-                if flows_started.is_multiple_of(CLEANUP_EVERY_FLOWS) {
-                    flows.retain(|_, flow| !flow.is_closed());
-                }
-                let (flow, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
-                let _ = flow.try_send(queued);
-                flows.insert(client, flow);
-                let (context, listener, limits) =
-                    (context.clone(), listener.clone(), limits.clone());
-                tokio::spawn(async move {
-                    tokio::select! {
-                        () = proxy_flow(&listener, client, queue, port, &context, &slot) => {}
-                        () = slot.evicted.cancelled() => {}
-                    }
-                    limits.release_slot(&slot);
-                });
+                self.start_flow(key, slot, first_of_flow);
             }
+
             if rest.is_empty() {
-                break;
+                return;
             }
         }
+    }
+
+    /// Queues `datagram` for its flow, or drops it if a limit on queued data is reached. Returns it
+    /// if it needs a new flow.
+    fn enqueue(&self, key: FlowKey, datagram: &[u8]) -> Option<QueuedDatagram> {
+        let queued = self.limits.reserve(datagram, &self.queued_bytes)?;
+        let Some(queue) = self.flows.get(&key) else {
+            return Some(queued);
+        };
+
+        match queue.try_send(queued) {
+            Ok(()) | Err(TrySendError::Full(_)) => None,
+            Err(TrySendError::Closed(queued)) => Some(queued),
+        }
+    }
+
+    /// Spawns the task of a new flow, with `first` in its queue.
+    fn start_flow(&mut self, key: FlowKey, slot: Arc<FlowSlot>, first: QueuedDatagram) {
+        self.flows_started += 1;
+        if self.flows_started.is_multiple_of(CLEANUP_EVERY_FLOWS) {
+            self.flows.retain(|_, queue| !queue.is_closed());
+        }
+
+        let (sender, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
+        let _ = sender.try_send(first);
+        self.flows.insert(key, sender);
+
+        let port = self.port;
+        let context = self.context.clone();
+        let listener = self.listener.clone();
+        let limits = self.limits.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = proxy_flow(&listener, key, queue, port, &context, &slot) => {}
+                () = slot.evicted.cancelled() => {}
+            }
+            limits.release_slot(&slot);
+        });
+    }
+
+    fn warn_about_flow_limit(&mut self) {
+        let since_warning = self.last_warning.map(|at| at.elapsed());
+        if since_warning.is_some_and(|elapsed| elapsed < LIMIT_WARNING_INTERVAL) {
+            return;
+        }
+
+        self.last_warning = Some(Instant::now());
+        tracing::warn!(
+            port = self.port.1,
+            "reached the limit of {MAX_FLOWS} UDP flows; dropping datagrams from new clients"
+        );
     }
 }
 
@@ -344,22 +418,23 @@ pub async fn serve(
 /// reply.
 async fn proxy_flow(
     listener: &Listener,
-    client: FlowKey,
-    queue: mpsc::Receiver<QueuedDatagram>,
+    key: FlowKey,
+    mut queue: mpsc::Receiver<QueuedDatagram>,
     port: Port,
     context: &ProxyContext,
     slot: &FlowSlot,
 ) {
     let routing = &context.routing;
     let deadline = Instant::now() + REPLICA_WAIT_TIMEOUT;
-    let mut flow = Flow {
+    let flow = Flow {
         listener,
-        client,
-        queue,
+        key,
         slot,
         last_sent: Mutex::default(),
     };
-    let (mut tried, mut attempts) = (Vec::new(), 0);
+    let mut tried = Vec::new();
+    let mut attempts = 0;
+
     while attempts < MAX_ATTEMPTS {
         // Subscribe before reading the table, so that no update is missed.
         let table_changed = routing.next_table_change();
@@ -368,43 +443,69 @@ async fn proxy_flow(
             connection,
             connect_guard,
             ..
-        }) = routing.select(port, client.0.ip(), &tried)
+        }) = routing.select(port, key.client.ip(), &tried)
         else {
+            // No replica is left. With the next table, try all of them again.
             if timeout_at(deadline, table_changed).await.is_err() {
                 break;
             }
             tried.clear();
             continue;
         };
+
         attempts += 1;
-        let result = match flow.connect(&backend, context).await {
+        let result = match Upstream::connect(&backend, context).await {
             Ok(upstream) => {
                 drop(connect_guard);
                 tokio::select! {
-                    result = flow.relay(&connection, upstream) => result,
-                    // End an idle flow to a deregistered replica, so that the client's next
-                    // datagram goes to a routable one.
-                    () = wait_until_deregistered_and_idle(routing, port, &backend, &connection) => Ok(()),
-                    () = routing.wait_for_node_down(&backend) => Err(io::ErrorKind::NotConnected.into()),
-                    () = routing.wait_for_local_removal(backend.task, (port.0, backend.target)), if matches!(backend.address, BackendAddress::Local(_)) => {
-                        Err(io::ErrorKind::NotConnected.into())
-                    }
+                    result = flow.relay(&mut queue, &connection, upstream) => result,
+                    result = watch_replica(routing, port, &backend, &connection) => result,
                 }
             }
             Err(error) => Err(error),
         };
-        match result {
-            Ok(()) => return,
-            // The client's next datagram starts a new flow, which selects a replica again.
-            Err(_) if slot.replied.load(Ordering::Relaxed) => return,
-            Err(error) => {
-                tracing::debug!(port = port.1, task = %backend.task, %error, "a replica could not be reached; trying another")
-            }
+        let Err(error) = result else {
+            return;
+        };
+
+        // The client's next datagram starts a new flow, which selects a replica again.
+        if slot.replied.load(Ordering::Relaxed) {
+            return;
         }
+
+        tracing::debug!(
+            port = port.1,
+            task = %backend.task,
+            %error,
+            "a replica could not be reached; trying another"
+        );
         routing.record_replica_failure(port, backend.task);
         tried.push(backend.task);
     }
+
     routing.record_client_failure(port);
+}
+
+/// Completes when a flow must leave `backend`. Fails if that is because the replica is gone.
+async fn watch_replica(
+    routing: &RoutingState,
+    port: Port,
+    backend: &Backend,
+    connection: &TrackedConnection,
+) -> io::Result<()> {
+    let (protocol, _) = port;
+    let target = (protocol, backend.target);
+    let is_local = matches!(backend.address, BackendAddress::Local(_));
+
+    tokio::select! {
+        // End an idle flow to a deregistered replica, so that the client's next datagram goes to a
+        // routable one.
+        () = wait_until_deregistered_and_idle(routing, port, backend, connection) => Ok(()),
+        () = routing.wait_for_node_down(backend) => Err(io::ErrorKind::NotConnected.into()),
+        () = routing.wait_for_local_removal(backend.task, target), if is_local => {
+            Err(io::ErrorKind::NotConnected.into())
+        }
+    }
 }
 
 /// Completes when `backend` is deregistered and the flow has been idle for [`DRAIN_IDLE_TIME`].
@@ -423,99 +524,80 @@ async fn wait_until_deregistered_and_idle(
     }
 }
 
+/// The path from a flow to its replica.
+enum Upstream {
+    Local(UdpSocket),
+    /// A tunnel that carries framed datagrams.
+    Remote(ReplicaStream),
+}
+
+impl Upstream {
+    async fn connect(backend: &Backend, context: &ProxyContext) -> io::Result<Self> {
+        match backend.address {
+            BackendAddress::Local(ip) => {
+                let socket = udp_framing::connect(SocketAddr::new(ip, backend.target)).await?;
+                Ok(Self::Local(socket))
+            }
+            BackendAddress::Remote { .. } => {
+                let connect = context
+                    .connector
+                    .connect(backend, TunnelKind::Datagrams, true);
+                Ok(Self::Remote(connect.await?))
+            }
+        }
+    }
+}
+
+/// The state of a flow that is kept when it moves to another replica.
 struct Flow<'a> {
     listener: &'a Listener,
-    client: FlowKey,
-    queue: mpsc::Receiver<QueuedDatagram>,
+    key: FlowKey,
     slot: &'a FlowSlot,
     /// The last datagram sent, kept until the first reply so that it can be resent to another
     /// replica.
     last_sent: Mutex<Option<Vec<u8>>>,
 }
 
-enum Upstream {
-    Local(UdpSocket),
-    Remote(ReplicaStream),
-}
-
 impl Flow<'_> {
-    async fn connect(&self, backend: &Backend, context: &ProxyContext) -> io::Result<Upstream> {
-        match backend.address {
-            BackendAddress::Local(ip) => udp_framing::connect(SocketAddr::new(ip, backend.target))
-                .await
-                .map(Upstream::Local),
-            BackendAddress::Remote { .. } => context
-                .connector
-                .connect(backend, TunnelKind::Datagrams, true)
-                .await
-                .map(Upstream::Remote),
-        }
-    }
-
     /// Relays datagrams until the flow times out or the port is closed. An error means that the
     /// replica or its tunnel failed.
     async fn relay(
-        &mut self,
+        &self,
+        queue: &mut mpsc::Receiver<QueuedDatagram>,
         connection: &TrackedConnection,
         upstream: Upstream,
     ) -> io::Result<()> {
-        let Self {
-            listener,
-            client,
-            queue,
-            slot,
-            last_sent,
-        } = self;
-        let (replied, last_sent) = (&slot.replied, &*last_sent);
         connection.touch();
-        let on_send = |datagram: &[u8]| {
-            slot.touch();
-            connection.touch();
-            connection.record_sent(datagram.len());
-            let unreplied = !replied.load(Ordering::Relaxed);
-            *last_sent.lock().unwrap_or_else(PoisonError::into_inner) =
-                unreplied.then(|| datagram.to_vec());
-        };
-        let on_reply = |datagram: &[u8]| {
-            replied.store(true, Ordering::Relaxed);
-            slot.touch();
-            connection.touch();
-            connection.record_received(datagram.len());
-            listener.send_reply(*client, datagram);
-        };
-        let mut resend = last_sent
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
-        let limit = || {
-            if replied.load(Ordering::Relaxed) {
-                REPLIED_TIMEOUT
-            } else {
-                UNREPLIED_TIMEOUT
-            }
-        };
-        let idle_timeout = udp_framing::wait_until_idle(connection, limit);
+        let mut resend = self.last_sent().take();
+        let timed_out = udp_framing::wait_until_idle(connection, || self.idle_timeout());
+
         match upstream {
             Upstream::Local(socket) => {
                 let to_replica = async {
                     while let Some(datagram) = next_datagram(&mut resend, queue).await {
-                        on_send(&datagram);
+                        self.record_sent(connection, &datagram);
                         socket.send(&datagram).await?;
                     }
                     Ok(())
                 };
                 let to_client = async {
                     loop {
-                        udp_framing::receive(&socket, on_reply).await?;
+                        udp_framing::receive(&socket, |reply| self.reply(connection, reply))
+                            .await?;
                     }
                 };
-                tokio::select! { result = to_replica => result, result = to_client => result, () = idle_timeout => Ok(()) }
+
+                tokio::select! {
+                    result = to_replica => result,
+                    result = to_client => result,
+                    () = timed_out => Ok(()),
+                }
             }
             Upstream::Remote(replica) => {
                 let (mut reader, mut writer) = tokio::io::split(replica);
                 let to_replica = async {
                     while let Some(datagram) = next_datagram(&mut resend, queue).await {
-                        on_send(&datagram);
+                        self.record_sent(connection, &datagram);
                         udp_framing::write_frame(&mut writer, &datagram).await?;
                     }
                     Ok(())
@@ -523,13 +605,52 @@ impl Flow<'_> {
                 let to_client = async {
                     let mut datagram = Vec::new();
                     while udp_framing::read_frame(&mut reader, &mut datagram).await? {
-                        on_reply(&datagram);
+                        self.reply(connection, &datagram);
                     }
                     Err(io::ErrorKind::UnexpectedEof.into())
                 };
-                tokio::select! { result = to_replica => result, result = to_client => result, () = idle_timeout => Ok(()) }
+
+                tokio::select! {
+                    result = to_replica => result,
+                    result = to_client => result,
+                    () = timed_out => Ok(()),
+                }
             }
         }
+    }
+
+    /// Records that `datagram` is about to be sent to the replica.
+    fn record_sent(&self, connection: &TrackedConnection, datagram: &[u8]) {
+        self.slot.touch();
+        connection.touch();
+        connection.record_sent(datagram.len());
+
+        let may_be_resent = !self.slot.replied.load(Ordering::Relaxed);
+        *self.last_sent() = may_be_resent.then(|| datagram.to_vec());
+    }
+
+    /// Records a datagram from the replica, and sends it to the client.
+    fn reply(&self, connection: &TrackedConnection, datagram: &[u8]) {
+        self.slot.replied.store(true, Ordering::Relaxed);
+        self.slot.touch();
+        connection.touch();
+        connection.record_received(datagram.len());
+
+        self.listener.send_reply(self.key, datagram);
+    }
+
+    fn idle_timeout(&self) -> Duration {
+        if self.slot.replied.load(Ordering::Relaxed) {
+            REPLIED_TIMEOUT
+        } else {
+            UNREPLIED_TIMEOUT
+        }
+    }
+
+    fn last_sent(&self) -> MutexGuard<'_, Option<Vec<u8>>> {
+        self.last_sent
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

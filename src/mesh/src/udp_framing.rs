@@ -19,6 +19,7 @@ pub const UNREPLIED_TIMEOUT: Duration = Duration::from_secs(30);
 pub const REPLIED_TIMEOUT: Duration = Duration::from_secs(120);
 
 thread_local! {
+    // The flows on a thread share one receive buffer, so an idle flow holds none.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_DATAGRAM_BYTES]);
 }
 
@@ -29,6 +30,7 @@ pub async fn connect(target: SocketAddr) -> io::Result<UdpSocket> {
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
+
     let socket = UdpSocket::bind((bind_ip, 0)).await?;
     socket.connect(target).await?;
     Ok(socket)
@@ -38,21 +40,13 @@ pub async fn connect(target: SocketAddr) -> io::Result<UdpSocket> {
 /// listens on the remote port.
 pub async fn receive<T>(socket: &UdpSocket, mut handle: impl FnMut(&[u8]) -> T) -> io::Result<T> {
     loop {
-        if socket
-            .ready(Interest::READABLE | Interest::ERROR)
-            .await?
-            .is_error()
+        let ready = socket.ready(Interest::READABLE | Interest::ERROR).await?;
+        if ready.is_error()
+            && let Some(error) = take_error(socket)
         {
-            let take_error = || {
-                socket
-                    .take_error()?
-                    .map_or(Err(io::ErrorKind::WouldBlock.into()), Err)
-            };
-            match socket.try_io::<()>(Interest::ERROR, take_error) {
-                Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
-                _ => {}
-            }
+            return Err(error);
         }
+
         let received = BUFFER.with_borrow_mut(|buffer| {
             let count = socket.try_recv(buffer)?;
             Ok(handle(buffer.get(..count).unwrap_or_default()))
@@ -64,33 +58,45 @@ pub async fn receive<T>(socket: &UdpSocket, mut handle: impl FnMut(&[u8]) -> T) 
     }
 }
 
+/// Removes and returns the socket's pending error.
+fn take_error(socket: &UdpSocket) -> Option<io::Error> {
+    // If there is none, `WouldBlock` makes tokio clear the socket's readiness for errors.
+    let result: io::Result<()> = socket.try_io(Interest::ERROR, || {
+        let error = socket.take_error()?;
+        Err(error.unwrap_or_else(|| io::ErrorKind::WouldBlock.into()))
+    });
+    result
+        .err()
+        .filter(|error| error.kind() != io::ErrorKind::WouldBlock)
+}
+
 /// Reads one framed datagram into `datagram`. Returns false at the end of the tunnel.
 pub async fn read_frame<R: AsyncRead + Unpin>(
     reader: &mut R,
     datagram: &mut Vec<u8>,
 ) -> io::Result<bool> {
+    // The tunnel may end before a frame, but not inside one.
     let mut length = [0; 2];
     if reader.read(&mut length[..1]).await? == 0 {
         return Ok(false);
     }
     reader.read_exact(&mut length[1..]).await?;
-    datagram.clear();
-    // Grow the buffer as bytes arrive. Do not allocate the announced length in advance.
     let length = u16::from_be_bytes(length);
-    if (&mut *reader)
-        .take(length.into())
-        .read_to_end(datagram)
-        .await?
-        < length.into()
-    {
+
+    // Grow the buffer as bytes arrive. Do not allocate the announced length in advance.
+    datagram.clear();
+    let count = reader.take(length.into()).read_to_end(datagram).await?;
+    if count < length.into() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
+
     Ok(true)
 }
 
 /// Writes and flushes one framed datagram. Fails if it is longer than [`MAX_DATAGRAM_BYTES`].
 pub async fn write_frame<W: AsyncWrite + Unpin>(writer: &mut W, datagram: &[u8]) -> io::Result<()> {
     let length = u16::try_from(datagram.len()).map_err(io::Error::other)?;
+
     let mut framed = Vec::with_capacity(2 + datagram.len());
     framed.extend(length.to_be_bytes());
     framed.extend(datagram);
@@ -125,6 +131,7 @@ where
             write_frame(send, &datagram).await?;
         }
     };
+
     tokio::select! {
         result = to_replica => result,
         result = to_client => result,
@@ -136,10 +143,11 @@ where
 
 /// Completes when `connection` has been idle for the duration that `limit` returns.
 pub async fn wait_until_idle(connection: &TrackedConnection, limit: impl Fn() -> Duration) {
-    while let Some(remaining) = limit()
-        .checked_sub(connection.idle_time())
-        .filter(|remaining| !remaining.is_zero())
-    {
+    loop {
+        let remaining = limit().saturating_sub(connection.idle_time());
+        if remaining.is_zero() {
+            return;
+        }
         tokio::time::sleep(remaining).await;
     }
 }
