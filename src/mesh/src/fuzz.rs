@@ -26,28 +26,29 @@ pub async fn tunnel(bytes: &[u8]) {
     let Some(kind) = TunnelKind::from_byte(first) else {
         return;
     };
+
+    // The replica listens on loopback ports, and the route table publishes it.
     let bind_addr = (Ipv4Addr::LOCALHOST, 0);
-    let (tcp, udp) = (
-        TcpListener::bind(bind_addr)
-            .await
-            .expect("failed to bind a loopback port"),
-        UdpSocket::bind(bind_addr)
-            .await
-            .expect("failed to bind a loopback port"),
-    );
-    let (task, addr) = (
-        TaskId::from_u128(TASK),
-        |addr: std::io::Result<SocketAddr>| addr.expect("a bound socket has an address"),
-    );
-    let local = BTreeMap::from([
-        ((task, (Protocol::Tcp, TARGET)), addr(tcp.local_addr())),
-        ((task, (Protocol::Udp, TARGET)), addr(udp.local_addr())),
+    let tcp = TcpListener::bind(bind_addr)
+        .await
+        .expect("failed to bind a loopback port");
+    let udp = UdpSocket::bind(bind_addr)
+        .await
+        .expect("failed to bind a loopback port");
+    let tcp_addr = tcp.local_addr().expect("a bound socket has an address");
+    let udp_addr = udp.local_addr().expect("a bound socket has an address");
+
+    let task = TaskId::from_u128(TASK);
+    let local_targets = BTreeMap::from([
+        ((task, (Protocol::Tcp, TARGET)), tcp_addr),
+        ((task, (Protocol::Udp, TARGET)), udp_addr),
     ]);
     let routing = RoutingState::new();
     drop(routing.replace_table(std::sync::Arc::new(RouteTable {
-        local_targets: local.into(),
+        local_targets: local_targets.into(),
         ..RouteTable::default()
     })));
+
     let (mut peer, server_side) = tokio::io::duplex(1 << 17);
     let (recv, send) = tokio::io::split(server_side);
     let client = async {
@@ -68,6 +69,7 @@ pub async fn tunnel(bytes: &[u8]) {
         (status, ()) = async { tokio::join!(client, server) } => status,
         () = replica_task => None,
     };
+
     let valid_header = tunnel::encode_header(kind, task, TARGET);
     assert_eq!(
         status == Some(0),
@@ -78,12 +80,15 @@ pub async fn tunnel(bytes: &[u8]) {
 
 /// Asserts that decoding framed datagrams and encoding them again reproduces the input.
 pub async fn framing(bytes: &[u8]) {
-    let (mut reader, mut datagram, mut encoded) = (bytes, Vec::new(), Vec::new());
+    let mut reader = bytes;
+    let mut datagram = Vec::new();
+    let mut encoded = Vec::new();
     while let Ok(true) = udp_framing::read_frame(&mut reader, &mut datagram).await {
         udp_framing::write_frame(&mut encoded, &datagram)
             .await
             .expect("writing to a Vec cannot fail");
     }
+
     assert!(bytes.starts_with(&encoded));
 }
 
@@ -94,10 +99,12 @@ pub fn proxy_header(bytes: &[u8]) {
         return;
     };
     assert!(length <= bytes.len());
+
     for version in [ProxyProtocol::V1, ProxyProtocol::V2] {
         let header = proxy_protocol::encode(version, from, to);
         let (decoded_from, decoded_to, length) =
             proxy_protocol::decode(&header).expect("an encoded header must decode");
+
         let canonical = |addr: SocketAddr| (addr.ip().to_canonical(), addr.port());
         assert_eq!(
             (canonical(decoded_from), canonical(decoded_to), length),

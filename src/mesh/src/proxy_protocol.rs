@@ -16,6 +16,7 @@ const V2_TCP6: u8 = 0x21;
 /// Encodes a header. `from` is the client's address, and `to` is the address to which it connected.
 pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     let (source, destination) = same_family(from.ip().to_canonical(), to.ip().to_canonical());
+
     match version {
         ProxyProtocol::V1 => {
             let family = if source.is_ipv4() { "TCP4" } else { "TCP6" };
@@ -27,8 +28,6 @@ pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u
             .into_bytes()
         }
         ProxyProtocol::V2 => {
-            let mut header = V2_SIGNATURE.to_vec();
-            header.push(V2_PROXY);
             let mut addresses = Vec::new();
             for ip in [source, destination] {
                 match ip {
@@ -36,15 +35,17 @@ pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u
                     IpAddr::V6(ip) => addresses.extend(ip.octets()),
                 }
             }
+
             addresses.extend(from.port().to_be_bytes());
             addresses.extend(to.port().to_be_bytes());
-            header.push(if source.is_ipv4() { V2_TCP4 } else { V2_TCP6 });
+
             // The address block has 12 bytes for IPv4 and 36 bytes for IPv6.
-            header.extend(
-                u16::try_from(addresses.len())
-                    .unwrap_or_default()
-                    .to_be_bytes(),
-            );
+            let length = u16::try_from(addresses.len()).unwrap_or_default();
+
+            let mut header = V2_SIGNATURE.to_vec();
+            header.push(V2_PROXY);
+            header.push(if source.is_ipv4() { V2_TCP4 } else { V2_TCP6 });
+            header.extend(length.to_be_bytes());
             header.extend(addresses);
             header
         }
@@ -53,14 +54,10 @@ pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u
 
 /// Maps both addresses to IPv6 if their families differ. A header can have only one family.
 fn same_family(source: IpAddr, destination: IpAddr) -> (IpAddr, IpAddr) {
-    let to_ipv6 = |ip: IpAddr| match ip {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped().into(),
-        IpAddr::V6(_) => ip,
-    };
-    if source.is_ipv4() == destination.is_ipv4() {
-        (source, destination)
-    } else {
-        (to_ipv6(source), to_ipv6(destination))
+    match (source, destination) {
+        (IpAddr::V4(source), IpAddr::V6(_)) => (source.to_ipv6_mapped().into(), destination),
+        (IpAddr::V6(_), IpAddr::V4(destination)) => (source, destination.to_ipv6_mapped().into()),
+        _ => (source, destination),
     }
 }
 
@@ -68,62 +65,71 @@ fn same_family(source: IpAddr, destination: IpAddr) -> (IpAddr, IpAddr) {
 /// destination and the header's length, or `None` if `bytes` does not start with a valid header.
 #[cfg(any(test, feature = "fuzz"))]
 pub fn decode(bytes: &[u8]) -> Option<(SocketAddr, SocketAddr, usize)> {
-    if let Some(rest) = bytes.strip_prefix(&V2_SIGNATURE) {
-        let (&[version, family, high, low], rest) = rest.split_first_chunk::<4>()?;
-        let length = usize::from(u16::from_be_bytes([high, low]));
-        let addresses = rest.get(..length).filter(|_| version == V2_PROXY)?;
-        let port = |offset: usize| {
-            Some(u16::from_be_bytes(
-                *addresses.get(offset..offset + 2)?.first_chunk()?,
-            ))
-        };
-        let (from, to, ports): (IpAddr, IpAddr, usize) = match family {
-            V2_TCP4 => {
-                let ip = |offset: usize| {
-                    Some(std::net::Ipv4Addr::from(
-                        *addresses.get(offset..offset + 4)?.first_chunk::<4>()?,
-                    ))
-                };
-                (ip(0)?.into(), ip(4)?.into(), 8)
-            }
-            V2_TCP6 => {
-                let ip = |offset: usize| {
-                    Some(std::net::Ipv6Addr::from(
-                        *addresses.get(offset..offset + 16)?.first_chunk::<16>()?,
-                    ))
-                };
-                (ip(0)?.into(), ip(16)?.into(), 32)
-            }
-            _ => return None,
-        };
-        return Some((
-            SocketAddr::new(from, port(ports)?),
-            SocketAddr::new(to, port(ports + 2)?),
-            16 + length,
-        ));
+    match bytes.strip_prefix(&V2_SIGNATURE) {
+        Some(rest) => decode_v2(rest),
+        None => decode_v1(bytes),
     }
+}
+
+/// Like [`decode`], for the bytes after the signature of version 2.
+#[cfg(any(test, feature = "fuzz"))]
+fn decode_v2(bytes: &[u8]) -> Option<(SocketAddr, SocketAddr, usize)> {
+    let (&[version, family, high, low], rest) = bytes.split_first_chunk::<4>()?;
+    if version != V2_PROXY {
+        return None;
+    }
+    let length = usize::from(u16::from_be_bytes([high, low]));
+
+    let mut addresses = rest.get(..length)?;
+    let from_ip = take_ip(&mut addresses, family)?;
+    let to_ip = take_ip(&mut addresses, family)?;
+    let from_port = u16::from_be_bytes(take(&mut addresses)?);
+    let to_port = u16::from_be_bytes(take(&mut addresses)?);
+
+    let from = SocketAddr::new(from_ip, from_port);
+    let to = SocketAddr::new(to_ip, to_port);
+    Some((from, to, V2_SIGNATURE.len() + 4 + length))
+}
+
+/// Removes an address of `family` from the start of `bytes`.
+#[cfg(any(test, feature = "fuzz"))]
+fn take_ip(bytes: &mut &[u8], family: u8) -> Option<IpAddr> {
+    match family {
+        V2_TCP4 => take::<4>(bytes).map(IpAddr::from),
+        V2_TCP6 => take::<16>(bytes).map(IpAddr::from),
+        _ => None,
+    }
+}
+
+/// Removes the first `N` of `bytes`.
+#[cfg(any(test, feature = "fuzz"))]
+fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    let (first, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(*first)
+}
+
+#[cfg(any(test, feature = "fuzz"))]
+fn decode_v1(bytes: &[u8]) -> Option<(SocketAddr, SocketAddr, usize)> {
     // A version 1 header has at most 107 bytes, including the CRLF.
     let end = bytes.iter().take(107).position(|b| *b == b'\n')?;
     let line = std::str::from_utf8(bytes.get(..end)?)
         .ok()?
         .strip_suffix('\r')?;
+
     let fields: Vec<&str> = line.split(' ').collect();
-    let &["PROXY", family, from, to, from_port, to_port] = fields.as_slice() else {
+    let &["PROXY", family, from_ip, to_ip, from_port, to_port] = fields.as_slice() else {
         return None;
     };
-    let (from, to): (IpAddr, IpAddr) = (from.parse().ok()?, to.parse().ok()?);
+    let from = SocketAddr::new(from_ip.parse().ok()?, from_port.parse().ok()?);
+    let to = SocketAddr::new(to_ip.parse().ok()?, to_port.parse().ok()?);
+
     let family_matches = match family {
         "TCP4" => from.is_ipv4() && to.is_ipv4(),
         "TCP6" => from.is_ipv6() && to.is_ipv6(),
         _ => false,
     };
-    let socket_addr = |ip, port: &str| Some(SocketAddr::new(ip, port.parse().ok()?));
-    Some((
-        socket_addr(from, from_port)?,
-        socket_addr(to, to_port)?,
-        end + 1,
-    ))
-    .filter(|_| family_matches)
+    family_matches.then_some((from, to, end + 1))
 }
 
 #[cfg(test)]

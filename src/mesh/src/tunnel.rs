@@ -5,7 +5,7 @@
 //! receiving node connects to the replica and responds with one status byte. It connects only to
 //! published targets of its own replicas, regardless of the header.
 
-use super::copy::copy;
+use super::copy::{configure_socket, copy, reset_on_close};
 use super::routing::RoutingState;
 use super::udp_framing;
 use peer_model::ids::{NodeId, TaskId};
@@ -51,6 +51,7 @@ impl TunnelKind {
     }
 }
 
+/// The size of the kind, the task id and the target port.
 const TUNNEL_HEADER_BYTES: usize = 1 + 16 + 2;
 const STATUS_CONNECTED: u8 = 0;
 const STATUS_NOT_FOUND: u8 = 1;
@@ -84,6 +85,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     stream.write_all(&encode_header(kind, task, target)).await?;
+
     match stream.read_u8().await? {
         STATUS_CONNECTED => Ok(()),
         STATUS_NOT_FOUND => Err(io::Error::other("the replica is not on that node")),
@@ -106,9 +108,11 @@ pub fn encode_header(kind: TunnelKind, task: TaskId, target: u16) -> [u8; TUNNEL
 
 /// Decodes a header without its first byte.
 fn decode_header(header: [u8; TUNNEL_HEADER_BYTES - 1]) -> (TaskId, u16) {
-    let (mut task, mut target) = ([0; 16], [0; 2]);
+    let mut task = [0; 16];
     task.copy_from_slice(&header[..16]);
+    let mut target = [0; 2];
     target.copy_from_slice(&header[16..]);
+
     (
         TaskId::from_u128(u128::from_be_bytes(task)),
         u16::from_be_bytes(target),
@@ -133,18 +137,20 @@ where
     S: AsyncWrite + Unpin,
     R: AsyncRead + Unpin,
 {
+    // If a write fails below, the other node has already abandoned the tunnel.
     let mut header = [0; TUNNEL_HEADER_BYTES - 1];
-    match timeout(TUNNEL_TIMEOUT, recv.read_exact(&mut header)).await {
-        Ok(Ok(_)) => {}
-        _ => return Ok(()),
-    }
-    let (task, target) = decode_header(header);
-    let target = (kind.protocol(), target);
+    let Ok(Ok(_)) = timeout(TUNNEL_TIMEOUT, recv.read_exact(&mut header)).await else {
+        return Ok(());
+    };
+    let (task, target_port) = decode_header(header);
+
+    let target = (kind.protocol(), target_port);
     let Some((address, connection)) = routing.admit_tunnel(task, target) else {
         let _ = send.write_u8(STATUS_NOT_FOUND).await;
         return Ok(());
     };
     connection.set_blocks_drain(kind == TunnelKind::Requests);
+
     if kind == TunnelKind::Datagrams {
         let Ok(socket) = udp_framing::connect(address).await else {
             let _ = send.write_u8(STATUS_REFUSED).await;
@@ -153,30 +159,38 @@ where
         if send.write_u8(STATUS_CONNECTED).await.is_err() {
             return Ok(());
         }
+
         let result = tokio::select! {
             result = udp_framing::relay(&connection, &socket, &mut send, &mut recv) => result,
-            () = routing.wait_for_local_removal(task, target) => Err(io::ErrorKind::NotConnected.into()),
+            () = routing.wait_for_local_removal(task, target) => {
+                Err(io::ErrorKind::NotConnected.into())
+            }
             () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
         };
         return result.map_err(|_| send);
     }
+
     let Ok(Ok(mut replica)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await else {
         let _ = send.write_u8(STATUS_REFUSED).await;
         return Ok(());
     };
-    super::copy::configure_socket(&replica);
+    configure_socket(&replica);
     if send.write_u8(STATUS_CONNECTED).await.is_err() {
         return Ok(());
     }
+
     let mut tunnel = tokio::io::join(recv, send);
     let copied = tokio::select! {
         copied = copy(connection, &mut tunnel, &mut replica) => copied,
         () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
     };
-    copied.map_err(|_| {
-        super::copy::reset_on_close(&replica);
-        tunnel.into_inner().1
-    })
+    if copied.is_err() {
+        reset_on_close(&replica);
+        let (_, send) = tunnel.into_inner();
+        return Err(send);
+    }
+
+    Ok(())
 }
 
 #[cfg(test)]
