@@ -43,10 +43,8 @@ impl Body for RequestBody {
                 all_sent,
             } => {
                 let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
-                if let Some(data) = frame
-                    .as_ref()
-                    .and_then(|f| f.as_ref().ok())
-                    .and_then(Frame::data_ref)
+                if let Some(Ok(frame)) = &frame
+                    && let Some(data) = frame.data_ref()
                 {
                     byte_counter.record_sent(data.len());
                 }
@@ -83,26 +81,31 @@ pub enum ResponseBody {
     Proxied(ProxiedBody),
 }
 
+/// The resources that a request holds until its response has ended.
+pub struct InFlight {
+    /// Counts the request as open on its replica.
+    pub connection: TrackedConnection,
+    /// The connection on which the response arrives.
+    pub pooled: PooledConnection,
+    /// Counts the request against the node's limit.
+    pub permit: OwnedSemaphorePermit,
+}
+
 /// A replica's response body. The request counts as open until the body has ended or is dropped.
 pub struct ProxiedBody {
     body: Incoming,
-    in_flight: Option<(TrackedConnection, PooledConnection, OwnedSemaphorePermit)>,
+    /// `None` once the body has ended or failed.
+    in_flight: Option<InFlight>,
     /// Pending only if the response's result is in its trailers.
     attempt: Attempt,
 }
 
 impl ProxiedBody {
-    /// Wraps `body`. When it ends, `pooled` returns to the pool and `permit` is released.
-    pub fn new(
-        body: Incoming,
-        connection: TrackedConnection,
-        pooled: PooledConnection,
-        permit: OwnedSemaphorePermit,
-        attempt: Attempt,
-    ) -> Self {
+    /// Wraps `body`. When it ends, the resources in `in_flight` are released.
+    pub fn new(body: Incoming, in_flight: InFlight, attempt: Attempt) -> Self {
         let mut proxied = Self {
             body,
-            in_flight: Some((connection, pooled, permit)),
+            in_flight: Some(in_flight),
             attempt,
         };
         proxied.finish_if_ended();
@@ -115,10 +118,12 @@ impl ProxiedBody {
         }
     }
 
+    /// Ends the request, and returns its connection to the pool.
     fn finish(&mut self) {
-        if let Some((connection, pooled, permit)) = self.in_flight.take() {
-            drop((connection, permit));
-            pooled.release();
+        if let Some(in_flight) = self.in_flight.take() {
+            drop(in_flight.connection);
+            drop(in_flight.permit);
+            in_flight.pooled.release();
         }
     }
 }
@@ -136,18 +141,19 @@ impl Body for ResponseBody {
             Self::Proxied(proxied) => {
                 let frame = ready!(Pin::new(&mut proxied.body).poll_frame(cx));
                 record_frame(frame.as_ref(), &mut proxied.attempt);
+
                 match &frame {
                     Some(Ok(frame)) => {
-                        if let (Some(data), Some((connection, ..))) =
-                            (frame.data_ref(), &proxied.in_flight)
+                        if let Some(data) = frame.data_ref()
+                            && let Some(in_flight) = &proxied.in_flight
                         {
-                            connection.touch();
-                            connection.record_received(data.len());
+                            in_flight.connection.touch();
+                            in_flight.connection.record_received(data.len());
                         }
                         proxied.finish_if_ended();
                     }
                     // The connection to the replica cannot be reused after an error.
-                    Some(Err(_)) => drop(proxied.in_flight.take()),
+                    Some(Err(_)) => proxied.in_flight = None,
                     None => proxied.finish(),
                 }
                 Poll::Ready(frame)

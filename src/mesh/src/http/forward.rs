@@ -9,7 +9,7 @@
 //!
 //! Any other failure is returned to the client as a one-line error response.
 
-use super::body::{ProxiedBody, RequestBody, ResponseBody};
+use super::body::{InFlight, ProxiedBody, RequestBody, ResponseBody};
 use super::headers::{is_idempotent, requested_upgrade, rewrite_request, rewrite_response};
 use super::outcome::{await_response, is_caused_by_client_or_tunnel, record_response};
 use super::pool::{PooledConnection, with_handshake_timeout};
@@ -22,12 +22,14 @@ use crate::tunnel::TunnelKind;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
+use hyper::client::conn::TrySendError;
 use hyper::header::{CONTENT_TYPE, EXPECT, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use peer_model::spec::AppProtocol;
+use peer_routing::Backend;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -56,6 +58,23 @@ impl ProxyError {
             reason: reason.into(),
         }
     }
+
+    /// Creates an error whose text starts with the published port.
+    fn on_port(client_info: &ClientInfo, status: StatusCode, reason: &str) -> Self {
+        let (_, port) = client_info.port;
+        Self::new(status, format!("port {port}: {reason}"))
+    }
+
+    fn into_response(self) -> Response<ResponseBody> {
+        let text = Bytes::from(format!("{}\n", self.reason));
+        let mut response = Response::new(ResponseBody::Generated(Some(text)));
+        *response.status_mut() = self.status;
+        response.headers_mut().insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("text/plain; charset=utf-8"),
+        );
+        response
+    }
 }
 
 /// Forwards `request` and returns the replica's response, or a plain-text error response.
@@ -66,25 +85,17 @@ pub async fn handle_request(
 ) -> Response<ResponseBody> {
     match forward(&context, &client_info, request).await {
         Ok(response) => response,
-        Err(ProxyError { status, reason }) => {
+        Err(error) => {
             tracing::debug!(
                 port = client_info.port.1,
-                status = status.as_u16(),
-                reason,
+                status = error.status.as_u16(),
+                reason = error.reason,
                 "failed to forward request"
             );
-            if status.is_server_error() {
+            if error.status.is_server_error() {
                 context.routing.record_client_failure(client_info.port);
             }
-            let mut response = Response::new(ResponseBody::Generated(Some(Bytes::from(format!(
-                "{reason}\n"
-            )))));
-            *response.status_mut() = status;
-            response.headers_mut().insert(
-                CONTENT_TYPE,
-                HeaderValue::from_static("text/plain; charset=utf-8"),
-            );
-            response
+            error.into_response()
         }
     }
 }
@@ -94,24 +105,25 @@ async fn forward(
     client_info: &Arc<ClientInfo>,
     mut request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, ProxyError> {
-    let port = client_info.port.1;
+    let error = |status, reason: &str| ProxyError::on_port(client_info, status, reason);
     let Ok(permit) = context.request_permits.clone().try_acquire_owned() else {
-        return Err(ProxyError::new(
+        return Err(error(
             StatusCode::SERVICE_UNAVAILABLE,
-            format!("port {port}: too many requests at once"),
+            "too many requests at once",
         ));
     };
     if request.method() == Method::CONNECT {
-        return Err(ProxyError::new(
-            StatusCode::NOT_IMPLEMENTED,
-            format!("port {port}: CONNECT is not supported on published ports"),
-        ));
+        let reason = "CONNECT is not supported on published ports";
+        return Err(error(StatusCode::NOT_IMPLEMENTED, reason));
     }
+
+    // HTTP/2 has no protocol upgrades.
     let h2 = context.routing.options(client_info.port).protocol == AppProtocol::H2c;
     let on_upgrade = hyper::upgrade::on(&mut request);
     let (mut parts, body) = request.into_parts();
-    let requested_protocol = requested_upgrade(&parts).filter(|_| !h2);
-    let is_upgrade = requested_protocol.is_some();
+    let requested_protocol = if h2 { None } else { requested_upgrade(&parts) };
+    let client_upgrade = requested_protocol.is_some().then_some(on_upgrade);
+
     rewrite_request(
         &mut parts,
         client_info.remote_addr.ip(),
@@ -120,154 +132,245 @@ async fn forward(
         requested_protocol,
     )
     .map_err(|reason| {
-        ProxyError::new(
+        error(
             StatusCode::BAD_REQUEST,
-            format!("port {port}: invalid request: {reason}"),
+            &format!("invalid request: {reason}"),
         )
     })?;
-    let mut client_body = ClientBody::read(context, &mut parts, body).await?;
+    let body = ClientBody::read(context, &mut parts, body).await?;
 
-    let mut attempts = Attempts::new();
-    let mut last_error = ProxyError::new(
-        StatusCode::SERVICE_UNAVAILABLE,
-        format!("port {port}: no replica is ready"),
-    );
-    // Count the attempts that sent the request, and limit them: the request itself may crash
-    // replicas.
-    let (mut failed_attempts, mut stale_retries) = (0, 0);
-    while failed_attempts < MAX_ATTEMPTS {
-        let selection = attempts
-            .next(
-                &context.routing,
-                client_info.port,
-                client_info.remote_addr.ip(),
-            )
-            .await;
-        let Some(Selection {
+    let mut request = OutgoingRequest {
+        context,
+        client_info,
+        h2,
+        parts,
+        body,
+        attempts: Attempts::new(),
+        failed_sends: 0,
+        stale_retries: 0,
+        last_error: error(StatusCode::SERVICE_UNAVAILABLE, "no replica is ready"),
+    };
+    match request.send().await {
+        Some(response) => Ok(proxy_response(
+            context,
+            client_info,
+            response,
+            permit,
+            client_upgrade,
+        )),
+        None => Err(request.last_error),
+    }
+}
+
+/// A rewritten request, and the state of its retries.
+struct OutgoingRequest<'a> {
+    context: &'a ProxyContext,
+    client_info: &'a ClientInfo,
+    /// True if the replicas use h2c.
+    h2: bool,
+    parts: Parts,
+    body: ClientBody,
+    attempts: Attempts,
+    /// The number of replicas that failed after they were sent the request. It is limited, because
+    /// the request itself may crash replicas.
+    failed_sends: usize,
+    /// The number of retries because a pooled connection was closing.
+    stale_retries: usize,
+    /// The error that the client receives if no further attempt succeeds.
+    last_error: ProxyError,
+}
+
+/// The head of a replica's response, with the resources that its body needs.
+struct ReplicaResponse {
+    response: Response<Incoming>,
+    connection: TrackedConnection,
+    pooled: PooledConnection,
+    attempt: Attempt,
+}
+
+/// What to do after an attempt has failed.
+enum NextStep {
+    Retry,
+    GiveUp,
+}
+
+impl OutgoingRequest<'_> {
+    /// Tries replicas until one responds. If it returns `None`, `last_error` has the reason.
+    async fn send(&mut self) -> Option<ReplicaResponse> {
+        let routing = &self.context.routing;
+        let port = self.client_info.port;
+        let client_ip = self.client_info.remote_addr.ip();
+
+        while self.failed_sends < MAX_ATTEMPTS {
+            let selection = self.attempts.next(routing, port, client_ip).await?;
+            match self.send_to(selection).await {
+                Ok(response) => return Some(response),
+                Err(NextStep::Retry) => {}
+                Err(NextStep::GiveUp) => return None,
+            }
+        }
+
+        None
+    }
+
+    /// Makes one attempt on the selected replica.
+    async fn send_to(&mut self, selection: Selection) -> Result<ReplicaResponse, NextStep> {
+        let Selection {
             backend,
             connection,
             connect_guard,
             traffic,
             ..
-        }) = selection
-        else {
-            break;
-        };
+        } = selection;
+        let context = self.context;
+
         // Every path that neither finishes nor discards the attempt counts it as an error.
         let mut attempt = Attempt::start(traffic);
         connection.set_blocks_drain(true);
-        let reused = context.pool.take(client_info.port, &backend, h2).await;
-        let mut pooled = match reused {
-            Some(pooled) => pooled,
-            None => match open_connection(context, client_info, &backend, h2, &mut attempt).await {
-                Ok(pooled) => pooled,
-                Err(error) => {
-                    let status = match error.kind() {
-                        io::ErrorKind::TimedOut => StatusCode::GATEWAY_TIMEOUT,
-                        _ => StatusCode::BAD_GATEWAY,
-                    };
-                    last_error = ProxyError::new(
-                        status,
-                        format!("port {port}: no replica could be reached: {error}"),
-                    );
-                    attempts.record_failure(backend.task);
-                    context
-                        .routing
-                        .record_replica_failure(client_info.port, backend.task);
-                    continue;
-                }
-            },
+        let mut pooled = match self.connect(&backend, &mut attempt).await {
+            Ok(pooled) => pooled,
+            Err(error) => return Err(self.on_connect_error(&backend, &error)),
         };
+
         // The replica's node now tracks this request and delays the replica's stop until the
         // response is complete. The route table update no longer needs to wait for it.
         drop(connect_guard);
-        let request = client_body.build_request(&parts, &connection, &pooled);
+
+        let request = self.body.build_request(&self.parts, &connection, &pooled);
         let result = tokio::select! {
             result = await_response(pooled.sender.send(request), &mut attempt) => result,
             // A tunnel is slow to detect a dead node, so also watch the membership state.
-            () = context.routing.wait_for_node_down(&backend), if client_body.is_replayable() => {
+            () = context.routing.wait_for_node_down(&backend), if self.body.is_replayable() => {
                 attempt.discard();
-                context.pool.evict(client_info.port, backend.task);
-                context.routing.record_replica_failure(client_info.port, backend.task);
-                last_error = ProxyError::new(StatusCode::BAD_GATEWAY, format!("port {port}: the replica's node is down"));
-                failed_attempts += 1;
-                attempts.record_failure(backend.task);
-                continue;
+                return Err(self.on_node_down(&backend));
             }
         };
-        let mut error = match result {
+
+        match result {
             Ok(Ok(response)) => {
                 record_response(&response, &mut attempt);
-                return Ok(proxy_response(
-                    context,
-                    client_info,
+                Ok(ReplicaResponse {
                     response,
-                    (connection, pooled, permit),
+                    connection,
+                    pooled,
                     attempt,
-                    is_upgrade.then_some(on_upgrade),
-                ));
+                })
             }
-            Ok(Err(error)) => error,
-            Err(_) => {
-                let reason = format!(
-                    "port {port}: the replica did not respond within {} s",
-                    IDLE_TIMEOUT.as_secs()
-                );
-                return Err(ProxyError::new(StatusCode::GATEWAY_TIMEOUT, reason));
+            Ok(Err(error)) => Err(self.on_send_error(&backend, &pooled, &mut attempt, error)),
+            Err(_elapsed) => {
+                let seconds = IDLE_TIMEOUT.as_secs();
+                let reason = format!("the replica did not respond within {seconds} s");
+                self.set_error(StatusCode::GATEWAY_TIMEOUT, &reason);
+                Err(NextStep::GiveUp)
+            }
+        }
+    }
+
+    /// Takes a connection to `backend` from the pool, or opens a new one.
+    async fn connect(
+        &self,
+        backend: &Backend,
+        attempt: &mut Attempt,
+    ) -> io::Result<PooledConnection> {
+        let ProxyContext {
+            pool, connector, ..
+        } = self.context;
+        let port = self.client_info.port;
+        if let Some(pooled) = pool.take(port, backend, self.h2).await {
+            return Ok(pooled);
+        }
+
+        let stream = match connector.connect(backend, TunnelKind::Requests, true).await {
+            Ok(stream) => stream,
+            Err(error) => {
+                attempt.fail_to_connect(&error);
+                return Err(error);
             }
         };
+
+        let pooled = with_handshake_timeout(pool.open(port, backend, self.h2, stream)).await;
+        pooled.ok_or_else(|| {
+            io::Error::other(
+                "HTTP handshake failed: the replica does not support the port's protocol",
+            )
+        })
+    }
+
+    /// Handles a failure to connect. Nothing was sent, so a retry is always safe.
+    fn on_connect_error(&mut self, backend: &Backend, error: &io::Error) -> NextStep {
+        let status = match error.kind() {
+            io::ErrorKind::TimedOut => StatusCode::GATEWAY_TIMEOUT,
+            _ => StatusCode::BAD_GATEWAY,
+        };
+        self.set_error(status, &format!("no replica could be reached: {error}"));
+        self.record_failure(backend);
+        NextStep::Retry
+    }
+
+    /// Handles the loss of the replica's node while a replayable request waits for its response.
+    fn on_node_down(&mut self, backend: &Backend) -> NextStep {
+        self.context.pool.evict(self.client_info.port, backend.task);
+        self.set_error(StatusCode::BAD_GATEWAY, "the replica's node is down");
+        self.record_failure(backend);
+        self.failed_sends += 1;
+        NextStep::Retry
+    }
+
+    /// Handles a connection that failed before the response began.
+    fn on_send_error(
+        &mut self,
+        backend: &Backend,
+        pooled: &PooledConnection,
+        attempt: &mut Attempt,
+        mut error: TrySendError<Request<RequestBody>>,
+    ) -> NextStep {
         if is_caused_by_client_or_tunnel(error.error()) {
             attempt.discard();
         }
-        let reason = error.error().to_string();
-        let (is_malformed, was_reused) = (error.error().is_parse(), pooled.is_reused);
-        context.pool.evict(client_info.port, backend.task);
-        let unsent = error.take_message();
-        let can_retry = unsent.is_some() || (!is_malformed && client_body.is_replayable());
-        if let Some(unsent) = unsent {
-            client_body.restore(unsent.into_body());
-        }
-        if was_reused && can_retry && stale_retries < MAX_ATTEMPTS {
-            // The pooled connection was already closing when it was reused, so the replica is not
-            // at fault. Its other pooled connections were evicted above. The next attempt on it
-            // opens a new one.
-            stale_retries += 1;
-            attempt.discard();
-            continue;
-        }
-        context
-            .routing
-            .record_replica_failure(client_info.port, backend.task);
-        last_error = ProxyError::new(
-            StatusCode::BAD_GATEWAY,
-            format!("port {port}: the replica did not respond: {reason}"),
-        );
-        if !can_retry {
-            break;
-        }
-        failed_attempts += 1;
-        attempts.record_failure(backend.task);
-    }
-    Err(last_error)
-}
+        self.context.pool.evict(self.client_info.port, backend.task);
 
-async fn open_connection(
-    context: &ProxyContext,
-    client_info: &ClientInfo,
-    backend: &peer_routing::Backend,
-    h2: bool,
-    attempt: &mut Attempt,
-) -> io::Result<PooledConnection> {
-    let stream = context
-        .connector
-        .connect(backend, TunnelKind::Requests, true)
-        .await;
-    let stream = stream.inspect_err(|error| attempt.fail_to_connect(error))?;
-    let pooled =
-        with_handshake_timeout(context.pool.open(client_info.port, backend, h2, stream)).await;
-    pooled.ok_or_else(|| {
-        io::Error::other("HTTP handshake failed: the replica does not support the port's protocol")
-    })
+        let can_retry = match error.take_message() {
+            Some(unsent) => {
+                self.body.restore(unsent.into_body());
+                true
+            }
+            // A malformed response shows that the replica has processed the request.
+            None => !error.error().is_parse() && self.body.is_replayable(),
+        };
+
+        // The pooled connection was already closing when it was reused, so the replica is not at
+        // fault. Its other pooled connections were evicted above. The next attempt on it opens a
+        // new one.
+        if pooled.is_reused && can_retry && self.stale_retries < MAX_ATTEMPTS {
+            self.stale_retries += 1;
+            attempt.discard();
+            return NextStep::Retry;
+        }
+
+        let reason = format!("the replica did not respond: {}", error.error());
+        self.set_error(StatusCode::BAD_GATEWAY, &reason);
+        self.record_failure(backend);
+        self.failed_sends += 1;
+
+        if can_retry {
+            NextStep::Retry
+        } else {
+            NextStep::GiveUp
+        }
+    }
+
+    /// Counts a failure of `backend`, and excludes it from the next selections.
+    fn record_failure(&mut self, backend: &Backend) {
+        let port = self.client_info.port;
+        self.context
+            .routing
+            .record_replica_failure(port, backend.task);
+        self.attempts.record_failure(backend.task);
+    }
+
+    fn set_error(&mut self, status: StatusCode, reason: &str) {
+        self.last_error = ProxyError::on_port(self.client_info, status, reason);
+    }
 }
 
 /// The client's request body, either buffered for retries or streamed once.
@@ -275,10 +378,12 @@ enum ClientBody {
     /// The buffered bytes and their permit from [`ProxyContext::buffered_body_permits`]. `None` for
     /// an empty body.
     Buffered(Option<(Bytes, OwnedSemaphorePermit)>),
+    /// `None` while an attempt has the body.
     Stream(Option<Incoming>),
 }
 
 impl ClientBody {
+    /// Buffers `body` if the request may be replayed and the limits allow it.
     async fn read(
         context: &ProxyContext,
         parts: &mut Parts,
@@ -297,13 +402,19 @@ impl ClientBody {
         let Ok(permit) = context.buffered_body_permits.clone().try_acquire_owned() else {
             return Ok(Self::Stream(Some(body)));
         };
+
         // Reading the body sends "100 Continue" to the client, so the replica must not send it
         // again.
         parts.headers.remove(EXPECT);
         match timeout(BODY_TIMEOUT, body.collect()).await {
-            Ok(Ok(body)) => Ok(Self::Buffered(
-                Some((body.to_bytes(), permit)).filter(|(bytes, _)| !bytes.is_empty()),
-            )),
+            Ok(Ok(body)) => {
+                let bytes = body.to_bytes();
+                if bytes.is_empty() {
+                    Ok(Self::Buffered(None))
+                } else {
+                    Ok(Self::Buffered(Some((bytes, permit))))
+                }
+            }
             Ok(Err(_)) => Err(ProxyError::new(
                 StatusCode::BAD_REQUEST,
                 "the request body is incomplete",
@@ -319,6 +430,7 @@ impl ClientBody {
         matches!(self, Self::Buffered(_))
     }
 
+    /// Builds the request for one attempt. A streamed body moves into it.
     fn build_request(
         &mut self,
         parts: &Parts,
@@ -344,6 +456,7 @@ impl ClientBody {
                 None => RequestBody::Buffered(None),
             },
         };
+
         let mut request = Request::new(body);
         *request.method_mut() = parts.method.clone();
         *request.uri_mut() = parts.uri.clone();
@@ -352,6 +465,7 @@ impl ClientBody {
         request
     }
 
+    /// Takes back the streamed body of a request that was not sent.
     fn restore(&mut self, unsent: RequestBody) {
         if let (Self::Stream(body), RequestBody::Stream { body: unsent, .. }) = (self, unsent) {
             *body = Some(unsent);
@@ -360,46 +474,68 @@ impl ClientBody {
 }
 
 /// Converts a replica's response into the response for the client. Streams the body, or starts
-/// copying bytes after a protocol upgrade.
+/// copying bytes after a protocol upgrade. `client_upgrade` is present if the client requested one.
 fn proxy_response(
     context: &ProxyContext,
     client_info: &Arc<ClientInfo>,
-    mut response: Response<Incoming>,
-    (connection, pooled, permit): (TrackedConnection, PooledConnection, OwnedSemaphorePermit),
-    attempt: Attempt,
-    client: Option<OnUpgrade>,
+    replica_response: ReplicaResponse,
+    permit: OwnedSemaphorePermit,
+    client_upgrade: Option<OnUpgrade>,
 ) -> Response<ResponseBody> {
+    let ReplicaResponse {
+        mut response,
+        connection,
+        pooled,
+        attempt,
+    } = replica_response;
     let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    rewrite_response(response.headers_mut(), upgraded && client.is_some());
+    rewrite_response(response.headers_mut(), upgraded && client_upgrade.is_some());
+
     if !upgraded {
-        let proxied = |body| ProxiedBody::new(body, connection, pooled, permit, attempt);
-        return response.map(|body| ResponseBody::Proxied(proxied(body)));
+        let in_flight = InFlight {
+            connection,
+            pooled,
+            permit,
+        };
+        return response
+            .map(|body| ResponseBody::Proxied(ProxiedBody::new(body, in_flight, attempt)));
     }
-    let Some(client) = client else {
+
+    let Some(client_upgrade) = client_upgrade else {
         context.routing.record_client_failure(client_info.port);
-        let mut response = Response::new(ResponseBody::Generated(Some(Bytes::from_static(
-            b"the replica switched protocols without an upgrade request\n",
-        ))));
+        let text =
+            Bytes::from_static(b"the replica switched protocols without an upgrade request\n");
+        let mut response = Response::new(ResponseBody::Generated(Some(text)));
         *response.status_mut() = StatusCode::BAD_GATEWAY;
         return response;
     };
-    let replica = hyper::upgrade::on(&mut response);
-    let (client_info, stop) = (client_info.clone(), context.stop.clone());
+
+    let replica_upgrade = hyper::upgrade::on(&mut response);
+    let client_info = client_info.clone();
+    let stop = context.stop.clone();
     tokio::spawn(async move {
-        let relay = async {
-            let (client, replica) = tokio::try_join!(client, replica)?;
-            // After the upgrade, drain this connection like any other TCP connection.
-            connection.set_blocks_drain(false);
-            // hyper cannot reset an upgraded connection, so an error only closes both sides.
-            let _ = copy(connection, TokioIo::new(client), TokioIo::new(replica)).await;
-            Ok::<(), hyper::Error>(())
-        };
         tokio::select! {
-            // If the upgrade failed, no connection is left on which to report the error.
-            _ = relay => {}
+            () = relay_upgraded(connection, client_upgrade, replica_upgrade) => {}
             () = stop.cancelled() => {}
         }
+
+        // Release the connection's permits only now.
         drop(client_info);
     });
+
     response.map(|_| ResponseBody::Generated(None))
+}
+
+/// Waits until both sides have switched protocols, and then copies bytes between them.
+async fn relay_upgraded(connection: TrackedConnection, client: OnUpgrade, replica: OnUpgrade) {
+    // If the upgrade failed, no connection is left on which to report the error.
+    let Ok((client, replica)) = tokio::try_join!(client, replica) else {
+        return;
+    };
+
+    // After the upgrade, drain this connection like any other TCP connection.
+    connection.set_blocks_drain(false);
+
+    // hyper cannot reset an upgraded connection, so an error only closes both sides.
+    let _ = copy(connection, TokioIo::new(client), TokioIo::new(replica)).await;
 }
