@@ -42,40 +42,46 @@ pub fn is_idempotent(method: &Method) -> bool {
     .contains(method)
 }
 
-fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
-    let tokens = headers
-        .get_all(name)
+/// Iterates over the items of a header whose values are comma-separated lists.
+fn tokens<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    headers
+        .get_all(name.clone())
         .iter()
         .filter_map(|value| value.to_str().ok())
-        .flat_map(|v| v.split(','));
-    tokens
+        .flat_map(|value| value.split(','))
         .map(str::trim)
-        .any(|item| item.eq_ignore_ascii_case(token))
+}
+
+fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
+    tokens(headers, name).any(|item| item.eq_ignore_ascii_case(token))
 }
 
 /// Returns the protocol to which the client wants to upgrade, if any.
 pub fn requested_upgrade(parts: &Parts) -> Option<HeaderValue> {
-    let is_requested =
-        parts.version == Version::HTTP_11 && has_token(&parts.headers, &CONNECTION, "upgrade");
-    parts.headers.get(UPGRADE).filter(|_| is_requested).cloned()
+    if parts.version != Version::HTTP_11 || !has_token(&parts.headers, &CONNECTION, "upgrade") {
+        return None;
+    }
+
+    parts.headers.get(UPGRADE).cloned()
 }
 
 /// Removes the standard hop-by-hop headers and those that `Connection` lists.
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let listed: Vec<HeaderName> = headers
-        .get_all(CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter_map(|item| item.trim().parse().ok())
+    let listed: Vec<HeaderName> = tokens(headers, &CONNECTION)
+        .filter_map(|item| item.parse().ok())
         .collect();
-    for name in listed.iter().chain(&[
+    let standard = [
         CONNECTION,
         KEEP_ALIVE,
         PROXY_CONNECTION,
         TRANSFER_ENCODING,
         UPGRADE,
-    ]) {
+    ];
+
+    for name in listed.iter().chain(&standard) {
         headers.remove(name);
     }
 }
@@ -93,20 +99,24 @@ pub fn rewrite_request(
     h2: bool,
     upgrade: Option<HeaderValue>,
 ) -> Result<(), InvalidRequest> {
-    let trailers = has_token(&parts.headers, &TE, "trailers");
+    // `TE` is a hop-by-hop header, but gRPC servers require `TE: trailers`.
+    let accepts_trailers = has_token(&parts.headers, &TE, "trailers");
     remove_hop_by_hop(&mut parts.headers);
     parts.headers.remove(TE);
-    if trailers {
+    if accepts_trailers {
         parts
             .headers
             .insert(TE, HeaderValue::from_static("trailers"));
     }
-    if let Some(protocol) = upgrade.filter(|_| !h2) {
+    if !h2 && let Some(protocol) = upgrade {
         set_upgrade_headers(&mut parts.headers, protocol);
     }
+
     merge_cookies(&mut parts.headers);
     let authority = resolve_authority(parts, local_addr)?;
     add_forwarded_headers(&mut parts.headers, client_ip, &authority);
+
+    // HTTP/2 has the authority in the URI. HTTP/1.1 has it in the `Host` header.
     let path = parts
         .uri
         .path_and_query()
@@ -115,8 +125,9 @@ pub fn rewrite_request(
     if h2 {
         parts.headers.remove(HOST);
         let mut uri = hyper::http::uri::Parts::default();
-        (uri.scheme, uri.authority, uri.path_and_query) =
-            (Some(Scheme::HTTP), Some(authority), Some(path));
+        uri.scheme = Some(Scheme::HTTP);
+        uri.authority = Some(authority);
+        uri.path_and_query = Some(path);
         parts.uri = Uri::from_parts(uri).map_err(|_| InvalidRequest::Target)?;
         parts.version = Version::HTTP_2;
     } else {
@@ -128,11 +139,12 @@ pub fn rewrite_request(
         parts.uri = Uri::from(path);
         parts.version = Version::HTTP_11;
     }
+
     Ok(())
 }
 
 /// Returns the request's authority. Uses the URI's authority, then the `Host` header, then the
-/// address to which the client connected.
+/// address to which the client connected. The URI's authority also replaces the `Host` header.
 fn resolve_authority(
     parts: &mut Parts,
     local_addr: SocketAddr,
@@ -143,6 +155,7 @@ fn resolve_authority(
         parts.headers.insert(HOST, host);
         return Ok(authority.clone());
     }
+
     match parts.headers.get(HOST).filter(|host| !host.is_empty()) {
         Some(host) => {
             let parsed = host.to_str().ok().and_then(|host| host.parse().ok());
@@ -157,15 +170,18 @@ fn resolve_authority(
 
 /// Joins multiple `Cookie` headers. HTTP/2 allows several, but HTTP/1.1 allows only one.
 fn merge_cookies(headers: &mut HeaderMap) {
-    if headers.get_all(COOKIE).iter().nth(1).is_some() {
-        let cookies: Vec<&[u8]> = headers
-            .get_all(COOKIE)
-            .iter()
-            .map(HeaderValue::as_bytes)
-            .collect();
-        if let Ok(cookie) = HeaderValue::from_bytes(&cookies.join(&b"; "[..])) {
-            headers.insert(COOKIE, cookie);
-        }
+    let has_several = headers.get_all(COOKIE).iter().nth(1).is_some();
+    if !has_several {
+        return;
+    }
+
+    let cookies: Vec<&[u8]> = headers
+        .get_all(COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
+    if let Ok(cookie) = HeaderValue::from_bytes(&cookies.join(&b"; "[..])) {
+        headers.insert(COOKIE, cookie);
     }
 }
 
@@ -181,6 +197,7 @@ fn add_forwarded_headers(headers: &mut HeaderMap, client_ip: IpAddr, authority: 
     if let Ok(chain) = HeaderValue::from_bytes(&chain) {
         headers.insert(FORWARDED_FOR, chain);
     }
+
     headers
         .entry(FORWARDED_PROTO)
         .or_insert(HeaderValue::from_static("http"));

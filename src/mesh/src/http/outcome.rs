@@ -23,7 +23,10 @@ pub async fn await_response<T>(
     response: impl Future<Output = T>,
     attempt: &mut Attempt,
 ) -> Result<T, Elapsed> {
-    let (mut response, mut remaining) = (pin!(response), IDLE_TIMEOUT);
+    let mut response = pin!(response);
+    let mut remaining = IDLE_TIMEOUT;
+
+    // An overdue request is counted at once, but its client keeps waiting.
     if attempt.is_pending() {
         if let Ok(response) = timeout(OVERDUE_AFTER, &mut response).await {
             return Ok(response);
@@ -31,28 +34,39 @@ pub async fn await_response<T>(
         attempt.finish_unanswered();
         remaining = remaining.saturating_sub(OVERDUE_AFTER);
     }
+
     timeout(remaining, response).await
 }
 
-/// Counts a response by its headers. The attempt stays pending if a gRPC status follows in trailers.
+/// Counts a response by its headers. The attempt stays pending if a gRPC status follows in
+/// trailers.
 pub fn record_response<B>(response: &Response<B>, attempt: &mut Attempt) {
     if !attempt.is_pending() {
         return;
     }
+
     let headers = response.headers();
     let is_grpc = headers
         .get(CONTENT_TYPE)
         .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
-    match response.status().as_u16() {
-        200 if is_grpc && !headers.contains_key(GRPC_STATUS) => attempt.record_headers(),
-        status => attempt.finish(status >= 500 || (is_grpc && has_grpc_server_error(headers))),
+    let status = response.status().as_u16();
+
+    if status == 200 && is_grpc && !headers.contains_key(GRPC_STATUS) {
+        attempt.record_headers();
+        return;
     }
+
+    let is_grpc_error = is_grpc && has_grpc_server_error(headers);
+    attempt.finish(status >= 500 || is_grpc_error);
 }
 
 /// Counts a pending gRPC response when `frame` ends its body.
 pub fn record_frame(frame: Option<&Result<Frame<Bytes>, hyper::Error>>, attempt: &mut Attempt) {
+    if !attempt.is_pending() {
+        return;
+    }
+
     match frame {
-        _ if !attempt.is_pending() => {}
         Some(Ok(frame)) => {
             if let Some(trailers) = frame.trailers_ref() {
                 attempt.finish(has_grpc_server_error(trailers));
@@ -71,11 +85,18 @@ fn has_grpc_server_error(headers: &HeaderMap) -> bool {
     matches!(status, Some(b"2" | b"4" | b"12" | b"13" | b"14" | b"15"))
 }
 
-/// Returns true if the client's request body failed, or if the connection between the agents was lost.
+/// Returns true if the client's request body failed, or if the connection between the agents was
+/// lost.
 pub fn is_caused_by_client_or_tunnel(error: &hyper::Error) -> bool {
-    let mut causes = std::iter::successors(error.source(), |cause| (*cause).source());
-    let is_tunnel_lost = |error: &io::Error| error.kind() == io::ErrorKind::NotConnected;
-    error.is_user() || causes.any(|cause| cause.downcast_ref().is_some_and(is_tunnel_lost))
+    // hyper reports a failure of the body that it was given as a user error.
+    if error.is_user() {
+        return true;
+    }
+
+    let causes = std::iter::successors(error.source(), |cause| (*cause).source());
+    causes
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|error| error.kind() == io::ErrorKind::NotConnected)
 }
 
 #[cfg(test)]

@@ -40,8 +40,37 @@ const MAX_STREAMS: usize = 64;
 /// slow clients cannot block other responses.
 const STREAM_WINDOW: u32 = 256 * 1024;
 
-/// The published port, the replica and its target port.
-type PoolKey = (Port, TaskId, u16);
+/// Identifies the connections that can serve the same requests.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PoolKey {
+    /// The published port.
+    port: Port,
+    task: TaskId,
+    /// The port inside the container.
+    target: u16,
+}
+
+impl PoolKey {
+    fn new(port: Port, backend: &Backend) -> Self {
+        Self {
+            port,
+            task: backend.task,
+            target: backend.target,
+        }
+    }
+}
+
+/// An HTTP/1.1 connection that no request is using.
+struct IdleConnection {
+    sender: http1::SendRequest<RequestBody>,
+    last_used: Instant,
+}
+
+impl IdleConnection {
+    fn has_expired(&self, now: Instant) -> bool {
+        self.sender.is_closed() || now.duration_since(self.last_used) >= IDLE_TIMEOUT
+    }
+}
 
 /// A shared h2c connection. Each request in progress holds a clone of `in_use`.
 struct H2Connection {
@@ -54,18 +83,27 @@ impl H2Connection {
     fn active_requests(&self) -> usize {
         Arc::strong_count(&self.in_use) - 1
     }
+
+    fn has_expired(&self, now: Instant) -> bool {
+        if self.sender.is_closed() {
+            return true;
+        }
+
+        now.duration_since(self.last_used) >= IDLE_TIMEOUT && self.active_requests() == 0
+    }
 }
 
 /// Reusable HTTP/1.1 and h2c connections, by port and replica.
 pub struct Pool {
     routing: Arc<RoutingState>,
     connections: Mutex<Connections>,
+    /// Wakes the task that closes idle connections.
     inserted: Notify,
 }
 
 #[derive(Default)]
 struct Connections {
-    idle: BTreeMap<PoolKey, Vec<(http1::SendRequest<RequestBody>, Instant)>>,
+    idle: BTreeMap<PoolKey, Vec<IdleConnection>>,
     h2: BTreeMap<PoolKey, Vec<H2Connection>>,
 }
 
@@ -134,6 +172,7 @@ impl Pool {
             connections: Mutex::default(),
             inserted: Notify::new(),
         });
+
         let reaper = pool.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -157,35 +196,49 @@ impl Pool {
         backend: &Backend,
         h2: bool,
     ) -> Option<PooledConnection> {
-        let key = (port, backend.task, backend.target);
-        let check_out = |sender| PooledConnection {
+        let key = PoolKey::new(port, backend);
+        let sender = if h2 {
+            self.share_h2(key)?
+        } else {
+            self.take_h1(key).await?
+        };
+
+        Some(PooledConnection {
             sender,
             is_reused: true,
             key,
             pool: self.clone(),
             all_sent: Arc::new(AtomicBool::new(true)),
-        };
-        if h2 {
-            let mut connections = self.lock();
-            let h2_connections = connections.h2.get_mut(&key)?;
-            h2_connections.retain(|connection| !connection.sender.is_closed());
-            // Use the first connection with capacity, so that later ones become idle and are
-            // closed.
-            let available = h2_connections
-                .iter_mut()
-                .find(|connection| connection.active_requests() < MAX_STREAMS)?;
-            available.last_used = Instant::now();
-            return Some(check_out(RequestSender::H2 {
-                sender: available.sender.clone(),
-                _in_use: available.in_use.clone(),
-            }));
-        }
+        })
+    }
+
+    /// Returns a handle to an h2c connection that has capacity for another request.
+    fn share_h2(&self, key: PoolKey) -> Option<RequestSender> {
+        let mut connections = self.lock();
+        let h2_connections = connections.h2.get_mut(&key)?;
+        h2_connections.retain(|connection| !connection.sender.is_closed());
+
+        // Use the first connection with capacity, so that later ones become idle and are closed.
+        let available = h2_connections
+            .iter_mut()
+            .find(|connection| connection.active_requests() < MAX_STREAMS)?;
+        available.last_used = Instant::now();
+
+        Some(RequestSender::H2 {
+            sender: available.sender.clone(),
+            _in_use: available.in_use.clone(),
+        })
+    }
+
+    /// Removes the most recently used HTTP/1.1 connection that is ready. Closes those that are not.
+    async fn take_h1(&self, key: PoolKey) -> Option<RequestSender> {
         loop {
-            let next = self.lock().idle.get_mut(&key).and_then(Vec::pop);
-            let (mut sender, _) = next?;
-            if sender.is_ready() || matches!(timeout(READY_WAIT, sender.ready()).await, Ok(Ok(())))
-            {
-                return Some(check_out(RequestSender::H1(sender)));
+            let mut sender = self.lock().idle.get_mut(&key)?.pop()?.sender;
+            if sender.is_ready() {
+                return Some(RequestSender::H1(sender));
+            }
+            if let Ok(Ok(())) = timeout(READY_WAIT, sender.ready()).await {
+                return Some(RequestSender::H1(sender));
             }
         }
     }
@@ -198,8 +251,9 @@ impl Pool {
         h2: bool,
         stream: ReplicaStream,
     ) -> Result<PooledConnection, hyper::Error> {
-        let key = (port, backend.task, backend.target);
+        let key = PoolKey::new(port, backend);
         let io = TokioIo::new(stream);
+
         let sender = if h2 {
             let mut client = http2::Builder::new(TokioExecutor::new());
             client
@@ -207,8 +261,11 @@ impl Pool {
                 .max_header_list_size(MAX_HEAD_BYTES as u32)
                 .initial_stream_window_size(STREAM_WINDOW)
                 .initial_connection_window_size(STREAM_WINDOW * MAX_STREAMS as u32);
+
             let (sender, connection) = client.handshake(io).await?;
             tokio::spawn(connection);
+
+            // Other requests may use the connection at once.
             let in_use = Arc::new(());
             self.insert_h2(key, sender.clone(), in_use.clone());
             RequestSender::H2 {
@@ -222,6 +279,7 @@ impl Pool {
             tokio::spawn(connection.with_upgrades());
             RequestSender::H1(sender)
         };
+
         Ok(PooledConnection {
             sender,
             is_reused: false,
@@ -233,32 +291,38 @@ impl Pool {
 
     fn insert_h1(&self, key: PoolKey, sender: http1::SendRequest<RequestBody>) {
         let mut connections = self.lock();
-        if !self.routing.may_pool(key.0, key.1, key.2) {
+        if !self.routing.may_pool(key.port, key.task, key.target) {
             return;
         }
+
         let idle = connections.idle.entry(key).or_default();
         if idle.len() < MAX_IDLE {
-            idle.push((sender, Instant::now()));
-            self.inserted.notify_one();
-        }
-    }
-
-    fn insert_h2(&self, key: PoolKey, sender: http2::SendRequest<RequestBody>, in_use: Arc<()>) {
-        let mut connections = self.lock();
-        if self.routing.may_pool(key.0, key.1, key.2) {
-            connections.h2.entry(key).or_default().push(H2Connection {
+            idle.push(IdleConnection {
                 sender,
-                in_use,
                 last_used: Instant::now(),
             });
             self.inserted.notify_one();
         }
     }
 
+    fn insert_h2(&self, key: PoolKey, sender: http2::SendRequest<RequestBody>, in_use: Arc<()>) {
+        let mut connections = self.lock();
+        if !self.routing.may_pool(key.port, key.task, key.target) {
+            return;
+        }
+
+        connections.h2.entry(key).or_default().push(H2Connection {
+            sender,
+            in_use,
+            last_used: Instant::now(),
+        });
+        self.inserted.notify_one();
+    }
+
     /// Removes all connections to `task` for `port`, so that the next request opens a new one.
     /// Called after a connection or protocol error.
     pub fn evict(&self, port: Port, task: TaskId) {
-        let matches_task = |key: &PoolKey| (key.0, key.1) == (port, task);
+        let matches_task = |key: &PoolKey| key.port == port && key.task == task;
         let mut connections = self.lock();
         connections.idle.retain(|key, _| !matches_task(key));
         connections.h2.retain(|key, _| !matches_task(key));
@@ -267,10 +331,10 @@ impl Pool {
     /// Removes the connections to replicas that are not in `table`. Called after every route table
     /// change.
     pub fn retain_routable(&self, table: &RouteTable) {
-        let is_routable =
-            |(port, task, target): &PoolKey| table.allows_keep_alive(*port, *task, *target);
+        let is_routable = |key: &PoolKey| table.allows_keep_alive(key.port, key.task, key.target);
         let mut connections = self.lock();
         connections.idle.retain(|key, _| is_routable(key));
+
         // Requests in progress still finish, because their clones of the sender keep the connection
         // open.
         connections.h2.retain(|key, _| is_routable(key));
@@ -280,7 +344,8 @@ impl Pool {
     async fn reap_idle(&self) {
         loop {
             let inserted = self.inserted.notified();
-            if self.remove_expired() {
+            let has_connections = self.remove_expired();
+            if has_connections {
                 tokio::time::sleep(IDLE_TIMEOUT / 2).await;
             } else {
                 inserted.await;
@@ -291,19 +356,18 @@ impl Pool {
     /// Removes closed and expired connections. Returns true if any connection remains.
     fn remove_expired(&self) -> bool {
         let now = Instant::now();
-        let is_fresh = |last_used: &Instant| now.duration_since(*last_used) < IDLE_TIMEOUT;
         let mut connections = self.lock();
-        connections.idle.retain(|_, idle| {
-            idle.retain(|(sender, last_used)| !sender.is_closed() && is_fresh(last_used));
-            !idle.is_empty()
-        });
-        connections.h2.retain(|_, h2_connections| {
-            h2_connections.retain(|connection| {
-                !connection.sender.is_closed()
-                    && (is_fresh(&connection.last_used) || connection.active_requests() > 0)
-            });
-            !h2_connections.is_empty()
-        });
+
+        for idle in connections.idle.values_mut() {
+            idle.retain(|connection| !connection.has_expired(now));
+        }
+        connections.idle.retain(|_, idle| !idle.is_empty());
+
+        for shared in connections.h2.values_mut() {
+            shared.retain(|connection| !connection.has_expired(now));
+        }
+        connections.h2.retain(|_, shared| !shared.is_empty());
+
         !connections.idle.is_empty() || !connections.h2.is_empty()
     }
 }
