@@ -15,13 +15,14 @@ use ipnet::Ipv4Net;
 use peer_io_util::clock::aligned_interval;
 use peer_model::ids::ObjectId;
 use peer_network::table::Target;
-use peer_network::{Change, NetworkEvent};
+use peer_network::{Change, NetworkEvent, NetworkTable};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
@@ -49,44 +50,56 @@ pub fn run_daemon() -> io::Result<()> {
     stdin.local_addr().map_err(|_| {
         io::Error::other("only the agent can start the network daemon: run `peer start`")
     })?;
+
     // Signals from the agent's terminal must not reach the daemon.
     rustix::process::setsid()
         .map_err(io::Error::from)
         .context("cannot start a session")?;
     let _ = rustix::thread::set_name(c"peer-net");
-    // Forwarded DNS queries can use more descriptors than the usual soft limit allows.
+    raise_descriptor_limit();
+    abort_on_panic();
+    let warnings = capture_warnings();
+
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let (resources, settings) = Resources::receive(&mut UnixStream::from_std(stdin)?).await?;
+        run(Arc::new(resources), settings, warnings).await
+    })
+}
+
+/// Forwarded DNS queries can use more descriptors than the usual soft limit allows.
+fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
-    let _ = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: limit.maximum,
-            ..limit
-        },
-    );
-    // The agent restarts a process that has exited, but would not notice a task that has panicked.
+    let raised = Rlimit {
+        current: limit.maximum,
+        ..limit
+    };
+    let _ = setrlimit(Resource::Nofile, raised);
+}
+
+/// The agent restarts a process that has exited, but would not notice a task that has panicked.
+fn abort_on_panic() {
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print_panic(panic);
         std::process::abort();
     }));
-    let (warning_sender, warnings) = mpsc::channel(MAX_WARNINGS);
-    let log = tracing_subscriber::fmt()
+}
+
+/// Sets up logging, and returns the queue of the logged lines. The agent writes them to its log.
+fn capture_warnings() -> mpsc::Receiver<String> {
+    let (sender, warnings) = mpsc::channel(MAX_WARNINGS);
+    let _ = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::WARN)
         .with_ansi(false)
-        .without_time();
-    let log = log
+        .without_time()
         .with_level(false)
         .with_target(false)
-        .with_writer(move || WarningWriter(warning_sender.clone()));
-    let _ = log.try_init();
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?
-        .block_on(async {
-            let (resources, settings) =
-                Resources::receive(&mut UnixStream::from_std(stdin)?).await?;
-            run(Arc::new(resources), settings, warnings).await
-        })
+        .with_writer(move || WarningWriter(sender.clone()))
+        .try_init();
+    warnings
 }
 
 /// Queues each line of the daemon's log for the agent.
@@ -94,9 +107,9 @@ struct WarningWriter(mpsc::Sender<String>);
 
 impl io::Write for WarningWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let _ = self
-            .0
-            .try_send(String::from_utf8_lossy(line).trim().to_owned());
+        // The line is dropped if the queue is full.
+        let text = String::from_utf8_lossy(line).trim().to_owned();
+        let _ = self.0.try_send(text);
         Ok(line.len())
     }
 
@@ -112,41 +125,80 @@ enum Input {
     Request(Request),
 }
 
-/// Serves the agent that connected last.
+/// Serves the agent that connected last. Pings are answered here, so that a busy main loop does not
+/// delay them.
 async fn serve_agents(
     listener: UnixListener,
-    (resources, identity): (Arc<Resources>, String),
+    resources: Arc<Resources>,
+    identity: String,
     mut warnings: mpsc::Receiver<String>,
     inputs: mpsc::UnboundedSender<Input>,
 ) {
     let mut agent: Option<Connection<Report, Request>> = None;
     loop {
-        let reporter = agent.as_ref().map(|agent| Reporter(agent.outgoing.clone()));
+        let is_connected = agent.is_some();
         tokio::select! {
             accepted = listener.accept() => {
                 let Ok((mut stream, _)) = accepted else {
                     sleep(RETRY_DELAY).await;
                     continue;
                 };
-                if process::is_trusted(&stream) && resources.send(&mut stream, &identity).await.is_ok() {
-                    let connection = agent.insert(Connection::new(stream));
-                    let _ = inputs.send(Input::Agent(Reporter(connection.outgoing.clone())));
+                if !process::is_trusted(&stream) {
+                    continue;
+                }
+                if resources.send(&mut stream, &identity).await.is_err() {
+                    continue;
+                }
+
+                let connection = agent.insert(Connection::new(stream));
+                let _ = inputs.send(Input::Agent(Reporter(connection.outgoing.clone())));
+            }
+            request = async { agent.as_mut()?.incoming.recv().await }, if is_connected => {
+                match request {
+                    Some(Request::Ping) => send_if_connected(agent.as_ref(), Report::Pong),
+                    Some(request) => {
+                        let _ = inputs.send(Input::Request(request));
+                    }
+                    None => agent = None,
                 }
             }
-            request = async { agent.as_mut()?.incoming.recv().await }, if reporter.is_some() => match request {
-                Some(Request::Ping) => reporter.iter().for_each(|agent| agent.send(Report::Pong)),
-                Some(request) => drop(inputs.send(Input::Request(request))),
-                None => agent = None,
-            },
-            Some(line) = warnings.recv(), if reporter.is_some() => {
-                if let Some(agent) = &reporter {
-                    agent.send(Report::Warning(line));
-                }
+            Some(line) = warnings.recv(), if is_connected => {
+                send_if_connected(agent.as_ref(), Report::Warning(line));
             }
         }
     }
 }
 
+fn send_if_connected(agent: Option<&Connection<Report, Request>>, report: Report) {
+    if let Some(agent) = agent {
+        let _ = agent.outgoing.send(report);
+    }
+}
+
+/// The file of the daemon's socket in the data directory.
+struct SocketFile {
+    path: PathBuf,
+    inode: u64,
+}
+
+impl SocketFile {
+    fn find(settings: &Settings) -> io::Result<Self> {
+        let path = settings.config.data_dir.join(SOCKET_FILE);
+        let inode = path.metadata()?.ino();
+        Ok(Self { path, inode })
+    }
+
+    /// Returns true if no agent can connect any more, because the file was deleted, or was replaced
+    /// by a restored copy.
+    fn is_gone(&self) -> bool {
+        match self.path.metadata() {
+            Ok(file) => file.ino() != self.inode,
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        }
+    }
+}
+
+/// The main loop. It updates the kernel's state after each event.
 async fn run(
     resources: Arc<Resources>,
     settings: Settings,
@@ -155,30 +207,29 @@ async fn run(
     let notifications = host::Notifications::open().context("cannot watch the node's links")?;
     let mut daemon = Daemon::new(resources.clone(), &settings).await?;
     let mut probe_reports = daemon.prober.reports();
+
     resources.lock.set_nonblocking(true)?;
     let lock = UnixListener::from_std(resources.lock.try_clone()?)?;
+
     let listener = process::listen(&settings.config.data_dir)
         .context("cannot listen in the data directory")?;
     let (input_sender, mut inputs) = mpsc::unbounded_channel();
     tokio::spawn(serve_agents(
         listener,
-        (resources, settings.identity()),
+        resources,
+        settings.identity(),
         warnings,
         input_sender,
     ));
 
-    let socket_file = settings.config.data_dir.join(SOCKET_FILE);
-    let inode = socket_file.metadata()?.ino();
-    // No agent can connect once the socket's file is deleted, or is replaced by a restored copy.
-    let is_abandoned = || match socket_file.metadata() {
-        Ok(file) => file.ino() != inode,
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
-    };
+    let socket_file = SocketFile::find(&settings)?;
     let mut check = aligned_interval(CHECK_INTERVAL);
     let mut repair_at = None;
+
     loop {
         tokio::select! {
             Some(input) = inputs.recv() => {
+                // Handle all queued inputs, so that one update of the kernel covers them.
                 daemon.handle(input).await;
                 while let Ok(input) = inputs.try_recv() {
                     daemon.handle(input).await;
@@ -199,20 +250,23 @@ async fn run(
                 daemon.router.set_mtus(report.reduced_mtus);
             }
             _ = check.tick() => {
-                if is_abandoned() {
+                if socket_file.is_gone() {
                     return router::uninstall().await;
                 }
                 daemon.router.check_host().await;
             }
+            // An agent with another data directory is trying to take the lock.
             Ok((contender, _)) = lock.accept() => {
-                if !is_abandoned() {
+                if !socket_file.is_gone() {
                     continue;
                 }
+
                 // The other agent waits for this connection to close, which the exit does.
                 std::mem::forget(contender);
                 return router::uninstall().await;
             }
         }
+
         timeout(SYNC_TIMEOUT, daemon.sync())
             .await
             .map_err(|_| io::Error::other("updating the router timed out"))??;
@@ -229,37 +283,51 @@ struct PendingConnect {
     deadline: Instant,
 }
 
+/// The state of the main loop.
 struct Daemon {
     resources: Arc<Resources>,
     table: SharedTable,
     router: Router,
+    /// False until an agent has sent the first table.
     has_table: bool,
+    /// `None` until there is a table.
     dns: Option<dns::Server>,
     prober: probe::Prober,
     probe_targets: watch::Sender<probe::Targets>,
+    /// True if `probe_targets` must be updated.
     peers_changed: bool,
+    /// The queue of the task that reports applied versions and drained tasks.
     connections: mpsc::UnboundedSender<Job>,
+    /// The agent that connected last.
     agent: Reporter,
     /// The version of the table, until the kernel's state matches it.
     unapplied_version: Option<u64>,
     /// When the last DNS answer with a withdrawn address expires.
     answers_expire_at: Instant,
     connects: Vec<PendingConnect>,
-    /// The node's routes as the agent knows them.
+    /// The node's routes that were last reported to the agent.
     routes: Option<Vec<Ipv4Net>>,
+    /// The error of the last [`Daemon::sync`], if it failed.
     failure: Option<String>,
     retry_delay: Duration,
 }
 
 impl Daemon {
     async fn new(resources: Arc<Resources>, settings: &Settings) -> io::Result<Self> {
-        let (table, namespace) = (SharedTable::default(), &resources.namespace);
+        let table = SharedTable::default();
+        let namespace = &resources.namespace;
         let router = Router::new(namespace.clone(), table.clone(), settings.clone()).await?;
+
         let (probe_targets, targets) = watch::channel(probe::Targets::default());
         let prober = probe::Prober::start(namespace, targets).context("cannot start the probes")?;
-        let connections = connections::start(namespace, table.clone(), prober.reports());
+        let connections = connections::start(namespace, table.clone(), prober.reports())
+            .context("cannot access the connection tracking table")?;
+
+        // No agent is connected yet, so reports go to a closed channel.
+        let (no_agent, _) = mpsc::unbounded_channel();
+
         Ok(Self {
-            connections: connections.context("cannot access the connection tracking table")?,
+            connections,
             resources,
             table,
             router,
@@ -268,7 +336,7 @@ impl Daemon {
             prober,
             probe_targets,
             peers_changed: false,
-            agent: Reporter(mpsc::unbounded_channel().0),
+            agent: Reporter(no_agent),
             unapplied_version: None,
             answers_expire_at: Instant::now(),
             connects: Vec::new(),
@@ -280,25 +348,8 @@ impl Daemon {
 
     async fn handle(&mut self, input: Input) {
         match input {
-            Input::Agent(agent) => {
-                (self.agent, self.unapplied_version, self.routes) = (agent, None, None);
-                self.connects.clear();
-                self.report_routes();
-                self.agent
-                    .event(NetworkEvent::Failure(self.failure.clone()));
-                self.agent.event(NetworkEvent::Unreachable(
-                    self.prober.reports().borrow().unreachable.clone(),
-                ));
-            }
-            Input::Request(Request::Replace { version, table }) if !self.has_table => {
-                *self.table.write().unwrap_or_else(PoisonError::into_inner) = *table;
-                (self.has_table, self.peers_changed, self.unapplied_version) =
-                    (true, true, Some(version));
-            }
-            Input::Request(Request::Replace { version, table }) => {
-                let changes = read(&self.table).changes_to(&table);
-                self.update(version, changes);
-            }
+            Input::Agent(agent) => self.switch_agent(agent),
+            Input::Request(Request::Replace { version, table }) => self.replace(version, *table),
             Input::Request(Request::Update { version, changes }) => self.update(version, changes),
             Input::Request(Request::AwaitDrained { task, addresses }) => {
                 let _ = self.connections.send(Job::Drain {
@@ -312,9 +363,54 @@ impl Daemon {
         }
     }
 
+    /// Forgets the previous agent's requests, and sends the current state to the new agent.
+    fn switch_agent(&mut self, agent: Reporter) {
+        self.agent = agent;
+        self.unapplied_version = None;
+        self.routes = None;
+        self.connects.clear();
+
+        self.report_routes();
+        self.agent
+            .event(NetworkEvent::Failure(self.failure.clone()));
+        let unreachable = self.prober.reports().borrow().unreachable.clone();
+        self.agent.event(NetworkEvent::Unreachable(unreachable));
+    }
+
+    fn replace(&mut self, version: u64, table: NetworkTable) {
+        if self.has_table {
+            let changes = read(&self.table).changes_to(&table);
+            return self.update(version, changes);
+        }
+
+        // No changes need to be recorded, because a new router compares everything with the table.
+        *self.table.write().unwrap_or_else(PoisonError::into_inner) = table;
+        self.has_table = true;
+        self.peers_changed = true;
+        self.unapplied_version = Some(version);
+    }
+
     fn update(&mut self, version: u64, changes: Vec<Change>) {
+        let withdrawn = self.apply_changes(changes);
+
+        // The version is not applied while a client may have cached a withdrawn address.
+        if let Some(dns) = &self.dns {
+            for address in withdrawn {
+                if let Some(expiry) = dns.answers_expire_at(address) {
+                    self.answers_expire_at = self.answers_expire_at.max(expiry);
+                }
+            }
+        }
+
+        self.unapplied_version = Some(version);
+    }
+
+    /// Applies `changes` to the table, and records them for the router. Returns the addresses that
+    /// were removed from a DNS name, except those of virtual IPs.
+    fn apply_changes(&mut self, changes: Vec<Change>) -> BTreeSet<Ipv4Addr> {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
-        let mut withdrawn = BTreeSet::<Ipv4Addr>::new();
+        let mut withdrawn = BTreeSet::new();
+
         for change in changes {
             match change {
                 Change::Backend { virtual_ip, .. } | Change::Split(virtual_ip, _) => {
@@ -324,37 +420,34 @@ impl Daemon {
                     address,
                     is_present: false,
                     ..
-                } => _ = withdrawn.insert(address),
+                } => {
+                    withdrawn.insert(address);
+                }
                 _ => {}
             }
+
             match table.apply(change) {
                 Change::Name(name, previous) => {
                     let current: BTreeSet<_> =
                         table.names.get(&name).into_iter().flatten().collect();
-                    withdrawn.extend(
-                        previous
-                            .iter()
-                            .flatten()
-                            .filter(|address| !current.contains(address)),
-                    );
+                    let previous = previous.iter().flatten();
+                    withdrawn.extend(previous.filter(|address| !current.contains(address)));
                 }
                 inverse => {
-                    self.peers_changed |= matches!(inverse, Change::Peer(..) | Change::Ingress(_));
+                    if matches!(inverse, Change::Peer(..) | Change::Ingress(_)) {
+                        self.peers_changed = true;
+                    }
                     self.router.record(inverse);
                 }
             }
         }
+
+        // A virtual IP that still exists keeps working for the clients that have cached it.
         withdrawn.retain(|ip| {
-            !table
-                .address(*ip)
-                .is_some_and(|entry| matches!(entry.target, Target::Virtual(_)))
+            let target = table.address(*ip).map(|entry| &entry.target);
+            !matches!(target, Some(Target::Virtual(_)))
         });
-        drop(table);
-        let expiries = withdrawn
-            .into_iter()
-            .filter_map(|address| self.dns.as_ref()?.answers_expire_at(address));
-        self.answers_expire_at = expiries.fold(self.answers_expire_at, Instant::max);
-        self.unapplied_version = Some(version);
+        withdrawn
     }
 
     async fn call(&mut self, id: u64, call: Call) {
@@ -367,28 +460,21 @@ impl Daemon {
                 });
             }
             Call::Probe => {
-                let (prober, agent) = (self.prober.clone(), self.agent.clone());
+                // This takes seconds, so it must not block the main loop.
+                let prober = self.prober.clone();
+                let agent = self.agent.clone();
                 tokio::spawn(async move {
-                    agent.send(Report::Reply {
-                        id,
-                        reply: Reply::Probes(prober.probe_all().await),
-                    });
+                    let reply = Reply::Probes(prober.probe_all().await);
+                    agent.send(Report::Reply { id, reply });
                 });
             }
             Call::Stats => {
-                let dns_queries = self
-                    .dns
-                    .as_ref()
-                    .map(dns::Server::counters)
-                    .unwrap_or_default();
-                let stats = RouterStats {
-                    dns_queries,
+                let dns_queries = self.dns.as_ref().map(dns::Server::counters);
+                let reply = Reply::Stats(RouterStats {
+                    dns_queries: dns_queries.unwrap_or_default(),
                     ..self.router.stats().await
-                };
-                self.agent.send(Report::Reply {
-                    id,
-                    reply: Reply::Stats(stats),
                 });
+                self.agent.send(Report::Reply { id, reply });
             }
         }
     }
@@ -398,41 +484,59 @@ impl Daemon {
         if !self.has_table {
             return Ok(());
         }
+
         if self.dns.is_none() {
             let server = dns::Server::start(&self.resources.dns, self.table.clone());
             self.dns = Some(server.context("cannot start the DNS server")?);
         }
+
         let synced = self.router.sync().await;
         let connected = self.connect_networks().await;
-        if std::mem::take(&mut self.peers_changed) {
+        if self.peers_changed {
+            self.peers_changed = false;
             self.update_probe_targets();
         }
-        if synced.is_ok()
-            && let Some(version) = self.unapplied_version.take()
-        {
-            let (backends, not_before) =
-                (self.router.take_backend_changes(), self.answers_expire_at);
-            let _ = self.connections.send(Job::Confirm {
-                version,
-                backends,
-                not_before,
-                agent: self.agent.clone(),
-            });
+
+        if synced.is_ok() {
+            self.confirm_version();
         }
+
         let failure = synced.and(connected).err().map(|error| error.to_string());
-        self.retry_delay = if self.failure.is_some() {
+        self.record_result(failure);
+        Ok(())
+    }
+
+    /// Passes the installed version to the task that reports it as applied.
+    fn confirm_version(&mut self) {
+        let Some(version) = self.unapplied_version.take() else {
+            return;
+        };
+
+        let _ = self.connections.send(Job::Confirm {
+            version,
+            backends: self.router.take_backend_changes(),
+            not_before: self.answers_expire_at,
+            agent: self.agent.clone(),
+        });
+    }
+
+    /// Updates the delay before a retry, and reports `failure` if it differs from the previous one.
+    fn record_result(&mut self, failure: Option<String>) {
+        let has_failed_before = self.failure.is_some();
+        self.retry_delay = if has_failed_before {
             CHECK_INTERVAL.min(self.retry_delay * 2)
         } else {
             RETRY_DELAY
         };
-        if failure != self.failure {
-            if let Some(error) = &failure {
-                tracing::warn!("{error}; retrying");
-            }
-            self.agent.event(NetworkEvent::Failure(failure.clone()));
-            self.failure = failure;
+
+        if failure == self.failure {
+            return;
         }
-        Ok(())
+        if let Some(error) = &failure {
+            tracing::warn!("{error}; retrying");
+        }
+        self.agent.event(NetworkEvent::Failure(failure.clone()));
+        self.failure = failure;
     }
 
     /// Replies to each [`Call::Connect`] whose network is in the table and has a bridge.
@@ -448,6 +552,7 @@ impl Daemon {
             } else if Instant::now() < connect.deadline {
                 self.connects.push(connect);
             }
+
             result = result.and(connected.map(drop));
         }
         result
@@ -455,23 +560,32 @@ impl Daemon {
 
     fn update_probe_targets(&self) {
         let table = read(&self.table);
-        let peers = table.peers.iter().filter(|(_, peer)| !peer.is_down);
-        let peers = peers
+        let peers = table
+            .peers
+            .iter()
+            .filter(|(_, peer)| !peer.is_down)
             .filter_map(|(node, peer)| Some((*node, peer.router?)))
             .collect();
+
         self.probe_targets.send_replace(probe::Targets {
             source: table.ingress.map(|ingress| ingress.router),
             peers,
         });
     }
 
+    /// Sends the node's routes to the agent if they have changed.
     fn report_routes(&mut self) {
-        match host::routes() {
-            Ok(routes) if self.routes.as_ref() == Some(&routes) => {}
-            Ok(routes) => self
-                .agent
-                .event(NetworkEvent::Routes(self.routes.insert(routes).clone())),
-            Err(error) => tracing::warn!(%error, "cannot read the node's routes"),
+        let routes = match host::routes() {
+            Ok(routes) => routes,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the node's routes");
+                return;
+            }
+        };
+
+        if self.routes.as_ref() != Some(&routes) {
+            self.routes = Some(routes.clone());
+            self.agent.event(NetworkEvent::Routes(routes));
         }
     }
 }

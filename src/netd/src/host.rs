@@ -23,28 +23,36 @@ pub fn routes() -> io::Result<Vec<Ipv4Net>> {
 }
 
 fn parse_routes(text: &str) -> Vec<Ipv4Net> {
-    let address = |hex| {
-        u32::from_str_radix(hex, 16)
-            .ok()
-            .map(|bits| Ipv4Addr::from(bits.to_ne_bytes()))
-    };
-    let parse = |line| {
-        let [device, destination, _, _, _, _, _, mask, ..] =
-            str::split_whitespace(line).collect::<Vec<_>>()[..]
-        else {
-            return None;
-        };
-        let prefix = Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok()?;
-        let is_cluster_network = device.starts_with(BRIDGE_PREFIX) || device == INGRESS_INTERFACE;
-        (!is_cluster_network && prefix.prefix_len() >= MIN_PREFIX_LEN).then_some(prefix)
-    };
-    let mut routes: Vec<Ipv4Net> = text.lines().filter_map(parse).collect();
+    let mut routes: Vec<Ipv4Net> = text.lines().filter_map(parse_route).collect();
+
     // If there are too many, keep the widest.
     routes.sort_by_key(|route| (route.prefix_len(), *route));
     routes.dedup();
     routes.truncate(MAX_NODE_ROUTES);
+
     routes.sort();
     routes
+}
+
+/// Parses a line of `/proc/net/route`. Returns `None` for default routes and for the routes of the
+/// cluster network.
+fn parse_route(line: &str) -> Option<Ipv4Net> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let [device, destination, _, _, _, _, _, mask, ..] = fields[..] else {
+        return None;
+    };
+    if device.starts_with(BRIDGE_PREFIX) || device == INGRESS_INTERFACE {
+        return None;
+    }
+
+    let prefix = Ipv4Net::with_netmask(parse_address(destination)?, parse_address(mask)?).ok()?;
+    (prefix.prefix_len() >= MIN_PREFIX_LEN).then_some(prefix)
+}
+
+/// Parses an address in `/proc/net/route`, which prints the bytes in network order as one number.
+fn parse_address(hex: &str) -> Option<Ipv4Addr> {
+    let number = u32::from_str_radix(hex, 16).ok()?;
+    Some(number.to_ne_bytes().into())
 }
 
 /// A subscription to changes of the node's links, addresses and routes.
@@ -57,6 +65,7 @@ impl Notifications {
         let socket =
             rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
         rustix::net::bind(&socket, &SocketAddrNetlink::new(0, NOTIFICATION_GROUPS))?;
+
         // Only `recv` is used, which is the same for every kind of datagram socket.
         UnixDatagram::from_std(socket.into()).map(Self)
     }

@@ -48,6 +48,10 @@ pub use daemon::run_daemon;
 #[cfg(target_os = "linux")]
 pub use router::check_support;
 
+use peer_network::NetworkTable;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::{fmt, io};
+
 /// Returns whether this machine has one route that covers all of `prefix`, other than the default
 /// route. Always `false` on systems without a cluster network.
 pub fn is_routed(prefix: peer_model::network::Ipv4Net) -> bool {
@@ -55,11 +59,9 @@ pub fn is_routed(prefix: peer_model::network::Ipv4Net) -> bool {
     let routes = host::routes().unwrap_or_default();
     #[cfg(not(target_os = "linux"))]
     let routes: [peer_model::network::Ipv4Net; 0] = [];
+
     routes.iter().any(|route| route.contains(&prefix))
 }
-use peer_network::NetworkTable;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
-use std::{fmt, io};
 
 /// The daemon's table. Only the main loop changes it, and no task holds the lock while it waits.
 type SharedTable = Arc<RwLock<NetworkTable>>;

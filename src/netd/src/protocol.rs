@@ -114,16 +114,22 @@ impl<S: Serialize + Send + Sync + 'static, R: DeserializeOwned + Send + 'static>
         let (outgoing, mut queue) = mpsc::unbounded_channel();
         let (received, incoming) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let mut tasks = JoinSet::new();
+
         tasks.spawn(async move {
-            while let Some(message) = queue.recv().await
-                && write_frame(&mut writer, &message).await.is_ok()
-            {}
+            while let Some(message) = queue.recv().await {
+                if write_frame(&mut writer, &message).await.is_err() {
+                    break;
+                }
+            }
         });
         tasks.spawn(async move {
-            while let Ok(message) = read_frame(&mut reader).await
-                && received.send(message).await.is_ok()
-            {}
+            while let Ok(message) = read_frame(&mut reader).await {
+                if received.send(message).await.is_err() {
+                    break;
+                }
+            }
         });
+
         Self {
             outgoing,
             incoming,
@@ -137,10 +143,13 @@ pub async fn write_frame(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
 ) -> io::Result<()> {
+    // The length is known only after encoding, so leave room for it.
     let mut frame = vec![0; 4];
-    let length =
-        bincode::serde::encode_into_std_write(message, &mut frame, bincode::config::standard());
-    let length = u32::try_from(length.map_err(io::Error::other)?).map_err(io::Error::other)?;
+    let config = bincode::config::standard();
+    let length = bincode::serde::encode_into_std_write(message, &mut frame, config)
+        .map_err(io::Error::other)?;
+
+    let length = u32::try_from(length).map_err(io::Error::other)?;
     frame[..4].copy_from_slice(&length.to_be_bytes());
     stream.write_all(&frame).await
 }
@@ -155,6 +164,7 @@ pub async fn read_frame<T: DeserializeOwned>(
             "a message of {length} bytes is too large"
         )));
     }
+
     let mut frame = vec![0; length as usize];
     stream.read_exact(&mut frame).await?;
     let (message, _) = bincode::serde::decode_from_slice(&frame, bincode::config::standard())
