@@ -54,14 +54,15 @@ pub enum Unavailable {
     RulesRejected(String),
     /// Another agent has a router in this network namespace.
     #[error(
-        "another agent on this machine uses it: run `peer leave` there, or delete that agent's data directory"
+        "another agent on this machine uses it: run `peer leave` there, or delete that agent's \
+         data directory"
     )]
     InUse,
     /// The router's namespace or its daemon cannot be set up.
     #[error(transparent)]
     Setup(#[from] io::Error),
-    /// The node had a router before, and the cause may be temporary. Its tasks have addresses on the
-    /// cluster network, so the agent must not continue without a router.
+    /// The node had a router before, and the cause may be temporary. Its tasks have addresses on
+    /// the cluster network, so the agent must not continue without a router.
     #[error("cannot start this node's router again: {0}")]
     RestartFailed(Box<Self>),
 }
@@ -74,7 +75,8 @@ pub enum RouterError {
     Disconnected,
     /// The router was not connected to a network in time.
     #[error(
-        "the router is not connected to bridge {bridge}: see `peer status` and the agent's log for the cause"
+        "the router is not connected to bridge {bridge}: see `peer status` and the agent's log for \
+         the cause"
     )]
     NotConnected {
         /// The name of the network's bridge.
@@ -135,12 +137,12 @@ impl RouterHandle {
     /// Connects to the network daemon, and starts it if it is not running. The router's reports go
     /// to `events`. Cancelling `stop` ends the connection but not the daemon.
     ///
+    /// `private_key` is the node's WireGuard key. The daemon never writes it to the disk.
+    ///
     /// # Errors
     /// Returns the reason why this node cannot take part in the cluster network. A daemon that an
     /// earlier agent started for the same data directory is then removed, except after
     /// [`Unavailable::RestartFailed`].
-    ///
-    /// `private_key` is the node's WireGuard key. The daemon never writes it to the disk.
     pub async fn start(
         config: RouterConfig,
         private_key: [u8; 32],
@@ -219,8 +221,10 @@ impl RouterHandle {
 
     /// Stops the daemon and removes every device, route and rule. Called when the node leaves.
     pub async fn uninstall(&self) {
+        // The queue closes once the supervising task has released the router's lock.
         self.stop.cancel();
         self.commands.closed().await;
+
         uninstall(&self.data_dir).await;
     }
 
@@ -242,7 +246,10 @@ impl RouterHandle {
 pub async fn uninstall(data_dir: &Path) {
     #[cfg(target_os = "linux")]
     if let Err(error) = crate::process::uninstall(data_dir).await {
-        tracing::warn!(%error, "failed to remove the cluster network; a reboot removes what is left");
+        tracing::warn!(
+            %error,
+            "failed to remove the cluster network; a reboot removes what is left"
+        );
     }
     #[cfg(not(target_os = "linux"))]
     let _ = data_dir;

@@ -40,6 +40,7 @@ const PROCESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an exiting process may take to release the lock after it has closed its connections.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The number of file descriptors in [`Resources`].
 const DESCRIPTORS: usize = 4;
 
 /// Everything that a daemon is started with.
@@ -60,6 +61,8 @@ impl Settings {
             .data_dir
             .canonicalize()
             .context("cannot open the data directory")?;
+
+        // The size and the time of modification distinguish builds of the same version.
         let program =
             fs::metadata("/proc/self/exe").context("cannot find the running executable")?;
         let build = (
@@ -68,6 +71,7 @@ impl Settings {
             program.mtime(),
             program.mtime_nsec(),
         );
+
         Ok(Self {
             config,
             private_key,
@@ -106,6 +110,7 @@ impl Resources {
         let namespace = Namespace::create().context("cannot create a network namespace")?;
         router::configure(&namespace)?;
         let dns = dns::Sockets::bind(&namespace).context("cannot open the DNS server's sockets")?;
+
         Ok(Self {
             namespace,
             dns,
@@ -121,6 +126,8 @@ impl Resources {
             self.dns.tcp.as_fd(),
             self.lock.as_fd(),
         ];
+
+        // Descriptors can only be sent together with data, so they go with one zero byte.
         let send = || {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
             let mut control = SendAncillaryBuffer::new(&mut space);
@@ -132,6 +139,7 @@ impl Resources {
                 SendFlags::NOSIGNAL,
             )?)
         };
+
         stream.async_io(Interest::WRITABLE, send).await?;
         write_frame(stream, message).await
     }
@@ -154,22 +162,22 @@ impl Resources {
                 _ => Vec::new(),
             })
         };
+
         let descriptors = stream.async_io(Interest::READABLE, receive).await?;
         let [namespace, udp, tcp, lock]: [OwnedFd; DESCRIPTORS] = descriptors
             .try_into()
             .map_err(|_| io::Error::other("the router's descriptors are missing"))?;
-        let dns = dns::Sockets {
-            udp: udp.into(),
-            tcp: tcp.into(),
-        };
-        Ok((
-            Self {
-                namespace: namespace.into(),
-                dns,
-                lock: lock.into(),
+
+        let resources = Self {
+            namespace: namespace.into(),
+            dns: dns::Sockets {
+                udp: udp.into(),
+                tcp: tcp.into(),
             },
-            read_frame(stream).await?,
-        ))
+            lock: lock.into(),
+        };
+        let message = read_frame(stream).await?;
+        Ok((resources, message))
     }
 }
 
@@ -178,13 +186,14 @@ async fn take_lock() -> io::Result<Option<blocking::UnixListener>> {
     if let Some(lock) = try_lock()? {
         return Ok(Some(lock));
     }
+
     // A connection makes the other daemon check its data directory. If that was deleted, the daemon
     // closes the connection only after it has removed its router.
-    if let Ok(mut stream) =
-        UnixStream::connect(Path::new(&format!("\0{}", LOCK_NAME.escape_ascii()))).await
-    {
+    let abstract_path = format!("\0{}", LOCK_NAME.escape_ascii());
+    if let Ok(mut stream) = UnixStream::connect(Path::new(&abstract_path)).await {
         let _ = timeout(PROCESS_TIMEOUT, stream.read_u8()).await;
     }
+
     let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
     loop {
         let lock = try_lock()?;
@@ -196,7 +205,8 @@ async fn take_lock() -> io::Result<Option<blocking::UnixListener>> {
 }
 
 fn try_lock() -> io::Result<Option<blocking::UnixListener>> {
-    match blocking::UnixListener::bind_addr(&blocking::SocketAddr::from_abstract_name(LOCK_NAME)?) {
+    let addr = blocking::SocketAddr::from_abstract_name(LOCK_NAME)?;
+    match blocking::UnixListener::bind_addr(&addr) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(None),
         result => result.map(Some),
     }
@@ -248,9 +258,8 @@ impl Process {
     /// respond and was therefore killed.
     pub async fn connect(data_dir: &Path) -> Option<Greeting> {
         let (process, mut stream) = Self::open(data_dir).await?;
-        if let Ok(Ok((resources, identity))) =
-            timeout(PROCESS_TIMEOUT, Resources::receive(&mut stream)).await
-        {
+        let received = timeout(PROCESS_TIMEOUT, Resources::receive(&mut stream)).await;
+        if let Ok(Ok((resources, identity))) = received {
             return Some(Greeting {
                 process,
                 stream,
@@ -258,17 +267,21 @@ impl Process {
                 identity,
             });
         }
+
         process.kill().await;
         None
     }
 
+    /// Connects to the daemon's socket without reading the greeting.
     async fn open(data_dir: &Path) -> Option<(Self, UnixStream)> {
         let directory = File::open(data_dir).ok()?;
-        let stream = UnixStream::connect(socket_path(&directory))
-            .await
-            .ok()
-            .filter(is_trusted)?;
-        let copy = UnixStream::from_std(stream.as_fd().try_clone_to_owned().ok()?.into()).ok()?;
+        let stream = UnixStream::connect(socket_path(&directory)).await.ok()?;
+        if !is_trusted(&stream) {
+            return None;
+        }
+
+        let descriptor = stream.as_fd().try_clone_to_owned().ok()?;
+        let copy = UnixStream::from_std(descriptor.into()).ok()?;
         Some((Self { stream: copy }, stream))
     }
 
@@ -280,6 +293,7 @@ impl Process {
     ) -> io::Result<Greeting> {
         let (mut stream, stdin) = UnixStream::pair()?;
         resources.send(&mut stream, settings).await?;
+
         // This path is valid even after an upgrade has replaced the file.
         let mut child = tokio::process::Command::new("/proc/self/exe")
             .arg0("peer")
@@ -290,6 +304,7 @@ impl Process {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()?;
+
         if let Some(stderr) = child.stderr.take() {
             // Only fatal errors arrive here. Warnings arrive on the connection.
             tokio::spawn(async move {
@@ -299,6 +314,7 @@ impl Process {
                 }
             });
         }
+
         let deadline = Instant::now() + PROCESS_TIMEOUT;
         while Instant::now() < deadline {
             if let Some(status) = child.try_wait()? {
@@ -306,12 +322,15 @@ impl Process {
                     "it ended with {status}; the agent's log has the cause"
                 )));
             }
+
             if let Some(greeting) = Self::connect(&settings.config.data_dir).await {
+                // Reap the process when it exits.
                 tokio::spawn(async move { child.wait().await });
                 return Ok(greeting);
             }
             sleep(POLL_INTERVAL).await;
         }
+
         child.kill().await?;
         Err(io::Error::other(format!(
             "it did not respond within {} s",
@@ -321,23 +340,32 @@ impl Process {
 
     /// Kills the daemon and waits until it has exited. The router's kernel state remains.
     pub async fn kill(mut self) {
+        let Some(pid) = self.live_pid() else {
+            return;
+        };
+        let _ = rustix::process::kill_process(pid, Signal::KILL);
+
+        // The connection ends when the process has exited.
+        let mut sink = tokio::io::sink();
+        let _ = timeout(
+            PROCESS_TIMEOUT,
+            tokio::io::copy(&mut self.stream, &mut sink),
+        )
+        .await;
+    }
+
+    /// Returns the daemon's process id, unless the connection is closed. The process may then be
+    /// gone, and its id may have been reused.
+    fn live_pid(&self) -> Option<Pid> {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
-        // If the connection is closed, the process may be gone and its id may have been reused.
-        let mut state = [PollFd::new(&self.stream, PollFlags::RDHUP)];
-        if poll(&mut state, Some(&Timespec::default())) == Ok(0)
-            && let Some(pid) = self
-                .stream
-                .peer_cred()
-                .ok()
-                .and_then(|peer| Pid::from_raw(peer.pid()?))
-        {
-            let _ = rustix::process::kill_process(pid, Signal::KILL);
-            let _ = timeout(
-                PROCESS_TIMEOUT,
-                tokio::io::copy(&mut self.stream, &mut tokio::io::sink()),
-            )
-            .await;
+
+        let mut hangup = [PollFd::new(&self.stream, PollFlags::RDHUP)];
+        let is_open = poll(&mut hangup, Some(&Timespec::default())) == Ok(0);
+        if !is_open {
+            return None;
         }
+
+        Pid::from_raw(self.stream.peer_cred().ok()?.pid()?)
     }
 }
 
@@ -346,9 +374,11 @@ pub async fn uninstall(data_dir: &Path) -> io::Result<()> {
     if !data_dir.join(SOCKET_FILE).exists() {
         return Ok(());
     }
+
     if let Some((process, _)) = Process::open(data_dir).await {
         process.kill().await;
     }
+
     // If the lock is taken, the devices and rules belong to another agent's router.
     if let Some(_lock) = take_lock().await? {
         router::uninstall().await?;

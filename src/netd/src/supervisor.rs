@@ -9,7 +9,7 @@ use crate::protocol::{Call, Connection, Reply, Report, Request};
 use crate::{Context, RouterConfig, RouterHandle, Unavailable, host, router};
 use peer_io_util::clock::aligned_interval;
 use peer_model::ids::TaskId;
-use peer_network::{NetworkEvent, NetworkTable};
+use peer_network::{Change, NetworkEvent, NetworkTable};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -35,16 +35,9 @@ pub async fn start(
 ) -> Result<RouterHandle, Unavailable> {
     let data_dir = config.data_dir.clone();
     let had_router = data_dir.join(SOCKET_FILE).exists();
-    let (
-        settings,
-        Greeting {
-            process,
-            stream,
-            resources,
-            ..
-        },
-    ) = match adopt_or_spawn(config, private_key, args).await {
+    let (settings, greeting) = match adopt_or_spawn(config, private_key, args).await {
         Ok(started) => started,
+        // The cause may be temporary, and the node's tasks depend on the router, so keep it.
         Err(reason @ (Unavailable::InUse | Unavailable::Setup(_))) if had_router => {
             return Err(Unavailable::RestartFailed(Box::new(reason)));
         }
@@ -53,24 +46,23 @@ pub async fn start(
             return Err(reason);
         }
     };
+
     let (commands, queue) = mpsc::unbounded_channel();
     let public_key = peer_tunnel::PrivateKey(settings.private_key).public_key();
-    let (routes, stop) = (
-        host::routes().unwrap_or_default().into(),
-        stop.child_token(),
-    );
+    let routes = host::routes().unwrap_or_default().into();
+    let stop = stop.child_token();
+
     let supervisor = Supervisor {
         settings,
         args,
-        resources,
+        resources: greeting.resources,
         events,
         state: Replica::default(),
         queue,
     };
-    tokio::spawn(
-        stop.clone()
-            .run_until_cancelled_owned(supervisor.run(process, stream)),
-    );
+    let supervise = supervisor.run(greeting.process, greeting.stream);
+    tokio::spawn(stop.clone().run_until_cancelled_owned(supervise));
+
     Ok(RouterHandle {
         commands,
         public_key,
@@ -80,6 +72,8 @@ pub async fn start(
     })
 }
 
+/// Connects to the running daemon if it has the same executable and settings. Otherwise starts a
+/// new one, which takes over the router of the old one.
 async fn adopt_or_spawn(
     config: RouterConfig,
     private_key: [u8; 32],
@@ -89,6 +83,7 @@ async fn adopt_or_spawn(
     if running.is_none() {
         router::check_support().await?;
     }
+
     let settings = Settings::new(config, private_key)?;
     let resources = match running {
         Some(greeting) if greeting.identity == settings.identity() => {
@@ -105,6 +100,7 @@ async fn adopt_or_spawn(
         }
         None => Resources::create().await?,
     };
+
     let greeting = Process::spawn(args, &settings, &resources)
         .await
         .context("cannot start the network daemon")?;
@@ -117,7 +113,9 @@ struct Replica {
     /// The table and its version.
     table: Option<(u64, NetworkTable)>,
     drains: BTreeMap<TaskId, Vec<Ipv4Addr>>,
+    /// The unanswered calls by their id, each with the channel for its reply.
     calls: BTreeMap<u64, (Call, oneshot::Sender<Reply>)>,
+    /// The id of the newest call.
     last_call: u64,
 }
 
@@ -125,59 +123,60 @@ impl Replica {
     /// Records `command`, and returns the request that passes it to the current daemon. Returns
     /// `None` if the command changed `settings`, which only a new daemon can apply.
     fn record(&mut self, command: Command, settings: &mut Settings) -> Option<Request> {
-        Some(match command {
+        match command {
             Command::Advertise(addr) => {
                 settings.config.advertise = addr;
-                return None;
+                None
             }
-            Command::Update { version, changes } => {
-                let is_first = self.table.is_none();
-                let (current, table) = self.table.get_or_insert_default();
-                *current = version;
-                for change in &changes {
-                    table.apply(change.clone());
-                }
-                if is_first {
-                    Request::Replace {
-                        version,
-                        table: Box::new(table.clone()),
-                    }
-                } else {
-                    Request::Update { version, changes }
-                }
-            }
+            Command::Update { version, changes } => Some(self.record_update(version, changes)),
             Command::AwaitDrained { task, addresses } => {
                 self.drains.insert(task, addresses.clone());
-                Request::AwaitDrained { task, addresses }
+                Some(Request::AwaitDrained { task, addresses })
             }
             Command::Call(call, reply) => {
+                // Forget the calls that have timed out.
                 self.calls.retain(|_, (_, reply)| !reply.is_closed());
+
                 self.last_call += 1;
-                self.calls.insert(self.last_call, (call, reply));
-                Request::Call {
-                    id: self.last_call,
-                    call,
-                }
+                let id = self.last_call;
+                self.calls.insert(id, (call, reply));
+                Some(Request::Call { id, call })
             }
-        })
+        }
+    }
+
+    fn record_update(&mut self, version: u64, changes: Vec<Change>) -> Request {
+        let is_first = self.table.is_none();
+        let (table_version, table) = self.table.get_or_insert_default();
+        *table_version = version;
+        for change in &changes {
+            table.apply(change.clone());
+        }
+
+        // The daemon may still have the table of the previous agent.
+        if is_first {
+            let table = Box::new(table.clone());
+            return Request::Replace { version, table };
+        }
+
+        Request::Update { version, changes }
     }
 
     /// Returns the requests that bring a new daemon up to date.
-    fn replay(&self) -> impl Iterator<Item = Request> {
-        let table = self.table.clone().map(|(version, table)| Request::Replace {
-            version,
-            table: Box::new(table),
-        });
-        let drains = self
-            .drains
-            .clone()
-            .into_iter()
-            .map(|(task, addresses)| Request::AwaitDrained { task, addresses });
-        let calls = self.calls.iter().map(|(id, (call, _))| Request::Call {
-            id: *id,
-            call: *call,
-        });
-        table.into_iter().chain(drains).chain(calls)
+    fn replay(&self) -> Vec<Request> {
+        let mut requests = Vec::new();
+        if let Some((version, table)) = self.table.clone() {
+            let table = Box::new(table);
+            requests.push(Request::Replace { version, table });
+        }
+        for (task, addresses) in self.drains.clone() {
+            requests.push(Request::AwaitDrained { task, addresses });
+        }
+        for (&id, &(call, _)) in &self.calls {
+            requests.push(Request::Call { id, call });
+        }
+
+        requests
     }
 }
 
@@ -197,39 +196,52 @@ impl Supervisor {
         while let Some(problem) = self.serve(Connection::new(stream)).await {
             tracing::warn!("the network daemon {problem}; starting a new one");
             process.kill().await;
-            Greeting {
-                process,
-                stream,
-                ..
-            } = loop {
-                sleep_until(next_start).await;
-                next_start = Instant::now() + RESTART_INTERVAL;
-                match Process::spawn(self.args, &self.settings, &self.resources).await {
-                    Ok(greeting) => break greeting,
-                    Err(error) => {
-                        let failure = format!("cannot start the network daemon: {error}");
-                        let _ = self.events.send(NetworkEvent::Failure(Some(failure))).await;
-                    }
+
+            let greeting = self.restart(&mut next_start).await;
+            process = greeting.process;
+            stream = greeting.stream;
+        }
+    }
+
+    /// Starts a daemon, and retries until that succeeds. `next_start` limits the rate of starts.
+    async fn restart(&mut self, next_start: &mut Instant) -> Greeting {
+        loop {
+            sleep_until(*next_start).await;
+            *next_start = Instant::now() + RESTART_INTERVAL;
+
+            match Process::spawn(self.args, &self.settings, &self.resources).await {
+                Ok(greeting) => return greeting,
+                Err(error) => {
+                    let failure = format!("cannot start the network daemon: {error}");
+                    let _ = self.events.send(NetworkEvent::Failure(Some(failure))).await;
                 }
-                while let Ok(command) = self.queue.try_recv() {
-                    self.state.record(command, &mut self.settings);
-                }
-            };
+            }
+
+            // Keep the queue short. The next daemon receives these commands in the replay.
+            while let Ok(command) = self.queue.try_recv() {
+                self.state.record(command, &mut self.settings);
+            }
         }
     }
 
     /// Exchanges messages with one daemon. Returns how it failed, or `None` if no handle is left.
     async fn serve(&mut self, mut connection: Connection<Request, Report>) -> Option<&'static str> {
-        // A failed connection also closes `incoming`.
+        // Errors can be ignored here, because a failed connection also closes `incoming`.
         let send = |request| drop(connection.outgoing.send(request));
-        self.state.replay().for_each(send);
-        let (mut ping, mut unanswered_pings) = (aligned_interval(PING_INTERVAL), 0);
+        for request in self.state.replay() {
+            send(request);
+        }
+
+        let mut ping = aligned_interval(PING_INTERVAL);
+        let mut unanswered_pings = 0;
         loop {
             tokio::select! {
-                command = self.queue.recv() => match self.state.record(command?, &mut self.settings) {
-                    Some(request) => send(request),
-                    None => return Some("uses this node's old address"),
-                },
+                command = self.queue.recv() => {
+                    match self.state.record(command?, &mut self.settings) {
+                        Some(request) => send(request),
+                        None => return Some("uses this node's old address"),
+                    }
+                }
                 report = connection.incoming.recv() => {
                     let Some(report) = report else { return Some("has exited") };
                     unanswered_pings = 0;
