@@ -1,4 +1,4 @@
-//! Gratuitous ARP, which tells the containers on a bridge that an address is now behind the router.
+//! Gratuitous ARP, which informs the containers on a bridge that an address is behind the router.
 //!
 //! Without it, a container keeps sending to the address's previous owner for up to a minute.
 
@@ -25,18 +25,25 @@ impl Announcer {
 
     /// Announces `address` on the link with the index `link`, whose own address is `router`.
     pub fn announce(&self, link: u32, router: Ipv4Addr, address: Ipv4Addr) -> io::Result<()> {
-        let (mac, ip) = (mac_address(router), address.octets());
+        let mac = mac_address(router);
+        let ip = address.octets();
+        let broadcast = [0xff; 6];
+        let unknown_mac = [0; 6];
+
         let frame = [
-            &[0xff; 6][..],
+            // The Ethernet header.
+            &broadcast[..],
             &mac,
             &ETHERTYPE_ARP.to_be_bytes(),
+            // A request whose sender and target have the same IP address.
             &ARP_REQUEST,
             &mac,
             &ip,
-            &[0; 6],
+            &unknown_mac,
             &ip,
         ]
         .concat();
+
         // Building a `sockaddr_ll` needs unsafe code. The kernel reads only its protocol and its
         // interface index, whose offsets match the port and the flow label of a `sockaddr_in6`.
         let destination = SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, ETHERTYPE_ARP, link, 0);

@@ -42,10 +42,13 @@ pub enum LocalRoute {
 pub struct Link {
     /// The interface index.
     pub index: u32,
-    /// The number of bytes sent and received.
-    pub traffic: (u64, u64),
+    /// The number of bytes sent.
+    pub sent_bytes: u64,
+    /// The number of bytes received.
+    pub received_bytes: u64,
     name: String,
     alias: String,
+    /// The index of the bridge of which the link is a port.
     bridge: Option<u32>,
     is_up: bool,
 }
@@ -58,12 +61,16 @@ impl From<LinkMessage> for Link {
             is_up,
             ..Self::default()
         };
+
         for attribute in message.attributes {
             match attribute {
                 LinkAttribute::IfName(name) => link.name = name,
                 LinkAttribute::IfAlias(alias) => link.alias = alias,
                 LinkAttribute::Controller(index) => link.bridge = Some(index),
-                LinkAttribute::Stats64(stats) => link.traffic = (stats.tx_bytes, stats.rx_bytes),
+                LinkAttribute::Stats64(stats) => {
+                    link.sent_bytes = stats.tx_bytes;
+                    link.received_bytes = stats.rx_bytes;
+                }
                 _ => {}
             }
         }
@@ -79,20 +86,21 @@ pub fn mac_address(address: Ipv4Addr) -> [u8; 6] {
 }
 
 /// A routing netlink connection to one namespace.
-struct Netlink(Handle);
+struct Netlink {
+    handle: Handle,
+}
 
 impl Netlink {
     /// Connects to the calling thread's namespace.
     fn open() -> io::Result<Self> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         tokio::spawn(connection);
-        Ok(Self(handle))
+        Ok(Self { handle })
     }
 
     async fn find(&self, name: &str) -> io::Result<Option<Link>> {
-        let found = std::pin::pin!(self.0.link().get().match_name(name).execute())
-            .try_next()
-            .await;
+        let mut links = std::pin::pin!(self.handle.link().get().match_name(name).execute());
+        let found = links.try_next().await;
         Ok(ignoring(Errno::NODEV, found)?.map(Link::from))
     }
 
@@ -103,23 +111,21 @@ impl Netlink {
     }
 
     async fn set(&self, link: rtnetlink::LinkMessageBuilder<LinkUnspec>) -> io::Result<()> {
-        self.0
-            .link()
-            .set(link.build())
-            .execute()
-            .await
-            .map_err(to_io)
+        let request = self.handle.link().set(link.build());
+        request.execute().await.map_err(to_io)
     }
 
     async fn delete(&self, link: &Link) -> io::Result<()> {
-        ignoring(Errno::NODEV, self.0.link().del(link.index).execute().await)
+        let request = self.handle.link().del(link.index);
+        ignoring(Errno::NODEV, request.execute().await)
     }
 
     async fn add_address(&self, link: &Link, address: Ipv4Net) -> io::Result<()> {
         let mut request =
-            self.0
+            self.handle
                 .address()
                 .add(link.index, address.addr().into(), address.prefix_len());
+
         // In a /31, the broadcast address would be the address of one end.
         request
             .message_mut()
@@ -172,11 +178,10 @@ impl Links {
 
     /// Deletes the router's links to bridges and to the node, except those in `keep`.
     pub async fn retain(&self, keep: &BTreeSet<String>) -> io::Result<()> {
-        let links = self.router.0.link().get().execute().map_ok(Link::from);
+        let links = self.router.handle.link().get().execute().map_ok(Link::from);
         for link in links.try_collect::<Vec<_>>().await.map_err(to_io)? {
-            if (link.name.starts_with(BRIDGE_PREFIX) || link.name == INGRESS_LINK)
-                && !keep.contains(&link.name)
-            {
+            let is_veth = link.name.starts_with(BRIDGE_PREFIX) || link.name == INGRESS_LINK;
+            if is_veth && !keep.contains(&link.name) {
                 self.router.delete(&link).await?;
             }
         }
@@ -189,10 +194,12 @@ impl Links {
         let name = bridge_name(subnet.network);
         let address =
             Ipv4Net::new(subnet.router, subnet.prefix.prefix_len()).map_err(io::Error::other)?;
+
         let port_name = name.replacen(BRIDGE_PREFIX, PORT_PREFIX, 1);
         let (port, _) = self
             .ensure_pair(&name, &port_name, address, address.to_string())
             .await?;
+
         let Some(bridge) = self.host.find(&name).await? else {
             return Ok(false);
         };
@@ -212,31 +219,36 @@ impl Links {
             host,
             router,
         } = ingress;
-        let [host_address, router_address] =
-            [host, router].map(|address| Ipv4Net::new_assert(address, 31));
-        let alias = format!(
-            "{router} in {subnet}{}",
-            if connects_host { "" } else { ", router only" }
-        );
+        let host_address = Ipv4Net::new_assert(host, 31);
+        let router_address = Ipv4Net::new_assert(router, 31);
+
+        let mode = if connects_host { "" } else { ", router only" };
+        let alias = format!("{router} in {subnet}{mode}");
         let (link, is_new) = self
             .ensure_pair(INGRESS_LINK, INGRESS_INTERFACE, router_address, alias)
             .await?;
+
         if !connects_host {
             return Ok(is_new);
         }
         self.host.add_address(&link, host_address).await?;
+
         let route = RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(subnet.network(), subnet.prefix_len());
-        let route = route
+            .destination_prefix(subnet.network(), subnet.prefix_len())
             .output_interface(link.index)
             .gateway(router)
             .pref_source(host)
             .build();
-        ignoring(Errno::EXIST, self.host.0.route().add(route).execute().await)?;
+        let request = self.host.handle.route().add(route);
+        ignoring(Errno::EXIST, request.execute().await)?;
+
         Ok(is_new)
     }
 
     /// Makes sure that a veth pair exists and is up. Returns the node's end, and true if it is new.
+    ///
+    /// `inner` is the name of the end in the router, which gets `address` and `alias`. `outer` is
+    /// the name of the node's end.
     async fn ensure_pair(
         &self,
         inner: &str,
@@ -247,15 +259,17 @@ impl Links {
         let (link, is_new) = match (self.router.find(inner).await?, self.host.find(outer).await?) {
             (Some(inner), Some(outer)) if inner.alias == alias => (outer, false),
             (old_inner, old_outer) => {
+                if let Some(link) = old_inner {
+                    self.router.delete(&link).await?;
+                }
                 // The node's end may belong to the namespace of an earlier router.
-                for (netlink, link) in [(&self.router, old_inner), (&self.host, old_outer)] {
-                    if let Some(link) = link {
-                        netlink.delete(&link).await?;
-                    }
+                if let Some(link) = old_outer {
+                    self.host.delete(&link).await?;
                 }
                 (self.create_pair(inner, outer, address, alias).await?, true)
             }
         };
+
         if !link.is_up {
             self.host
                 .set(LinkUnspec::new_with_index(link.index).up())
@@ -276,20 +290,19 @@ impl Links {
             .mtu(NETWORK_MTU.into())
             .address(mac.to_vec());
         let peer = InfoVeth::Peer(peer.setns_by_fd(self.namespace.as_fd().as_raw_fd()).build());
+
         // A bridge without an address of its own takes the lowest address of its ports.
         mac[0] = 0xfe;
         let pair = LinkVeth::new(outer, inner)
             .mtu(NETWORK_MTU.into())
             .address(mac.to_vec());
-        self.host
-            .0
-            .link()
-            .add(pair.set_info_data(InfoData::Veth(peer)).build())
-            .execute()
-            .await
-            .map_err(to_io)?;
+        let pair = pair.set_info_data(InfoData::Veth(peer)).build();
+        let request = self.host.handle.link().add(pair);
+        request.execute().await.map_err(to_io)?;
+
         // The file is missing if the kernel has no IPv6.
         let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{outer}/disable_ipv6"), "1");
+
         if inner != INGRESS_LINK {
             let enable_proxy_arp = || {
                 fs::write(format!("/proc/sys/net/ipv4/neigh/{inner}/proxy_delay"), "0")?;
@@ -299,6 +312,7 @@ impl Links {
                 .run(enable_proxy_arp)
                 .context("cannot enable proxy ARP")?;
         }
+
         let link = self.router.get(inner).await?;
         self.router.add_address(&link, address).await?;
         self.router
@@ -318,52 +332,39 @@ impl Links {
                 .scope(RouteScope::Link),
             Some(LocalRoute::Host(host)) => message.gateway(host),
             None => {
-                let request = self
-                    .router
-                    .0
-                    .route()
-                    .del(message.scope(RouteScope::NoWhere).build());
+                let message = message.scope(RouteScope::NoWhere).build();
+                let request = self.router.handle.route().del(message);
                 return ignoring(Errno::SRCH, request.execute().await);
             }
         };
-        self.router
-            .0
-            .route()
-            .add(message.build())
-            .replace()
-            .execute()
-            .await
-            .map_err(to_io)
+
+        let request = self.router.handle.route().add(message.build()).replace();
+        request.execute().await.map_err(to_io)
     }
 
     /// Returns the addresses that have a [`LocalRoute`].
     pub async fn routed_addresses(&self) -> io::Result<Vec<Ipv4Addr>> {
-        let destination = |route: RouteMessage| {
-            let is_local = route
-                .attributes
-                .contains(&RouteAttribute::Priority(ROUTE_METRIC));
-            route
-                .attributes
-                .into_iter()
-                .find_map(|attribute| match attribute {
-                    RouteAttribute::Destination(RouteAddress::Inet(address)) if is_local => {
-                        Some(address)
-                    }
-                    _ => None,
-                })
-        };
-        let routes = self
-            .router
-            .0
-            .route()
-            .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
-            .execute();
+        let all_routes = RouteMessageBuilder::<Ipv4Addr>::new().build();
+        let routes = self.router.handle.route().get(all_routes).execute();
         routes
-            .try_filter_map(|route| std::future::ready(Ok(destination(route))))
+            .try_filter_map(|route| std::future::ready(Ok(local_route_destination(&route))))
             .try_collect()
             .await
             .map_err(to_io)
     }
+}
+
+/// Returns the destination of `route` if it is a [`LocalRoute`].
+fn local_route_destination(route: &RouteMessage) -> Option<Ipv4Addr> {
+    let attributes = &route.attributes;
+    if !attributes.contains(&RouteAttribute::Priority(ROUTE_METRIC)) {
+        return None;
+    }
+
+    attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(*address),
+        _ => None,
+    })
 }
 
 /// Deletes the router's links from the caller's namespace, and with them the node's route.
@@ -371,12 +372,16 @@ pub async fn uninstall() -> io::Result<()> {
     let host = Netlink::open()?;
     for line in fs::read_to_string("/proc/thread-self/net/dev")?.lines() {
         let name = line.split(':').next().unwrap_or_default().trim();
+
+        // The name of a bridge port ends with 12 characters of the network's id.
         let is_port = name
             .strip_prefix(PORT_PREFIX)
             .is_some_and(|id| id.len() == 12);
-        if (is_port || name == INGRESS_INTERFACE)
-            && let Some(link) = host.find(name).await?
-        {
+        if !is_port && name != INGRESS_INTERFACE {
+            continue;
+        }
+
+        if let Some(link) = host.find(name).await? {
             host.delete(&link).await?;
         }
     }

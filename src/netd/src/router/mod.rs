@@ -61,9 +61,11 @@ const MAX_ANNOUNCEMENTS: usize = 256;
 /// Checks that this process can run a router. It changes nothing.
 pub async fn check_support() -> Result<(), Unavailable> {
     let required = CapabilitySet::NET_ADMIN | CapabilitySet::SYS_ADMIN;
-    if !rustix::thread::capabilities(None).is_ok_and(|sets| sets.effective.contains(required)) {
+    let capabilities = rustix::thread::capabilities(None);
+    if !capabilities.is_ok_and(|sets| sets.effective.contains(required)) {
         return Err(Unavailable::NotPrivileged);
     }
+
     // In a user namespace, the capabilities may not apply to the node's network.
     match Netlink::open().and_then(|mut netlink| netlink.generation()) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -71,6 +73,7 @@ pub async fn check_support() -> Result<(), Unavailable> {
         }
         result => result.context("cannot access the kernel's nftables")?,
     };
+
     match tool::run("nft", &["-c", "-f", "-"], &rules::sample()).await {
         Ok(_) => Ok(()),
         Err(ToolError::NotInstalled(_)) => Err(Unavailable::NftNotInstalled),
@@ -84,31 +87,34 @@ pub fn configure(namespace: &Namespace) -> io::Result<()> {
     // These files exist only in the machine's initial namespace.
     for (name, minimum) in NEIGHBOUR_LIMITS {
         let path = format!("/proc/sys/net/ipv4/neigh/default/{name}");
-        if fs::read_to_string(&path)
-            .is_ok_and(|text| text.trim().parse().is_ok_and(|limit: u32| limit < minimum))
-        {
+        let text = fs::read_to_string(&path).unwrap_or_default();
+        if text.trim().parse().is_ok_and(|limit: u32| limit < minimum) {
             let _ = fs::write(path, minimum.to_string());
         }
     }
+
     namespace.run(|| {
         for (name, value) in OPTIONAL_SYSCTLS {
             let _ = fs::write(format!("/proc/sys/net/{name}"), value);
         }
-        SYSCTLS.iter().try_for_each(|(name, value)| {
+        for (name, value) in SYSCTLS {
             let path = format!("/proc/sys/net/ipv4/{name}");
-            fs::write(&path, value).context(format_args!("cannot write {path}"))
-        })
+            fs::write(&path, value).context(format_args!("cannot write {path}"))?;
+        }
+        Ok(())
     })
 }
 
 /// Removes the router's links, routes and rules from the caller's namespace.
 pub async fn uninstall() -> io::Result<()> {
+    // Every step runs, even if an earlier one fails.
     let links = links::uninstall()
         .await
         .context("cannot delete the router's links");
-    links
-        .and(Tunnel::uninstall().await)
-        .and(NftTable::delete(rules::HOST_TABLE).await)
+    let tunnel = Tunnel::uninstall().await;
+    let host_guard = NftTable::delete(rules::HOST_TABLE).await;
+
+    links.and(tunnel).and(host_guard)
 }
 
 /// The changed addresses, each with the target that the kernel has for it.
@@ -120,19 +126,30 @@ pub struct Router {
     table: SharedTable,
     settings: Settings,
     links: Links,
+    /// The isolation rules in the node's namespace.
     host_guard: NftTable,
+    /// `None` if the packet socket could not be opened.
     announcer: Option<Announcer>,
     /// `None` if the tunnel is not open.
     tunnel: Option<(Transport, Tunnel)>,
     /// `None` if the installed virtual IPs are unknown.
     balancer: Option<Balancer>,
+    /// The path MTUs that are below the default.
     mtus: BTreeMap<NodeId, u16>,
+
+    /// The addresses that have changed since the last [`Router::sync`].
     changed_addresses: PreviousTargets,
+    /// The peers whose entry or MTU has changed since then.
     changed_peers: BTreeSet<NodeId>,
+    /// See [`Router::take_backend_changes`].
     changed_backends: BackendChanges,
+
+    /// True if the isolation rules inside the router match the table.
     is_guard_current: bool,
     are_links_current: bool,
+    /// If false, the next [`Router::sync`] reads the local routes from the kernel.
     are_routes_known: bool,
+    /// If false, the next [`Router::sync`] repairs the tunnel.
     is_tunnel_checked: bool,
 }
 
@@ -144,12 +161,17 @@ impl Router {
         settings: Settings,
     ) -> io::Result<Self> {
         configure(&namespace)?;
-        let announcer = Announcer::open(&namespace)
-            .inspect_err(|error| tracing::warn!(%error, "cannot send ARP; a moved address takes a minute to work"));
+
+        let announcer = Announcer::open(&namespace);
+        if let Err(error) = &announcer {
+            tracing::warn!(%error, "cannot send ARP; a moved address takes a minute to work");
+        }
+        let links = Links::open(namespace.clone())
+            .await
+            .context("cannot configure the router's links")?;
+
         Ok(Self {
-            links: Links::open(namespace.clone())
-                .await
-                .context("cannot configure the router's links")?,
+            links,
             host_guard: NftTable::open(rules::HOST_TABLE)?,
             namespace,
             table,
@@ -179,13 +201,14 @@ impl Router {
             Change::Peer(node, _) => {
                 self.changed_peers.insert(node);
             }
-            Change::Network(..) => (self.is_guard_current, self.are_links_current) = (false, false),
+            Change::Network(..) => {
+                self.is_guard_current = false;
+                self.are_links_current = false;
+            }
             Change::Ingress(_) => {
-                (
-                    self.is_guard_current,
-                    self.are_links_current,
-                    self.are_routes_known,
-                ) = (false, false, false);
+                self.is_guard_current = false;
+                self.are_links_current = false;
+                self.are_routes_known = false;
             }
             Change::Transport(_) | Change::Name(..) | Change::NameAddress { .. } => {}
             // See `record_backends`.
@@ -204,12 +227,11 @@ impl Router {
 
     /// Sets the path MTUs that are below the default.
     pub fn set_mtus(&mut self, mtus: BTreeMap<NodeId, u16>) {
-        let changed = self
-            .mtus
-            .keys()
-            .chain(mtus.keys())
-            .filter(|node| self.mtus.get(node) != mtus.get(node));
-        self.changed_peers.extend(changed);
+        for node in self.mtus.keys().chain(mtus.keys()) {
+            if self.mtus.get(node) != mtus.get(node) {
+                self.changed_peers.insert(*node);
+            }
+        }
         self.mtus = mtus;
     }
 
@@ -231,17 +253,14 @@ impl Router {
 
     /// Returns the tunnel's state and counters.
     pub async fn stats(&self) -> RouterStats {
-        let link = self.links.find(peer_tunnel::DEVICE).await.ok().flatten();
-        let (sent_bytes, received_bytes) = link.unwrap_or_default().traffic;
-        let tunnel = self
-            .tunnel
-            .as_ref()
-            .map_or("", |(_, tunnel)| tunnel.kind())
-            .to_owned();
+        let link = self.links.find(peer_tunnel::DEVICE).await;
+        let link = link.ok().flatten().unwrap_or_default();
+        let kind = self.tunnel.as_ref().map_or("", |(_, tunnel)| tunnel.kind());
+
         RouterStats {
-            tunnel,
-            sent_bytes,
-            received_bytes,
+            tunnel: kind.to_owned(),
+            sent_bytes: link.sent_bytes,
+            received_bytes: link.received_bytes,
             reduced_mtus: self.mtus.clone(),
             ..RouterStats::default()
         }
@@ -250,10 +269,14 @@ impl Router {
     /// Connects the router to a network's bridge. Returns false if the network is not in the table
     /// or has no bridge.
     pub async fn connect(&self, network: ObjectId) -> io::Result<bool> {
-        let subnet = read(&self.table).networks.get(&network).cloned();
-        let Some(subnet) = subnet.filter(|_| self.is_guard_current) else {
+        // A network must not be connected before the rules that isolate it are installed.
+        if !self.is_guard_current {
+            return Ok(false);
+        }
+        let Some(subnet) = read(&self.table).networks.get(&network).cloned() else {
             return Ok(false);
         };
+
         self.links.connect(&subnet).await.context(format_args!(
             "cannot connect the router to network {}",
             subnet.name
@@ -277,8 +300,9 @@ impl Router {
                 .context("cannot install the router's isolation rules")?;
             self.is_guard_current = true;
         }
+
+        // A backend needs its route before it receives connections, so the tunnel comes first.
         let previous = take(&mut self.changed_addresses);
-        // A backend needs its route before it receives connections.
         let tunnel = self
             .sync_tunnel(&previous)
             .await
@@ -292,9 +316,11 @@ impl Router {
             .sync_routes(&previous)
             .await
             .context("cannot set the router's routes");
+
         if let Err(error) = self.announce(&previous).await {
             tracing::debug!(%error, "cannot announce an address");
         }
+
         tunnel.and(balancer).and(links).and(routes)
     }
 
@@ -307,40 +333,15 @@ impl Router {
 
     async fn sync_tunnel(&mut self, previous: &PreviousTargets) -> io::Result<()> {
         let peers = take(&mut self.changed_peers);
-        let wanted = read(&self.table).transport;
-        if let Some(transport) =
-            wanted.filter(|wanted| self.tunnel.as_ref().is_none_or(|(open, _)| open != wanted))
+
+        let open_transport = self.tunnel.as_ref().map(|(transport, _)| *transport);
+        let desired_transport = read(&self.table).transport;
+        if let Some(transport) = desired_transport
+            && desired_transport != open_transport
         {
-            self.tunnel = None;
-            let initial = {
-                let table = read(&self.table);
-                let remote = table
-                    .addresses
-                    .iter()
-                    .filter(|(_, address)| node_of(Some(&address.target)).is_some());
-                self.tunnel_changes(&table, table.peers.keys(), remote.map(|(prefix, _)| prefix))
-            };
-            let crate::RouterConfig {
-                node,
-                listen,
-                advertise,
-                ..
-            } = self.settings.config;
-            let (private_key, router) = (
-                PrivateKey(self.settings.private_key),
-                self.namespace.clone(),
-            );
-            let config = TunnelConfig {
-                transport,
-                node,
-                listen,
-                advertise,
-                private_key,
-                router,
-            };
-            self.tunnel = Some((transport, Tunnel::open(config, initial).await?));
-            return Ok(());
+            return self.open_tunnel(transport).await;
         }
+
         let changes = {
             let table = read(&self.table);
             let moved = previous
@@ -351,17 +352,47 @@ impl Router {
         let Some((_, tunnel)) = &mut self.tunnel else {
             return Ok(());
         };
-        let needs_repair = !std::mem::replace(&mut self.is_tunnel_checked, false);
+
+        // If a step below fails, the flag stays false, so that the next call repairs the tunnel.
+        let needs_repair = !self.is_tunnel_checked;
+        self.is_tunnel_checked = false;
         if !changes.peers.is_empty() || !changes.routes.is_empty() {
             tunnel.apply(changes).await?;
         }
         if needs_repair {
             tunnel.repair().await?;
         }
+
         self.is_tunnel_checked = true;
         Ok(())
     }
 
+    /// Closes the tunnel, and opens a new one with all peers and routes of the table.
+    async fn open_tunnel(&mut self, transport: Transport) -> io::Result<()> {
+        self.tunnel = None;
+
+        let initial = {
+            let table = read(&self.table);
+            let remote = table
+                .addresses
+                .iter()
+                .filter(|(_, address)| matches!(address.target, Target::Node(_)));
+            self.tunnel_changes(&table, table.peers.keys(), remote.map(|(prefix, _)| prefix))
+        };
+        let config = TunnelConfig {
+            transport,
+            node: self.settings.config.node,
+            listen: self.settings.config.listen,
+            advertise: self.settings.config.advertise,
+            private_key: PrivateKey(self.settings.private_key),
+            router: self.namespace.clone(),
+        };
+
+        self.tunnel = Some((transport, Tunnel::open(config, initial).await?));
+        Ok(())
+    }
+
+    /// Returns the changes that give `nodes` and `prefixes` their values in `table`.
     fn tunnel_changes<'a>(
         &self,
         table: &NetworkTable,
@@ -385,27 +416,19 @@ impl Router {
     async fn sync_balancer(&mut self, previous: &PreviousTargets) -> io::Result<()> {
         let (balancer, script) = {
             let table = read(&self.table);
-            let changes = previous.iter().map(|(prefix, old)| VirtualIpChange {
-                address: prefix.addr(),
-                old: backends_of(old.as_ref()),
-                new: backends_of(target(&table, prefix)),
-                split: table.splits.get(&prefix.addr()),
-            });
-            let changes: Vec<_> = changes
-                .filter(|change| change.old.or(change.new).is_some())
-                .collect();
-            self.changed_backends.extend(
-                changes
-                    .iter()
-                    .flat_map(VirtualIpChange::removed)
-                    .map(|ip| (ip, false)),
-            );
-            self.changed_backends.extend(
-                changes
-                    .iter()
-                    .flat_map(VirtualIpChange::added)
-                    .map(|ip| (ip, true)),
-            );
+            let changes = virtual_ip_changes(&table, previous);
+
+            // Additions come last, so that a backend that moves between virtual IPs counts as
+            // added.
+            for backend in changes.iter().flat_map(VirtualIpChange::removed) {
+                self.changed_backends.insert(backend, false);
+            }
+            for backend in changes.iter().flat_map(VirtualIpChange::added) {
+                self.changed_backends.insert(backend, true);
+            }
+
+            // If the script fails, `self.balancer` stays `None`, and the next call replaces the
+            // table.
             match self.balancer.take() {
                 Some(mut balancer) => {
                     let script = balancer.update(&changes);
@@ -414,6 +437,7 @@ impl Router {
                 None => Balancer::replace(&table),
             }
         };
+
         if !script.is_empty() {
             self.nft(&script).await?;
         }
@@ -421,82 +445,65 @@ impl Router {
         Ok(())
     }
 
+    /// Deletes the unused links, and creates or repairs the others. Continues after an error, and
+    /// returns the first one.
     async fn sync_links(&mut self) -> io::Result<()> {
         if self.are_links_current {
             return Ok(());
         }
-        let (networks, ingress) = {
-            let table = read(&self.table);
-            (
-                table.networks.keys().copied().collect::<Vec<_>>(),
-                table.ingress,
-            )
-        };
-        let names = networks
-            .iter()
-            .copied()
-            .map(bridge_name)
-            .chain(ingress.map(|_| INGRESS_LINK.to_owned()));
+
+        let networks: Vec<ObjectId> = read(&self.table).networks.keys().copied().collect();
+        let ingress = read(&self.table).ingress;
+
+        let mut names: BTreeSet<String> = networks.iter().copied().map(bridge_name).collect();
+        if ingress.is_some() {
+            names.insert(INGRESS_LINK.to_owned());
+        }
         let mut result = self
             .links
-            .retain(&names.collect())
+            .retain(&names)
             .await
             .context("cannot delete an unused link");
+
         if let Some(ingress) = ingress {
             let is_new = self
                 .links
                 .connect_ingress(ingress, self.settings.config.accepts_ingress)
-                .await;
-            let is_new = is_new.context("cannot set up the ingress network");
-            self.are_routes_known &= matches!(is_new, Ok(false));
+                .await
+                .context("cannot set up the ingress network");
+
+            // A new link has no routes, and a failed attempt may have deleted the old link.
+            if !matches!(is_new, Ok(false)) {
+                self.are_routes_known = false;
+            }
             result = result.and(is_new.map(drop));
         }
+
         for network in networks {
-            result = result.and(self.connect(network).await.map(drop));
+            let connected = self.connect(network).await;
+            result = result.and(connected.map(drop));
         }
+
         self.are_links_current = result.is_ok();
         result
     }
 
+    /// Updates the [`LocalRoute`]s. Continues after an error, and returns the first one.
     async fn sync_routes(&mut self, previous: &PreviousTargets) -> io::Result<()> {
-        let installed = if take(&mut self.are_routes_known) {
-            None
+        let changes = if self.are_routes_known {
+            changed_routes(&read(&self.table), previous)
         } else {
-            Some(self.links.routed_addresses().await?)
+            let installed = self.links.routed_addresses().await?;
+            all_routes(&read(&self.table), installed)
         };
-        let changes: BTreeMap<Ipv4Addr, Option<LocalRoute>> = {
-            let table = read(&self.table);
-            let route = |target: Option<&Target>| match target? {
-                Target::Virtual(_) => Some(LocalRoute::Loopback),
-                Target::Host => table.ingress.map(|ingress| LocalRoute::Host(ingress.host)),
-                Target::Container(_) | Target::Node(_) => None,
-            };
-            let wanted = |prefix: &Ipv4Net| (prefix.addr(), route(target(&table, prefix)));
-            match installed {
-                Some(installed) => {
-                    let all = table
-                        .addresses
-                        .keys()
-                        .map(wanted)
-                        .filter(|(_, route)| route.is_some());
-                    installed
-                        .into_iter()
-                        .map(|address| (address, None))
-                        .chain(all)
-                        .collect()
-                }
-                None => {
-                    let changed = previous
-                        .iter()
-                        .filter(|(prefix, old)| route(old.as_ref()) != wanted(prefix).1);
-                    changed.map(|(prefix, _)| wanted(prefix)).collect()
-                }
-            }
-        };
+
+        self.are_routes_known = false;
         let mut result = Ok(());
         for (address, route) in changes {
-            result = result.and(self.links.set_route(address, route).await);
+            let updated = self.links.set_route(address, route).await;
+            result = result.and(updated);
         }
+
         self.are_routes_known = result.is_ok();
         result
     }
@@ -506,38 +513,104 @@ impl Router {
         let Some(announcer) = &self.announcer else {
             return Ok(());
         };
-        let mut by_link = BTreeMap::<(ObjectId, Ipv4Addr), Vec<Ipv4Addr>>::new();
-        {
-            let table = read(&self.table);
-            for (prefix, old) in previous
-                .iter()
-                .filter(|(prefix, _)| prefix.prefix_len() == 32)
-            {
-                let may_be_cached = match old {
-                    Some(old) => matches!(old, Target::Container(_)),
-                    None => previous.len() <= MAX_ANNOUNCEMENTS,
-                };
-                if may_be_cached
-                    && let Some(address) = table.addresses.get(prefix)
-                    && matches!(address.target, Target::Node(_) | Target::Virtual(_))
-                    && let Some(subnet) = table.networks.get(&address.network)
-                {
-                    by_link
-                        .entry((subnet.network, subnet.router))
-                        .or_default()
-                        .push(prefix.addr());
-                }
-            }
-        }
+
+        let by_link = addresses_to_announce(&read(&self.table), previous);
         for ((network, router), addresses) in by_link {
-            if let Some(link) = self.links.find(&bridge_name(network)).await? {
-                addresses
-                    .into_iter()
-                    .try_for_each(|address| announcer.announce(link.index, router, address))?;
+            let Some(link) = self.links.find(&bridge_name(network)).await? else {
+                continue;
+            };
+            for address in addresses {
+                announcer.announce(link.index, router, address)?;
             }
         }
+
         Ok(())
     }
+}
+
+/// Returns the changes of those addresses in `previous` that are or were virtual IPs.
+fn virtual_ip_changes<'a>(
+    table: &'a NetworkTable,
+    previous: &'a PreviousTargets,
+) -> Vec<VirtualIpChange<'a>> {
+    previous
+        .iter()
+        .map(|(prefix, old)| VirtualIpChange {
+            address: prefix.addr(),
+            old: backends_of(old.as_ref()),
+            new: backends_of(target(table, prefix)),
+            split: table.splits.get(&prefix.addr()),
+        })
+        .filter(|change| change.old.is_some() || change.new.is_some())
+        .collect()
+}
+
+/// The routes to set. `None` deletes the route.
+type RouteChanges = BTreeMap<Ipv4Addr, Option<LocalRoute>>;
+
+/// Returns the routes that differ between the `previous` targets and `table`.
+fn changed_routes(table: &NetworkTable, previous: &PreviousTargets) -> RouteChanges {
+    let mut changes = RouteChanges::new();
+    for (prefix, old) in previous {
+        let route = local_route(table, target(table, prefix));
+        if route != local_route(table, old.as_ref()) {
+            changes.insert(prefix.addr(), route);
+        }
+    }
+    changes
+}
+
+/// Returns the changes that set every route of `table`, and delete the other `installed` routes.
+fn all_routes(table: &NetworkTable, installed: Vec<Ipv4Addr>) -> RouteChanges {
+    let mut changes: RouteChanges = installed
+        .into_iter()
+        .map(|address| (address, None))
+        .collect();
+    for (prefix, address) in &table.addresses {
+        if let Some(route) = local_route(table, Some(&address.target)) {
+            changes.insert(prefix.addr(), Some(route));
+        }
+    }
+    changes
+}
+
+/// Returns the route that an address with this target needs outside the tunnel.
+fn local_route(table: &NetworkTable, target: Option<&Target>) -> Option<LocalRoute> {
+    match target? {
+        Target::Virtual(_) => Some(LocalRoute::Loopback),
+        Target::Host => table.ingress.map(|ingress| LocalRoute::Host(ingress.host)),
+        Target::Container(_) | Target::Node(_) => None,
+    }
+}
+
+/// Returns the changed addresses that are now behind the router, and for which a container may have
+/// another ARP entry. They are grouped by their network and the router's address on it.
+fn addresses_to_announce(
+    table: &NetworkTable,
+    previous: &PreviousTargets,
+) -> BTreeMap<(ObjectId, Ipv4Addr), Vec<Ipv4Addr>> {
+    let mut by_link: BTreeMap<_, Vec<Ipv4Addr>> = BTreeMap::new();
+    for (prefix, old) in previous {
+        let is_block = prefix.prefix_len() != 32;
+        let may_be_cached = match old {
+            Some(old) => matches!(old, Target::Container(_)),
+            None => previous.len() <= MAX_ANNOUNCEMENTS,
+        };
+        if is_block || !may_be_cached {
+            continue;
+        }
+
+        let Some(address) = table.addresses.get(prefix) else {
+            continue;
+        };
+        let is_behind_router = matches!(address.target, Target::Node(_) | Target::Virtual(_));
+        if is_behind_router && let Some(subnet) = table.networks.get(&address.network) {
+            let link = (subnet.network, subnet.router);
+            by_link.entry(link).or_default().push(prefix.addr());
+        }
+    }
+
+    by_link
 }
 
 fn target<'a>(table: &'a NetworkTable, prefix: &Ipv4Net) -> Option<&'a Target> {
