@@ -2,9 +2,9 @@
 //!
 //! Table `guard` keeps networks apart. It is small, and is replaced whenever a network changes.
 //! Table `balance` translates virtual IPs. A change of a service changes only elements of its maps,
-//! and one chain during a canary release, so the cost does not depend on the number of services. The
-//! table [`HOST_TABLE`] is in the node's own namespace, and keeps the node from forwarding between
-//! networks.
+//! and one chain during a canary release, so the cost does not depend on the number of services.
+//! The table [`HOST_TABLE`] is in the node's own namespace, and keeps the node from forwarding
+//! between networks.
 
 use super::links::INGRESS_LINK;
 use peer_linux::conntrack::MARK;
@@ -44,7 +44,10 @@ pub fn host_guard() -> String {
 /// A packet passes only if its source, its destination and its link belong to one network. Every
 /// node has the same gateway and router addresses, so those are never used between nodes.
 pub fn guard<'a>(networks: impl Iterator<Item = &'a Subnet>, ingress: Option<Ingress>) -> String {
-    let (mut chains, mut dispatch) = (String::new(), Vec::new());
+    // Chain `prerouting` dispatches by the destination to one chain for each network.
+    let mut chains = String::new();
+    let mut dispatch = Vec::new();
+
     for Subnet {
         network,
         prefix,
@@ -66,6 +69,7 @@ pub fn guard<'a>(networks: impl Iterator<Item = &'a Subnet>, ingress: Option<Ing
     }}"#
         );
     }
+
     if let Some(Ingress { subnet, .. }) = ingress {
         dispatch.push(format!("{subnet} : goto published"));
         // The nodes at both ends track these connections already.
@@ -77,6 +81,7 @@ pub fn guard<'a>(networks: impl Iterator<Item = &'a Subnet>, ingress: Option<Ing
     }}"#
         );
     }
+
     let dispatch = if dispatch.is_empty() {
         String::new()
     } else {
@@ -132,6 +137,7 @@ impl VirtualIpChange<'_> {
     }
 }
 
+/// Iterates over the addresses in `all` that are not in `sorted`.
 fn missing_from(
     sorted: Option<&[Ipv4Addr]>,
     all: Option<&[Ipv4Addr]>,
@@ -165,6 +171,7 @@ impl Balancer {
         //
         // A backend on the client's own bridge would reply to the client directly, which bypasses
         // the translation. Chain `postrouting` makes it reply to the router.
+        let refusal = "tcp flags & (syn | rst | ack) == (rst | ack) tcp sequence 0";
         let base = format!(
             r#"add table ip balance
 delete table ip balance
@@ -177,7 +184,7 @@ table ip balance {{
     }}
     chain refused {{
         type filter hook prerouting priority mangle;
-        tcp flags & (syn | rst | ack) == (rst | ack) tcp sequence 0 ct status dnat ip saddr @starting drop
+        {refusal} ct status dnat ip saddr @starting drop
     }}
     chain postrouting {{
         type nat hook postrouting priority srcnat;
@@ -186,6 +193,7 @@ table ip balance {{
 }}
 "#
         );
+
         let mut balancer = Self::default();
         let all = table
             .virtual_ips()
@@ -201,93 +209,175 @@ table ip balance {{
 
     /// Returns the script that applies `changes`. It is empty if there is nothing to do.
     pub fn update(&mut self, changes: &[VirtualIpChange<'_>]) -> String {
-        let (mut services, mut backends) = (ElementChanges::default(), ElementChanges::default());
-        let (mut starting, mut chains) = (ElementChanges::default(), String::new());
-        // A chain must exist before an element refers to it, and until none does.
-        let (mut before_elements, mut after_elements) = (String::new(), String::new());
+        let mut script = Script::default();
         for change in changes {
-            let address = change.address;
-            let (old_split, split) = (
-                self.splits.remove(&address),
-                change.split.filter(|_| change.new.is_some()),
-            );
-            self.splits
-                .extend(split.map(|split| (address, split.clone())));
-            let old = change
-                .old
-                .map(|all| stable_backends(all, old_split.as_ref()));
-            let new = change.new.map(|all| stable_backends(all, split));
-            let (old_count, new_count) = (old.as_ref().map(Vec::len), new.as_ref().map(Vec::len));
-            let chain = format!("split_{}", address.to_string().replace('.', "_"));
-            let verdict = |count, has_split| {
-                if has_split {
-                    format!("goto {chain}")
-                } else {
-                    pick(count)
-                }
-            };
-            let old_verdict = old_count.map(|count| verdict(count, old_split.is_some()));
-            let new_verdict = new_count.map(|count| verdict(count, split.is_some()));
-            if old_verdict != new_verdict {
-                services
-                    .deleted
-                    .extend(old_verdict.map(|_| address.to_string()));
-                services
-                    .added
-                    .extend(new_verdict.map(|verdict| format!("{address} : {verdict}")));
+            self.update_virtual_ip(change, &mut script);
+        }
+        script.render()
+    }
+
+    /// Adds the commands for one change to `script`, and records the state after they have run.
+    fn update_virtual_ip(&mut self, change: &VirtualIpChange<'_>, script: &mut Script) {
+        let address = change.address;
+        let old_split = self.splits.remove(&address);
+        let old = change
+            .old
+            .map(|all| VirtualIp::new(all, old_split.as_ref()));
+        let new = change.new.map(|all| VirtualIp::new(all, change.split));
+
+        script.update_verdict(address, old.as_ref(), new.as_ref());
+        script.update_backends(address, old.as_ref(), new.as_ref());
+
+        // The chain of a split depends on the split and on the number of stable backends.
+        let old_count = old.as_ref().map(|old| old.stable.len());
+        let chain = split_chain(address);
+        if let Some(new) = &new
+            && let Some(split) = new.split
+        {
+            let count = new.stable.len();
+            if old_split.as_ref() != Some(split) || old_count != Some(count) {
+                script.before_elements += &replace_split_chain(&chain, split, count);
             }
-            match split.zip(new_count) {
-                Some((split, count))
-                    if (old_split.as_ref(), old_count) != (Some(split), new_count) =>
-                {
-                    before_elements += &replace_split_chain(&chain, split, count);
-                }
-                None if old_split.is_some() => {
-                    after_elements += &format!(
-                        "flush chain ip balance {chain}\ndelete chain ip balance {chain}\n"
-                    );
-                }
-                _ => {}
-            }
-            if let Some(count) = new_count.filter(|count| *count > 0 && self.chains.insert(*count))
-            {
-                // The lookup fails for a packet that arrives in the middle of an update.
-                chains += &format!(
-                    "chain pick{count} {{ dnat to ip daddr . numgen random mod {count} map @backends; drop; }}\n"
-                );
-            }
-            for index in 0..old_count.max(new_count).unwrap_or(0) {
-                let [before, after] = [&old, &new].map(|list| list.as_ref()?.get(index));
-                if before != after {
-                    backends
-                        .deleted
-                        .extend(before.map(|_| format!("{address} . {index}")));
-                    backends
-                        .added
-                        .extend(after.map(|backend| format!("{address} . {index} : {backend}")));
-                }
-            }
-            if old.is_some() && change.new.is_some_and(|all| all.len() > 1) {
-                starting
-                    .added
-                    .extend(change.added().map(|backend| backend.to_string()));
+            self.splits.insert(address, split.clone());
+        } else if old_split.is_some() {
+            script.after_elements +=
+                &format!("flush chain ip balance {chain}\ndelete chain ip balance {chain}\n");
+        }
+
+        let count = new.as_ref().map_or(0, |new| new.stable.len());
+        if count > 0 && !self.chains.contains(&count) {
+            self.chains.insert(count);
+            script.pick_chains += &pick_chain(count);
+        }
+
+        // Hiding a new backend's refusals helps only if a retry can reach another backend.
+        let has_several_backends = change.new.is_some_and(|all| all.len() > 1);
+        if old.is_some() && has_several_backends {
+            for backend in change.added() {
+                script.starting.added.push(backend.to_string());
             }
         }
-        let elements = backends.render("backends")
-            + &services.render("services")
-            + &starting.render("starting");
-        let commands = before_elements + &elements + &after_elements;
+    }
+}
+
+/// A virtual IP in the form in which the rules hold it.
+struct VirtualIp<'a> {
+    /// The backends that are not in the canary group. They are the entries in map `backends`.
+    stable: Vec<Ipv4Addr>,
+    split: Option<&'a Split>,
+}
+
+impl<'a> VirtualIp<'a> {
+    fn new(backends: &[Ipv4Addr], split: Option<&'a Split>) -> Self {
+        let canary = split.map(|split| split.canary.as_slice());
+        Self {
+            stable: missing_from(canary, Some(backends)).collect(),
+            split,
+        }
+    }
+
+    /// Returns the value of the virtual IP `address` in map `services`.
+    fn verdict(&self, address: Ipv4Addr) -> String {
+        if self.split.is_some() {
+            format!("goto {}", split_chain(address))
+        } else {
+            pick(self.stable.len())
+        }
+    }
+}
+
+/// The parts of a script that updates table `balance`.
+///
+/// A chain must exist before an element refers to it, and until none does.
+#[derive(Default)]
+struct Script {
+    /// The definitions of new `pickN` chains.
+    pick_chains: String,
+    before_elements: String,
+    backends: ElementChanges,
+    services: ElementChanges,
+    starting: ElementChanges,
+    after_elements: String,
+}
+
+impl Script {
+    /// Updates the entry of the virtual IP `address` in map `services`.
+    fn update_verdict(
+        &mut self,
+        address: Ipv4Addr,
+        old: Option<&VirtualIp<'_>>,
+        new: Option<&VirtualIp<'_>>,
+    ) {
+        let old_verdict = old.map(|old| old.verdict(address));
+        let new_verdict = new.map(|new| new.verdict(address));
+        if old_verdict == new_verdict {
+            return;
+        }
+
+        if old_verdict.is_some() {
+            self.services.deleted.push(address.to_string());
+        }
+        if let Some(verdict) = new_verdict {
+            self.services.added.push(format!("{address} : {verdict}"));
+        }
+    }
+
+    /// Updates the entries of the virtual IP `address` in map `backends`.
+    fn update_backends(
+        &mut self,
+        address: Ipv4Addr,
+        old: Option<&VirtualIp<'_>>,
+        new: Option<&VirtualIp<'_>>,
+    ) {
+        let old = old.map(|old| old.stable.as_slice()).unwrap_or_default();
+        let new = new.map(|new| new.stable.as_slice()).unwrap_or_default();
+
+        for index in 0..old.len().max(new.len()) {
+            if old.get(index) == new.get(index) {
+                continue;
+            }
+
+            let key = format!("{address} . {index}");
+            if let Some(backend) = new.get(index) {
+                self.backends.added.push(format!("{key} : {backend}"));
+            }
+            if index < old.len() {
+                self.backends.deleted.push(key);
+            }
+        }
+    }
+
+    /// Returns the script, which is empty if there is nothing to do.
+    fn render(self) -> String {
+        let commands = [
+            self.before_elements,
+            self.backends.render("backends"),
+            self.services.render("services"),
+            self.starting.render("starting"),
+            self.after_elements,
+        ]
+        .concat();
         if commands.is_empty() {
             return commands;
         }
+
         // Each script declares the map, so that `nft` need not read its key type back.
         let map = "map backends { typeof ip daddr . numgen random mod 2 : ip daddr; }";
+        let chains = self.pick_chains;
         format!("table ip balance {{\n{map}\n{chains}}}\n{commands}")
     }
 }
 
-fn stable_backends(all: &[Ipv4Addr], split: Option<&Split>) -> Vec<Ipv4Addr> {
-    missing_from(split.map(|split| split.canary.as_slice()), Some(all)).collect()
+/// Returns the name of the chain of a virtual IP with a split.
+fn split_chain(address: Ipv4Addr) -> String {
+    format!("split_{}", address.to_string().replace('.', "_"))
+}
+
+/// Returns the definition of the chain that selects one of `count` backends.
+fn pick_chain(count: usize) -> String {
+    // The lookup fails for a packet that arrives in the middle of an update, which is then dropped.
+    let select = format!("dnat to ip daddr . numgen random mod {count} map @backends");
+    format!("chain pick{count} {{ {select}; drop; }}\n")
 }
 
 /// Returns the verdict that selects one of a virtual IP's `count` entries in map `backends`.
@@ -308,7 +398,10 @@ fn replace_split_chain(chain: &str, split: &Split, stable_count: usize) -> Strin
         .enumerate()
         .map(|(n, backend)| format!("{n} : {backend}"))
         .collect();
-    let (share, count, canary) = (match_share(split.percent), canary.len(), canary.join(", "));
+    let share = match_share(split.percent);
+    let count = canary.len();
+    let canary = canary.join(", ");
+
     format!(
         "add chain ip balance {chain}
 flush chain ip balance {chain}
@@ -328,17 +421,15 @@ struct ElementChanges {
 
 impl ElementChanges {
     fn render(&self, set: &str) -> String {
-        let commands = [("delete", &self.deleted), ("add", &self.added)]
-            .into_iter()
-            .filter(|(_, list)| !list.is_empty());
+        // Deletions come first, because a changed element is deleted and added again.
+        let mut commands = String::new();
+        for (verb, elements) in [("delete", &self.deleted), ("add", &self.added)] {
+            if !elements.is_empty() {
+                let elements = elements.join(", ");
+                commands += &format!("{verb} element ip balance {set} {{ {elements} }}\n");
+            }
+        }
         commands
-            .map(|(verb, list)| {
-                format!(
-                    "{verb} element ip balance {set} {{ {} }}\n",
-                    list.join(", ")
-                )
-            })
-            .collect()
     }
 }
 
@@ -350,20 +441,20 @@ pub fn sample() -> String {
         host: address,
         router: address,
     };
+
     let (mut balancer, base) = Balancer::replace(&NetworkTable::default());
-    let (backends, split) = (
-        [address, Ipv4Addr::new(192, 0, 2, 2)],
-        Split {
-            percent: 10,
-            canary: vec![address],
-        },
-    );
+    let backends = [address, Ipv4Addr::new(192, 0, 2, 2)];
+    let split = Split {
+        percent: 10,
+        canary: vec![address],
+    };
     let service = balancer.update(&[VirtualIpChange {
         address,
         old: None,
         new: Some(&backends),
         split: Some(&split),
     }]);
+
     guard(std::iter::empty(), Some(ingress))
         + &base
         + &service
