@@ -71,13 +71,16 @@ impl Prober {
     /// # Errors
     /// Fails if no ping socket can be opened inside `router`.
     pub fn start(router: &Namespace, targets: watch::Receiver<Targets>) -> io::Result<Self> {
+        // Fail now if probes are impossible. Each session opens a socket of its own.
         ProbeSocket::open(router, Ipv4Addr::UNSPECIFIED)?;
+
         let (sender, reports) = watch::channel(Report::default());
         let prober = Self {
             router: router.clone(),
             targets: targets.clone(),
             reports,
         };
+
         let router = router.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -85,6 +88,7 @@ impl Prober {
                 _ = monitor(&router, targets, &sender) => {}
             }
         });
+
         Ok(prober)
     }
 
@@ -96,62 +100,37 @@ impl Prober {
     /// Probes all peers now, and returns a result for each within three seconds.
     pub async fn probe_all(&self) -> BTreeMap<NodeId, ProbeResult> {
         let Targets { source, peers } = self.targets.borrow().clone();
-        let mut results: BTreeMap<_, _> = peers
+        let no_response = ProbeResult {
+            round_trip: None,
+            mtu: None,
+        };
+        let mut results = peers
             .keys()
-            .map(|node| {
-                (
-                    *node,
-                    ProbeResult {
-                        round_trip: None,
-                        mtu: None,
-                    },
-                )
-            })
+            .map(|node| (*node, no_response.clone()))
             .collect();
-        let Some(mut session) =
-            source.and_then(|source| Session::open(&self.router, source, CHECK_TICK, CHECK_BUDGET))
+
+        let Some(source) = source else {
+            return results;
+        };
+        let Some(mut session) = Session::open(&self.router, source, CHECK_TICK, CHECK_BUDGET)
         else {
             return results;
         };
         session.set_peers(peers);
-        let measure = async {
-            while !session.peers.is_empty() {
-                let Some(Reply {
-                    node,
-                    probe,
-                    round_trip,
-                    ..
-                }) = session.step().await
-                else {
-                    continue;
-                };
-                let Some(result) = results.get_mut(&node) else {
-                    continue;
-                };
-                if !matches!(probe, Probe::Padded(_)) {
-                    result.round_trip =
-                        Some(result.round_trip.unwrap_or(round_trip).min(round_trip));
-                }
-                result.mtu = session.schedule.mtu(node);
-                if result.mtu.is_some() {
-                    session.remove(node);
-                }
-            }
-        };
-        if timeout(CHECK_TIMEOUT, measure).await.is_err() {
-            // A search on a slow path does not finish in time.
+
+        let measured = timeout(CHECK_TIMEOUT, session.measure(&mut results)).await;
+        if measured.is_err() {
+            // A search on a slow path does not finish in time. Use the largest size that is known
+            // to work, from this search or from the one in the background.
             let report = self.reports.borrow();
-            for (node, result) in results
-                .iter_mut()
-                .filter(|(_, r)| r.round_trip.is_some() && r.mtu.is_none())
-            {
-                result.mtu = report
-                    .reduced_mtus
-                    .get(node)
-                    .copied()
-                    .max(session.schedule.mtu_lower_bound(*node));
+            for (node, result) in &mut results {
+                if result.round_trip.is_some() && result.mtu.is_none() {
+                    let background_mtu = report.reduced_mtus.get(node).copied();
+                    result.mtu = background_mtu.max(session.schedule.mtu_lower_bound(*node));
+                }
             }
         }
+
         results
     }
 }
@@ -162,10 +141,10 @@ async fn monitor(
     mut targets: watch::Receiver<Targets>,
     reports: &watch::Sender<Report>,
 ) -> Result<(), watch::error::RecvError> {
-    let publish =
-        |report: Report| reports.send_if_modified(|old| std::mem::replace(old, report) != *old);
+    // Each iteration runs one session. It lasts while the source is the same and there are peers.
     loop {
-        publish(Report::default());
+        publish(reports, Report::default());
+
         let Targets { source, peers } = targets.borrow_and_update().clone();
         let Some(address) = source.filter(|_| !peers.is_empty()) else {
             targets.changed().await?;
@@ -177,6 +156,7 @@ async fn monitor(
             continue;
         };
         session.set_peers(peers);
+
         while !session.peers.is_empty() {
             tokio::select! {
                 _ = session.step() => {}
@@ -189,9 +169,18 @@ async fn monitor(
                     session.set_peers(latest.peers);
                 }
             }
-            publish(session.schedule.report());
+            publish(reports, session.schedule.report());
         }
     }
+}
+
+/// Replaces the report, and notifies the receivers if it has changed.
+fn publish(reports: &watch::Sender<Report>, report: Report) {
+    reports.send_if_modified(|current| {
+        let has_changed = *current != report;
+        *current = report;
+        has_changed
+    });
 }
 
 /// A [`Schedule`] with its socket and its timer.
@@ -205,13 +194,14 @@ struct Session {
 impl Session {
     /// Logs the error and returns `None` if the socket cannot be opened.
     fn open(router: &Namespace, source: Ipv4Addr, tick: Duration, budget: Budget) -> Option<Self> {
-        let socket = ProbeSocket::open(router, source);
-        let socket = socket
+        let socket = ProbeSocket::open(router, source)
             .inspect_err(|error| tracing::warn!(%error, "failed to probe the other nodes"))
             .ok()?;
+
         let mut ticks = interval(tick);
         // Catching up after a stall would leave the peers no time to reply.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         Some(Self {
             socket,
             ticks,
@@ -220,22 +210,44 @@ impl Session {
         })
     }
 
+    /// Replaces the peers. The state of a peer is reset if its address has changed.
     fn set_peers(&mut self, peers: BTreeMap<NodeId, Ipv4Addr>) {
-        for node in self.peers.keys().filter(|node| !peers.contains_key(node)) {
-            self.schedule.remove(*node);
+        for node in self.peers.keys() {
+            if !peers.contains_key(node) {
+                self.schedule.remove(*node);
+            }
         }
-        for (node, _) in peers
-            .iter()
-            .filter(|(node, address)| self.peers.get(node) != Some(address))
-        {
-            self.schedule.insert(*node);
+        for (node, address) in &peers {
+            if self.peers.get(node) != Some(address) {
+                self.schedule.insert(*node);
+            }
         }
+
         self.peers = peers;
     }
 
-    fn remove(&mut self, node: NodeId) {
-        self.peers.remove(&node);
-        self.schedule.remove(node);
+    /// Probes each peer until its MTU is known, and records what it finds in `results`.
+    async fn measure(&mut self, results: &mut BTreeMap<NodeId, ProbeResult>) {
+        while !self.peers.is_empty() {
+            let Some(reply) = self.step().await else {
+                continue;
+            };
+            let Some(result) = results.get_mut(&reply.node) else {
+                continue;
+            };
+
+            // The result is the shortest round trip of a small packet.
+            let is_small = !matches!(reply.probe, Probe::Padded(_));
+            if is_small && result.round_trip.is_none_or(|best| reply.round_trip < best) {
+                result.round_trip = Some(reply.round_trip);
+            }
+
+            result.mtu = self.schedule.mtu(reply.node);
+            if result.mtu.is_some() {
+                self.peers.remove(&reply.node);
+                self.schedule.remove(reply.node);
+            }
+        }
     }
 
     /// Processes the next reply, which it returns, or the next tick. It is safe to cancel.
@@ -243,7 +255,11 @@ impl Session {
         tokio::select! {
             biased;
             reply = self.socket.receive() => {
-                self.peers.get(&reply.node).filter(|address| reply.sender == **address)?;
+                // A reply counts only if it comes from the address of the node that it names.
+                if reply.sender != *self.peers.get(&reply.node)? {
+                    return None;
+                }
+
                 self.schedule.receive(reply.node, reply.probe);
                 Some(reply)
             }

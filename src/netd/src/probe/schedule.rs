@@ -57,6 +57,7 @@ pub(super) enum Probe {
 #[derive(Debug)]
 pub(super) struct Schedule {
     budget: Budget,
+    /// The current tick.
     now: u64,
     peers: BTreeMap<NodeId, Peer>,
 }
@@ -68,6 +69,7 @@ struct Peer {
     /// The number of small probes since the last reply.
     unanswered: u32,
     is_unreachable: bool,
+    /// The tick at which the next periodic probe is due.
     next_probe: u64,
     /// The result of the last completed search.
     mtu: Option<u16>,
@@ -83,7 +85,9 @@ struct Search {
     high: u16,
     /// The size that is being tested.
     size: u16,
-    is_sent: bool,
+    /// If true, the next probe of `size` is followed by a control probe.
+    needs_control: bool,
+    /// The number of probes of `size` that were lost although their control probe was answered.
     losses: u32,
 }
 
@@ -117,41 +121,55 @@ impl Schedule {
     /// Advances the time, and returns the probes to send in this order.
     pub(super) fn tick(&mut self) -> Vec<(NodeId, Probe)> {
         self.now += 1;
-        let now = self.now;
-        for peer in self
-            .peers
-            .values_mut()
-            .filter(|peer| peer.unanswered >= MAX_UNANSWERED)
-        {
-            (peer.is_unreachable, peer.unanswered, peer.search) = (true, 0, None);
+        for peer in self.peers.values_mut() {
+            if peer.unanswered >= MAX_UNANSWERED {
+                peer.is_unreachable = true;
+                peer.unanswered = 0;
+                peer.search = None;
+            }
         }
-        let mut probes = Vec::new();
 
+        let mut probes = self.follow_up_probes();
+        probes.extend(self.periodic_probes());
+        probes
+    }
+
+    /// Returns the probes for the peers that are silent or whose MTU is being searched.
+    fn follow_up_probes(&mut self) -> Vec<(NodeId, Probe)> {
         // The longest silence comes first, so that a large partition is confirmed peer by peer.
         let mut busy: Vec<_> = self
             .peers
             .iter_mut()
-            .filter(|(_, p)| p.unanswered > 0 || p.search.is_some())
+            .filter(|(_, peer)| peer.unanswered > 0 || peer.search.is_some())
             .collect();
         busy.sort_by_key(|(_, peer)| Reverse(peer.unanswered));
+
+        let mut probes = Vec::new();
         for (node, peer) in busy {
+            // A peer needs up to two probes.
             if probes.len() + 2 > self.budget.follow_up {
                 break;
             }
-            probes.extend(peer.follow_up(now).into_iter().map(|probe| (*node, probe)));
+            for probe in peer.follow_up(self.now) {
+                probes.push((*node, probe));
+            }
         }
+        probes
+    }
 
+    /// Returns the probes for the peers that have been due longest.
+    fn periodic_probes(&mut self) -> Vec<(NodeId, Probe)> {
         let mut due: Vec<_> = self
             .peers
             .iter_mut()
-            .filter(|(_, peer)| peer.next_probe <= now)
+            .filter(|(_, peer)| peer.next_probe <= self.now)
             .collect();
         due.sort_by_key(|(_, peer)| peer.next_probe);
-        probes.extend(
-            due.into_iter()
-                .take(self.budget.periodic)
-                .map(|(node, peer)| (*node, peer.periodic(now))),
-        );
+
+        let mut probes = Vec::new();
+        for (node, peer) in due.into_iter().take(self.budget.periodic) {
+            probes.push((*node, peer.periodic(self.now)));
+        }
         probes
     }
 
@@ -160,18 +178,21 @@ impl Schedule {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
+
         if peer.is_unreachable || peer.next_search.is_none() {
             // The path is new, or it may have changed.
             peer.start_search(self.now);
         }
-        (peer.is_unreachable, peer.unanswered, peer.grace_until) = (false, 0, 0);
-        let current = peer.mtu.unwrap_or(NETWORK_MTU);
-        if let Some(mtu) = peer
-            .search
-            .as_mut()
-            .and_then(|search| search.receive(probe, current))
-        {
-            (peer.mtu, peer.search) = (Some(mtu), None);
+        peer.is_unreachable = false;
+        peer.unanswered = 0;
+        peer.grace_until = 0;
+
+        let Some(search) = &mut peer.search else {
+            return;
+        };
+        if let Some(mtu) = search.receive(probe, peer.mtu.unwrap_or(NETWORK_MTU)) {
+            peer.mtu = Some(mtu);
+            peer.search = None;
         }
     }
 
@@ -186,52 +207,60 @@ impl Schedule {
     }
 
     pub(super) fn report(&self) -> Report {
-        let reduced = |peer: &Peer| peer.mtu.filter(|mtu| *mtu < NETWORK_MTU);
-        Report {
-            unreachable: self
-                .peers
-                .iter()
-                .filter(|(_, peer)| peer.is_unreachable)
-                .map(|(node, _)| *node)
-                .collect(),
-            reduced_mtus: self
-                .peers
-                .iter()
-                .filter_map(|(node, peer)| Some((*node, reduced(peer)?)))
-                .collect(),
+        let mut report = Report::default();
+        for (node, peer) in &self.peers {
+            if peer.is_unreachable {
+                report.unreachable.insert(*node);
+            }
+            if let Some(mtu) = peer.mtu
+                && mtu < NETWORK_MTU
+            {
+                report.reduced_mtus.insert(*node, mtu);
+            }
         }
+        report
     }
 }
 
 impl Peer {
+    /// Returns the periodic probe that is due, and schedules the next one.
     fn periodic(&mut self, now: u64) -> Probe {
+        // Silence is expected in these states, so the probe does not count as unanswered.
         if self.is_unreachable || now < self.grace_until {
             self.next_probe = now + RECOVERY_INTERVAL;
             return Probe::Small;
         }
         self.next_probe = now + IDLE_INTERVAL;
-        if self.search.is_none() && self.next_search.is_some_and(|tick| tick <= now) {
+
+        let is_search_due = self.next_search.is_some_and(|tick| tick <= now);
+        if is_search_due && self.search.is_none() {
             let search = self.start_search(now);
-            search.is_sent = true;
+            search.needs_control = true;
             return Probe::Padded(search.size);
         }
+
         self.unanswered += 1;
         Probe::Small
     }
 
+    /// Returns the probes that continue the search for the MTU, or that check a silent peer.
     fn follow_up(&mut self, now: u64) -> Vec<Probe> {
         self.next_probe = now + IDLE_INTERVAL;
-        let probes = match &mut self.search {
-            Some(search) if self.unanswered == 0 => {
-                if !std::mem::replace(&mut search.is_sent, true) {
-                    return vec![Probe::Padded(search.size)];
-                }
-                vec![Probe::Padded(search.size), Probe::Control(search.size)]
-            }
-            _ => vec![Probe::Small],
+
+        // A search pauses while small probes are unanswered.
+        let Some(search) = self.search.as_mut().filter(|_| self.unanswered == 0) else {
+            self.unanswered += 1;
+            return vec![Probe::Small];
         };
+
+        if !search.needs_control {
+            search.needs_control = true;
+            return vec![Probe::Padded(search.size)];
+        }
+
+        // Only the control probe counts as unanswered, because the padded one may be too large.
         self.unanswered += 1;
-        probes
+        vec![Probe::Padded(search.size), Probe::Control(search.size)]
     }
 
     fn start_search(&mut self, now: u64) -> &mut Search {
@@ -241,7 +270,7 @@ impl Peer {
             low: MIN_MTU,
             high: NETWORK_MTU,
             size,
-            is_sent: false,
+            needs_control: false,
             losses: 0,
         })
     }
@@ -254,31 +283,35 @@ impl Search {
         match probe {
             Probe::Padded(size) if size == self.size => self.low = size,
             Probe::Control(size) if size == self.size => {
+                // The padded probe was sent first, so its reply would have arrived by now.
                 self.losses += 1;
-                if self.losses
-                    < if size == current {
-                        LOSSES_TO_REDUCE
-                    } else {
-                        LOSSES_TO_SKIP
-                    }
-                {
+                let required_losses = if size == current {
+                    LOSSES_TO_REDUCE
+                } else {
+                    LOSSES_TO_SKIP
+                };
+                if self.losses < required_losses {
                     return None;
                 }
                 self.high = size - 1;
             }
             _ => return None,
         }
+
         if self.low >= self.high {
             return Some(self.low);
         }
+
         // If the current MTU works, the next larger size shows whether it has increased.
         self.size = if self.low == current {
             current + 1
         } else {
             (self.low + self.high).div_ceil(2)
         };
+
         // A size after the first is likely to fail, so its first probe has a control probe too.
-        (self.is_sent, self.losses) = (true, 0);
+        self.needs_control = true;
+        self.losses = 0;
         None
     }
 }

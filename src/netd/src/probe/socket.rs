@@ -4,6 +4,7 @@
 //! delivers only the matching replies. A reply repeats the payload, so the sender keeps no state.
 
 use super::schedule::Probe;
+use crate::Context;
 use peer_linux::namespace::Namespace;
 use peer_model::ids::NodeId;
 use peer_model::network::NETWORK_MTU;
@@ -18,6 +19,11 @@ use tokio::time::Instant;
 const IP_HEADER_BYTES: usize = 20;
 /// The ICMP header of an echo request.
 const ECHO_REQUEST: [u8; 8] = [8, 0, 0, 0, 0, 0, 0, 0];
+
+/// The values of the byte in a probe that encodes its [`Probe`] variant.
+const KIND_SMALL: u8 = 0;
+const KIND_PADDED: u8 = 1;
+const KIND_CONTROL: u8 = 2;
 
 /// The reply to a probe.
 pub(super) struct Reply {
@@ -37,30 +43,12 @@ pub(super) struct ProbeSocket {
 impl ProbeSocket {
     /// Opens a socket that sends from `source`. The router does not need to have that address yet.
     pub(super) fn open(router: &Namespace, source: Ipv4Addr) -> io::Result<Self> {
-        let open = || {
-            // The setting belongs to the namespace. By default, not even root may open a ping
-            // socket.
-            let group = rustix::process::getegid().as_raw();
-            std::fs::write(
-                "/proc/sys/net/ipv4/ping_group_range",
-                format!("{group} {group}"),
-            )?;
-            let socket = Socket::new(
-                Domain::IPV4,
-                Type::DGRAM.nonblocking(),
-                Some(Protocol::ICMPV4),
-            )?;
-            socket.set_freebind_v4(true)?;
-            // Forbids fragmentation and ignores the route's MTU, so that an increase can be found.
-            set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
-            socket.bind(&SocketAddr::from((source, 0)).into())?;
-            UdpSocket::from_std(socket.into())
-        };
-        let context = |error: io::Error| {
-            io::Error::new(error.kind(), format!("cannot open a ping socket: {error}"))
-        };
+        let socket = router
+            .run(|| open_ping_socket(source))
+            .context("cannot open a ping socket")?;
+
         Ok(Self {
-            socket: router.run(open).map_err(context)?,
+            socket,
             opened: Instant::now(),
         })
     }
@@ -68,21 +56,23 @@ impl ProbeSocket {
     /// Sends a probe without waiting. A probe that cannot be sent is lost like any other.
     pub(super) fn send(&self, node: NodeId, address: Ipv4Addr, probe: Probe) {
         let (kind, size) = match probe {
-            Probe::Small => (0, 0),
-            Probe::Padded(size) => (1, size),
-            Probe::Control(size) => (2, size),
+            Probe::Small => (KIND_SMALL, 0),
+            Probe::Padded(size) => (KIND_PADDED, size),
+            Probe::Control(size) => (KIND_CONTROL, size),
         };
+        let sent_micros = self.opened.elapsed().as_micros() as u64;
+
         let mut packet = ECHO_REQUEST.to_vec();
         packet.extend(node.as_u128().to_be_bytes());
-        packet.extend((self.opened.elapsed().as_micros() as u64).to_be_bytes());
+        packet.extend(sent_micros.to_be_bytes());
         packet.extend(size.to_be_bytes());
         packet.push(kind);
         if let Probe::Padded(size) = probe {
             packet.resize(usize::from(size) - IP_HEADER_BYTES, 0);
         }
-        if let Err(error) =
-            SockRef::from(&self.socket).send_to(&packet, &SocketAddr::from((address, 0)).into())
-        {
+
+        let destination = SocketAddr::from((address, 0)).into();
+        if let Err(error) = SockRef::from(&self.socket).send_to(&packet, &destination) {
             tracing::trace!(%node, %error, "failed to send a probe");
         }
     }
@@ -99,25 +89,49 @@ impl ProbeSocket {
         }
     }
 
+    /// Parses a reply, which repeats the payload that [`Self::send`] wrote.
     fn parse(&self, packet: &[u8], sender: IpAddr) -> Option<Reply> {
-        let (node, rest) = packet.get(ECHO_REQUEST.len()..)?.split_first_chunk()?;
+        let payload = packet.get(ECHO_REQUEST.len()..)?;
+        let (node, rest) = payload.split_first_chunk()?;
         let (sent_micros, rest) = rest.split_first_chunk()?;
         let (size, rest) = rest.split_first_chunk()?;
-        let probe = match (*rest.first()?, u16::from_be_bytes(*size)) {
-            (0, _) => Probe::Small,
-            (1, size) => Probe::Padded(size),
-            (2, size) => Probe::Control(size),
+
+        let size = u16::from_be_bytes(*size);
+        let probe = match *rest.first()? {
+            KIND_SMALL => Probe::Small,
+            KIND_PADDED => Probe::Padded(size),
+            KIND_CONTROL => Probe::Control(size),
             _ => return None,
         };
-        let round_trip = self
-            .opened
-            .elapsed()
-            .checked_sub(Duration::from_micros(u64::from_be_bytes(*sent_micros)))?;
+
+        let sent_at = Duration::from_micros(u64::from_be_bytes(*sent_micros));
         Some(Reply {
             sender,
             node: NodeId::from_u128(u128::from_be_bytes(*node)),
             probe,
-            round_trip,
+            round_trip: self.opened.elapsed().checked_sub(sent_at)?,
         })
     }
+}
+
+/// Opens a ping socket in the calling thread's namespace.
+fn open_ping_socket(source: Ipv4Addr) -> io::Result<UdpSocket> {
+    // The setting belongs to the namespace. By default, not even root may open a ping socket.
+    let group = rustix::process::getegid().as_raw();
+    std::fs::write(
+        "/proc/sys/net/ipv4/ping_group_range",
+        format!("{group} {group}"),
+    )?;
+
+    let socket = Socket::new(
+        Domain::IPV4,
+        Type::DGRAM.nonblocking(),
+        Some(Protocol::ICMPV4),
+    )?;
+    socket.set_freebind_v4(true)?;
+    // Forbids fragmentation and ignores the route's MTU, so that an increase can be found.
+    set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
+
+    socket.bind(&SocketAddr::from((source, 0)).into())?;
+    UdpSocket::from_std(socket.into())
 }
