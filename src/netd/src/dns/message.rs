@@ -42,27 +42,32 @@ pub(super) struct Request {
 impl Request {
     /// Parses a query. The error holds the response, or `None` if the message is not a query.
     pub(super) fn parse(bytes: &[u8], protocol: Protocol) -> Result<Self, Option<Vec<u8>>> {
-        let header = Header::read(&mut BinDecoder::new(bytes)).ok();
-        let Header { metadata, counts } = header
-            .filter(|header| header.metadata.message_type == MessageType::Query)
-            .ok_or(None)?;
-        let reject = |code| Some(encode(&response_to(&metadata, code), MIN_UDP_BYTES));
-        if metadata.op_code != OpCode::Query {
-            return Err(reject(ResponseCode::NotImp));
+        let Ok(Header { metadata, counts }) = Header::read(&mut BinDecoder::new(bytes)) else {
+            return Err(None);
+        };
+        if metadata.message_type != MessageType::Query {
+            return Err(None);
         }
-        let message = (counts.queries == 1)
-            .then(|| Message::from_vec(bytes).ok())
-            .flatten();
-        let mut message = message.ok_or_else(|| reject(ResponseCode::FormErr))?;
-        let question = message
-            .queries
-            .pop()
-            .ok_or_else(|| reject(ResponseCode::FormErr))?;
+
+        let reject = |code| Err(Some(encode(&response_to(&metadata, code), MIN_UDP_BYTES)));
+        if metadata.op_code != OpCode::Query {
+            return reject(ResponseCode::NotImp);
+        }
+        if counts.queries != 1 {
+            return reject(ResponseCode::FormErr);
+        }
+        let Ok(mut message) = Message::from_vec(bytes) else {
+            return reject(ResponseCode::FormErr);
+        };
+        let Some(question) = message.queries.pop() else {
+            return reject(ResponseCode::FormErr);
+        };
+
         let max_response_bytes = match protocol {
             Protocol::Udp => message.max_payload().clamp(MIN_UDP_BYTES, MAX_UDP_BYTES),
             Protocol::Tcp => u16::MAX,
         };
-        let version = message.version();
+        let edns_version = message.version();
         let request = Self {
             protocol,
             max_response_bytes,
@@ -71,11 +76,11 @@ impl Request {
             question,
             edns: message.edns,
         };
-        if version > 0 {
-            Err(Some(request.empty_response(ResponseCode::BADVERS)))
-        } else {
-            Ok(request)
+
+        if edns_version > 0 {
+            return Err(Some(request.empty_response(ResponseCode::BADVERS)));
         }
+        Ok(request)
     }
 
     pub(super) fn name(&self) -> String {
@@ -117,21 +122,24 @@ impl Request {
 
     fn record_response(&self, records: impl IntoIterator<Item = RData>) -> Vec<u8> {
         let mut response = self.response(ResponseCode::NoError);
-        let record =
-            |data| Record::from_rdata(self.question.name.clone(), TTL.as_secs() as u32, data);
-        response.answers.extend(records.into_iter().map(record));
+        for data in records {
+            let record = Record::from_rdata(self.question.name.clone(), TTL.as_secs() as u32, data);
+            response.answers.push(record);
+        }
         encode(&response, self.max_response_bytes)
     }
 
     fn response(&self, code: ResponseCode) -> Message {
         let mut response = response_to(&self.metadata, code);
         response.queries.push(self.question.clone());
-        response.edns = self.edns.as_ref().map(|requested| {
+
+        if let Some(requested) = &self.edns {
             let mut edns = Edns::new();
             edns.set_max_payload(ADVERTISED_UDP_BYTES)
                 .set_dnssec_ok(requested.flags().dnssec_ok);
-            edns
-        });
+            response.edns = Some(edns);
+        }
+
         response
     }
 
@@ -145,6 +153,10 @@ impl Request {
     pub(super) fn relay(&self, id: u16, bytes: &[u8]) -> Option<(ResponseCode, Vec<u8>)> {
         let mut decoder = BinDecoder::new(bytes);
         let Header { metadata, counts } = Header::read(&mut decoder).ok()?;
+        if metadata.id != id || metadata.message_type != MessageType::Response {
+            return None;
+        }
+
         let code = metadata.response_code;
         let has_same_question = match counts.queries {
             // A server that rejects a query may omit the question.
@@ -155,20 +167,21 @@ impl Request {
             1 => Query::read(&mut decoder).is_ok_and(|question| question == self.question),
             _ => false,
         };
-        if metadata.id != id || metadata.message_type != MessageType::Response || !has_same_question
-        {
+        if !has_same_question {
             return None;
         }
-        if bytes.len() > usize::from(self.max_response_bytes) {
-            return Some((
-                code,
-                encode(&self.response(code).truncate(), self.max_response_bytes),
-            ));
-        }
-        Some((code, replace_id(bytes, self.metadata.id)))
+
+        // A truncated response makes the client retry over TCP.
+        let response = if bytes.len() > usize::from(self.max_response_bytes) {
+            encode(&self.response(code).truncate(), self.max_response_bytes)
+        } else {
+            replace_id(bytes, self.metadata.id)
+        };
+        Some((code, response))
     }
 }
 
+/// Returns a copy of `message` with another id, which is its first two bytes.
 fn replace_id(message: &[u8], id: u16) -> Vec<u8> {
     [&id.to_be_bytes()[..], message.get(2..).unwrap_or_default()].concat()
 }
@@ -187,12 +200,14 @@ fn encode(message: &Message, max_bytes: u16) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(MIN_UDP_BYTES.into());
     let mut encoder = BinEncoder::new(&mut bytes);
     encoder.set_max_size(max_bytes);
+
     if message.emit(&mut encoder).is_err() {
         // A header alone can always be encoded.
         return response_to(&message.metadata, ResponseCode::ServFail)
             .to_vec()
             .unwrap_or_default();
     }
+
     encoder.trim();
     bytes
 }
@@ -206,6 +221,7 @@ pub(super) async fn read_frame(stream: &mut TcpStream, max_bytes: usize) -> io::
             "the DNS message is too long",
         ));
     }
+
     let mut message = vec![0; length];
     stream.read_exact(&mut message).await?;
     Ok(message)

@@ -12,6 +12,7 @@ mod message;
 mod tests;
 mod upstream;
 
+use crate::Context;
 use hickory_proto::op::ResponseCode;
 use message::{Protocol, Request, read_frame, write_frame};
 use peer_io_util::accept_loop::accept;
@@ -24,7 +25,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout};
@@ -59,17 +60,13 @@ impl Sockets {
     /// # Errors
     /// Fails if the port is in use, or without the privileges to enter the namespace.
     pub fn bind(router: &Namespace) -> io::Result<Self> {
-        let bind = || {
+        let bound = router.run(|| {
             let udp = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
             socket2::SockRef::from(&udp).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
-            Ok(Self {
-                udp,
-                tcp: std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?,
-            })
-        };
-        router.run(bind).map_err(|error| {
-            io::Error::new(error.kind(), format!("cannot bind the DNS port: {error}"))
-        })
+            let tcp = std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
+            Ok(Self { udp, tcp })
+        });
+        bound.context("cannot bind the DNS port")
     }
 }
 
@@ -102,6 +99,7 @@ impl Server {
         sockets.tcp.set_nonblocking(true)?;
         let udp = Arc::new(UdpSocket::from_std(sockets.udp.try_clone()?)?);
         let tcp = TcpListener::from_std(sockets.tcp.try_clone()?)?;
+
         let resolver = Arc::new(Resolver::new(table, upstream));
         let stop = CancellationToken::new();
         tokio::spawn(
@@ -109,6 +107,7 @@ impl Server {
                 .run_until_cancelled_owned(serve_udp(udp, resolver.clone())),
         );
         tokio::spawn(serve_tcp(tcp, resolver.clone(), stop.clone()));
+
         Ok(Self {
             resolver,
             _stop: stop.drop_guard(),
@@ -118,11 +117,7 @@ impl Server {
     /// Returns when the last answer that contained `address` expires in the clients' caches, or
     /// `None` if no such answer is valid.
     pub fn answers_expire_at(&self, address: Ipv4Addr) -> Option<Instant> {
-        self.resolver
-            .recent
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .expiry(address, Instant::now())
+        self.resolver.recent().expiry(address, Instant::now())
     }
 
     /// Returns the number of queries by outcome, as in [`crate::RouterStats::dns_queries`].
@@ -133,6 +128,7 @@ impl Server {
             refused,
             failed,
         } = &self.resolver.counters;
+
         [
             ("answered", answered),
             ("forwarded", forwarded),
@@ -147,46 +143,56 @@ impl Server {
 async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<Resolver>) {
     let limiter = ConnectionLimiter::new(MAX_FORWARDED_QUERIES);
     let mut buffer = vec![0; MAX_QUERY_BYTES];
-    // Waiting for room in the send buffer would let one client delay the others.
-    let send = |socket: &UdpSocket, response: &[u8], client: SocketAddr| {
-        if let Err(error) = socket2::SockRef::from(socket).send_to(response, &client.into()) {
-            tracing::debug!(%client, %error, "failed to send a DNS response");
-        }
-    };
+
     loop {
         let Ok((length, SocketAddr::V4(client))) = socket.recv_from(&mut buffer).await else {
             continue;
         };
+
         match resolver.resolve(&buffer[..length], *client.ip(), Protocol::Udp) {
             Action::Ignore => {}
-            Action::Respond(response) => send(&socket, &response, client.into()),
+            Action::Respond(response) => send_response(&socket, &response, client.into()),
             Action::Forward(request) => {
                 let Some(slot) = limiter.try_acquire((*client.ip()).into()) else {
-                    send(&socket, &resolver.fail(&request), client.into());
+                    send_response(&socket, &resolver.fail(&request), client.into());
                     continue;
                 };
-                let (socket, resolver) = (socket.clone(), resolver.clone());
+
+                let socket = socket.clone();
+                let resolver = resolver.clone();
                 tokio::spawn(async move {
                     let response = tokio::select! {
                         biased;
                         () = slot.evicted() => resolver.fail(&request),
                         response = resolver.forward(&request) => response,
                     };
-                    send(&socket, &response, client.into());
+                    send_response(&socket, &response, client.into());
                 });
             }
         }
     }
 }
 
+/// Sends a response, or drops it if the send buffer is full. Waiting for room would let one client
+/// delay the others.
+fn send_response(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
+    if let Err(error) = socket2::SockRef::from(socket).send_to(response, &client.into()) {
+        tracing::debug!(%client, %error, "failed to send a DNS response");
+    }
+}
+
 async fn serve_tcp(listener: TcpListener, resolver: Arc<Resolver>, stop: CancellationToken) {
     let limiter = ConnectionLimiter::new(MAX_TCP_CONNECTIONS);
     while let Some((stream, client)) = accept(&listener, "the DNS server", &stop).await {
-        let (SocketAddr::V4(client), Some(slot)) = (client, limiter.try_acquire(client.ip()))
-        else {
+        let Some(slot) = limiter.try_acquire(client.ip()) else {
             continue;
         };
-        let (resolver, stop) = (resolver.clone(), stop.clone());
+        let SocketAddr::V4(client) = client else {
+            continue;
+        };
+
+        let resolver = resolver.clone();
+        let stop = stop.clone();
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -247,6 +253,11 @@ impl Resolver {
         }
     }
 
+    fn recent(&self) -> MutexGuard<'_, RecentAnswers> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Decides the response to `query` without waiting for anything.
     fn resolve(&self, query: &[u8], client: Ipv4Addr, protocol: Protocol) -> Action {
         let request = match Request::parse(query, protocol) {
             Ok(request) => request,
@@ -255,33 +266,33 @@ impl Resolver {
                 return response.map_or(Action::Ignore, Action::Respond);
             }
         };
+
         // The lock is held until the answer is recorded. An address that has been removed from the
         // table therefore has its final expiry time.
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
-        let Counters {
-            answered, refused, ..
-        } = &self.counters;
-        let (counter, response) =
-            match answer(&table, client, &request.name(), request.query_type()) {
-                Answer::Addresses(all) => {
-                    // The sample is in random order, which spreads the clients that use the first
-                    // record.
-                    let addresses: Vec<_> = all
-                        .sample(&mut rand::rng(), request.max_addresses())
-                        .copied()
-                        .collect();
-                    self.recent
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .record(&addresses, Instant::now());
-                    (answered, request.address_response(&addresses))
-                }
-                Answer::Name(name) => (answered, request.name_response(name)),
-                Answer::Empty => (answered, request.empty_response(ResponseCode::NoError)),
-                Answer::NotFound => (answered, request.empty_response(ResponseCode::NXDomain)),
-                Answer::Refuse => (refused, request.empty_response(ResponseCode::Refused)),
-                Answer::Forward => return Action::Forward(Box::new(request)),
-            };
+        let answer = answer(&table, client, &request.name(), request.query_type());
+        let response = match answer {
+            Answer::Addresses(all) => {
+                // The sample is in random order, which spreads the clients that use the first
+                // record.
+                let addresses: Vec<_> = all
+                    .sample(&mut rand::rng(), request.max_addresses())
+                    .copied()
+                    .collect();
+                self.recent().record(&addresses, Instant::now());
+                request.address_response(&addresses)
+            }
+            Answer::Name(name) => request.name_response(name),
+            Answer::Empty => request.empty_response(ResponseCode::NoError),
+            Answer::NotFound => request.empty_response(ResponseCode::NXDomain),
+            Answer::Refuse => request.empty_response(ResponseCode::Refused),
+            Answer::Forward => return Action::Forward(Box::new(request)),
+        };
+
+        let counter = match answer {
+            Answer::Refuse => &self.counters.refused,
+            _ => &self.counters.answered,
+        };
         counter.fetch_add(1, Ordering::Relaxed);
         Action::Respond(response)
     }
@@ -314,8 +325,10 @@ impl RecentAnswers {
             self.expiries.retain(|_, time| *time > now);
             self.next_cleanup = Some(expiry);
         }
-        self.expiries
-            .extend(addresses.iter().map(|address| (*address, expiry)));
+
+        for address in addresses {
+            self.expiries.insert(*address, expiry);
+        }
     }
 
     fn expiry(&self, address: Ipv4Addr, now: Instant) -> Option<Instant> {

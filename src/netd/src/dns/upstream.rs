@@ -31,8 +31,13 @@ const FALLBACK_SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(8, 8, 8, 8), Ipv4Addr::ne
 pub(super) struct Upstream {
     path: PathBuf,
     port: u16,
-    /// The servers, and when the file was read.
-    cache: Mutex<Option<(Instant, Vec<SocketAddr>)>>,
+    cache: Mutex<Option<CachedServers>>,
+}
+
+struct CachedServers {
+    servers: Vec<SocketAddr>,
+    /// When the file was read.
+    read_at: Instant,
 }
 
 impl Upstream {
@@ -51,14 +56,21 @@ impl Upstream {
         let mut servers = self.servers().into_iter();
         let mut exchanges = FuturesUnordered::new();
         let mut error_response = None;
+
+        // The next server is added when an exchange fails, or after a delay without a response.
         loop {
-            exchanges.extend(servers.next().map(|server| exchange(server, request)));
+            if let Some(server) = servers.next() {
+                exchanges.push(exchange(server, request));
+            }
+
             tokio::select! {
                 result = exchanges.next() => match result {
-                    Some(Ok((ResponseCode::ServFail | ResponseCode::Refused | ResponseCode::NotImp, response))) => {
+                    Some(Ok((code, response))) => {
+                        if !is_server_failure(code) {
+                            return Some(response);
+                        }
                         error_response = Some(response);
                     }
-                    Some(Ok((_, response))) => return Some(response),
                     Some(Err(error)) => tracing::debug!(%error, "failed to forward a DNS query"),
                     None => return error_response,
                 },
@@ -68,57 +80,83 @@ impl Upstream {
         }
     }
 
+    /// Returns the servers, and reads the file again if the cached ones are too old.
     fn servers(&self) -> Vec<SocketAddr> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        let servers = match (cache.take(), Instant::now()) {
-            (Some((read_at, servers)), now) if now < read_at + RELOAD_INTERVAL => {
-                (read_at, servers)
-            }
-            (previous, now) => match (std::fs::read(&self.path), previous) {
-                // A transient error must not send private names to the fallback servers.
-                (Err(_), Some((_, servers))) => (now, servers),
-                (text, _) => (
-                    now,
-                    parse_servers(
-                        &String::from_utf8_lossy(&text.unwrap_or_default()),
-                        self.port,
-                    ),
-                ),
-            },
+        let now = Instant::now();
+        if let Some(cached) = &*cache
+            && now < cached.read_at + RELOAD_INTERVAL
+        {
+            return cached.servers.clone();
+        }
+
+        let servers = match (std::fs::read(&self.path), cache.take()) {
+            (Ok(bytes), _) => parse_servers(&String::from_utf8_lossy(&bytes), self.port),
+            // A transient error must not send private names to the fallback servers.
+            (Err(_), Some(previous)) => previous.servers,
+            (Err(_), None) => fallback_servers(self.port),
         };
-        cache.insert(servers).1.clone()
+
+        *cache = Some(CachedServers {
+            servers: servers.clone(),
+            read_at: now,
+        });
+        servers
     }
+}
+
+/// Returns true if another server may have a better response than one with `code`.
+fn is_server_failure(code: ResponseCode) -> bool {
+    matches!(
+        code,
+        ResponseCode::ServFail | ResponseCode::Refused | ResponseCode::NotImp
+    )
 }
 
 /// Returns the servers in the text of a `resolv.conf` file, or the fallback servers.
 pub(super) fn parse_servers(text: &str, port: u16) -> Vec<SocketAddr> {
-    let server = |line: &str| {
-        let mut words = line.split(['#', ';']).next()?.split_whitespace();
-        let address = words
-            .next()
-            .filter(|keyword| *keyword == "nameserver")
-            .and(words.next())?;
-        let Some((address, zone)) = address.split_once('%') else {
-            return Some(SocketAddr::new(address.parse().ok()?, port));
-        };
-        let index = std::fs::read_to_string(format!("/sys/class/net/{zone}/ifindex"));
-        let scope = index.as_deref().unwrap_or(zone).trim().parse().ok()?;
-        Some(SocketAddrV6::new(address.parse().ok()?, port, 0, scope).into())
-    };
-    let servers: Vec<_> = text.lines().filter_map(server).take(MAX_SERVERS).collect();
+    let servers: Vec<SocketAddr> = text
+        .lines()
+        .filter_map(|line| parse_server(line, port))
+        .take(MAX_SERVERS)
+        .collect();
+
     if servers.is_empty() {
-        FALLBACK_SERVERS
-            .map(|address| (address, port).into())
-            .into()
-    } else {
-        servers
+        return fallback_servers(port);
     }
+    servers
+}
+
+fn fallback_servers(port: u16) -> Vec<SocketAddr> {
+    FALLBACK_SERVERS
+        .map(|address| (address, port).into())
+        .into()
+}
+
+/// Parses a line such as `nameserver 10.0.0.1` or `nameserver fe80::1%eth0`.
+fn parse_server(line: &str, port: u16) -> Option<SocketAddr> {
+    let without_comment = line.split(['#', ';']).next()?;
+    let mut words = without_comment.split_whitespace();
+    if words.next()? != "nameserver" {
+        return None;
+    }
+
+    let address = words.next()?;
+    let Some((address, zone)) = address.split_once('%') else {
+        return Some(SocketAddr::new(address.parse().ok()?, port));
+    };
+
+    // The zone is the name or the index of an interface.
+    let index = std::fs::read_to_string(format!("/sys/class/net/{zone}/ifindex"));
+    let scope = index.as_deref().unwrap_or(zone).trim().parse().ok()?;
+    Some(SocketAddrV6::new(address.parse().ok()?, port, 0, scope).into())
 }
 
 /// Sends `request` to `server` over the client's protocol, and waits for a valid response.
 async fn exchange(server: SocketAddr, request: &Request) -> io::Result<(ResponseCode, Vec<u8>)> {
     let id = rand::random();
     let query = request.with_id(id);
+
     if request.protocol == Protocol::Tcp {
         let mut stream = TcpStream::connect(server).await?;
         write_frame(&mut stream, &query).await?;
@@ -127,6 +165,7 @@ async fn exchange(server: SocketAddr, request: &Request) -> io::Result<(Response
             .relay(id, &response)
             .ok_or_else(|| io::Error::other("the response does not match the query"));
     }
+
     let any: IpAddr = if server.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
@@ -134,8 +173,11 @@ async fn exchange(server: SocketAddr, request: &Request) -> io::Result<(Response
     };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
+
     // The extra byte reveals a response that is too long.
     let mut buffer = vec![0; usize::from(request.max_response_bytes) + 1];
+
+    // The first tick completes at once, and sends the query.
     let mut retries = interval(RETRY_DELAY);
     loop {
         tokio::select! {
