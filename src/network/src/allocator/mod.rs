@@ -88,6 +88,7 @@ pub struct PlannedTask<'a> {
 }
 
 impl PlannedTask<'_> {
+    /// Returns true if the task should run, but has no node.
     fn is_waiting(&self) -> bool {
         self.task.node.is_none() && self.task.desired.is_live()
     }
@@ -112,7 +113,9 @@ pub type Writes = Vec<(Key, Option<Value>)>;
 pub struct Allocator {
     /// The offset at which the search for a free address starts on a network without a cursor.
     start: u32,
+    /// The offset at which the next search starts on each network.
     cursors: BTreeMap<ObjectId, u32>,
+    /// See [`Allocator::shortages`].
     shortages: BTreeMap<ObjectId, String>,
     /// The result of the last run, unless it was incomplete.
     usage: Option<Usage>,
@@ -135,7 +138,7 @@ struct Usage {
     /// The addresses of the unfinished tasks.
     tasks: BTreeMap<TaskId, (ServiceId, Addresses)>,
     /// The live tasks of each service on each network.
-    live_tasks: BTreeSet<(ServiceId, ObjectId, TaskId)>,
+    live_tasks: BTreeSet<LiveTask>,
     /// The live tasks that have no node.
     waiting: BTreeSet<TaskId>,
     /// The networks on which one change can affect other records: those that are full, that had a
@@ -143,6 +146,14 @@ struct Usage {
     constrained: BTreeSet<ObjectId>,
     /// The networks that the current run has used.
     touched: BTreeSet<ObjectId>,
+}
+
+/// The presence of a live task on a network. It is ordered by service, and then by network.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct LiveTask {
+    service: ServiceId,
+    network: ObjectId,
+    task: TaskId,
 }
 
 impl Allocator {
@@ -156,8 +167,8 @@ impl Allocator {
         }
     }
 
-    /// Returns the networks that could not give a task an address and still have none, each with the
-    /// reason.
+    /// Returns the networks that could not give a task an address and still have none, each with
+    /// the reason.
     ///
     /// The orchestrator must not assign tasks on these networks. It would otherwise treat a pending
     /// task as starting in every plan, and charge it to the disruption budget and to a node.
@@ -190,24 +201,13 @@ impl Allocator {
         let mut virtual_ips = plan.claim_virtual_ips(&input.virtual_ips, tasks);
         plan.claim_tasks(tasks, now);
         plan.claim_standalone_containers(input);
+
         plan.allocate_virtual_ips(&mut virtual_ips);
         plan.allocate_task_addresses(tasks);
         plan.allocate_blocks(input, tasks);
         plan.update_shortages(tasks);
 
         let mut usage = plan.usage;
-        let blocks = usage.blocks.iter().filter(|(_, blocks)| !blocks.is_empty());
-        let blocks = blocks
-            .map(|(&node, blocks)| {
-                (
-                    node,
-                    NodeBlocks {
-                        node,
-                        blocks: blocks.clone(),
-                    },
-                )
-            })
-            .collect();
         let mut writes = writes_for(
             &input.subnets,
             usage.subnets.clone(),
@@ -216,19 +216,20 @@ impl Allocator {
         );
         writes.extend(writes_for(
             &input.blocks,
-            blocks,
+            usage.block_records(),
             Key::NodeBlocks,
             Value::NodeBlocks,
         ));
         writes.extend(usage.record(tasks, &input.virtual_ips, virtual_ips));
+
         self.usage = Some(usage);
         writes
     }
 
     /// Like [`Allocator::allocate`], if only tasks and services have changed since the last run.
     ///
-    /// `tasks` are the changed tasks, and all tasks of the changed services. `services` has an entry
-    /// for each service in `changes` that exists.
+    /// `tasks` are the changed tasks, and all tasks of the changed services. `services` has an
+    /// entry for each service in `changes` that exists.
     ///
     /// Returns `None` if the change may affect other records. The caller must then discard `tasks`
     /// and call [`Allocator::allocate`].
@@ -239,34 +240,17 @@ impl Allocator {
         tasks: &mut [PlannedTask<'_>],
         now: WallTime,
     ) -> Option<Writes> {
+        // `self.usage` stays empty after each early return, until the next `allocate`.
         let mut usage = self.usage.take()?;
+
         // A shortage ends when no task is waiting any more.
-        let not_waiting = tasks
-            .iter()
-            .filter(|planned| !planned.is_waiting())
-            .map(|planned| &planned.task.id);
-        let mut gone = not_waiting.chain(&changes.deleted_tasks);
-        if !self.shortages.is_empty() && gone.any(|id| usage.waiting.contains(id)) {
+        if !self.shortages.is_empty() && usage.has_task_stopped_waiting(changes, tasks) {
             return None;
         }
+
+        // Release the addresses of everything that has changed, and then claim them again.
         usage.touched.clear();
-        for id in tasks
-            .iter()
-            .map(|planned| &planned.task.id)
-            .chain(&changes.deleted_tasks)
-        {
-            usage
-                .forget_task(*id)
-                .into_iter()
-                .for_each(|addresses| usage.release(&addresses));
-        }
-        for service in changes.services.keys() {
-            usage
-                .virtual_ips
-                .remove(service)
-                .into_iter()
-                .for_each(|addresses| usage.release(&addresses));
-        }
+        usage.release_changed(changes, tasks);
         let stored = changes
             .services
             .iter()
@@ -283,16 +267,11 @@ impl Allocator {
         plan.allocate_task_addresses(tasks);
 
         let mut usage = plan.usage;
-        let has_block = |(node, network)| {
-            usage
-                .blocks
-                .get(&node)
-                .is_some_and(|blocks| blocks.contains_key(&network))
-        };
-        if !usage.touched.is_disjoint(&usage.constrained) || !usage.blocks_for(tasks).all(has_block)
-        {
+        let affects_other_records = !usage.touched.is_disjoint(&usage.constrained);
+        if affects_other_records || usage.lacks_block_for(tasks) {
             return None;
         }
+
         let writes = usage.record(tasks, &stored, virtual_ips);
         self.usage = Some(usage);
         Some(writes)
@@ -307,23 +286,24 @@ impl Usage {
         let SubnetPlan {
             subnets, errors, ..
         } = plan;
+
         let named = input.subnets.values().copied().chain(subnets.values());
-        let error_of = |network: &&Object| {
-            Some((
-                network.id,
-                format!(
-                    "network {} has no subnet: {}",
-                    network.name,
-                    errors.get(&network.id)?
-                ),
-            ))
-        };
+        let names = named
+            .map(|subnet| (subnet.network, subnet.name.clone()))
+            .collect();
+
+        let mut reasons = BTreeMap::new();
+        for network in &input.networks {
+            if let Some(error) = errors.get(&network.id) {
+                let reason = format!("network {} has no subnet: {error}", network.name);
+                reasons.insert(network.id, reason);
+            }
+        }
+
         Self {
             ingress: input.ingress,
-            names: named
-                .map(|subnet| (subnet.network, subnet.name.clone()))
-                .collect(),
-            errors: input.networks.iter().filter_map(error_of).collect(),
+            names,
+            errors: reasons,
             pools: subnets
                 .iter()
                 .map(|(id, subnet)| (*id, AddressPool::new(subnet)))
@@ -351,22 +331,67 @@ impl Usage {
             .is_some_and(|subnet| subnet.attachable)
     }
 
-    /// Returns the nodes and networks on which `tasks` need a block. The engine fixes a bridge's
-    /// block at creation, so a node needs it even for a task.
-    fn blocks_for<'a>(
-        &'a self,
-        tasks: &'a [PlannedTask<'_>],
-    ) -> impl Iterator<Item = (NodeId, ObjectId)> {
+    /// Returns true if a task that was waiting has been assigned, stopped or deleted.
+    fn has_task_stopped_waiting(&self, changes: &Changes<'_>, tasks: &[PlannedTask<'_>]) -> bool {
         tasks
             .iter()
-            .filter(|planned| !planned.is_finished)
-            .flat_map(|PlannedTask { task, .. }| {
-                let attachable = task
-                    .addresses
-                    .keys()
-                    .filter(|network| self.is_attachable(**network));
-                attachable.filter_map(|network| Some((task.node?, *network)))
-            })
+            .filter(|planned| !planned.is_waiting())
+            .map(|planned| &planned.task.id)
+            .chain(&changes.deleted_tasks)
+            .any(|id| self.waiting.contains(id))
+    }
+
+    /// Releases the addresses of `tasks`, of the deleted tasks and of the changed services.
+    fn release_changed(&mut self, changes: &Changes<'_>, tasks: &[PlannedTask<'_>]) {
+        let changed_tasks = tasks.iter().map(|planned| &planned.task.id);
+        for id in changed_tasks.chain(&changes.deleted_tasks) {
+            if let Some(addresses) = self.forget_task(*id) {
+                self.release(&addresses);
+            }
+        }
+
+        for service in changes.services.keys() {
+            if let Some(addresses) = self.virtual_ips.remove(service) {
+                self.release(&addresses);
+            }
+        }
+    }
+
+    /// Returns the nodes and networks on which `tasks` need a block. The engine fixes a bridge's
+    /// block at creation, so a node needs it even for a task.
+    fn blocks_for(&self, tasks: &[PlannedTask<'_>]) -> BTreeSet<(NodeId, ObjectId)> {
+        let mut needed = BTreeSet::new();
+        for planned in tasks.iter().filter(|planned| !planned.is_finished) {
+            let Some(node) = planned.task.node else {
+                continue;
+            };
+            for network in planned.task.addresses.keys() {
+                if self.is_attachable(*network) {
+                    needed.insert((node, *network));
+                }
+            }
+        }
+        needed
+    }
+
+    /// Returns true if one of `tasks` needs a block that no run has tried to allocate.
+    fn lacks_block_for(&self, tasks: &[PlannedTask<'_>]) -> bool {
+        self.blocks_for(tasks).iter().any(|(node, network)| {
+            let blocks = self.blocks.get(node);
+            blocks.is_none_or(|blocks| !blocks.contains_key(network))
+        })
+    }
+
+    /// Returns the records of the nodes that have blocks.
+    fn block_records(&self) -> BTreeMap<NodeId, NodeBlocks> {
+        let mut records = BTreeMap::new();
+        for (&node, blocks) in &self.blocks {
+            if !blocks.is_empty() {
+                let blocks = blocks.clone();
+                records.insert(node, NodeBlocks { node, blocks });
+            }
+        }
+        records
     }
 
     /// Runs `operation` on a network's pool. If that fails, the network becomes constrained.
@@ -376,11 +401,15 @@ impl Usage {
         operation: impl FnOnce(&mut AddressPool) -> Option<T>,
     ) -> Option<T> {
         let result = self.pools.get_mut(&network).and_then(operation);
+
         self.touched.insert(network);
-        self.constrained.extend(result.is_none().then_some(network));
+        if result.is_none() {
+            self.constrained.insert(network);
+        }
         result
     }
 
+    /// Marks an existing address as used. Returns false if it is not available.
     fn claim(&mut self, network: ObjectId, address: Ipv4Addr) -> bool {
         self.with_pool(network, |pool| pool.claim(address).then_some(()))
             .is_some()
@@ -389,49 +418,72 @@ impl Usage {
     fn release(&mut self, addresses: &Addresses) {
         for (network, address) in addresses {
             self.touched.insert(*network);
-            self.pools
-                .entry(*network)
-                .and_modify(|pool| pool.release(*address));
-        }
-    }
-
-    /// Removes a task from the indexes, and returns the addresses that it had.
-    fn forget_task(&mut self, id: TaskId) -> Option<Addresses> {
-        self.waiting.remove(&id);
-        let (service, addresses) = self.tasks.remove(&id)?;
-        addresses
-            .keys()
-            .for_each(|network| _ = self.live_tasks.remove(&(service, *network, id)));
-        Some(addresses)
-    }
-
-    fn index_tasks(&mut self, tasks: &[PlannedTask<'_>]) {
-        for planned @ PlannedTask {
-            task, is_finished, ..
-        } in tasks
-        {
-            self.forget_task(task.id);
-            self.waiting.extend(planned.is_waiting().then_some(task.id));
-            if !is_finished && !task.addresses.is_empty() {
-                self.tasks
-                    .insert(task.id, (task.service, task.addresses.clone()));
-                let networks = task
-                    .addresses
-                    .keys()
-                    .filter(|network| task.desired.is_live() && **network != self.ingress);
-                self.live_tasks
-                    .extend(networks.map(|network| (task.service, *network, task.id)));
+            if let Some(pool) = self.pools.get_mut(network) {
+                pool.release(*address);
             }
         }
     }
 
-    /// Returns true if a live task of the service is on a network other than the ingress network.
+    /// Records the addresses of a finished task, so that they are reused last.
+    fn retire(&mut self, addresses: &Addresses) {
+        for (network, address) in addresses {
+            if let Some(pool) = self.pools.get_mut(network) {
+                pool.retire(*address);
+            }
+        }
+    }
+
+    /// Removes a task from the indexes, and returns the addresses that it had.
+    fn forget_task(&mut self, task: TaskId) -> Option<Addresses> {
+        self.waiting.remove(&task);
+
+        let (service, addresses) = self.tasks.remove(&task)?;
+        for &network in addresses.keys() {
+            self.live_tasks.remove(&LiveTask {
+                service,
+                network,
+                task,
+            });
+        }
+        Some(addresses)
+    }
+
+    /// Replaces the entries of `tasks` in the indexes.
+    fn index_tasks(&mut self, tasks: &[PlannedTask<'_>]) {
+        for planned in tasks {
+            let task = &planned.task;
+            self.forget_task(task.id);
+            if planned.is_waiting() {
+                self.waiting.insert(task.id);
+            }
+            if planned.is_finished || task.addresses.is_empty() {
+                continue;
+            }
+
+            self.tasks
+                .insert(task.id, (task.service, task.addresses.clone()));
+            for &network in task.addresses.keys() {
+                if task.desired.is_live() && network != self.ingress {
+                    self.live_tasks.insert(LiveTask {
+                        service: task.service,
+                        network,
+                        task: task.id,
+                    });
+                }
+            }
+        }
+    }
+
+    /// Returns true if a live task of the service is on `network`. It is always false for the
+    /// ingress network.
     fn has_live_task(&self, service: ServiceId, network: ObjectId) -> bool {
-        let next = self
-            .live_tasks
-            .range((service, network, TaskId::from_u128(0))..)
-            .next();
-        next.is_some_and(|entry| (entry.0, entry.1) == (service, network))
+        let lowest = LiveTask {
+            service,
+            network,
+            task: TaskId::from_u128(0),
+        };
+        let next = self.live_tasks.range(lowest..).next();
+        next.is_some_and(|live| live.service == service && live.network == network)
     }
 
     /// Records the result of a run, and returns the writes that turn `stored` into `virtual_ips`.
@@ -444,6 +496,7 @@ impl Usage {
         self.index_tasks(tasks);
         virtual_ips.retain(|_, addresses| !addresses.is_empty());
         self.virtual_ips.extend(virtual_ips.clone());
+
         let records = virtual_ips
             .into_iter()
             .map(|(service, addresses)| (service, VirtualIps { service, addresses }));
@@ -466,13 +519,15 @@ fn keep_subnets_in_use(
 ) -> BTreeSet<ObjectId> {
     let mut kept = BTreeSet::new();
     for (id, subnet) in &input.subnets {
-        let is_used = || {
-            tasks
-                .iter()
-                .any(|planned| !planned.is_finished && planned.task.addresses.contains_key(id))
-        };
-        let is_planned = plan.subnets.contains_key(id) || plan.errors.contains_key(id);
-        if !is_planned && plan.overlapping_network(subnet.prefix).is_none() && is_used() {
+        let still_exists = plan.subnets.contains_key(id) || plan.errors.contains_key(id);
+        if still_exists || plan.overlapping_network(subnet.prefix).is_some() {
+            continue;
+        }
+
+        let is_used = tasks
+            .iter()
+            .any(|planned| !planned.is_finished && planned.task.addresses.contains_key(id));
+        if is_used {
             plan.insert(Subnet::clone(subnet));
             kept.insert(*id);
         }
@@ -487,18 +542,21 @@ fn writes_for<K: Ord + Copy, V: PartialEq>(
     key: fn(K) -> Key,
     value: fn(V) -> Value,
 ) -> Writes {
-    let mut writes: Vec<_> = old
-        .keys()
-        .filter(|id| !new.contains_key(id))
-        .map(|id| (key(*id), None))
-        .collect();
-    let changed = new
-        .into_iter()
-        .filter(|(id, record)| old.get(id) != Some(&record));
-    writes.extend(changed.map(|(id, record)| (key(id), Some(value(record)))));
+    let mut writes = Writes::new();
+    for id in old.keys() {
+        if !new.contains_key(id) {
+            writes.push((key(*id), None));
+        }
+    }
+    for (id, record) in new {
+        if old.get(&id) != Some(&&record) {
+            writes.push((key(id), Some(value(record))));
+        }
+    }
     writes
 }
 
+/// Each node's block on each network. It is `None` if the network had no room for one.
 type Blocks = BTreeMap<NodeId, BTreeMap<ObjectId, Option<Ipv4Net>>>;
 
 /// The state of one run of the allocator.
@@ -515,6 +573,7 @@ impl Plan<'_> {
             .cursors
             .entry(network)
             .or_insert(self.allocator.start);
+
         self.usage.with_pool(network, |pool| {
             let address = pool.allocate(cursor)?;
             if is_injected(Bug::DuplicateAddress) {
@@ -527,58 +586,95 @@ impl Plan<'_> {
 
     /// Claims the existing blocks that are still valid.
     fn claim_blocks(&mut self, input: &AllocatorInput<'_>) {
-        for (node, record) in input
-            .blocks
-            .iter()
-            .filter(|(node, _)| input.nodes.contains_key(node))
-        {
-            let mut blocks = record.blocks.clone();
-            blocks.retain(|network, block| {
-                let has_blocks = *network == input.ingress || self.usage.is_attachable(*network);
-                let pool = self.usage.pools.get_mut(network).filter(|_| has_blocks);
-                pool.is_some_and(|pool| block.is_none_or(|block| pool.claim_block(block)))
-            });
-            self.usage.blocks.insert(*node, blocks);
+        for (node, record) in &input.blocks {
+            if !input.nodes.contains_key(node) {
+                continue;
+            }
+
+            let mut kept = BTreeMap::new();
+            for (&network, &block) in &record.blocks {
+                let has_blocks = network == input.ingress || self.usage.is_attachable(network);
+                if !has_blocks {
+                    continue;
+                }
+                let Some(pool) = self.usage.pools.get_mut(&network) else {
+                    continue;
+                };
+
+                let is_valid = match block {
+                    Some(block) => pool.claim_block(block),
+                    None => true,
+                };
+                if is_valid {
+                    kept.insert(network, block);
+                }
+            }
+            self.usage.blocks.insert(*node, kept);
         }
     }
 
-    /// Returns the existing virtual IPs that are still needed. A service keeps its virtual IP on a
-    /// network that it is leaving until its last task there has been replaced.
+    /// Claims and returns the existing virtual IPs that are still needed.
     fn claim_virtual_ips(
         &mut self,
         stored: &BTreeMap<ServiceId, &VirtualIps>,
         tasks: &[PlannedTask<'_>],
     ) -> BTreeMap<ServiceId, Addresses> {
         self.usage.index_tasks(tasks);
+
         let mut kept = BTreeMap::new();
-        for (service, record) in stored {
-            let Some(needs) = self.services.get(service) else {
+        for (&service, record) in stored {
+            // The service was removed.
+            let Some(needs) = self.services.get(&service) else {
                 continue;
             };
-            let mut addresses = record.addresses.clone();
-            addresses.retain(|network, address| {
-                let is_needed = needs.as_ref().is_none_or(|needs| {
-                    let is_leaving = self.usage.has_live_task(*service, *network);
-                    needs.needs_virtual_ips && is_leaving
-                        || self.virtual_ip_networks(needs).any(|n| n == *network)
-                });
-                is_needed && self.usage.claim(*network, *address)
-            });
-            kept.insert(*service, addresses);
+
+            let mut addresses = Addresses::new();
+            for (&network, &address) in &record.addresses {
+                if !self.keeps_virtual_ip(service, needs.as_ref(), network) {
+                    continue;
+                }
+                if self.usage.claim(network, address) {
+                    addresses.insert(network, address);
+                }
+            }
+            kept.insert(service, addresses);
         }
+
         kept
     }
 
-    fn virtual_ip_networks<'n>(
+    /// Returns true if a service still needs its virtual IP on `network`.
+    fn keeps_virtual_ip(
         &self,
-        needs: &'n ServiceNeeds,
-    ) -> impl Iterator<Item = ObjectId> + use<'n> {
-        let networks = needs
-            .networks
-            .iter()
-            .copied()
-            .chain(needs.publishes.then_some(self.usage.ingress));
-        networks.filter(|_| needs.needs_virtual_ips)
+        service: ServiceId,
+        needs: Option<&ServiceNeeds>,
+        network: ObjectId,
+    ) -> bool {
+        // The service's spec is missing, so its needs are unknown.
+        let Some(needs) = needs else {
+            return true;
+        };
+
+        // A service keeps its virtual IP on a network that it is leaving until its last task there
+        // has been replaced.
+        if needs.needs_virtual_ips && self.usage.has_live_task(service, network) {
+            return true;
+        }
+
+        self.virtual_ip_networks(needs).contains(&network)
+    }
+
+    /// Returns the networks on which a service's current spec needs a virtual IP.
+    fn virtual_ip_networks(&self, needs: &ServiceNeeds) -> Vec<ObjectId> {
+        if !needs.needs_virtual_ips {
+            return Vec::new();
+        }
+
+        let mut networks = needs.networks.clone();
+        if needs.publishes {
+            networks.push(self.usage.ingress);
+        }
+        networks
     }
 
     /// Claims the addresses of the existing tasks, and repairs the live tasks that cannot keep one.
@@ -587,105 +683,132 @@ impl Plan<'_> {
             .iter_mut()
             .filter(|planned| !planned.task.addresses.is_empty())
             .collect();
-        addressed.sort_by_key(|planned| precedence(&planned.task));
+        addressed.sort_by_key(|planned| Precedence::of(&planned.task));
+
         for planned in addressed {
+            if planned.is_finished {
+                self.usage.retire(&planned.task.addresses);
+                continue;
+            }
+
             let mut lost = Vec::new();
-            for (network, address) in &planned.task.addresses {
-                if planned.is_finished {
-                    self.usage
-                        .pools
-                        .entry(*network)
-                        .and_modify(|pool| pool.retire(*address));
-                } else if !self.usage.claim(*network, *address) && planned.task.desired.is_live() {
-                    lost.push((*network, *address));
+            for (&network, &address) in &planned.task.addresses {
+                let is_claimed = self.usage.claim(network, address);
+                if !is_claimed && planned.task.desired.is_live() {
+                    lost.push((network, address));
                 }
             }
-            for (network, address) in lost
-                .into_iter()
-                .filter(|_| !is_injected(Bug::DuplicateAddress))
-            {
-                if network == self.usage.ingress {
-                    planned.task.to_mut().addresses.remove(&network);
-                } else {
-                    // A container's address cannot change, so the orchestrator must replace it.
-                    let task = planned.task.to_mut();
-                    (task.desired, task.updated) = (DesiredState::Shutdown, now);
-                    let name = self
-                        .usage
-                        .names
-                        .get(&network)
-                        .map_or_else(|| network.to_string(), String::clone);
-                    task.message =
-                        format!("address {address} is no longer available on network {name}");
+
+            for (network, address) in lost {
+                if !is_injected(Bug::DuplicateAddress) {
+                    self.repair_task(planned.task.to_mut(), network, address, now);
                 }
             }
         }
     }
 
+    /// Repairs a live task that has lost `address` on `network`.
+    fn repair_task(&self, task: &mut Task, network: ObjectId, address: Ipv4Addr, now: WallTime) {
+        // The container does not have its ingress address itself, so it can get a new one.
+        if network == self.usage.ingress {
+            task.addresses.remove(&network);
+            return;
+        }
+
+        // A container's address cannot change, so the orchestrator must replace it.
+        let name = self.usage.names.get(&network);
+        let name = name.map_or_else(|| network.to_string(), String::clone);
+        task.desired = DesiredState::Shutdown;
+        task.updated = now;
+        task.message = format!("address {address} is no longer available on network {name}");
+    }
+
+    /// Keeps the addresses of standalone containers from being allocated.
     fn claim_standalone_containers(&mut self, input: &AllocatorInput<'_>) {
         let containers = input
             .nodes
             .values()
             .filter_map(|node| node.attachments)
-            .flat_map(|a| &a.containers);
+            .flat_map(|attachments| &attachments.containers);
+
         for (network, (address, _)) in containers.flat_map(|container| &container.networks) {
-            self.usage
-                .pools
-                .entry(*network)
-                .and_modify(|pool| _ = pool.claim(*address));
+            if let Some(pool) = self.usage.pools.get_mut(network) {
+                pool.claim(*address);
+            }
         }
     }
 
-    /// On a full network, a service gets no virtual IP, and its name resolves to its tasks.
+    /// Adds the missing virtual IPs. On a full network, a service gets none, and its name resolves
+    /// to its tasks.
     fn allocate_virtual_ips(&mut self, virtual_ips: &mut BTreeMap<ServiceId, Addresses>) {
         for (service, needs) in self.services {
             let Some(needs) = needs else { continue };
+
             for network in self.virtual_ip_networks(needs) {
                 let addresses = virtual_ips.entry(*service).or_default();
-                if !addresses.contains_key(&network) {
-                    addresses.extend(self.allocate(network).map(|address| (network, address)));
+                if addresses.contains_key(&network) {
+                    continue;
+                }
+                if let Some(address) = self.allocate(network) {
+                    addresses.insert(network, address);
                 }
             }
         }
     }
 
+    /// Gives addresses to the newly assigned tasks, and an ingress address to each task that lacks
+    /// one.
     fn allocate_task_addresses(&mut self, tasks: &mut [PlannedTask<'_>]) {
-        let ingress = self.usage.ingress;
-        for planned in tasks
-            .iter_mut()
-            .filter(|planned| planned.task.desired.is_live() && !planned.is_finished)
-        {
-            if !planned
-                .task
-                .node
-                .is_some_and(|node| self.usage.routers.contains(&node))
-            {
+        for planned in tasks {
+            if !self.needs_addresses(planned) {
                 continue;
             }
-            match planned
-                .new_networks
-                .as_deref()
-                .map(|networks| self.allocate_all(networks))
-            {
-                None => {}
-                Some(Ok(addresses)) => planned.task.to_mut().addresses = addresses,
-                Some(Err(network)) => {
-                    let task = planned.task.to_mut();
-                    (task.node, task.message) = (None, self.pending_reason(network));
-                    self.allocator
-                        .shortages
-                        .insert(network, task.message.clone());
-                    continue;
+
+            if let Some(networks) = &planned.new_networks {
+                match self.allocate_all(networks) {
+                    Ok(addresses) => planned.task.to_mut().addresses = addresses,
+                    Err(network) => {
+                        self.unassign(planned.task.to_mut(), network);
+                        continue;
+                    }
                 }
             }
-            // Without an ingress address, other nodes reach the task through its agent.
-            let publishes = matches!(self.services.get(&planned.task.service), Some(Some(needs)) if needs.publishes);
-            if publishes
-                && !planned.task.addresses.contains_key(&ingress)
-                && let Some(address) = self.allocate(ingress)
-            {
-                planned.task.to_mut().addresses.insert(ingress, address);
-            }
+
+            self.allocate_ingress_address(planned);
+        }
+    }
+
+    /// Returns true if the task should run on a node that takes part in the cluster network.
+    fn needs_addresses(&self, planned: &PlannedTask<'_>) -> bool {
+        if planned.is_finished || !planned.task.desired.is_live() {
+            return false;
+        }
+
+        let node = planned.task.node;
+        node.is_some_and(|node| self.usage.routers.contains(&node))
+    }
+
+    /// Makes a task pending again, because `network` has no address for it.
+    fn unassign(&mut self, task: &mut Task, network: ObjectId) {
+        let reason = self.pending_reason(network);
+        task.node = None;
+        task.message = reason.clone();
+        self.allocator.shortages.insert(network, reason);
+    }
+
+    /// Gives the task an ingress address if its service publishes a port.
+    fn allocate_ingress_address(&mut self, planned: &mut PlannedTask<'_>) {
+        let Some(Some(needs)) = self.services.get(&planned.task.service) else {
+            return;
+        };
+        let ingress = self.usage.ingress;
+        if !needs.publishes || planned.task.addresses.contains_key(&ingress) {
+            return;
+        }
+
+        // Without an ingress address, other nodes reach the task through its agent.
+        if let Some(address) = self.allocate(ingress) {
+            planned.task.to_mut().addresses.insert(ingress, address);
         }
     }
 
@@ -705,84 +828,100 @@ impl Plan<'_> {
     /// Ends the shortages of networks that have a free address, and all of them once no task waits.
     fn update_shortages(&mut self, tasks: &[PlannedTask<'_>]) {
         for network in std::mem::take(&mut self.allocator.shortages).into_keys() {
-            if !self
-                .usage
-                .pools
-                .get(&network)
-                .is_some_and(AddressPool::has_free_address)
-                && tasks.iter().any(PlannedTask::is_waiting)
-            {
-                let reason = self.pending_reason(network);
-                self.allocator.shortages.insert(network, reason);
-                self.usage.constrained.insert(network);
+            let pool = self.usage.pools.get(&network);
+            if pool.is_some_and(AddressPool::has_free_address) {
+                continue;
             }
+            if !tasks.iter().any(PlannedTask::is_waiting) {
+                continue;
+            }
+
+            let reason = self.pending_reason(network);
+            self.allocator.shortages.insert(network, reason);
+            self.usage.constrained.insert(network);
         }
     }
 
+    /// Explains why a task cannot get an address on `network`.
     fn pending_reason(&self, network: ObjectId) -> String {
         if let Some(Subnet { name, range, .. }) = self.usage.subnets.get(&network) {
             return format!(
                 "network {name} has no free address in {range}: use a larger subnet, or fewer tasks"
             );
         }
-        self.usage
-            .errors
-            .get(&network)
-            .cloned()
-            .unwrap_or_else(|| format!("network {network} does not exist"))
+
+        match self.usage.errors.get(&network) {
+            Some(error) => error.clone(),
+            None => format!("network {network} does not exist"),
+        }
     }
 
     /// Gives each node a block on the ingress network and on the attachable networks that it uses.
     fn allocate_blocks(&mut self, input: &AllocatorInput<'_>, tasks: &[PlannedTask<'_>]) {
-        let usage = &mut self.usage;
-        let mut needed: BTreeSet<(NodeId, ObjectId)> = usage
-            .blocks_for(tasks)
-            .filter(|(node, _)| input.nodes.contains_key(node))
-            .collect();
-        for (id, node) in input
-            .nodes
-            .iter()
-            .filter(|(_, node)| node.network.is_some())
-        {
-            let attached = node
-                .attachments
-                .iter()
-                .flat_map(|attachments| &attachments.networks);
-            needed.extend(
-                attached
-                    .filter(|network| usage.is_attachable(**network))
-                    .map(|network| (*id, *network)),
-            );
-            needed.insert((*id, input.ingress));
-        }
-        for (node, network) in needed {
-            let Some(pool) = usage.pools.get_mut(&network) else {
+        for (node, network) in self.needed_blocks(input, tasks) {
+            let Some(pool) = self.usage.pools.get_mut(&network) else {
                 continue;
             };
-            let block = usage
-                .blocks
-                .entry(node)
-                .or_default()
-                .entry(network)
-                .or_default();
+            let node_blocks = self.usage.blocks.entry(node).or_default();
+            let block = node_blocks.entry(network).or_default();
+            if block.is_some() {
+                continue;
+            }
+
+            // An ingress block has two addresses: one for the node and one for its router.
+            *block = if network == input.ingress {
+                pool.allocate_block(1)
+            } else {
+                pool.allocate_container_block()
+            };
             if block.is_none() {
-                *block = if network == input.ingress {
-                    pool.allocate_block(1)
-                } else {
-                    pool.allocate_container_block()
-                };
-                usage.constrained.extend(block.is_none().then_some(network));
+                self.usage.constrained.insert(network);
             }
         }
     }
+
+    /// Returns the nodes and networks that need a block, including those that have one.
+    fn needed_blocks(
+        &self,
+        input: &AllocatorInput<'_>,
+        tasks: &[PlannedTask<'_>],
+    ) -> BTreeSet<(NodeId, ObjectId)> {
+        let mut needed = self.usage.blocks_for(tasks);
+        needed.retain(|(node, _)| input.nodes.contains_key(node));
+
+        for (&id, node) in &input.nodes {
+            if node.network.is_none() {
+                continue;
+            }
+
+            needed.insert((id, input.ingress));
+            for &network in node.attachments.iter().flat_map(|all| &all.networks) {
+                if self.usage.is_attachable(network) {
+                    needed.insert((id, network));
+                }
+            }
+        }
+
+        needed
+    }
 }
 
-/// Orders the tasks that claim one address. The first keeps it.
-fn precedence(task: &Task) -> (bool, bool, WallTime, TaskId) {
-    (
-        !task.desired.is_live(),
-        task.is_provisional,
-        task.created,
-        task.id,
-    )
+/// Orders the tasks that claim one address, field by field. The first task keeps the address.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Precedence {
+    is_stopping: bool,
+    is_provisional: bool,
+    created: WallTime,
+    id: TaskId,
+}
+
+impl Precedence {
+    fn of(task: &Task) -> Self {
+        Self {
+            is_stopping: !task.desired.is_live(),
+            is_provisional: task.is_provisional,
+            created: task.created,
+            id: task.id,
+        }
+    }
 }
