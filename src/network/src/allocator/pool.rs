@@ -20,6 +20,7 @@ const MAX_BLOCK_SIZE: u32 = 128;
 #[derive(Debug, Clone)]
 pub struct AddressPool {
     prefix: Ipv4Net,
+    /// The addresses that may be allocated, as numbers.
     range: Range<u32>,
     /// The part of `range` from which single addresses are taken first.
     preferred: Range<u32>,
@@ -31,6 +32,7 @@ pub struct AddressPool {
     retired: BTreeSet<u32>,
     /// The number of addresses in blocks.
     block_addresses: u32,
+    /// True from a failed allocation until the next release. It avoids repeating the search.
     is_full: bool,
 }
 
@@ -50,20 +52,22 @@ impl AddressPool {
             .chain(&subnet.reserved)
             .map(|ip| ip.to_bits())
             .collect();
+
+        // On an attachable network, the upper half is left for blocks as long as possible.
         let range = bits(range);
         let preferred = if subnet.attachable {
             range.start..range.start.midpoint(range.end)
         } else {
             range.clone()
         };
-        let (blocks, retired) = (BTreeMap::new(), BTreeSet::new());
+
         Self {
             prefix,
             range,
             preferred,
             used,
-            blocks,
-            retired,
+            blocks: BTreeMap::new(),
+            retired: BTreeSet::new(),
             block_addresses: 0,
             is_full: false,
         }
@@ -71,36 +75,48 @@ impl AddressPool {
 
     /// Returns true if [`Self::allocate`] would succeed.
     pub fn has_free_address(&self) -> bool {
-        !self.is_full
-            && self
-                .range
-                .clone()
-                .any(|address| self.is_free(address..address + 1))
+        !self.is_full && self.free_addresses(&self.range, 0).next().is_some()
     }
 
     fn is_free(&self, addresses: Range<u32>) -> bool {
+        // Blocks do not overlap, so only the last one that starts before the end can matter.
         let last_block = self.blocks.range(..addresses.end).next_back();
-        last_block.is_none_or(|(_, end)| *end <= addresses.start)
-            && self.used.range(addresses).next().is_none()
+        if last_block.is_some_and(|(_, end)| *end > addresses.start) {
+            return false;
+        }
+
+        self.used.range(addresses).next().is_none()
+    }
+
+    /// Iterates over the free addresses in `range`, starting at the offset `cursor` and wrapping
+    /// around.
+    fn free_addresses(&self, range: &Range<u32>, cursor: u32) -> impl Iterator<Item = u32> {
+        let start = range.start + cursor.checked_rem(range.end - range.start).unwrap_or(0);
+        (start..range.end)
+            .chain(range.start..start)
+            .filter(|address| self.is_free(*address..address + 1))
     }
 
     /// Marks an address as used. Returns false if it is outside the subnet or already used.
     pub fn claim(&mut self, address: Ipv4Addr) -> bool {
-        self.prefix.contains(&address)
-            && self.is_free(bits(address.into()))
-            && self.used.insert(address.to_bits())
+        if !self.prefix.contains(&address) || !self.is_free(bits(address.into())) {
+            return false;
+        }
+
+        self.used.insert(address.to_bits())
     }
 
-    /// Marks a block as used. Returns false if it is outside the subnet or partly used.
+    /// Marks a block as used. Returns false if it is outside the subnet, too large or partly used.
     pub fn claim_block(&mut self, block: Ipv4Net) -> bool {
-        let is_free = self.prefix.contains(&block)
-            && bits(block).len() <= MAX_BLOCK_SIZE as usize
-            && self.is_free(bits(block));
-        if is_free {
-            self.blocks.insert(bits(block).start, bits(block).end);
-            self.block_addresses += bits(block).len() as u32;
+        let addresses = bits(block);
+        let is_valid = self.prefix.contains(&block) && addresses.len() <= MAX_BLOCK_SIZE as usize;
+        if !is_valid || !self.is_free(addresses.clone()) {
+            return false;
         }
-        is_free
+
+        self.blocks.insert(addresses.start, addresses.end);
+        self.block_addresses += addresses.len() as u32;
+        true
     }
 
     /// Notes that a finished task had this address.
@@ -119,43 +135,53 @@ impl AddressPool {
         if self.is_full {
             return None;
         }
-        let from_cursor = |range: &Range<u32>| {
-            let start = range.start + cursor.checked_rem(range.end - range.start).unwrap_or(0);
-            (start..range.end)
-                .chain(range.start..start)
-                .filter(|address| self.is_free(*address..address + 1))
+
+        let Some(address) = self.next_address(*cursor) else {
+            self.is_full = true;
+            return None;
         };
-        let fresh = from_cursor(&self.preferred).find(|address| !self.retired.contains(address));
-        let found = fresh.or_else(|| {
-            from_cursor(&self.preferred)
-                .chain(from_cursor(&self.range))
-                .next()
-        });
-        self.is_full = found.is_none();
-        *cursor = found? - self.range.start + 1;
-        self.used.insert(found?);
-        found.map(Ipv4Addr::from_bits)
+
+        *cursor = address - self.range.start + 1;
+        self.used.insert(address);
+        Some(Ipv4Addr::from_bits(address))
+    }
+
+    /// Returns the best free address: a preferred one that is not retired, or else any preferred
+    /// one, or else any.
+    fn next_address(&self, cursor: u32) -> Option<u32> {
+        self.free_addresses(&self.preferred, cursor)
+            .find(|address| !self.retired.contains(address))
+            .or_else(|| self.free_addresses(&self.preferred, cursor).next())
+            .or_else(|| self.free_addresses(&self.range, cursor).next())
     }
 
     /// Allocates a block for a node's standalone containers, as large as the remaining room allows.
     pub fn allocate_container_block(&mut self) -> Option<Ipv4Net> {
         let room = (self.range.len() as u32 / 2).saturating_sub(self.block_addresses);
-        let largest = (room / BLOCK_SHARE)
-            .clamp(MIN_BLOCK_SIZE, MAX_BLOCK_SIZE)
-            .ilog2();
-        (1..=largest)
-            .rev()
-            .find_map(|size_bits| self.allocate_block(size_bits))
+        let largest_size = (room / BLOCK_SHARE).clamp(MIN_BLOCK_SIZE, MAX_BLOCK_SIZE);
+
+        for size_bits in (1..=largest_size.ilog2()).rev() {
+            if let Some(block) = self.allocate_block(size_bits) {
+                return Some(block);
+            }
+        }
+        None
     }
 
     /// Allocates the highest free block of 2<sup>`size_bits`</sup> addresses.
     pub fn allocate_block(&mut self, size_bits: u32) -> Option<Ipv4Net> {
-        let (size, Range { start, end }) = (1 << size_bits, self.range.clone());
-        let mut starts = (1..=(end - start) / 2 / size).map(|n| end - n * size);
-        starts.find_map(|start| {
-            let block = Ipv4Net::new_assert(Ipv4Addr::from_bits(start), 32 - size_bits as u8);
-            self.claim_block(block).then_some(block)
-        })
+        let size = 1 << size_bits;
+        let Range { start, end } = self.range;
+        let blocks_in_upper_half = (end - start) / 2 / size;
+
+        for position in 1..=blocks_in_upper_half {
+            let first = Ipv4Addr::from_bits(end - position * size);
+            let block = Ipv4Net::new_assert(first, 32 - size_bits as u8);
+            if self.claim_block(block) {
+                return Some(block);
+            }
+        }
+        None
     }
 }
 

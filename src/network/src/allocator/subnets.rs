@@ -7,6 +7,7 @@ use super::{AllocatorInput, NodeInput};
 use ipnet::Ipv4Net;
 use peer_model::ids::ObjectId;
 use peer_model::network::{INGRESS_NETWORK, NetworkSpec, NetworkSpecError, Subnet, overlaps};
+use peer_model::object::Object;
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -25,7 +26,8 @@ pub enum SubnetError {
     Spec(#[from] NetworkSpecError),
     /// The requested subnet overlaps another network.
     #[error(
-        "subnet {requested} overlaps {other} of network {network}: choose another subnet, or omit it"
+        "subnet {requested} overlaps {other} of network {network}: choose another subnet, or omit \
+         it"
     )]
     OverlapsNetwork {
         /// The requested subnet.
@@ -37,7 +39,8 @@ pub enum SubnetError {
     },
     /// The requested subnet overlaps a node's address or one of its routes.
     #[error(
-        "subnet {requested} overlaps {route}, which node {node} already uses: choose another subnet, or omit it"
+        "subnet {requested} overlaps {route}, which node {node} already uses: choose another \
+         subnet, or omit it"
     )]
     OverlapsNode {
         /// The requested subnet.
@@ -49,7 +52,8 @@ pub enum SubnetError {
     },
     /// Every subnet of the address pools is in use.
     #[error(
-        "the address pools have no free subnet: remove unused networks, set a subnet with --subnet, or add a pool with `peer network settings --default-addr-pool`"
+        "the address pools have no free subnet: remove unused networks, set a subnet with \
+         --subnet, or add a pool with `peer network settings --default-addr-pool`"
     )]
     PoolsExhausted,
 }
@@ -75,11 +79,10 @@ impl<'a> SubnetPlan<'a> {
             .nodes
             .values()
             .flat_map(|node| routes_of(node).map(|route| (route, node.hostname)));
-        let (subnets, errors, taken) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let mut plan = Self {
-            subnets,
-            errors,
-            taken,
+            subnets: BTreeMap::new(),
+            errors: BTreeMap::new(),
+            taken: BTreeMap::new(),
             node_routes: node_routes.collect(),
             input,
         };
@@ -87,15 +90,14 @@ impl<'a> SubnetPlan<'a> {
         // Two leaders may have allocated overlapping subnets. The older network keeps its subnet.
         let mut networks = input.networks.clone();
         networks.sort_by_key(|network| (network.created, network.id));
-        networks.retain(|network| {
-            let current = input
-                .subnets
-                .get(&network.id)
-                .filter(|subnet| subnet.network_created == network.created);
-            let kept = current.filter(|subnet| plan.overlapping_network(subnet.prefix).is_none());
-            kept.inspect(|subnet| plan.insert(Subnet::clone(subnet)))
-                .is_none()
-        });
+        let mut without_subnet = Vec::new();
+        for network in networks {
+            match plan.valid_subnet_of(network) {
+                Some(subnet) => plan.insert(subnet.clone()),
+                None => without_subnet.push(network),
+            }
+        }
+
         if let Some(prefix) = plan.ingress_prefix() {
             plan.insert(new_subnet(
                 input.ingress,
@@ -105,25 +107,42 @@ impl<'a> SubnetPlan<'a> {
                 NetworkSpec::default(),
             ));
         }
-        for network in networks {
-            let chosen = NetworkSpec::parse(&network.spec_json)
-                .map_err(SubnetError::from)
-                .and_then(|spec| {
-                    let prefix = plan.choose(network.id, &spec)?;
-                    Ok(new_subnet(
-                        network.id,
-                        &network.name,
-                        network.created,
-                        prefix,
-                        spec,
-                    ))
-                });
-            match chosen {
-                Ok(subnet) => plan.insert(subnet),
-                Err(error) => drop(plan.errors.insert(network.id, error)),
+
+        for network in without_subnet {
+            if let Err(error) = plan.allocate(network) {
+                plan.errors.insert(network.id, error);
             }
         }
+
         plan
+    }
+
+    /// Returns the stored subnet of `network`, if the network can keep it.
+    fn valid_subnet_of(&self, network: &Object) -> Option<&'a Subnet> {
+        let subnet = *self.input.subnets.get(&network.id)?;
+
+        // The record belongs to an earlier network with the same id.
+        if subnet.network_created != network.created {
+            return None;
+        }
+
+        self.overlapping_network(subnet.prefix)
+            .is_none()
+            .then_some(subnet)
+    }
+
+    /// Adds a new subnet for `network` to the plan.
+    fn allocate(&mut self, network: &Object) -> Result<(), SubnetError> {
+        let spec = NetworkSpec::parse(&network.spec_json)?;
+        let prefix = self.choose(network.id, &spec)?;
+        self.insert(new_subnet(
+            network.id,
+            &network.name,
+            network.created,
+            prefix,
+            spec,
+        ));
+        Ok(())
     }
 
     /// Returns the subnet that a new network with this spec would get.
@@ -133,16 +152,16 @@ impl<'a> SubnetPlan<'a> {
     /// Fails if the requested subnet is in use, or if none is requested and none is free.
     pub fn choose(&self, network: ObjectId, spec: &NetworkSpec) -> Result<Ipv4Net, SubnetError> {
         if let Some(requested) = spec.subnet {
-            return self.check(requested).map(|()| requested);
+            self.check(requested)?;
+            return Ok(requested);
         }
+
         // The search starts at a position that depends on the id. Two leaders then choose different
         // subnets for different networks, and a recreated network gets its subnet back.
-        let len = self.input.settings.subnet_prefix_len;
-        let candidates = self
-            .input
-            .settings
+        let settings = &self.input.settings;
+        let candidates = settings
             .search_ranges()
-            .flat_map(|pool| parts(pool, len, network.as_u128()));
+            .flat_map(|pool| parts(pool, settings.subnet_prefix_len, network.as_u128()));
         self.first_free(network, candidates)
             .ok_or(SubnetError::PoolsExhausted)
     }
@@ -150,28 +169,36 @@ impl<'a> SubnetPlan<'a> {
     /// Returns the prefix of the ingress network. No container has an interface on that network, so
     /// it can move when the pools change or a node with an overlapping route joins.
     fn ingress_prefix(&self) -> Option<Ipv4Net> {
-        let (settings, ingress) = (&self.input.settings, self.input.ingress);
+        let settings = &self.input.settings;
+        let ingress = self.input.ingress;
+
+        // The operator's choice comes first.
+        if let Some(requested) = self.input.ingress_subnet
+            && self.check(requested).is_ok()
+        {
+            return Some(requested);
+        }
+
+        // Otherwise, stay in place if possible.
         let current = self.input.subnets.get(&ingress).map(|subnet| subnet.prefix);
-        let in_pool = current.filter(|prefix| {
-            settings
-                .address_pools
-                .iter()
-                .any(|pool| pool.contains(prefix))
-        });
+        if let Some(current) = current {
+            let pools = &settings.address_pools;
+            let is_in_pool = pools.iter().any(|pool| pool.contains(&current));
+            if is_in_pool && self.check(current).is_ok() {
+                return Some(current);
+            }
+        }
+
         let candidates = settings.search_ranges().flat_map(|pool| {
             let share = (pool.prefix_len() + INGRESS_SHARE_BITS).min(settings.subnet_prefix_len);
             parts(pool, share.max(INGRESS_PREFIX_LEN), 0)
         });
-        let usable = self
-            .input
-            .ingress_subnet
-            .into_iter()
-            .chain(in_pool)
-            .find(|prefix| self.check(*prefix).is_ok());
-        let fallback = || current.filter(|prefix| self.overlapping_network(*prefix).is_none());
-        usable
-            .or_else(|| self.first_free(ingress, candidates))
-            .or_else(fallback)
+        if let Some(free) = self.first_free(ingress, candidates) {
+            return Some(free);
+        }
+
+        // Nothing is free. Keep the current prefix, unless another network has taken it.
+        current.filter(|prefix| self.overlapping_network(*prefix).is_none())
     }
 
     /// Checks that the ingress network can move to `requested`.
@@ -185,17 +212,22 @@ impl<'a> SubnetPlan<'a> {
         self.check(requested)
     }
 
+    /// Returns the first of `candidates` that no other network and no node uses.
     fn first_free(
         &self,
         network: ObjectId,
         mut candidates: impl Iterator<Item = Ipv4Net>,
     ) -> Option<Ipv4Net> {
-        let retired = self
+        // The subnets that still have a record, but are not in the plan.
+        let retired: Vec<Ipv4Net> = self
             .input
             .subnets
             .values()
-            .filter(|s| s.network != network && !self.subnets.contains_key(&s.network));
-        let retired: Vec<Ipv4Net> = retired.map(|subnet| subnet.prefix).collect();
+            .filter(|subnet| subnet.network != network)
+            .filter(|subnet| !self.subnets.contains_key(&subnet.network))
+            .map(|subnet| subnet.prefix)
+            .collect();
+
         candidates.find(|prefix| {
             self.overlapping_network(*prefix).is_none()
                 && self.overlapping_route(*prefix).is_none()
@@ -203,6 +235,7 @@ impl<'a> SubnetPlan<'a> {
         })
     }
 
+    /// Checks that `requested` overlaps neither a planned subnet nor a node's route.
     fn check(&self, requested: Ipv4Net) -> Result<(), SubnetError> {
         if let Some(other) = self.overlapping_network(requested) {
             return Err(SubnetError::OverlapsNetwork {
@@ -211,6 +244,7 @@ impl<'a> SubnetPlan<'a> {
                 network: other.name.clone(),
             });
         }
+
         match self.overlapping_route(requested) {
             Some((route, node)) => Err(SubnetError::OverlapsNode {
                 requested,
@@ -223,12 +257,15 @@ impl<'a> SubnetPlan<'a> {
 
     /// Returns a planned subnet that overlaps `prefix`.
     pub(super) fn overlapping_network(&self, prefix: Ipv4Net) -> Option<&Subnet> {
+        // The planned subnets do not overlap, so only the last one that starts at or before the end
+        // of `prefix` can matter.
         let (_, last) = self.taken.range(..=prefix.broadcast()).next_back()?;
         self.subnets
             .get(last)
             .filter(|subnet| overlaps(subnet.prefix, prefix))
     }
 
+    /// Returns a node's address or route that overlaps `prefix`, with that node's name.
     fn overlapping_route(&self, prefix: Ipv4Net) -> Option<(Ipv4Net, &'a str)> {
         self.node_routes
             .iter()
@@ -242,11 +279,11 @@ impl<'a> SubnetPlan<'a> {
     }
 }
 
+/// Iterates over a node's routes and its own address.
 fn routes_of<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Ipv4Net> + use<'a> {
-    let address = if let IpAddr::V4(address) = node.address {
-        Some(Ipv4Net::from(address))
-    } else {
-        None
+    let address = match node.address {
+        IpAddr::V4(address) => Some(Ipv4Net::from(address)),
+        IpAddr::V6(_) => None,
     };
     node.network
         .into_iter()
@@ -260,12 +297,12 @@ fn parts(pool: Ipv4Net, len: u8, start: u128) -> impl Iterator<Item = Ipv4Net> {
     let count = len
         .checked_sub(pool.prefix_len())
         .map_or(0, |bits| 1u128 << bits);
-    (0..count).map(move |n| {
-        let offset = ((start % count + n) % count) << (32 - len);
-        Ipv4Net::new_assert(
-            Ipv4Addr::from_bits(pool.network().to_bits() + offset as u32),
-            len,
-        )
+
+    (0..count).map(move |step| {
+        let index = (start % count + step) % count;
+        let offset = (index << (32 - len)) as u32;
+        let first = Ipv4Addr::from_bits(pool.network().to_bits() + offset);
+        Ipv4Net::new_assert(first, len)
     })
 }
 
@@ -285,24 +322,26 @@ fn new_subnet(
         ..
     } = spec;
     let mut taken: BTreeSet<Ipv4Addr> = reserved.clone();
+
     // `NetworkSpec::parse` has checked that two addresses are free.
     let gateway = gateway
         .or_else(|| prefix.hosts().find(|ip| !taken.contains(ip)))
         .unwrap_or(prefix.network());
     taken.insert(gateway);
+
     // Users pin low addresses, so the router takes the highest.
     let router = prefix
         .hosts()
         .rev()
         .find(|ip| !taken.contains(ip))
         .unwrap_or(prefix.broadcast());
-    let (name, range) = (name.to_owned(), range.unwrap_or(prefix));
+
     Subnet {
         network,
-        name,
+        name: name.to_owned(),
         network_created,
         prefix,
-        range,
+        range: range.unwrap_or(prefix),
         gateway,
         router,
         reserved,
