@@ -61,6 +61,28 @@ impl TaskInput<'_> {
     fn is_withheld(&self) -> bool {
         self.canary_percent == Some(0)
     }
+
+    /// Returns the rank of the task's claims for its addresses.
+    fn address_rank(&self) -> AddressRank {
+        if self.task.desired.is_live() {
+            AddressRank::LiveTask {
+                created: self.task.created,
+            }
+        } else {
+            AddressRank::StoppingTask
+        }
+    }
+
+    /// Returns the rank of the task's own names, or `None` if they must not resolve.
+    fn name_rank(&self) -> Option<NameRank> {
+        if self.is_routable && !self.is_withheld() {
+            Some(NameRank::ReadyContainer)
+        } else if self.task.desired == DesiredState::Running {
+            Some(NameRank::StartingTask)
+        } else {
+            None
+        }
+    }
 }
 
 /// Maintains a [`NetworkTable`] and collects its changes.
@@ -71,13 +93,15 @@ pub struct TableBuilder {
     table: NetworkTable,
     /// The claims of each contributor.
     contributions: BTreeMap<Contributor, Contribution>,
-    addresses: BTreeMap<(Ipv4Net, Contributor), (AddressRank, Address)>,
+    /// All claims for each address or block. The table has only the winner.
+    addresses: BTreeMap<(Ipv4Net, Contributor), AddressClaim>,
     names: NameClaims,
     services: BTreeMap<ServiceId, Replicas>,
     /// The keys of `addresses` that may differ from the table.
     dirty_addresses: BTreeSet<Ipv4Net>,
     /// The services whose virtual IPs may have other backends than in the table.
     dirty_services: BTreeSet<ServiceId>,
+    /// The changes since the last [`TableBuilder::take_changes`].
     changes: Vec<Change>,
 }
 
@@ -89,8 +113,8 @@ enum Contributor {
     Node(NodeId),
 }
 
-/// Decides who gets an address that two leaders allocated twice. The lowest rank wins. The order is
-/// the same as in the allocator, which replaces the loser.
+/// Decides which claim gets an address that two leaders allocated twice. The lowest rank wins. The
+/// order is the same as in the allocator, which replaces the loser.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum AddressRank {
     Block,
@@ -103,11 +127,25 @@ enum AddressRank {
 /// The entries of one contributor.
 #[derive(Default)]
 struct Entries {
-    addresses: BTreeMap<Ipv4Net, (AddressRank, Address)>,
+    addresses: BTreeMap<Ipv4Net, AddressClaim>,
     names: Vec<NameClaim>,
 }
 
-type NameClaim = (Name, NameRank, Option<Ipv4Addr>);
+/// One contributor's entry for an address or a block.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct AddressClaim {
+    rank: AddressRank,
+    address: Address,
+}
+
+/// One contributor's entry for a name.
+#[derive(Debug, PartialEq, Eq)]
+struct NameClaim {
+    name: Name,
+    rank: NameRank,
+    /// `None` only makes the name exist.
+    address: Option<Ipv4Addr>,
+}
 
 /// What is needed to withdraw the [`Entries`] of one contributor.
 #[derive(Debug, Default)]
@@ -167,39 +205,39 @@ impl TableBuilder {
             changed.insert(self.ingress_network);
             self.change(Change::Ingress(ingress));
         }
-        for (id, subnet) in differences(&self.table.networks, networks).collect::<Vec<_>>() {
+
+        let changed_networks: Vec<_> = differences(&self.table.networks, networks).collect();
+        for (id, subnet) in changed_networks {
             changed.insert(id);
             self.change(Change::Network(id, subnet));
         }
+
         changed
     }
 
     /// Replaces a service's names and virtual IPs.
     pub fn update_service(&mut self, id: ServiceId, service: &ServiceInput<'_>) {
-        let mut entries = Entries::default();
+        // Visit the service's current networks, and also its earlier ones, to withdraw its names.
         let networks = self.services.entry(id).or_default().networks();
-        service
-            .names
-            .keys()
-            .for_each(|network| _ = networks.entry(*network).or_default());
+        for network in service.names.keys() {
+            networks.entry(*network).or_default();
+        }
+
+        let mut entries = Entries::default();
         for (network, replicas) in networks {
             let mut list_names = BTreeSet::new();
             replicas.virtual_ip = None;
-            if let Some((subnet, names)) = self
-                .table
-                .networks
-                .get(network)
-                .zip(service.names.get(network))
+
+            if let Some(subnet) = self.table.networks.get(network)
+                && let Some(names) = service.names.get(network)
             {
-                let virtual_ip = service
-                    .virtual_ips
-                    .and_then(|all| all.get(network))
-                    .copied();
-                replicas.virtual_ip = virtual_ip.filter(|ip| subnet.prefix.contains(ip));
+                let virtual_ip = service.virtual_ips.and_then(|all| all.get(network));
+                replicas.virtual_ip = virtual_ip.copied().filter(|ip| subnet.prefix.contains(ip));
                 list_names = entries.add_service(subnet, names, replicas.virtual_ip);
             }
             replicas.set_list_names(list_names, &mut self.names);
         }
+
         self.dirty_services.insert(id);
         self.replace(Contributor::Service(id), entries);
     }
@@ -207,35 +245,41 @@ impl TableBuilder {
     /// Replaces or removes the entries of one task.
     pub fn update_task(&mut self, service: ServiceId, id: TaskId, input: Option<&TaskInput<'_>>) {
         let mut entries = Entries::default();
-        input
-            .into_iter()
-            .for_each(|input| self.add_task(input, &mut entries));
+        if let Some(input) = input {
+            self.add_task(input, &mut entries);
+        }
         self.replace(Contributor::Task(service, id), entries);
-        let input =
-            input.filter(|input| (input.is_routable || input.awaits_ports) && !input.is_withheld());
-        let replica = input.map(|input| {
-            let addresses = input
-                .task
-                .addresses
-                .iter()
-                .map(|(network, ip)| (*network, *ip));
-            Replica {
-                ready_on: input.is_routable.then_some(input.liveness),
-                canary_percent: input.canary_percent,
-                seniority: Seniority {
-                    is_replacement: input.task.replaces.is_some(),
-                    created: input.task.created,
-                },
-                addresses: addresses
-                    .filter(|(network, ip)| self.subnet_with(*network, *ip).is_some())
-                    .collect(),
-            }
-        });
-        self.services
-            .entry(service)
-            .or_default()
-            .update(id, replica, &mut self.names);
+
+        let replica = input.and_then(|input| self.replica_of(input));
+        let replicas = self.services.entry(service).or_default();
+        replicas.update(id, replica, &mut self.names);
         self.dirty_services.insert(service);
+    }
+
+    /// Returns the task as a replica of its service, or `None` if it must not be one.
+    fn replica_of(&self, input: &TaskInput<'_>) -> Option<Replica> {
+        let is_ready_or_waiting = input.is_routable || input.awaits_ports;
+        if !is_ready_or_waiting || input.is_withheld() {
+            return None;
+        }
+
+        let task = input.task;
+        let addresses = task
+            .addresses
+            .iter()
+            .map(|(network, ip)| (*network, *ip))
+            .filter(|(network, ip)| self.subnet_with(*network, *ip).is_some())
+            .collect();
+
+        Some(Replica {
+            ready_on: input.is_routable.then_some(input.liveness),
+            canary_percent: input.canary_percent,
+            seniority: Seniority {
+                is_replacement: task.replaces.is_some(),
+                created: task.created,
+            },
+            addresses,
+        })
     }
 
     /// Replaces the entries of a node's blocks and standalone containers.
@@ -246,96 +290,106 @@ impl TableBuilder {
         attachments: Option<&Attachments>,
     ) {
         let mut entries = Entries::default();
-        for (network, block) in blocks
-            .iter()
-            .filter(|_| node != self.me)
-            .flat_map(|record| &record.blocks)
+
+        // A block is a route through the tunnel, so the local node's blocks need no entry.
+        if node != self.me
+            && let Some(blocks) = blocks
         {
-            if let Some(block) =
-                block.filter(|block| self.prefix_of(*network).is_some_and(|p| p.contains(block)))
-            {
-                let address = Address {
-                    network: *network,
-                    name: None,
-                    target: Target::Node(node),
-                };
-                entries
-                    .addresses
-                    .insert(block, (AddressRank::Block, address));
-            }
+            self.add_blocks(node, blocks, &mut entries);
         }
-        for container in attachments
-            .iter()
-            .flat_map(|attachments| &attachments.containers)
-        {
+        if let Some(attachments) = attachments {
+            self.add_standalone_containers(node, attachments, &mut entries);
+        }
+
+        self.replace(Contributor::Node(node), entries);
+    }
+
+    fn add_blocks(&self, node: NodeId, record: &NodeBlocks, entries: &mut Entries) {
+        for (&network, &block) in &record.blocks {
+            let Some(block) = block else {
+                continue;
+            };
+            let prefix = self.prefix_of(network);
+            if !prefix.is_some_and(|prefix| prefix.contains(&block)) {
+                continue;
+            }
+
+            let address = Address {
+                network,
+                name: None,
+                target: Target::Node(node),
+            };
+            entries.add_address(block, AddressRank::Block, address);
+        }
+    }
+
+    fn add_standalone_containers(
+        &self,
+        node: NodeId,
+        attachments: &Attachments,
+        entries: &mut Entries,
+    ) {
+        for container in &attachments.containers {
             let dns = DnsClient {
                 networks: container.networks.keys().copied().collect(),
                 forwards: container.forwards_dns,
             };
+
             for (network, (ip, aliases)) in &container.networks {
-                let Some(subnet) = self
-                    .subnet_with(*network, *ip)
-                    .filter(|subnet| subnet.attachable)
-                else {
+                let subnet = self.subnet_with(*network, *ip);
+                let Some(subnet) = subnet.filter(|subnet| subnet.attachable) else {
                     continue;
                 };
+
                 let address = self.container_address(subnet, node, &container.name, &dns);
-                entries
-                    .addresses
-                    .insert((*ip).into(), (AddressRank::StandaloneContainer, address));
+                entries.add_address((*ip).into(), AddressRank::StandaloneContainer, address);
                 for name in aliases.iter().chain([&container.name]) {
                     entries.add_name(*network, name, NameRank::ReadyContainer, *ip);
                 }
             }
         }
-        self.replace(Contributor::Node(node), entries);
     }
 
+    /// Adds a task's addresses and its own names on the networks that this node uses.
     fn add_task(&self, input: &TaskInput<'_>, entries: &mut Entries) {
-        let TaskInput { task, node, .. } = *input;
-        let rank = if task.desired.is_live() {
-            AddressRank::LiveTask {
-                created: task.created,
-            }
-        } else {
-            AddressRank::StoppingTask
-        };
-        let name_rank = match task.desired {
-            _ if input.is_routable && !input.is_withheld() => Some(NameRank::ReadyContainer),
-            DesiredState::Running => Some(NameRank::StartingTask),
-            _ => None,
-        };
-        for (network, ip) in &task.addresses {
-            let address = if let Some(subnet) = self.subnet_with(*network, *ip) {
-                for (name, rank) in input
-                    .hostname
-                    .iter()
-                    .chain([&input.name])
-                    .filter_map(|name| Some((name, name_rank?)))
-                {
-                    entries.add_name(*network, name, rank, *ip);
+        for (&network, &ip) in &input.task.addresses {
+            let Some(subnet) = self.subnet_with(network, ip) else {
+                if let Some(address) = self.ingress_address(input.node, network, ip) {
+                    entries.add_address(ip.into(), input.address_rank(), address);
                 }
-                self.container_address(subnet, node, &input.name, &input.dns)
-            } else if *network == self.ingress_network
-                && self.prefix_of(*network).is_some_and(|p| p.contains(ip))
-            {
-                let target = if node == self.me {
-                    Target::Host
-                } else {
-                    Target::Node(node)
-                };
-                Address {
-                    network: *network,
-                    name: None,
-                    target,
-                }
-            } else {
                 continue;
             };
-            entries.addresses.insert((*ip).into(), (rank, address));
+
+            let address = self.container_address(subnet, input.node, &input.name, &input.dns);
+            entries.add_address(ip.into(), input.address_rank(), address);
+            if let Some(rank) = input.name_rank() {
+                for name in input.hostname.iter().chain([&input.name]) {
+                    entries.add_name(network, name, rank, ip);
+                }
+            }
         }
     }
 
+    /// Returns the entry for the address of a task on `node`, if `ip` is on the ingress network and
+    /// this node uses that network.
+    fn ingress_address(&self, node: NodeId, network: ObjectId, ip: Ipv4Addr) -> Option<Address> {
+        if network != self.ingress_network || !self.prefix_of(network)?.contains(&ip) {
+            return None;
+        }
+
+        let target = if node == self.me {
+            Target::Host
+        } else {
+            Target::Node(node)
+        };
+        Some(Address {
+            network,
+            name: None,
+            target,
+        })
+    }
+
+    /// Returns the entry for the address of the container `name` on `node`.
     fn container_address(
         &self,
         subnet: &Subnet,
@@ -363,30 +417,33 @@ impl TableBuilder {
             .filter(|subnet| subnet.prefix.contains(&ip))
     }
 
+    /// Returns the prefix of `network` if this node uses it. That includes the ingress network.
     fn prefix_of(&self, network: ObjectId) -> Option<Ipv4Net> {
         if network == self.ingress_network {
             return self.table.ingress.map(|ingress| ingress.subnet);
         }
+
         self.table
             .networks
             .get(&network)
             .map(|subnet| subnet.prefix)
     }
 
+    /// Replaces all claims of `contributor` with `entries`, and marks what has changed as dirty.
     fn replace(&mut self, contributor: Contributor, entries: Entries) {
         let Entries {
             addresses,
             mut names,
         } = entries;
         let old = self.contributions.remove(&contributor).unwrap_or_default();
-        for prefix in old
-            .prefixes
-            .into_iter()
-            .filter(|prefix| !addresses.contains_key(prefix))
-        {
-            self.addresses.remove(&(prefix, contributor));
-            self.dirty_addresses.insert(prefix);
+
+        for prefix in old.prefixes {
+            if !addresses.contains_key(&prefix) {
+                self.addresses.remove(&(prefix, contributor));
+                self.dirty_addresses.insert(prefix);
+            }
         }
+
         let prefixes: Vec<Ipv4Net> = addresses.keys().copied().collect();
         for (prefix, claim) in addresses {
             if self.addresses.get(&(prefix, contributor)) != Some(&claim) {
@@ -394,15 +451,19 @@ impl TableBuilder {
                 self.dirty_addresses.insert(prefix);
             }
         }
+
         if names != old.names {
             // Adding first keeps an unchanged best rank from disappearing in between.
-            names
-                .iter()
-                .for_each(|(name, rank, ip)| self.names.update(name, *rank, *ip, true));
-            old.names
-                .iter()
-                .for_each(|(name, rank, ip)| self.names.update(name, *rank, *ip, false));
+            for claim in &names {
+                self.names
+                    .update(&claim.name, claim.rank, claim.address, true);
+            }
+            for claim in &old.names {
+                self.names
+                    .update(&claim.name, claim.rank, claim.address, false);
+            }
         }
+
         if !prefixes.is_empty() || !names.is_empty() {
             names.shrink_to_fit();
             self.contributions
@@ -413,98 +474,128 @@ impl TableBuilder {
     /// Applies the claims that have changed to the table.
     pub(crate) fn merge_claims(&mut self) {
         for prefix in std::mem::take(&mut self.dirty_addresses) {
-            let ((mut address, owner), mut split) = (self.winner(prefix).unzip(), None);
-            if let (Some(address), Some(Contributor::Service(service))) = (&mut address, owner)
-                && let Some(replicas) = self
-                    .services
-                    .get_mut(&service)
-                    .and_then(|s| s.networks().get(&address.network))
-            {
-                address.target = Target::Virtual(replicas.backends.addresses());
-                split = replicas.backends.split();
-            }
-            self.change(Change::Address(prefix, address));
-            if prefix.prefix_len() == prefix.max_prefix_len() {
-                self.change(Change::Split(prefix.addr(), split));
-            }
+            self.merge_address(prefix);
         }
         for service in std::mem::take(&mut self.dirty_services) {
-            let Some(mut replicas) = self.services.remove(&service) else {
-                continue;
-            };
-            for on_network in replicas.networks().values_mut() {
-                let changed = on_network.backends.take_changes();
-                let owns = |ip: &Ipv4Addr| {
-                    self.winner((*ip).into())
-                        .is_some_and(|(_, owner)| owner == Contributor::Service(service))
-                };
-                let Some(virtual_ip) = on_network.virtual_ip.filter(owns) else {
-                    continue;
-                };
-                for (backend, is_present) in changed {
-                    self.change(Change::Backend {
-                        virtual_ip,
-                        backend,
-                        is_present,
-                    });
-                }
-                self.change(Change::Split(virtual_ip, on_network.backends.split()));
-            }
-            if !replicas.prune() {
-                self.services.insert(service, replicas);
-            }
+            self.merge_backends(service);
         }
         for change in self.names.take_changes(&self.table) {
             self.change(change);
         }
     }
 
-    /// Returns the entry that wins `prefix`, and its contributor. A virtual IP has no backends yet.
-    fn winner(&self, prefix: Ipv4Net) -> Option<(Address, Contributor)> {
-        let claims = self
-            .addresses
-            .range((prefix, Contributor::Service(ServiceId::from_u128(0)))..);
-        let claims = claims.take_while(|((other, _), _)| *other == prefix);
-        let ((_, owner), _) = claims.clone().min_by_key(|(_, (rank, _))| *rank)?;
-        Some((
-            claims.map(|(_, claim)| claim.clone()).reduce(contest)?.1,
-            *owner,
-        ))
+    /// Sets the table's entry for `prefix` to the winning claim, or removes it.
+    fn merge_address(&mut self, prefix: Ipv4Net) {
+        let (mut address, owner) = self.winner(prefix).unzip();
+
+        // A service's claim is a virtual IP, whose backends are kept separately.
+        let mut split = None;
+        if let Some(address) = &mut address
+            && let Some(Contributor::Service(service)) = owner
+            && let Some(replicas) = self.services.get_mut(&service)
+            && let Some(on_network) = replicas.networks().get(&address.network)
+        {
+            address.target = Target::Virtual(on_network.backends.addresses());
+            split = on_network.backends.split();
+        }
+
+        self.change(Change::Address(prefix, address));
+        let is_single_address = prefix.prefix_len() == prefix.max_prefix_len();
+        if is_single_address {
+            self.change(Change::Split(prefix.addr(), split));
+        }
     }
 
+    /// Applies the changed backends of a service's virtual IPs to the table.
+    fn merge_backends(&mut self, service: ServiceId) {
+        let Some(mut replicas) = self.services.remove(&service) else {
+            return;
+        };
+
+        for on_network in replicas.networks().values_mut() {
+            let changed = on_network.backends.take_changes();
+            let Some(virtual_ip) = on_network.virtual_ip else {
+                continue;
+            };
+
+            // The service may have lost the address to another claim.
+            let owner = self.winner(virtual_ip.into()).map(|(_, owner)| owner);
+            if owner != Some(Contributor::Service(service)) {
+                continue;
+            }
+
+            for (backend, is_present) in changed {
+                self.change(Change::Backend {
+                    virtual_ip,
+                    backend,
+                    is_present,
+                });
+            }
+            self.change(Change::Split(virtual_ip, on_network.backends.split()));
+        }
+
+        replicas.prune();
+        if !replicas.is_empty() {
+            self.services.insert(service, replicas);
+        }
+    }
+
+    /// Returns the entry that wins `prefix`, and its contributor. A virtual IP has no backends yet.
+    fn winner(&self, prefix: Ipv4Net) -> Option<(Address, Contributor)> {
+        let lowest_contributor = Contributor::Service(ServiceId::from_u128(0));
+        let claims = self
+            .addresses
+            .range((prefix, lowest_contributor)..)
+            .take_while(|((other, _), _)| *other == prefix);
+
+        let ((_, owner), _) = claims.clone().min_by_key(|(_, claim)| claim.rank)?;
+        let winner = claims.map(|(_, claim)| claim.clone()).reduce(contest)?;
+        Some((winner.address, *owner))
+    }
+
+    /// Applies `change` to the table, and records it unless it had no effect.
     fn change(&mut self, change: Change) {
-        if self.table.apply(change.clone()) != change {
+        let inverse = self.table.apply(change.clone());
+        if inverse != change {
             self.changes.push(change);
         }
     }
 }
 
-/// Returns the winner of two claims for one address. If both are local containers, either may be the
-/// one that runs, so the address resolves only what both may resolve.
-fn contest(
-    first: (AddressRank, Address),
-    second: (AddressRank, Address),
-) -> (AddressRank, Address) {
-    let (mut winner, loser) = if second.0 < first.0 {
+/// Returns the winner of two claims for one address.
+fn contest(first: AddressClaim, second: AddressClaim) -> AddressClaim {
+    let (mut winner, loser) = if second.rank < first.rank {
         (second, first)
     } else {
         (first, second)
     };
-    if let (Target::Container(client), Target::Container(other)) =
-        (&mut winner.1.target, &loser.1.target)
+
+    // If both are local containers, either may be the one that runs. The address may then resolve
+    // only what both may resolve.
+    if let Target::Container(client) = &mut winner.address.target
+        && let Target::Container(other) = &loser.address.target
     {
         client
             .networks
             .retain(|network| other.networks.contains(network));
         client.forwards &= other.forwards;
     }
+
     winner
 }
 
 impl Entries {
+    fn add_address(&mut self, prefix: Ipv4Net, rank: AddressRank, address: Address) {
+        self.addresses
+            .insert(prefix, AddressClaim { rank, address });
+    }
+
     fn add_name(&mut self, network: ObjectId, text: &str, rank: NameRank, address: Ipv4Addr) {
-        self.names
-            .push((Name::new(network, text), rank, Some(address)));
+        self.names.push(NameClaim {
+            name: Name::new(network, text),
+            rank,
+            address: Some(address),
+        });
     }
 
     /// Adds a service's virtual IP and names on one network. Returns the names that list its tasks.
@@ -515,30 +606,34 @@ impl Entries {
         virtual_ip: Option<Ipv4Addr>,
     ) -> BTreeSet<Name> {
         let network = subnet.network;
-        let mut lists: BTreeSet<Name> = names
+        let mut list_names: BTreeSet<Name> = names
             .iter()
             .map(|name| Name::new(network, &format!("tasks.{name}")))
             .collect();
+
         if let Some(ip) = virtual_ip {
-            let name = names.first().map(|name| format!("{name}.{}", subnet.name));
             let address = Address {
                 network,
-                name,
+                name: names.first().map(|name| format!("{name}.{}", subnet.name)),
                 target: Target::Virtual(Vec::new()),
             };
-            self.addresses
-                .insert(ip.into(), (AddressRank::VirtualIp, address));
-            names
-                .iter()
-                .for_each(|name| self.add_name(network, name, NameRank::Service, ip));
+            self.add_address(ip.into(), AddressRank::VirtualIp, address);
+            for name in names {
+                self.add_name(network, name, NameRank::Service, ip);
+            }
         } else {
-            lists.extend(names.iter().map(|name| Name::new(network, name)));
+            list_names.extend(names.iter().map(|name| Name::new(network, name)));
         }
-        self.names.extend(
-            lists
-                .iter()
-                .map(|name| (name.clone(), NameRank::EmptyService, None)),
-        );
-        lists
+
+        // These names exist even while they list no task.
+        for name in &list_names {
+            self.names.push(NameClaim {
+                name: name.clone(),
+                rank: NameRank::EmptyService,
+                address: None,
+            });
+        }
+
+        list_names
     }
 }

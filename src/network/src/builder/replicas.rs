@@ -46,6 +46,7 @@ pub struct Replicas {
     tasks: BTreeMap<TaskId, Replica>,
     /// The creation times of the ready tasks.
     ready_created: RankedSet<WallTime, ()>,
+    /// The tasks that are not ready. Those up to [`Self::first_replica_limit`] are listed in DNS.
     waiting: BTreeSet<(Seniority, TaskId)>,
     networks: BTreeMap<ObjectId, NetworkReplicas>,
 }
@@ -69,19 +70,25 @@ impl NetworkReplicas {
     /// Replaces the names that list the replicas.
     pub fn set_list_names(&mut self, new: BTreeSet<Name>, names: &mut NameClaims) {
         for name in self.list_names.symmetric_difference(&new) {
+            let is_added = new.contains(name);
             for address in self.ready.winners().chain(self.first.winners()) {
-                names.update(name, NameRank::Service, Some(address), new.contains(name));
+                names.update(name, NameRank::Service, Some(address), is_added);
             }
         }
         self.list_names = new;
     }
 
+    /// Adds addresses to the names that list the replicas, or removes them.
     fn update_list(&self, changes: Vec<(Ipv4Addr, bool)>, names: &mut NameClaims) {
         for (address, is_added) in changes {
-            self.list_names
-                .iter()
-                .for_each(|name| names.update(name, NameRank::Service, Some(address), is_added));
+            for name in &self.list_names {
+                names.update(name, NameRank::Service, Some(address), is_added);
+            }
         }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.list_names.is_empty() && self.ready.best().is_none() && self.first.best().is_none()
     }
 }
 
@@ -91,11 +98,13 @@ impl Replicas {
         &mut self.networks
     }
 
-    /// Drops the networks without replicas and names. Returns true if nothing is left.
-    pub fn prune(&mut self) -> bool {
-        self.networks.retain(|_, on| {
-            !on.list_names.is_empty() || on.ready.best().is_some() || on.first.best().is_some()
-        });
+    /// Drops the networks without replicas and names.
+    pub fn prune(&mut self) {
+        self.networks.retain(|_, replicas| !replicas.is_empty());
+    }
+
+    /// Returns true if there is no task and no network.
+    pub fn is_empty(&self) -> bool {
         self.networks.is_empty() && self.tasks.is_empty()
     }
 
@@ -104,31 +113,28 @@ impl Replicas {
         if self.tasks.get(&task) == new.as_ref() {
             return;
         }
-        let (old, old_limit) = (self.tasks.remove(&task), self.first_replica_limit());
-        if let Some(old) = &old
-            && self.waiting.remove(&(old.seniority, task))
-            && old.seniority <= old_limit
-        {
-            count_first(&mut self.networks, old, false, names);
-        }
-        // Adding first keeps an unchanged best rank from disappearing in between.
-        new.iter()
-            .for_each(|new| self.count_ready(new, true, names));
-        old.iter()
-            .for_each(|old| self.count_ready(old, false, names));
 
-        let (limit, last_id) = (self.first_replica_limit(), TaskId::from_u128(u128::MAX));
-        let between = (
-            Excluded((limit.min(old_limit), last_id)),
-            Included((limit.max(old_limit), last_id)),
-        );
-        for replica in self
-            .waiting
-            .range(between)
-            .filter_map(|(_, other)| self.tasks.get(other))
-        {
-            count_first(&mut self.networks, replica, limit > old_limit, names);
+        // First remove the task from the waiting ones, under the limit that applied so far.
+        let old = self.tasks.remove(&task);
+        let old_limit = self.first_replica_limit();
+        if let Some(old) = &old {
+            let was_waiting = self.waiting.remove(&(old.seniority, task));
+            if was_waiting && old.seniority <= old_limit {
+                count_first(&mut self.networks, old, false, names);
+            }
         }
+
+        // Adding first keeps an unchanged best rank from disappearing in between.
+        if let Some(new) = &new {
+            self.count_ready(new, true, names);
+        }
+        if let Some(old) = &old {
+            self.count_ready(old, false, names);
+        }
+
+        // The ready tasks determine the limit, so it may have moved.
+        let limit = self.first_replica_limit();
+        self.move_limit(old_limit, limit, names);
 
         let Some(new) = new else { return };
         if new.ready_on.is_none() {
@@ -140,7 +146,27 @@ impl Replicas {
         self.tasks.insert(task, new);
     }
 
+    /// Lists the waiting tasks between the two limits if the limit has risen, and withdraws them if
+    /// it has fallen.
+    fn move_limit(&mut self, old_limit: Seniority, limit: Seniority, names: &mut NameClaims) {
+        let last_id = TaskId::from_u128(u128::MAX);
+        let between = (
+            Excluded((limit.min(old_limit), last_id)),
+            Included((limit.max(old_limit), last_id)),
+        );
+
+        let is_added = limit > old_limit;
+        for (_, task) in self.waiting.range(between) {
+            if let Some(replica) = self.tasks.get(task) {
+                count_first(&mut self.networks, replica, is_added, names);
+            }
+        }
+    }
+
     /// Returns the highest seniority that a first replica can have.
+    ///
+    /// While no task is ready, every task is a first replica. After that, a task is one only if it
+    /// replaces no other task and is at least as old as the oldest ready task.
     fn first_replica_limit(&self) -> Seniority {
         match self.ready_created.best() {
             Some(oldest) => Seniority {
@@ -154,24 +180,29 @@ impl Replicas {
         }
     }
 
+    /// Adds `replica` to the backends and the DNS lists, or removes it. Does nothing unless it is
+    /// ready.
     fn count_ready(&mut self, replica: &Replica, is_added: bool, names: &mut NameClaims) {
         let Some(liveness) = replica.ready_on else {
             return;
         };
         self.ready_created
             .update(replica.seniority.created, (), is_added);
+
+        let is_suspect = liveness == Liveness::Suspect;
         for (network, address) in &replica.addresses {
-            let on = self.networks.entry(*network).or_default();
-            on.backends
+            let on_network = self.networks.entry(*network).or_default();
+            on_network
+                .backends
                 .update(*address, liveness, replica.canary_percent, is_added);
-            let changes = on
-                .ready
-                .update(liveness == Liveness::Suspect, *address, is_added);
-            on.update_list(changes, names);
+
+            let changes = on_network.ready.update(is_suspect, *address, is_added);
+            on_network.update_list(changes, names);
         }
     }
 }
 
+/// Adds a first replica that is not ready to the DNS lists, or removes it.
 fn count_first(
     networks: &mut BTreeMap<ObjectId, NetworkReplicas>,
     replica: &Replica,
@@ -179,8 +210,8 @@ fn count_first(
     names: &mut NameClaims,
 ) {
     for (network, address) in &replica.addresses {
-        let on = networks.entry(*network).or_default();
-        let changes = on.first.update((), *address, is_added);
-        on.update_list(changes, names);
+        let on_network = networks.entry(*network).or_default();
+        let changes = on_network.first.update((), *address, is_added);
+        on_network.update_list(changes, names);
     }
 }
