@@ -55,6 +55,7 @@ pub fn answer<'a>(
     let Some(client) = client_at(table, source) else {
         return Answer::Refuse;
     };
+
     let text = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
     let found = match reverse_address(&text) {
         Some(address) => reverse_lookup(table, &client.networks, address, query_type),
@@ -63,11 +64,12 @@ pub fn answer<'a>(
             _ => Answer::Empty,
         }),
     };
-    found.unwrap_or(if client.forwards {
-        Answer::Forward
-    } else {
-        Answer::Refuse
-    })
+
+    match found {
+        Some(answer) => answer,
+        None if client.forwards => Answer::Forward,
+        None => Answer::Refuse,
+    }
 }
 
 /// Returns the container at `source`. A standalone container that has just started is not in the
@@ -79,6 +81,7 @@ fn client_at(table: &NetworkTable, source: Ipv4Addr) -> Option<Cow<'_, DnsClient
             forwards: true,
         }));
     }
+
     match table.address(source).map(|address| &address.target) {
         Some(Target::Container(client)) => Some(Cow::Borrowed(client)),
         Some(_) => None,
@@ -95,30 +98,30 @@ fn client_at(table: &NetworkTable, source: Ipv4Addr) -> Option<Cow<'_, DnsClient
     }
 }
 
+/// Returns the addresses of the name `text` on the first of `networks` where it has any. The slice
+/// is empty if the name exists but has no address.
 fn lookup<'a>(
     table: &'a NetworkTable,
     networks: &[ObjectId],
     text: &str,
 ) -> Option<&'a [Ipv4Addr]> {
-    let on_network = |network: &ObjectId| {
-        let qualified = || {
-            let suffix = table.networks.get(network)?.name.to_ascii_lowercase();
-            table.names.get(&Name::new(
-                *network,
-                text.strip_suffix(&suffix)?.strip_suffix('.')?,
-            ))
-        };
-        table
-            .names
-            .get(&Name::new(*network, text))
-            .or_else(qualified)
-    };
     // During an update that changes a service's networks, only some of them have ready tasks.
-    let found = networks
+    networks
         .iter()
-        .filter_map(on_network)
-        .min_by_key(|addresses| addresses.is_empty());
-    found.map(Vec::as_slice)
+        .filter_map(|network| lookup_on(table, *network, text))
+        .min_by_key(|addresses| addresses.is_empty())
+}
+
+/// Looks up `text` on one network, first as it is, and then without the suffix `.NETWORK`.
+fn lookup_on<'a>(table: &'a NetworkTable, network: ObjectId, text: &str) -> Option<&'a [Ipv4Addr]> {
+    if let Some(addresses) = table.names.get(&Name::new(network, text)) {
+        return Some(addresses);
+    }
+
+    let network_name = table.networks.get(&network)?.name.to_ascii_lowercase();
+    let unqualified = text.strip_suffix(&network_name)?.strip_suffix('.')?;
+    let addresses = table.names.get(&Name::new(network, unqualified))?;
+    Some(addresses)
 }
 
 /// Returns `None` if `address` is on none of `networks`.
@@ -128,20 +131,19 @@ fn reverse_lookup<'a>(
     address: Ipv4Addr,
     query_type: QueryType,
 ) -> Option<Answer<'a>> {
-    networks
-        .iter()
-        .filter_map(|id| table.networks.get(id))
-        .find(|subnet| subnet.prefix.contains(&address))?;
-    Some(
-        match table
-            .address(address)
-            .and_then(|address| address.name.as_deref())
-        {
-            Some(name) if query_type == QueryType::Ptr => Answer::Name(name),
-            Some(_) => Answer::Empty,
-            None => Answer::NotFound,
-        },
-    )
+    let mut subnets = networks.iter().filter_map(|id| table.networks.get(id));
+    if !subnets.any(|subnet| subnet.prefix.contains(&address)) {
+        return None;
+    }
+
+    let name = table
+        .address(address)
+        .and_then(|entry| entry.name.as_deref());
+    Some(match name {
+        Some(name) if query_type == QueryType::Ptr => Answer::Name(name),
+        Some(_) => Answer::Empty,
+        None => Answer::NotFound,
+    })
 }
 
 /// Parses a name such as `4.3.2.10.in-addr.arpa`.

@@ -5,7 +5,8 @@
 //! manages, is connected to each of these bridges. It forwards packets to other nodes through a
 //! tunnel, balances virtual IPs, and serves DNS.
 //!
-//! - [`allocator`] runs on the leader. It allocates subnets, virtual IPs, blocks and task addresses.
+//! - [`allocator`] runs on the leader. It allocates subnets, virtual IPs, blocks and task
+//!   addresses.
 //! - [`builder`] runs on every node. It derives the node's [`NetworkTable`] from the records.
 //! - [`table`] is the interface to the router: the table, its [`Change`]s and the router's events.
 //! - [`dns`] answers a container's query from the table.

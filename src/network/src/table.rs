@@ -181,26 +181,6 @@ pub enum Change {
 impl NetworkTable {
     /// Applies `change` and returns its inverse, which holds the entry's previous value.
     pub fn apply(&mut self, change: Change) -> Change {
-        fn set<K: Ord + Clone, V>(
-            map: &mut BTreeMap<K, V>,
-            key: &K,
-            value: Option<V>,
-        ) -> Option<V> {
-            match value {
-                Some(value) => map.insert(key.clone(), value),
-                None => map.remove(key),
-            }
-        }
-        /// Returns whether `address` was present before.
-        fn set_member(sorted: &mut Vec<Ipv4Addr>, address: Ipv4Addr, is_present: bool) -> bool {
-            let position = sorted.binary_search(&address);
-            match position {
-                Ok(index) if !is_present => _ = sorted.remove(index),
-                Err(index) if is_present => sorted.insert(index, address),
-                _ => {}
-            }
-            position.is_ok()
-        }
         match change {
             Change::Transport(transport) => {
                 Change::Transport(std::mem::replace(&mut self.transport, transport))
@@ -227,10 +207,8 @@ impl NetworkTable {
                 backend,
                 mut is_present,
             } => {
-                if let Some(Address {
-                    target: Target::Virtual(backends),
-                    ..
-                }) = self.addresses.get_mut(&Ipv4Net::from(virtual_ip))
+                if let Some(address) = self.addresses.get_mut(&Ipv4Net::from(virtual_ip))
+                    && let Target::Virtual(backends) = &mut address.target
                 {
                     is_present = set_member(backends, backend, is_present);
                 }
@@ -243,12 +221,11 @@ impl NetworkTable {
             Change::NameAddress {
                 name,
                 address,
-                is_present,
+                mut is_present,
             } => {
-                let is_present = self
-                    .names
-                    .get_mut(&name)
-                    .map_or(is_present, |all| set_member(all, address, is_present));
+                if let Some(addresses) = self.names.get_mut(&name) {
+                    is_present = set_member(addresses, address, is_present);
+                }
                 Change::NameAddress {
                     name,
                     address,
@@ -261,19 +238,29 @@ impl NetworkTable {
     /// Returns the changes that turn this table into `target`. It visits both tables.
     pub fn changes_to(&self, target: &Self) -> Vec<Change> {
         let mut changes = Vec::new();
-        changes.extend(
-            (self.transport != target.transport).then_some(Change::Transport(target.transport)),
-        );
-        changes.extend((self.ingress != target.ingress).then_some(Change::Ingress(target.ingress)));
-        changes.extend(differences(&self.peers, &target.peers).map(|(k, v)| Change::Peer(k, v)));
-        changes.extend(
-            differences(&self.networks, &target.networks).map(|(k, v)| Change::Network(k, v)),
-        );
-        changes.extend(
-            differences(&self.addresses, &target.addresses).map(|(k, v)| Change::Address(k, v)),
-        );
-        changes.extend(differences(&self.splits, &target.splits).map(|(k, v)| Change::Split(k, v)));
-        changes.extend(differences(&self.names, &target.names).map(|(k, v)| Change::Name(k, v)));
+        if self.transport != target.transport {
+            changes.push(Change::Transport(target.transport));
+        }
+        if self.ingress != target.ingress {
+            changes.push(Change::Ingress(target.ingress));
+        }
+
+        for (node, peer) in differences(&self.peers, &target.peers) {
+            changes.push(Change::Peer(node, peer));
+        }
+        for (id, subnet) in differences(&self.networks, &target.networks) {
+            changes.push(Change::Network(id, subnet));
+        }
+        for (prefix, address) in differences(&self.addresses, &target.addresses) {
+            changes.push(Change::Address(prefix, address));
+        }
+        for (virtual_ip, split) in differences(&self.splits, &target.splits) {
+            changes.push(Change::Split(virtual_ip, split));
+        }
+        for (name, addresses) in differences(&self.names, &target.names) {
+            changes.push(Change::Name(name, addresses));
+        }
+
         changes
     }
 
@@ -293,6 +280,27 @@ impl NetworkTable {
     }
 }
 
+/// Sets or removes the entry for `key`. Returns its previous value.
+fn set<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, key: &K, value: Option<V>) -> Option<V> {
+    match value {
+        Some(value) => map.insert(key.clone(), value),
+        None => map.remove(key),
+    }
+}
+
+/// Adds `address` to a sorted list, or removes it. Returns whether it was present before.
+fn set_member(sorted: &mut Vec<Ipv4Addr>, address: Ipv4Addr, is_present: bool) -> bool {
+    let position = sorted.binary_search(&address);
+    match position {
+        Ok(index) if !is_present => {
+            sorted.remove(index);
+        }
+        Err(index) if is_present => sorted.insert(index, address),
+        _ => {}
+    }
+    position.is_ok()
+}
+
 /// Iterates over the keys whose values differ, each with its value in `new`.
 pub(crate) fn differences<'a, K: Ord + Clone, V: PartialEq + Clone>(
     old: &'a BTreeMap<K, V>,
@@ -304,8 +312,9 @@ pub(crate) fn differences<'a, K: Ord + Clone, V: PartialEq + Clone>(
         .map(|key| (key.clone(), None));
     let changed = new
         .iter()
-        .filter(|(key, value)| old.get(key) != Some(value));
-    removed.chain(changed.map(|(key, value)| (key.clone(), Some(value.clone()))))
+        .filter(|(key, value)| old.get(key) != Some(value))
+        .map(|(key, value)| (key.clone(), Some(value.clone())));
+    removed.chain(changed)
 }
 
 /// A report from the node's router.

@@ -15,6 +15,13 @@ use std::net::Ipv4Addr;
 
 type Group = RankedSet<Liveness, Ipv4Addr>;
 
+/// Which groups receive connections.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct GroupUse {
+    stable: bool,
+    canary: bool,
+}
+
 /// The ready replicas of one service on one network.
 #[derive(Debug, Default)]
 pub struct Backends {
@@ -22,8 +29,8 @@ pub struct Backends {
     canary: Group,
     /// The percentages of the canary replicas. They differ only in the middle of an update.
     percents: RankedSet<u8, ()>,
-    /// Whether the stable and the canary group were in use at the last [`Backends::take_changes`].
-    reported_use: [bool; 2],
+    /// The groups that were in use at the last [`Backends::take_changes`].
+    reported_use: GroupUse,
     /// The addresses that have joined or left the winners of a group since then.
     changed: BTreeSet<Ipv4Addr>,
 }
@@ -44,29 +51,26 @@ impl Backends {
             }
             None => &mut self.stable,
         };
-        self.changed.extend(
-            group
-                .update(liveness, address, is_added)
-                .into_iter()
-                .map(|(address, _)| address),
-        );
+
+        for (changed, _) in group.update(liveness, address, is_added) {
+            self.changed.insert(changed);
+        }
     }
 
     /// Returns the addresses that receive connections, sorted.
     pub fn addresses(&self) -> Vec<Ipv4Addr> {
-        Vec::from_iter(
-            self.used_groups()
-                .flat_map(Group::winners)
-                .collect::<BTreeSet<_>>(),
-        )
+        let sorted: BTreeSet<Ipv4Addr> = self.used_groups().flat_map(Group::winners).collect();
+        sorted.into_iter().collect()
     }
 
     /// Returns the split, if both groups receive connections.
     pub fn split(&self) -> Option<Split> {
-        let percent = self
-            .percents
-            .best()
-            .filter(|_| self.group_use() == [true, true])?;
+        let percent = self.percents.best()?;
+        let group_use = self.group_use();
+        if !group_use.stable || !group_use.canary {
+            return None;
+        }
+
         // Two tasks can have one address until the leader repairs that.
         let canary: Vec<Ipv4Addr> = self
             .canary
@@ -79,33 +83,44 @@ impl Backends {
     /// Returns the addresses that may have changed since the last call, each with whether it now
     /// receives connections.
     pub fn take_changes(&mut self) -> Vec<(Ipv4Addr, bool)> {
-        let (mut changed, group_use) = (std::mem::take(&mut self.changed), self.group_use());
-        if std::mem::replace(&mut self.reported_use, group_use) != group_use {
+        let mut changed = std::mem::take(&mut self.changed);
+
+        // If a whole group has come into use or gone out of use, any address may have changed.
+        let group_use = self.group_use();
+        if group_use != self.reported_use {
+            self.reported_use = group_use;
             changed.extend(self.stable.winners().chain(self.canary.winners()));
         }
+
         changed
             .into_iter()
-            .map(|address| {
-                (
-                    address,
-                    self.used_groups().any(|group| group.is_winner(address)),
-                )
-            })
+            .map(|address| (address, self.receives_connections(address)))
             .collect()
     }
 
-    /// Returns whether the stable and the canary group receive connections.
-    fn group_use(&self) -> [bool; 2] {
-        let (stable, canary) = (self.stable.best(), self.canary.best());
-        let uses_canary = canary.is_some() && (stable.is_none() || canary <= stable);
+    fn receives_connections(&self, address: Ipv4Addr) -> bool {
+        self.used_groups().any(|group| group.is_winner(address))
+    }
+
+    fn group_use(&self) -> GroupUse {
+        // A lower liveness is a healthier one.
+        let uses_canary = match (self.canary.best(), self.stable.best()) {
+            (Some(canary), Some(stable)) => canary <= stable,
+            (Some(_), None) => true,
+            (None, _) => false,
+        };
         let canary_gets_all = uses_canary && self.percents.best() >= Some(100);
-        [stable.is_some() && !canary_gets_all, uses_canary]
+
+        GroupUse {
+            stable: self.stable.best().is_some() && !canary_gets_all,
+            canary: uses_canary,
+        }
     }
 
     fn used_groups(&self) -> impl Iterator<Item = &Group> {
-        let groups = [&self.stable, &self.canary]
-            .into_iter()
-            .zip(self.group_use());
-        groups.filter_map(|(group, is_used)| is_used.then_some(group))
+        let group_use = self.group_use();
+        let stable = group_use.stable.then_some(&self.stable);
+        let canary = group_use.canary.then_some(&self.canary);
+        stable.into_iter().chain(canary)
     }
 }

@@ -39,30 +39,36 @@ impl NameClaims {
         if claims.best().is_none() {
             self.claims.remove(name);
         }
-        self.dirty
-            .entry(name.clone())
-            .or_default()
-            .extend(changed.into_iter().filter_map(|(address, _)| address));
+
+        // The name is dirty even if no address has changed, because it may be new or gone.
+        let dirty_addresses = self.dirty.entry(name.clone()).or_default();
+        dirty_addresses.extend(changed.into_iter().filter_map(|(address, _)| address));
     }
 
     /// Returns changes that make `table` match the claims. Some of them may have no effect.
     pub fn take_changes(&mut self, table: &NetworkTable) -> Vec<Change> {
         let mut changes = Vec::new();
         for (name, addresses) in std::mem::take(&mut self.dirty) {
-            match self.claims.get(&name) {
-                Some(claims) if table.names.contains_key(&name) => {
-                    changes.extend(addresses.into_iter().map(|address| Change::NameAddress {
-                        name: name.clone(),
-                        address,
-                        is_present: claims.is_winner(Some(address)),
-                    }));
-                }
-                claims => changes.push(Change::Name(
-                    name,
-                    claims.map(|claims| claims.winners().flatten().collect()),
-                )),
+            let Some(claims) = self.claims.get(&name) else {
+                changes.push(Change::Name(name, None));
+                continue;
+            };
+
+            if !table.names.contains_key(&name) {
+                let all_addresses = claims.winners().flatten().collect();
+                changes.push(Change::Name(name, Some(all_addresses)));
+                continue;
+            }
+
+            for address in addresses {
+                changes.push(Change::NameAddress {
+                    name: name.clone(),
+                    address,
+                    is_present: claims.is_winner(Some(address)),
+                });
             }
         }
+
         changes
     }
 }

@@ -40,24 +40,50 @@ impl<R: Ord + Copy, V: Ord + Copy> RankedSet<R, V> {
     /// Adds or removes one occurrence. Returns the values that have become winners (true) or have
     /// ceased to be winners (false).
     pub fn update(&mut self, rank: R, value: V, is_added: bool) -> Vec<(V, bool)> {
-        let best = self.best();
-        let count = self.counts.get(&(rank, value)).copied().unwrap_or(0);
-        let mut changes = Vec::new();
         if is_added {
-            if best.is_some_and(|best| rank < best) {
-                changes.extend(self.winners().map(|old| (old, false)));
-            }
-            changes.extend(
-                (count == 0 && best.is_none_or(|best| rank <= best)).then_some((value, true)),
-            );
-            self.counts.insert((rank, value), count + 1);
-        } else if count > 1 {
-            self.counts.insert((rank, value), count - 1);
-        } else if self.counts.remove(&(rank, value)).is_some() && best == Some(rank) {
-            changes.push((value, false));
-            if self.best() != best {
-                changes.extend(self.winners().map(|new| (new, true)));
-            }
+            self.add(rank, value)
+        } else {
+            self.remove(rank, value)
+        }
+    }
+
+    fn add(&mut self, rank: R, value: V) -> Vec<(V, bool)> {
+        let best = self.best();
+        let mut changes = Vec::new();
+
+        // A better rank displaces all winners.
+        if best.is_some_and(|best| rank < best) {
+            changes.extend(self.winners().map(|old| (old, false)));
+        }
+
+        let count = self.counts.entry((rank, value)).or_insert(0);
+        *count += 1;
+        if *count == 1 && best.is_none_or(|best| rank <= best) {
+            changes.push((value, true));
+        }
+
+        changes
+    }
+
+    fn remove(&mut self, rank: R, value: V) -> Vec<(V, bool)> {
+        let Some(count) = self.counts.get_mut(&(rank, value)) else {
+            return Vec::new();
+        };
+        if *count > 1 {
+            *count -= 1;
+            return Vec::new();
+        }
+
+        let was_winner = self.best() == Some(rank);
+        self.counts.remove(&(rank, value));
+        if !was_winner {
+            return Vec::new();
+        }
+
+        // If it was the last winner, the values of the next rank take its place.
+        let mut changes = vec![(value, false)];
+        if self.best() != Some(rank) {
+            changes.extend(self.winners().map(|new| (new, true)));
         }
         changes
     }
