@@ -23,7 +23,7 @@ mod vxlan;
 
 use ipnet::Ipv4Net;
 use kernel::KernelWireGuard;
-use link::Links;
+use link::{Link, Links};
 use peer_linux::namespace::Namespace;
 use peer_linux::nft_table::NftTable;
 use peer_model::ids::NodeId;
@@ -52,7 +52,8 @@ pub struct PrivateKey(pub [u8; 32]);
 impl PrivateKey {
     /// Returns the matching public key.
     pub fn public_key(&self) -> PublicKey {
-        gotatun::x25519::PublicKey::from(&gotatun::x25519::StaticSecret::from(self.0)).to_bytes()
+        let secret = gotatun::x25519::StaticSecret::from(self.0);
+        gotatun::x25519::PublicKey::from(&secret).to_bytes()
     }
 }
 
@@ -106,62 +107,55 @@ struct DesiredState {
 
 impl DesiredState {
     fn apply(&mut self, changes: TunnelChanges) {
-        fn merge<K: Ord, V>(
-            map: &mut BTreeMap<K, V>,
-            changes: impl IntoIterator<Item = (K, Option<V>)>,
-        ) {
-            for (key, value) in changes {
-                match value {
-                    Some(value) => map.insert(key, value),
-                    None => map.remove(&key),
-                };
+        for (node, mut peer) in changes.peers {
+            if let Some(peer) = &mut peer {
+                peer.endpoint = canonical(peer.endpoint);
             }
+            set(&mut self.peers, node, peer);
         }
-        let normalize = |peer: Peer| Peer {
-            endpoint: canonical(peer.endpoint),
-            ..peer
-        };
-        merge(
-            &mut self.peers,
-            changes
-                .peers
-                .into_iter()
-                .map(|(node, peer)| (node, peer.map(normalize))),
-        );
-        merge(
-            &mut self.routes,
-            changes
-                .routes
-                .into_iter()
-                .map(|(prefix, node)| (prefix.trunc(), node)),
-        );
-        merge(&mut self.mtus, changes.mtus);
+        for (prefix, node) in changes.routes {
+            set(&mut self.routes, prefix.trunc(), node);
+        }
+        for (node, mtu) in changes.mtus {
+            set(&mut self.mtus, node, mtu);
+        }
     }
 
     /// Iterates over the peers, with those that are down first. A reinstalled node can share an
     /// address or a key with its former identity. In a map built in this order, the live one wins.
     fn peers_down_first(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
-        let select = |is_down| {
-            self.peers
-                .iter()
-                .filter(move |(_, peer)| peer.is_down == is_down)
-        };
-        select(true)
-            .chain(select(false))
-            .map(|(node, peer)| (*node, peer))
+        let down = self.peers.iter().filter(|(_, peer)| peer.is_down);
+        let live = self.peers.iter().filter(|(_, peer)| !peer.is_down);
+        down.chain(live).map(|(node, peer)| (*node, peer))
     }
 
-    /// Iterates over the routes whose node is a peer.
-    fn active_routes(&self) -> impl Iterator<Item = (Ipv4Net, NodeId, &Peer)> {
-        self.routes
-            .iter()
-            .filter_map(|(prefix, node)| Some((*prefix, *node, self.peers.get(node)?)))
+    /// Returns the routes into the tunnel. A prefix has one only if its node is a reachable peer.
+    fn tunnel_routes(&self, transport: Transport) -> BTreeMap<Ipv4Net, Route> {
+        let mut routes = BTreeMap::new();
+        for (prefix, node) in &self.routes {
+            let Some(peer) = self.peers.get(node) else {
+                continue;
+            };
+
+            let mut gateway = None;
+            if transport == Transport::Vxlan {
+                let Some(next_hop) = vxlan::next_hop(peer) else {
+                    continue;
+                };
+                gateway = Some(next_hop);
+            }
+
+            let mtu = self.mtus.get(node).copied().map(u32::from);
+            routes.insert(*prefix, Route { gateway, mtu });
+        }
+        routes
     }
 
     /// Returns the WireGuard key that may send from and receive for each prefix.
     fn allowed_ips(&self) -> BTreeMap<Ipv4Net, PublicKey> {
-        self.active_routes()
-            .map(|(prefix, _, peer)| (prefix, peer.public_key))
+        self.routes
+            .iter()
+            .filter_map(|(prefix, node)| Some((*prefix, self.peers.get(node)?.public_key)))
             .collect()
     }
 }
@@ -175,6 +169,7 @@ enum Backend {
 
 /// The tunnel device in the router's namespace.
 struct Device {
+    /// The interface index.
     index: u32,
     backend: Backend,
 }
@@ -189,14 +184,22 @@ impl Device {
                 None => Backend::Userspace(UserspaceWireGuard::open(config, links).await?),
             },
         };
+
         Ok(Self {
             index: links.require().await?.index,
             backend,
         })
     }
 
-    fn has_failed(&self) -> bool {
-        matches!(&self.backend, Backend::Userspace(userspace) if userspace.has_failed())
+    /// Returns true if the device must be opened again. `link` is its current state in the kernel.
+    fn is_lost(&self, link: Option<&Link>) -> bool {
+        if let Backend::Userspace(userspace) = &self.backend
+            && userspace.has_failed()
+        {
+            return true;
+        }
+
+        link.is_none_or(|link| link.index != self.index)
     }
 }
 
@@ -236,6 +239,7 @@ impl Tunnel {
             needs_reload: true,
             repairs_since_reload: 0,
         };
+
         tunnel.apply(initial).await?;
         Ok(tunnel)
     }
@@ -256,15 +260,26 @@ impl Tunnel {
     /// Fails if the kernel rejects a change. The next call tries again.
     pub async fn repair(&mut self) -> io::Result<()> {
         let link = self.links.find().await?;
-        self.device.take_if(|device| {
-            device.has_failed() || link.as_ref().is_none_or(|l| l.index != device.index)
-        });
+        if let Some(device) = &self.device
+            && device.is_lost(link.as_ref())
+        {
+            self.device = None;
+        }
+        let is_device_ready = self.device.is_some() && link.is_some_and(|link| link.is_ready);
+
+        // Changed peers and routes can be found only by reading all of them.
         self.repairs_since_reload += 1;
         let entries = self.desired.peers.len() + self.desired.routes.len();
-        self.needs_reload |= self.device.is_none()
-            || link.is_none_or(|link| !link.is_ready)
-            || self.repairs_since_reload * ENTRIES_PER_REPAIR >= entries;
-        self.needs_reload |= !self.port_sharing.verify().await;
+        let is_reload_due = self.repairs_since_reload * ENTRIES_PER_REPAIR >= entries;
+        if !is_device_ready || is_reload_due {
+            self.needs_reload = true;
+        }
+
+        let are_rules_intact = self.port_sharing.verify().await;
+        if !are_rules_intact {
+            self.needs_reload = true;
+        }
+
         if self.needs_reload {
             self.reconcile().await
         } else {
@@ -274,15 +289,12 @@ impl Tunnel {
 
     /// Returns `wireguard`, `wireguard-userspace` or `vxlan`.
     pub fn kind(&self) -> &'static str {
-        match (self.config.transport, &self.device) {
-            (Transport::Vxlan, _) => "vxlan",
-            (
-                _,
-                Some(Device {
-                    backend: Backend::Userspace(_),
-                    ..
-                }),
-            ) => "wireguard-userspace",
+        if self.config.transport == Transport::Vxlan {
+            return "vxlan";
+        }
+
+        match self.device.as_ref().map(|device| &device.backend) {
+            Some(Backend::Userspace(_)) => "wireguard-userspace",
             _ => "wireguard",
         }
     }
@@ -296,88 +308,130 @@ impl Tunnel {
         NftTable::delete(port_sharing::TABLE).await
     }
 
+    /// Makes the device, the port sharing rules and the routes match the desired state.
     async fn reconcile(&mut self) -> io::Result<()> {
         // The flag stays set if this function fails or is cancelled.
         let reload = std::mem::replace(&mut self.needs_reload, true);
-        let Device { index, backend } = match &mut self.device {
+        let device = match &mut self.device {
             Some(device) => device,
             empty => empty.insert(Device::open(&self.config, &self.links).await?),
         };
-        let (desired, port) = (&self.desired, self.config.listen.port());
         if reload {
             self.repairs_since_reload = 0;
         }
-        // A failure of `nft` must not delay the removal of a peer, so it is reported last.
-        let rules = match backend {
-            Backend::Kernel(kernel) => {
-                if reload {
-                    self.links.bring_up().await?;
-                    kernel.reload(desired).await?;
-                }
-                let rules = self
-                    .port_sharing
-                    .install(port_sharing::wireguard_rules(port, kernel.port()))
-                    .await;
-                kernel.update(desired).await?;
-                if matches!(rules, Ok(true)) {
-                    kernel.announce().await?;
-                }
-                rules
-            }
-            Backend::Userspace(userspace) => {
-                userspace.update(desired);
-                let rules = self
-                    .port_sharing
-                    .install(port_sharing::wireguard_rules(port, userspace.port()))
-                    .await;
-                if reload {
-                    self.links.bring_up().await?;
-                }
-                if matches!(rules, Ok(true)) {
-                    userspace.announce();
-                }
-                if rules.is_ok() {
-                    userspace.start()?;
-                }
-                rules
-            }
-            Backend::Vxlan(vxlan) => {
-                // The rules are the only access control, so the socket must not open without them.
-                let members = desired.peers.values().filter_map(vxlan::next_hop).collect();
-                self.port_sharing
-                    .install(port_sharing::vxlan_rules(port, vxlan.port(), &members))
-                    .await?;
-                if reload {
-                    vxlan.bring_up(&self.links).await?;
-                    vxlan.reload().await?;
-                }
-                vxlan.update(desired).await?;
-                Ok(false)
-            }
+
+        let mut update = BackendUpdate {
+            desired: &self.desired,
+            links: &self.links,
+            port_sharing: &mut self.port_sharing,
+            shared_port: self.config.listen.port(),
+            reload,
+            rules_error: None,
         };
-        if reload {
-            self.routes.reload(*index).await?;
+        match &mut device.backend {
+            Backend::Kernel(kernel) => update.apply_to_kernel(kernel).await?,
+            Backend::Userspace(userspace) => update.apply_to_userspace(userspace).await?,
+            Backend::Vxlan(vxlan) => update.apply_to_vxlan(vxlan).await?,
         }
-        let routes = desired.active_routes().filter_map(|(prefix, node, peer)| {
-            let gateway = if self.config.transport == Transport::Vxlan {
-                Some(vxlan::next_hop(peer)?)
-            } else {
-                None
-            };
-            Some((
-                prefix,
-                Route {
-                    gateway,
-                    mtu: desired.mtus.get(&node).copied().map(u32::from),
-                },
-            ))
-        });
-        let routes = routes.collect();
-        self.routes.update(*index, routes).await?;
-        rules?;
+
+        if reload {
+            self.routes.reload(device.index).await?;
+        }
+        let routes = self.desired.tunnel_routes(self.config.transport);
+        self.routes.update(device.index, routes).await?;
+
+        if let Some(error) = update.rules_error {
+            return Err(error);
+        }
         self.needs_reload = false;
         Ok(())
     }
+}
+
+/// One update of a [`Backend`] and of its port sharing rules.
+struct BackendUpdate<'a> {
+    desired: &'a DesiredState,
+    links: &'a Links,
+    port_sharing: &'a mut NftTable,
+    /// The agent's port.
+    shared_port: u16,
+    /// True if the caches must first be read from the kernel.
+    reload: bool,
+    /// Why WireGuard's rules could not be installed. A failure of `nft` must not delay the removal
+    /// of a peer, so it is reported last.
+    rules_error: Option<io::Error>,
+}
+
+impl BackendUpdate<'_> {
+    async fn apply_to_kernel(&mut self, kernel: &mut KernelWireGuard) -> io::Result<()> {
+        if self.reload {
+            self.links.bring_up().await?;
+            kernel.reload(self.desired).await?;
+        }
+
+        let are_rules_new = self.install_wireguard_rules(kernel.port()).await;
+        kernel.update(self.desired).await?;
+        if are_rules_new {
+            kernel.announce().await?;
+        }
+
+        Ok(())
+    }
+
+    async fn apply_to_userspace(&mut self, userspace: &mut UserspaceWireGuard) -> io::Result<()> {
+        userspace.update(self.desired);
+        let are_rules_new = self.install_wireguard_rules(userspace.port()).await;
+        if self.reload {
+            self.links.bring_up().await?;
+        }
+        if are_rules_new {
+            userspace.announce();
+        }
+
+        // Without the rules, the peers would learn the private port.
+        if self.rules_error.is_none() {
+            userspace.start()?;
+        }
+        Ok(())
+    }
+
+    async fn apply_to_vxlan(&mut self, vxlan: &mut Vxlan) -> io::Result<()> {
+        // The rules are the only access control, so the socket must not open without them.
+        let members = self
+            .desired
+            .peers
+            .values()
+            .filter_map(vxlan::next_hop)
+            .collect();
+        let rules = port_sharing::vxlan_rules(self.shared_port, vxlan.port(), &members);
+        self.port_sharing.install(rules).await?;
+
+        if self.reload {
+            vxlan.bring_up(self.links).await?;
+            vxlan.reload().await?;
+        }
+        vxlan.update(self.desired).await
+    }
+
+    /// Returns true if the rules were written, because they were missing or different.
+    async fn install_wireguard_rules(&mut self, private_port: u16) -> bool {
+        let rules = port_sharing::wireguard_rules(self.shared_port, private_port);
+        match self.port_sharing.install(rules).await {
+            Ok(is_written) => is_written,
+            Err(error) => {
+                self.rules_error = Some(error);
+                false
+            }
+        }
+    }
+}
+
+/// Sets or removes the entry for `key`.
+fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
 }
 
 /// Converts an IPv4-mapped IPv6 address to IPv4.

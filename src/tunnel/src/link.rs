@@ -30,51 +30,20 @@ pub struct Link {
     pub is_ready: bool,
 }
 
-/// Routing netlink connections to the host's and the router's namespace.
-pub struct Links {
-    host: Handle,
-    /// The connection to the router's namespace.
-    pub router: Handle,
-    namespace: Namespace,
-}
-
-impl Links {
-    /// Connects to the calling thread's namespace and to `router`.
-    pub fn open(router: &Namespace) -> io::Result<Self> {
-        let connect = || {
-            let (connection, handle, _) = rtnetlink::new_connection()?;
-            tokio::spawn(connection);
-            Ok(handle)
-        };
-        Ok(Self {
-            host: connect()?,
-            router: router.run(connect)?,
-            namespace: router.clone(),
-        })
-    }
-
-    /// Returns the device, if it exists.
-    pub async fn find(&self) -> io::Result<Option<Link>> {
-        let message = match pin!(self.router.link().get().match_name(DEVICE).execute())
-            .try_next()
-            .await
-        {
-            Ok(Some(message)) => message,
-            Ok(None) => return Ok(None),
-            Err(error) if has_code(&error, Errno::NODEV) => return Ok(None),
-            Err(error) => return Err(failed("inspect the tunnel device", error)),
-        };
-        let is_ready = message.header.flags.contains(LinkFlags::Up)
-            && message
-                .attributes
-                .contains(&LinkAttribute::Mtu(NETWORK_MTU.into()));
-        let mut link = Link {
+impl From<LinkMessage> for Link {
+    fn from(message: LinkMessage) -> Self {
+        let is_up = message.header.flags.contains(LinkFlags::Up);
+        let has_mtu = message
+            .attributes
+            .contains(&LinkAttribute::Mtu(NETWORK_MTU.into()));
+        let mut link = Self {
             index: message.header.index,
             kind: None,
             data: None,
             address: Vec::new(),
-            is_ready,
+            is_ready: is_up && has_mtu,
         };
+
         for attribute in message.attributes {
             match attribute {
                 LinkAttribute::Address(address) => link.address = address,
@@ -90,7 +59,37 @@ impl Links {
                 _ => {}
             }
         }
-        Ok(Some(link))
+
+        link
+    }
+}
+
+/// Routing netlink connections to the host's and the router's namespace.
+pub struct Links {
+    host: Handle,
+    /// The connection to the router's namespace.
+    pub router: Handle,
+    namespace: Namespace,
+}
+
+impl Links {
+    /// Connects to the calling thread's namespace and to `router`.
+    pub fn open(router: &Namespace) -> io::Result<Self> {
+        Ok(Self {
+            host: connect()?,
+            router: router.run(connect)?,
+            namespace: router.clone(),
+        })
+    }
+
+    /// Returns the device, if it exists.
+    pub async fn find(&self) -> io::Result<Option<Link>> {
+        let mut links = pin!(self.router.link().get().match_name(DEVICE).execute());
+        match links.try_next().await {
+            Ok(message) => Ok(message.map(Link::from)),
+            Err(error) if has_code(&error, Errno::NODEV) => Ok(None),
+            Err(error) => Err(failed("inspect the tunnel device", error)),
+        }
     }
 
     /// Returns the device, which must exist.
@@ -105,24 +104,17 @@ impl Links {
     /// lacks the device type.
     pub async fn create(&self, mut message: LinkMessage) -> io::Result<()> {
         self.delete().await?;
-        message
-            .attributes
-            .push(LinkAttribute::NetNsFd(self.namespace.as_fd().as_raw_fd()));
-        self.host
-            .link()
-            .add(message)
-            .execute()
-            .await
-            .map_err(|error| {
-                if has_code(&error, Errno::OPNOTSUPP) {
-                    io::Error::new(
-                        io::ErrorKind::Unsupported,
-                        "the kernel lacks the tunnel's device type: load its module",
-                    )
-                } else {
-                    failed("create the tunnel device", error)
-                }
-            })
+
+        let move_to_router = LinkAttribute::NetNsFd(self.namespace.as_fd().as_raw_fd());
+        message.attributes.push(move_to_router);
+        match self.host.link().add(message).execute().await {
+            Ok(()) => Ok(()),
+            Err(error) if has_code(&error, Errno::OPNOTSUPP) => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "the kernel lacks the tunnel's device type: load its module",
+            )),
+            Err(error) => Err(failed("create the tunnel device", error)),
+        }
     }
 
     /// Deletes the device, if it exists.
@@ -130,6 +122,7 @@ impl Links {
         let Some(link) = self.find().await? else {
             return Ok(());
         };
+
         self.router
             .link()
             .del(link.index)
@@ -144,6 +137,7 @@ impl Links {
         if link.is_ready {
             return Ok(());
         }
+
         let settings = LinkUnspec::new_with_index(link.index)
             .mtu(NETWORK_MTU.into())
             .append_extra_attribute(LinkAttribute::GsoMaxSegs(MAX_SEGMENTS as u32))
@@ -156,9 +150,19 @@ impl Links {
     }
 }
 
+/// Connects to the calling thread's namespace.
+fn connect() -> io::Result<Handle> {
+    let (connection, handle, _) = rtnetlink::new_connection()?;
+    tokio::spawn(connection);
+    Ok(handle)
+}
+
 /// Returns true if the kernel rejected a request with `code`.
 pub fn has_code(error: &rtnetlink::Error, code: Errno) -> bool {
-    matches!(error, rtnetlink::Error::NetlinkError(message) if message.raw_code().abs() == code.raw_os_error())
+    let rtnetlink::Error::NetlinkError(message) = error else {
+        return false;
+    };
+    message.raw_code().abs() == code.raw_os_error()
 }
 
 /// Converts a netlink error, and names the action that failed.

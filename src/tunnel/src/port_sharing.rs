@@ -22,8 +22,11 @@ const UDP_HEADER_BYTES: usize = 8;
 /// is segmented. `udp sport set` would corrupt them if the network card has no checksum offload, so
 /// a batch's port is set as raw bytes.
 pub fn wireguard_rules(shared_port: u16, private_port: u16) -> String {
+    // The first four bytes of the payload hold one of WireGuard's four message types.
     let is_wireguard = "@th,64,32 { 0x01000000, 0x02000000, 0x03000000, 0x04000000 }";
     let max_length = UDP_HEADER_BYTES + MAX_DATAGRAM_BYTES;
+    let is_batch = format!("udp length > {max_length}");
+
     format!(
         "chain input {{
             type filter hook input priority 200
@@ -32,7 +35,7 @@ pub fn wireguard_rules(shared_port: u16, private_port: u16) -> String {
         }}
         chain output {{
             type filter hook output priority raw
-            udp sport {private_port} udp length > {max_length} {is_wireguard} @th,0,16 set {shared_port} accept
+            udp sport {private_port} {is_batch} {is_wireguard} @th,0,16 set {shared_port} accept
             udp sport {private_port} {is_wireguard} udp sport set {shared_port}
         }}"
     )
@@ -44,6 +47,7 @@ pub fn wireguard_rules(shared_port: u16, private_port: u16) -> String {
 /// towards its own host, which the reverse path check prevents. It could also send to another host
 /// and be masqueraded, so no packet with the tunnel's header is forwarded.
 pub fn vxlan_rules(shared_port: u16, private_port: u16, members: &BTreeSet<Ipv4Addr>) -> String {
+    // The payload starts with VXLAN's flags, followed by the network identifier.
     let is_vxlan = format!("@th,64,32 0x08000000 @th,96,24 {VNI:#x}");
     let members: Vec<_> = members.iter().map(Ipv4Addr::to_string).collect();
     let elements = if members.is_empty() {
@@ -51,6 +55,7 @@ pub fn vxlan_rules(shared_port: u16, private_port: u16, members: &BTreeSet<Ipv4A
     } else {
         format!("elements = {{ {} }}", members.join(", "))
     };
+
     format!(
         "set members {{
             type ipv4_addr

@@ -7,7 +7,7 @@ use crate::{changed, removed};
 use futures_util::TryStreamExt;
 use ipnet::Ipv4Net;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMetric, RouteProtocol, RouteScope,
+    RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
 };
 use rtnetlink::{Handle, RouteMessageBuilder};
 use rustix::io::Errno;
@@ -47,45 +47,19 @@ impl Routes {
     /// Reads the routes of the device with this index from the kernel.
     pub async fn reload(&mut self, device: u32) -> io::Result<()> {
         self.installed.clear();
-        let mut dump = pin!(
-            self.router
-                .route()
-                .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
-                .execute()
-        );
+
+        let all_routes = RouteMessageBuilder::<Ipv4Addr>::new().build();
+        let mut dump = pin!(self.router.route().get(all_routes).execute());
         while let Some(message) = dump
             .try_next()
             .await
             .map_err(|error| failed("list the router's routes", error))?
         {
-            if message.header.protocol != PROTOCOL
-                || !message.attributes.contains(&RouteAttribute::Oif(device))
-            {
-                continue;
-            }
-            let (mut destination, mut route) = (Ipv4Addr::UNSPECIFIED, Route::default());
-            for attribute in message.attributes {
-                match attribute {
-                    RouteAttribute::Destination(RouteAddress::Inet(address)) => {
-                        destination = address
-                    }
-                    RouteAttribute::Gateway(RouteAddress::Inet(address)) => {
-                        route.gateway = Some(address)
-                    }
-                    RouteAttribute::Metrics(metrics) => {
-                        route.mtu = metrics.iter().find_map(|metric| match metric {
-                            RouteMetric::Mtu(mtu) => Some(*mtu),
-                            _ => None,
-                        });
-                    }
-                    _ => {}
-                }
-            }
-            if let Ok(prefix) = Ipv4Net::new(destination, message.header.destination_prefix_length)
-            {
+            if let Some((prefix, route)) = decode_route(message, device) {
                 self.installed.insert(prefix, route);
             }
         }
+
         Ok(())
     }
 
@@ -95,41 +69,87 @@ impl Routes {
         device: u32,
         desired: BTreeMap<Ipv4Net, Route>,
     ) -> io::Result<()> {
-        let builder = |prefix: Ipv4Net| {
-            RouteMessageBuilder::<Ipv4Addr>::new()
-                .destination_prefix(prefix.addr(), prefix.prefix_len())
-                .output_interface(device)
-                .protocol(PROTOCOL)
-                .priority(METRIC)
-        };
         let mut result = Ok(());
         for (prefix, route) in changed(&self.installed, &desired) {
-            let mut message = match route.gateway {
-                Some(gateway) => builder(prefix).gateway(gateway).onlink().build(),
-                None => builder(prefix).scope(RouteScope::Link).build(),
-            };
-            message.attributes.extend(
-                route
-                    .mtu
-                    .map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])),
-            );
-            if let Err(error) = self.router.route().add(message).replace().execute().await {
-                result = result.and(Err(failed(
-                    &format!("route {prefix} into the tunnel"),
-                    error,
-                )));
-            }
+            let added = self.add(device, prefix, route).await;
+            result = result.and(added);
         }
         for prefix in removed(&self.installed, &desired) {
-            // This scope matches a route of any scope.
-            let message = builder(prefix).scope(RouteScope::NoWhere).build();
-            if let Err(error) = self.router.route().del(message).execute().await
-                && !has_code(&error, Errno::SRCH)
-            {
-                result = result.and(Err(failed(&format!("remove the route to {prefix}"), error)));
-            }
+            let deleted = self.delete(device, prefix).await;
+            result = result.and(deleted);
         }
+
         self.installed = desired;
         result
     }
+
+    /// Adds or replaces the route to `prefix`.
+    async fn add(&self, device: u32, prefix: Ipv4Net, route: Route) -> io::Result<()> {
+        let builder = route_builder(device, prefix);
+        let mut message = match route.gateway {
+            Some(gateway) => builder.gateway(gateway).onlink().build(),
+            None => builder.scope(RouteScope::Link).build(),
+        };
+        if let Some(mtu) = route.mtu {
+            let metrics = vec![RouteMetric::Mtu(mtu)];
+            message.attributes.push(RouteAttribute::Metrics(metrics));
+        }
+
+        let request = self.router.route().add(message).replace();
+        request
+            .execute()
+            .await
+            .map_err(|error| failed(&format!("route {prefix} into the tunnel"), error))
+    }
+
+    /// Deletes the route to `prefix`, if it exists.
+    async fn delete(&self, device: u32, prefix: Ipv4Net) -> io::Result<()> {
+        // This scope matches a route of any scope.
+        let message = route_builder(device, prefix)
+            .scope(RouteScope::NoWhere)
+            .build();
+
+        match self.router.route().del(message).execute().await {
+            Err(error) if !has_code(&error, Errno::SRCH) => {
+                Err(failed(&format!("remove the route to {prefix}"), error))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Starts a message about the tunnel's route to `prefix`.
+fn route_builder(device: u32, prefix: Ipv4Net) -> RouteMessageBuilder<Ipv4Addr> {
+    RouteMessageBuilder::<Ipv4Addr>::new()
+        .destination_prefix(prefix.addr(), prefix.prefix_len())
+        .output_interface(device)
+        .protocol(PROTOCOL)
+        .priority(METRIC)
+}
+
+/// Decodes a dumped route. Returns `None` unless it is one of the tunnel's routes on `device`.
+fn decode_route(message: RouteMessage, device: u32) -> Option<(Ipv4Net, Route)> {
+    let is_on_device = message.attributes.contains(&RouteAttribute::Oif(device));
+    if message.header.protocol != PROTOCOL || !is_on_device {
+        return None;
+    }
+
+    let mut destination = Ipv4Addr::UNSPECIFIED;
+    let mut route = Route::default();
+    for attribute in message.attributes {
+        match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(address)) => destination = address,
+            RouteAttribute::Gateway(RouteAddress::Inet(address)) => route.gateway = Some(address),
+            RouteAttribute::Metrics(metrics) => {
+                route.mtu = metrics.iter().find_map(|metric| match metric {
+                    RouteMetric::Mtu(mtu) => Some(*mtu),
+                    _ => None,
+                });
+            }
+            _ => {}
+        }
+    }
+
+    let prefix = Ipv4Net::new(destination, message.header.destination_prefix_length).ok()?;
+    Some((prefix, route))
 }

@@ -190,9 +190,9 @@ fn removed_peer_loses_access(lan: &Lan, [first, second]: [Kind; 2]) {
     });
     let (target, attackers) = (a.socket(), [removed.socket(), non_member.socket()]);
     assert_dropped(&member.socket(), &target, || {
-        attackers
-            .iter()
-            .for_each(|attacker| send(attacker, &target))
+        for attacker in &attackers {
+            send(attacker, &target);
+        }
     });
     assert!(!sh(&a.router, "ip route").contains(&removed.prefix().to_string()));
     a.apply(adding([&non_member]));
@@ -306,7 +306,9 @@ fn forged_source_is_dropped(lan: &Lan, [first, second]: [Kind; 2]) {
     });
     let target = a.socket();
     assert_dropped(&forger.socket(), &target, || {
-        forged.iter().for_each(|socket| send(socket, &target))
+        for socket in &forged {
+            send(socket, &target);
+        }
     });
 }
 
@@ -421,7 +423,9 @@ fn container_cannot_inject_vxlan(lan: &Lan, kinds: [Kind; 2]) {
 fn changed_transport_replaces_device(lan: &Lan, kinds: [Kind; 2]) {
     let mut nodes = lan.add_cluster(kinds);
     for kind in [Kind::Userspace, Kind::Vxlan] {
-        nodes.iter_mut().for_each(|node| node.kind = kind);
+        for node in &mut nodes {
+            node.kind = kind;
+        }
         connect(&mut nodes);
         nodes[0].exchange_with(&nodes[1]);
     }
