@@ -37,6 +37,7 @@ const SESSION_LIFETIME_S: u64 = 180;
 pub struct KernelWireGuard {
     netlink: GenetlinkHandle,
     private_key: PrivateKey,
+    /// The interval of the persistent keepalive. Zero disables it.
     keepalive_s: u16,
     port: u16,
     /// The configured endpoint of each peer. The kernel may have learned another one since.
@@ -58,8 +59,10 @@ impl KernelWireGuard {
                 result => result?,
             },
         }
+
         let (connection, netlink, _) = config.router.run(genetlink::new_connection)?;
         tokio::spawn(connection);
+
         Ok(Some(Self {
             netlink,
             private_key: config.private_key.clone(),
@@ -84,26 +87,31 @@ impl KernelWireGuard {
         self.endpoints.clear();
         self.allowed_ips.clear();
         self.connected.clear();
+
         let mut has_key = false;
-        for attribute in self
+        let attributes = self
             .request(WireguardCmd::GetDevice, NLM_F_DUMP, None)
-            .await?
-        {
+            .await?;
+        for attribute in attributes {
             match attribute {
                 DeviceAttribute::ListenPort(port) => self.port = port,
                 DeviceAttribute::PublicKey(key) => has_key = key == self.private_key.public_key(),
                 DeviceAttribute::Peers(peers) => {
-                    peers.into_iter().for_each(|peer| self.load_peer(peer))
+                    for peer in peers {
+                        self.load_peer(peer);
+                    }
                 }
                 _ => {}
             }
         }
-        for (_, peer) in desired
-            .peers_down_first()
-            .filter(|(_, peer)| self.connected.contains(&peer.public_key))
-        {
-            self.endpoints.insert(peer.public_key, Some(peer.endpoint));
+
+        // Record the endpoint of a connected peer as correct, so that `update` does not reset it.
+        for (_, peer) in desired.peers_down_first() {
+            if self.connected.contains(&peer.public_key) {
+                self.endpoints.insert(peer.public_key, Some(peer.endpoint));
+            }
         }
+
         if !has_key {
             self.set(DeviceAttribute::PrivateKey(self.private_key.0))
                 .await?;
@@ -116,10 +124,12 @@ impl KernelWireGuard {
         let Some(PeerAttribute::PublicKey(key)) = attributes.first().cloned() else {
             return;
         };
+
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default()
             .as_secs();
+
         let endpoint = self.endpoints.entry(key).or_default();
         for attribute in attributes {
             match attribute {
@@ -130,12 +140,9 @@ impl KernelWireGuard {
                     self.connected.insert(key);
                 }
                 PeerAttribute::AllowedIps(prefixes) => {
-                    self.allowed_ips.extend(
-                        prefixes
-                            .iter()
-                            .filter_map(decode_prefix)
-                            .map(|prefix| (prefix, key)),
-                    );
+                    for prefix in prefixes.iter().filter_map(decode_prefix) {
+                        self.allowed_ips.insert(prefix, key);
+                    }
                 }
                 _ => {}
             }
@@ -149,59 +156,78 @@ impl KernelWireGuard {
             .map(|(_, peer)| (peer.public_key, Some(peer.endpoint)))
             .collect();
         let allowed_ips = desired.allowed_ips();
-        let remove = |key| peer(key, [PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)]);
 
-        let mut peers: Vec<_> = removed(&self.endpoints, &endpoints)
-            .into_iter()
-            .map(remove)
-            .collect();
-        for (key, endpoint) in changed(&self.endpoints, &endpoints) {
-            let keepalive = PeerAttribute::PersistentKeepalive(self.keepalive_s);
-            peers.push(peer(
-                key,
-                endpoint
-                    .map(PeerAttribute::Endpoint)
-                    .into_iter()
-                    .chain([keepalive]),
-            ));
+        let mut peers = self.endpoint_changes(&endpoints);
+        peers.extend(self.allowed_ip_changes(&allowed_ips));
+        self.set_peers(&peers).await?;
+
+        self.endpoints = endpoints;
+        self.allowed_ips = allowed_ips;
+        Ok(())
+    }
+
+    /// Returns the requests that remove, add and move peers so that they match `endpoints`.
+    fn endpoint_changes(
+        &self,
+        endpoints: &BTreeMap<PublicKey, Option<SocketAddr>>,
+    ) -> Vec<WireguardPeer> {
+        let mut peers = Vec::new();
+        for key in removed(&self.endpoints, endpoints) {
+            peers.push(remove_peer(key));
         }
-        let mut additions =
-            BTreeMap::from([(DISCARD_PEER, removed(&self.allowed_ips, &allowed_ips))]);
-        let has_discards = additions.values().any(|prefixes| !prefixes.is_empty());
-        for (prefix, key) in changed(&self.allowed_ips, &allowed_ips) {
+
+        for (key, endpoint) in changed(&self.endpoints, endpoints) {
+            let mut attributes = Vec::new();
+            if let Some(endpoint) = endpoint {
+                attributes.push(PeerAttribute::Endpoint(endpoint));
+            }
+            attributes.push(PeerAttribute::PersistentKeepalive(self.keepalive_s));
+            peers.push(peer(key, attributes));
+        }
+
+        peers
+    }
+
+    /// Returns the requests that make the prefixes match `allowed_ips`. Adding a prefix to a peer
+    /// takes it from its previous one. A prefix is removed through [`DISCARD_PEER`].
+    fn allowed_ip_changes(&self, allowed_ips: &BTreeMap<Ipv4Net, PublicKey>) -> Vec<WireguardPeer> {
+        let discards = removed(&self.allowed_ips, allowed_ips);
+        let has_discards = !discards.is_empty();
+        let mut additions = BTreeMap::from([(DISCARD_PEER, discards)]);
+        for (prefix, key) in changed(&self.allowed_ips, allowed_ips) {
             additions.entry(key).or_default().push(prefix);
         }
+
+        let mut peers = Vec::new();
         for (key, prefixes) in additions {
             for chunk in prefixes.chunks(CHUNK_SIZE) {
-                peers.push(peer(
-                    key,
-                    [PeerAttribute::AllowedIps(
-                        chunk.iter().map(encode_prefix).collect(),
-                    )],
-                ));
+                let encoded = chunk.iter().map(encode_prefix).collect();
+                peers.push(peer(key, [PeerAttribute::AllowedIps(encoded)]));
             }
         }
-        peers.extend(has_discards.then(|| remove(DISCARD_PEER)));
-        self.set_peers(&peers).await?;
-        (self.endpoints, self.allowed_ips) = (endpoints, allowed_ips);
-        Ok(())
+        if has_discards {
+            peers.push(remove_peer(DISCARD_PEER));
+        }
+
+        peers
     }
 
     /// Sends a keepalive to each connected peer. While the port sharing rules were missing, those
     /// peers may have learned the private port, which is now blocked again.
     pub async fn announce(&mut self) -> io::Result<()> {
         let mut peers = Vec::new();
-        for key in self
-            .connected
-            .iter()
-            .filter(|key| self.endpoints.contains_key(*key))
-        {
+        for key in &self.connected {
+            // The peer was removed since the reload. A request would create it again.
+            if !self.endpoints.contains_key(key) {
+                continue;
+            }
+
             // The kernel sends a keepalive when the interval changes from zero.
-            peers.extend(
-                [0, 1, self.keepalive_s]
-                    .map(|s| peer(*key, [PeerAttribute::PersistentKeepalive(s)])),
-            );
+            for interval_s in [0, 1, self.keepalive_s] {
+                peers.push(peer(*key, [PeerAttribute::PersistentKeepalive(interval_s)]));
+            }
         }
+
         self.set_peers(&peers).await
     }
 
@@ -226,6 +252,7 @@ impl KernelWireGuard {
         attribute: Option<DeviceAttribute>,
     ) -> io::Result<Vec<DeviceAttribute>> {
         const ACTION: &str = "configure the WireGuard device";
+
         let attributes = [DeviceAttribute::IfName(DEVICE.into())]
             .into_iter()
             .chain(attribute)
@@ -235,9 +262,11 @@ impl KernelWireGuard {
             attributes,
         }));
         message.header.flags = NLM_F_REQUEST | flags;
+
         let responses = self.netlink.request(message).await;
         let mut responses =
             pin!(responses.map_err(|error| context(ACTION, io::Error::other(error.to_string())))?);
+
         let mut attributes = Vec::new();
         while let Some(response) = responses
             .try_next()
@@ -254,10 +283,16 @@ impl KernelWireGuard {
                 _ => {}
             }
         }
+
         Ok(attributes)
     }
 }
 
+fn remove_peer(key: PublicKey) -> WireguardPeer {
+    peer(key, [PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)])
+}
+
+/// Returns the request that sets `attributes` on a peer. It creates the peer if necessary.
 fn peer(key: PublicKey, attributes: impl IntoIterator<Item = PeerAttribute>) -> WireguardPeer {
     WireguardPeer(
         [PeerAttribute::PublicKey(key)]
@@ -276,7 +311,8 @@ fn encode_prefix(prefix: &Ipv4Net) -> WireguardAllowedIp {
 }
 
 fn decode_prefix(WireguardAllowedIp(attributes): &WireguardAllowedIp) -> Option<Ipv4Net> {
-    let (mut address, mut length) = (None, None);
+    let mut address = None;
+    let mut length = None;
     for attribute in attributes {
         match attribute {
             IpAttribute::IpAddr(IpAddr::V4(ip)) => address = Some(*ip),

@@ -30,6 +30,7 @@ type MacAddress = [u8; 6];
 pub struct Vxlan {
     router: Handle,
     index: u32,
+    /// The private port of the device's socket.
     port: u16,
     neighbours: BTreeMap<Ipv4Addr, MacAddress>,
     forwarding: BTreeMap<MacAddress, SocketAddrV4>,
@@ -39,39 +40,21 @@ impl Vxlan {
     /// Adopts the device if its settings match, and otherwise creates one, which is down.
     pub async fn open(config: &TunnelConfig, links: &Links) -> io::Result<Self> {
         let IpAddr::V4(advertised) = config.advertise.ip() else {
-            let text = "an unencrypted cluster network needs IPv4: advertise an IPv4 address, or turn encryption on";
+            let text = "an unencrypted cluster network needs IPv4: advertise an IPv4 address, or \
+                        turn encryption on";
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         };
+
         // Peers accept packets from the advertised address only.
         let source = (!config.is_behind_nat()).then_some(advertised);
         let mac = mac_address(config.node);
-        let port = match links
-            .find()
-            .await?
-            .and_then(|link| port_if_suitable(&link, source, mac))
-        {
+
+        let existing = links.find().await?;
+        let port = match existing.and_then(|link| port_if_suitable(&link, source, mac)) {
             Some(port) => port,
-            None => {
-                let port = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
-                    .and_then(|socket| socket.local_addr());
-                let port = port
-                    .map_err(|error| context("find a free UDP port", error))?
-                    .port();
-                let device = LinkVxlan::new(DEVICE, VNI)
-                    .port(port)
-                    .learning(false)
-                    .udp_csum(true)
-                    .address(mac.into());
-                links
-                    .create(
-                        device
-                            .local(source.unwrap_or(Ipv4Addr::UNSPECIFIED))
-                            .build(),
-                    )
-                    .await?;
-                port
-            }
+            None => create_device(links, source, mac).await?,
         };
+
         let index = links.require().await?.index;
         Ok(Self {
             router: links.router.clone(),
@@ -91,9 +74,8 @@ impl Vxlan {
     /// device, so that the next repair chooses another port.
     pub async fn bring_up(&self, links: &Links) -> io::Result<()> {
         let result = links.bring_up().await;
-        if result
-            .as_ref()
-            .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        if let Err(error) = &result
+            && error.kind() == io::ErrorKind::AddrInUse
         {
             links.delete().await?;
         }
@@ -102,29 +84,24 @@ impl Vxlan {
 
     /// Reads the installed entries from the kernel.
     pub async fn reload(&mut self) -> io::Result<()> {
-        self.neighbours = self
-            .dump(AddressFamily::Inet)
-            .await?
+        let neighbours = self.dump(AddressFamily::Inet).await?;
+        self.neighbours = neighbours
             .into_iter()
             .map(|(mac, to)| (*to.ip(), mac))
             .collect();
-        self.forwarding = self
-            .dump(AddressFamily::Bridge)
-            .await?
-            .into_iter()
-            .collect();
+
+        let forwarding = self.dump(AddressFamily::Bridge).await?;
+        self.forwarding = forwarding.into_iter().collect();
         Ok(())
     }
 
+    /// Lists the device's permanent neighbour entries (`Inet`) or its forwarding entries
+    /// (`Bridge`).
     async fn dump(&self, family: AddressFamily) -> io::Result<Vec<(MacAddress, SocketAddrV4)>> {
+        let request = self.router.neighbours().get().set_address_family(family);
+        let mut dump = pin!(request.execute());
+
         let mut entries = Vec::new();
-        let mut dump = pin!(
-            self.router
-                .neighbours()
-                .get()
-                .set_address_family(family)
-                .execute()
-        );
         while let Some(message) = dump
             .try_next()
             .await
@@ -133,92 +110,114 @@ impl Vxlan {
             if message.header.ifindex != self.index {
                 continue;
             }
-            let (mut mac, mut ip, mut port) = (None, None, self.port);
-            for attribute in message.attributes {
-                match attribute {
-                    NeighbourAttribute::LinkLayerAddress(bytes) => {
-                        mac = MacAddress::try_from(bytes).ok()
-                    }
-                    NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => {
-                        ip = Some(address)
-                    }
-                    NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
-                        ip = <[u8; 4]>::try_from(bytes).ok().map(Ipv4Addr::from);
-                    }
-                    NeighbourAttribute::Port(number) => port = number,
-                    _ => {}
-                }
+            let is_permanent = message.header.state == NeighbourState::Permanent;
+            if family != AddressFamily::Bridge && !is_permanent {
+                continue;
             }
-            if family == AddressFamily::Bridge || message.header.state == NeighbourState::Permanent
-            {
-                entries.extend(mac.zip(ip.map(|ip| SocketAddrV4::new(ip, port))));
+
+            if let Some(entry) = self.decode_entry(message) {
+                entries.push(entry);
             }
         }
+
         Ok(entries)
+    }
+
+    /// Returns the addresses in an entry. An entry without a port uses the device's.
+    fn decode_entry(&self, message: NeighbourMessage) -> Option<(MacAddress, SocketAddrV4)> {
+        let mut mac = None;
+        let mut ip = None;
+        let mut port = self.port;
+        for attribute in message.attributes {
+            match attribute {
+                NeighbourAttribute::LinkLayerAddress(bytes) => {
+                    mac = MacAddress::try_from(bytes).ok()
+                }
+                NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => {
+                    ip = Some(address)
+                }
+                NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
+                    ip = <[u8; 4]>::try_from(bytes).ok().map(Ipv4Addr::from);
+                }
+                NeighbourAttribute::Port(number) => port = number,
+                _ => {}
+            }
+        }
+
+        Some((mac?, SocketAddrV4::new(ip?, port)))
     }
 
     /// Makes the installed entries match the peers. Peers with an IPv6 address stay unreachable.
     pub async fn update(&mut self, desired: &DesiredState) -> io::Result<()> {
-        let (mut neighbours, mut forwarding) = (BTreeMap::new(), BTreeMap::new());
+        let mut neighbours = BTreeMap::new();
+        let mut forwarding = BTreeMap::new();
         for (node, peer) in desired.peers_down_first() {
             let Some(ip) = next_hop(peer) else { continue };
-            neighbours.insert(ip, mac_address(node));
-            forwarding.insert(
-                mac_address(node),
-                SocketAddrV4::new(ip, peer.endpoint.port()),
-            );
+            let mac = mac_address(node);
+            neighbours.insert(ip, mac);
+            forwarding.insert(mac, SocketAddrV4::new(ip, peer.endpoint.port()));
         }
+
+        // A neighbour entry refers to a forwarding entry, so it is added later and removed earlier.
         for (mac, endpoint) in changed(&self.forwarding, &forwarding) {
-            let request = self.router.neighbours().add_bridge(self.index, &mac);
-            let mut request = request
-                .destination((*endpoint.ip()).into())
-                .flags(NeighbourFlags::Own)
-                .replace();
-            request
-                .message_mut()
-                .attributes
-                .push(NeighbourAttribute::Port(endpoint.port()));
-            request
-                .execute()
-                .await
-                .map_err(|error| failed(&format!("add the VXLAN peer {endpoint}"), error))?;
+            self.add_forwarding(mac, endpoint).await?;
         }
         for (ip, mac) in changed(&self.neighbours, &neighbours) {
-            let request = self
-                .router
-                .neighbours()
-                .add(self.index, ip.into())
-                .link_layer_address(&mac)
-                .replace();
-            request
-                .execute()
-                .await
-                .map_err(|error| failed(&format!("add the VXLAN peer {ip}"), error))?;
+            self.add_neighbour(ip, mac).await?;
         }
         for ip in removed(&self.neighbours, &neighbours) {
-            self.delete(
-                AddressFamily::Inet,
-                NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)),
-            )
-            .await?;
+            let key = NeighbourAttribute::Destination(NeighbourAddress::Inet(ip));
+            self.delete(AddressFamily::Inet, key).await?;
         }
         for mac in removed(&self.forwarding, &forwarding) {
-            self.delete(
-                AddressFamily::Bridge,
-                NeighbourAttribute::LinkLayerAddress(mac.into()),
-            )
-            .await?;
+            let key = NeighbourAttribute::LinkLayerAddress(mac.into());
+            self.delete(AddressFamily::Bridge, key).await?;
         }
-        (self.neighbours, self.forwarding) = (neighbours, forwarding);
+
+        self.neighbours = neighbours;
+        self.forwarding = forwarding;
         Ok(())
     }
 
+    async fn add_forwarding(&self, mac: MacAddress, endpoint: SocketAddrV4) -> io::Result<()> {
+        let mut request = self
+            .router
+            .neighbours()
+            .add_bridge(self.index, &mac)
+            .destination((*endpoint.ip()).into())
+            .flags(NeighbourFlags::Own)
+            .replace();
+        let port = NeighbourAttribute::Port(endpoint.port());
+        request.message_mut().attributes.push(port);
+
+        request
+            .execute()
+            .await
+            .map_err(|error| failed(&format!("add the VXLAN peer {endpoint}"), error))
+    }
+
+    async fn add_neighbour(&self, ip: Ipv4Addr, mac: MacAddress) -> io::Result<()> {
+        let request = self
+            .router
+            .neighbours()
+            .add(self.index, ip.into())
+            .link_layer_address(&mac)
+            .replace();
+
+        request
+            .execute()
+            .await
+            .map_err(|error| failed(&format!("add the VXLAN peer {ip}"), error))
+    }
+
+    /// Deletes a neighbour or forwarding entry, if it exists.
     async fn delete(&self, family: AddressFamily, key: NeighbourAttribute) -> io::Result<()> {
         let mut message = NeighbourMessage::default();
         message.header.family = family;
         message.header.ifindex = self.index;
         message.header.flags = NeighbourFlags::Own;
         message.attributes.push(key);
+
         match self.router.neighbours().del(message).execute().await {
             Err(error) if !has_code(&error, Errno::NOENT) => {
                 Err(failed("remove a VXLAN peer", error))
@@ -226,6 +225,27 @@ impl Vxlan {
             _ => Ok(()),
         }
     }
+}
+
+/// Replaces the device with a new one on a free port, and returns that port.
+async fn create_device(
+    links: &Links,
+    source: Option<Ipv4Addr>,
+    mac: MacAddress,
+) -> io::Result<u16> {
+    let port = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
+        .and_then(|socket| socket.local_addr())
+        .map_err(|error| context("find a free UDP port", error))?
+        .port();
+
+    let device = LinkVxlan::new(DEVICE, VNI)
+        .port(port)
+        .learning(false)
+        .udp_csum(true)
+        .address(mac.into())
+        .local(source.unwrap_or(Ipv4Addr::UNSPECIFIED));
+    links.create(device.build()).await?;
+    Ok(port)
 }
 
 /// Returns the next hop of the routes to `peer`, or `None` if VXLAN cannot reach it.
@@ -247,7 +267,12 @@ fn port_if_suitable(link: &Link, source: Option<Ipv4Addr>, mac: MacAddress) -> O
     let Some(InfoData::Vxlan(settings)) = &link.data else {
         return None;
     };
-    let (mut local, mut port) = (None, None);
+    if link.address != mac || !settings.contains(&InfoVxlan::Id(VNI)) {
+        return None;
+    }
+
+    let mut local = None;
+    let mut port = None;
     for setting in settings {
         match setting {
             InfoVxlan::Local(address) => local = Some(*address),
@@ -255,7 +280,6 @@ fn port_if_suitable(link: &Link, source: Option<Ipv4Addr>, mac: MacAddress) -> O
             _ => {}
         }
     }
-    port.filter(|_| {
-        local == source && link.address == mac && settings.contains(&InfoVxlan::Id(VNI))
-    })
+
+    if local == source { port } else { None }
 }
