@@ -38,8 +38,11 @@ pub struct HandshakeLimiter {
     /// Also requires a cookie.
     strict: RateLimiter,
     window_start: Instant,
+    /// Counts towards [`WITHOUT_COOKIE`].
     without_cookie: u32,
+    /// Counts towards [`FROM_UNKNOWN_ADDRESSES`].
     from_unknown: u32,
+    /// Counts towards [`PER_ADDRESS`].
     by_address: BTreeMap<IpAddr, u32>,
 }
 
@@ -70,40 +73,50 @@ impl HandshakeLimiter {
         now: Instant,
     ) -> Verdict {
         if now.duration_since(self.window_start) >= WINDOW {
-            (self.window_start, self.without_cookie, self.from_unknown) = (now, 0, 0);
-            self.by_address.clear();
-            self.relaxed.try_reset_count();
-            self.strict.try_reset_count();
+            self.start_window(now);
         }
-        if !is_known && !take(&mut self.from_unknown, FROM_UNKNOWN_ADDRESSES) {
-            return Verdict::Drop;
-        }
-        let limiter = if self.without_cookie < WITHOUT_COOKIE {
-            &self.relaxed
-        } else {
-            &self.strict
-        };
-        match limiter.verify_packet(from, message) {
-            Ok(message) => {
-                let is_allowed = take(&mut self.without_cookie, WITHOUT_COOKIE)
-                    || take(self.by_address.entry(from.ip()).or_default(), PER_ADDRESS);
-                if is_allowed {
-                    Verdict::Accept(message)
-                } else {
-                    Verdict::Drop
-                }
-            }
-            Err(TunnResult::WriteToNetwork(reply)) => Verdict::Challenge(reply),
-            Err(_) => Verdict::Drop,
-        }
-    }
-}
 
-/// Increments `used` and returns true, unless it has reached `limit`.
-fn take(used: &mut u32, limit: u32) -> bool {
-    let is_available = *used < limit;
-    *used += u32::from(is_available);
-    is_available
+        if !is_known {
+            if self.from_unknown >= FROM_UNKNOWN_ADDRESSES {
+                return Verdict::Drop;
+            }
+            self.from_unknown += 1;
+        }
+
+        let needs_cookie = self.without_cookie >= WITHOUT_COOKIE;
+        let limiter = if needs_cookie {
+            &self.strict
+        } else {
+            &self.relaxed
+        };
+        let message = match limiter.verify_packet(from, message) {
+            Ok(message) => message,
+            Err(TunnResult::WriteToNetwork(reply)) => return Verdict::Challenge(reply),
+            Err(_) => return Verdict::Drop,
+        };
+
+        if needs_cookie {
+            // The cookie has proven the sender's address.
+            let accepted = self.by_address.entry(from.ip()).or_default();
+            if *accepted >= PER_ADDRESS {
+                return Verdict::Drop;
+            }
+            *accepted += 1;
+        } else {
+            self.without_cookie += 1;
+        }
+
+        Verdict::Accept(message)
+    }
+
+    fn start_window(&mut self, now: Instant) {
+        self.window_start = now;
+        self.without_cookie = 0;
+        self.from_unknown = 0;
+        self.by_address.clear();
+        self.relaxed.try_reset_count();
+        self.strict.try_reset_count();
+    }
 }
 
 #[cfg(test)]

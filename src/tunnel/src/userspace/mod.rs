@@ -43,6 +43,7 @@ pub struct UserspaceWireGuard {
     is_restart: bool,
 }
 
+/// The state that the threads share.
 struct Shared {
     tun: SyncDevice,
     socket: Socket,
@@ -62,25 +63,19 @@ impl UserspaceWireGuard {
             .find()
             .await?
             .is_some_and(|link| link.kind == Some(InfoKind::Tun));
-        let tun = config.router.run(|| {
-            let tun = DeviceBuilder::new()
-                .name(DEVICE)
-                .offload(true)
-                .inherit_enable_state()
-                .build_sync()?;
-            tun.persist()?;
-            tun.set_nonblocking(true)?;
-            Ok(tun)
-        });
+
+        let tun = config.router.run(open_tun).map_err(|error| {
+            context(
+                "open /dev/net/tun, which a kernel without WireGuard needs",
+                error,
+            )
+        })?;
+        let socket = Socket::bind(config.listen.ip())
+            .map_err(|error| context("open the tunnel's socket", error))?;
+
         let shared = Shared {
-            tun: tun.map_err(|error| {
-                context(
-                    "open /dev/net/tun, which a kernel without WireGuard needs",
-                    error,
-                )
-            })?,
-            socket: Socket::bind(config.listen.ip())
-                .map_err(|error| context("open the tunnel's socket", error))?,
+            tun,
+            socket,
             protocol: Mutex::new(Protocol::new(&config.private_key, config.keepalive_s())),
             timers_needed: Condvar::new(),
             is_stopping: AtomicBool::new(false),
@@ -123,17 +118,28 @@ impl UserspaceWireGuard {
             ("wg-decrypt", Shared::decrypt_loop),
             ("wg-timers", Shared::timer_loop),
         ];
+
+        // An earlier call may have started only some of the threads.
         for (name, run) in LOOPS.into_iter().skip(self.threads.len()) {
             let shared = Arc::clone(&self.shared);
-            let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
+            let run_and_log = move || {
                 if let Err(error) = run(&shared) {
-                    tracing::warn!(%error, "the tunnel's thread {name} failed; the tunnel will be reopened");
+                    tracing::warn!(
+                        %error,
+                        "the tunnel's thread {name} failed; the tunnel will be reopened"
+                    );
                 }
-            });
-            self.threads
-                .push(thread.map_err(|error| context("start the tunnel's threads", error))?);
+            };
+
+            let thread = std::thread::Builder::new()
+                .name(name.into())
+                .spawn(run_and_log)
+                .map_err(|error| context("start the tunnel's threads", error))?;
+            self.threads.push(thread);
         }
-        if std::mem::take(&mut self.is_restart) {
+
+        if self.is_restart {
+            self.is_restart = false;
             self.shared.with_protocol(Protocol::connect_to_live_peers);
         }
         Ok(())
@@ -145,14 +151,29 @@ impl UserspaceWireGuard {
     }
 }
 
+/// Opens the persistent TUN device in the calling thread's namespace, and creates it if necessary.
+fn open_tun() -> io::Result<SyncDevice> {
+    let tun = DeviceBuilder::new()
+        .name(DEVICE)
+        .offload(true)
+        .inherit_enable_state()
+        .build_sync()?;
+    tun.persist()?;
+    tun.set_nonblocking(true)?;
+    Ok(tun)
+}
+
 impl Drop for UserspaceWireGuard {
     fn drop(&mut self) {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
+
         // Taking the lock ensures that the timer thread is waiting or will see the flag.
         drop(self.shared.lock());
         self.shared.timers_needed.notify_one();
+
         // A write to an event descriptor fails only if its counter overflows.
         let _ = rustix::io::write(&self.shared.stop_event, &1u64.to_ne_bytes());
+
         for thread in self.threads.drain(..) {
             // A panic has already been printed.
             let _ = thread.join();
@@ -173,38 +194,40 @@ impl Shared {
     fn with_protocol(&self, work: impl FnOnce(&mut Protocol, &mut Datagrams)) {
         let mut datagrams = Datagrams::new();
         let mut protocol = self.lock();
+
         let needed_timers = protocol.needs_timers();
         work(&mut protocol, &mut datagrams);
         if !needed_timers && protocol.needs_timers() {
             self.timers_needed.notify_one();
         }
+
         drop(protocol);
         self.socket.send(&datagrams);
     }
 
     /// Blocks until `source` is readable or the threads must stop.
     fn wait_for(&self, source: &impl AsFd) -> io::Result<()> {
-        match poll(
-            &mut [
-                PollFd::new(source, PollFlags::IN),
-                PollFd::new(&self.stop_event, PollFlags::IN),
-            ],
-            None,
-        ) {
+        let mut descriptors = [
+            PollFd::new(source, PollFlags::IN),
+            PollFd::new(&self.stop_event, PollFlags::IN),
+        ];
+        match poll(&mut descriptors, None) {
             Ok(_) | Err(Errno::INTR) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
+    /// Reads packets from the TUN device, and sends them to the peers.
     fn encrypt_loop(&self) -> io::Result<()> {
         let mut unsegmented = vec![0; VIRTIO_NET_HDR_LEN + MAX_PACKET_BYTES];
         let mut segments = vec![[0; NETWORK_MTU as usize]; MAX_SEGMENTS];
         let mut sizes = [0; MAX_SEGMENTS];
+
         while self.is_running() {
-            match self
+            let received = self
                 .tun
-                .recv_multiple(&mut unsegmented, &mut segments, &mut sizes, 0)
-            {
+                .recv_multiple(&mut unsegmented, &mut segments, &mut sizes, 0);
+            match received {
                 Ok(count) => self.with_protocol(|protocol, datagrams| {
                     for (segment, size) in segments.iter().zip(sizes).take(count) {
                         protocol.encrypt(&segment[..size], datagrams);
@@ -220,9 +243,11 @@ impl Shared {
                 Err(error) => tracing::debug!(%error, "dropped a packet from the TUN device"),
             }
         }
+
         Ok(())
     }
 
+    /// Receives datagrams from the peers, and writes their packets to the TUN device.
     fn decrypt_loop(&self) -> io::Result<()> {
         // The pages of this allocation use no memory until a datagram is written to them.
         let mut storage = vec![0; RECEIVE_BATCH * MAX_PACKET_BYTES];
@@ -231,48 +256,71 @@ impl Shared {
             .map(IoSliceMut::new)
             .collect();
         let mut metadata = [RecvMeta::default(); RECEIVE_BATCH];
-        let (mut packets, mut coalescer) = (Vec::new(), GROTable::new());
+        let mut packets = Vec::new();
+        let mut coalescer = GROTable::new();
+
         while self.is_running() {
             let count = match self.socket.receive(&mut buffers, &mut metadata) {
+                Ok(count) => count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.wait_for(&self.socket).map(|()| 0)
+                    self.wait_for(&self.socket)?;
+                    continue;
                 }
-                result => result,
-            }?;
-            for (position, (buffer, meta)) in buffers.iter().zip(&metadata).take(count).enumerate()
-            {
-                self.with_protocol(|protocol, datagrams| {
-                    for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
-                        let packet = protocol.decrypt(canonical(meta.addr), datagram, datagrams);
-                        packets.extend(packet.map(|packet| TunPacket::new(&packet)));
-                    }
-                });
-                if packets.len() >= WRITE_BATCH || position + 1 == count {
-                    if let Err(error) =
-                        self.tun
-                            .send_multiple(&mut coalescer, &mut packets, VIRTIO_NET_HDR_LEN)
-                    {
-                        tracing::debug!(%error, "dropped a packet for the TUN device");
-                    }
-                    packets.clear();
+                Err(error) => return Err(error),
+            };
+
+            for index in 0..count {
+                self.decrypt_batch(&buffers[index], &metadata[index], &mut packets);
+
+                let is_last = index + 1 == count;
+                if is_last || packets.len() >= WRITE_BATCH {
+                    self.write_to_tun(&mut coalescer, &mut packets);
                 }
             }
         }
+
         Ok(())
+    }
+
+    /// Decrypts the datagrams in one received buffer, and appends their packets to `packets`.
+    fn decrypt_batch(&self, buffer: &[u8], meta: &RecvMeta, packets: &mut Vec<TunPacket>) {
+        let from = canonical(meta.addr);
+        self.with_protocol(|protocol, replies| {
+            for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
+                if let Some(packet) = protocol.decrypt(from, datagram, replies) {
+                    packets.push(TunPacket::new(&packet));
+                }
+            }
+        });
+    }
+
+    /// Writes `packets` to the TUN device, and clears the list.
+    fn write_to_tun(&self, coalescer: &mut GROTable, packets: &mut Vec<TunPacket>) {
+        if let Err(error) = self
+            .tun
+            .send_multiple(coalescer, packets, VIRTIO_NET_HDR_LEN)
+        {
+            tracing::debug!(%error, "dropped a packet for the TUN device");
+        }
+        packets.clear();
     }
 
     fn timer_loop(&self) -> io::Result<()> {
         while self.is_running() {
             self.with_protocol(Protocol::run_timers);
+
+            // Sleep until timers are needed, and then for one interval. Stopping ends both waits.
+            let is_idle = |protocol: &mut Protocol| self.is_running() && !protocol.needs_timers();
             let protocol = self
                 .timers_needed
-                .wait_while(self.lock(), |p| self.is_running() && !p.needs_timers());
-            let protocol = protocol.unwrap_or_else(PoisonError::into_inner);
+                .wait_while(self.lock(), is_idle)
+                .unwrap_or_else(PoisonError::into_inner);
             drop(
                 self.timers_needed
                     .wait_timeout_while(protocol, TIMER_INTERVAL, |_| self.is_running()),
             );
         }
+
         Ok(())
     }
 }

@@ -42,9 +42,11 @@ pub struct Protocol {
     public_key: x25519::PublicKey,
     keepalive_s: Option<u16>,
     peers: BTreeMap<PublicKey, Peer>,
+    /// The peer that is configured with each endpoint.
     by_endpoint: BTreeMap<SocketAddr, PublicKey>,
     allowed_ips: BTreeMap<Ipv4Net, PublicKey>,
     sessions: BTreeMap<PublicKey, Box<Session>>,
+    /// Allocates the indexes by which a message names its session.
     index_table: IndexTable,
     /// The peer for each index that this node has put into a handshake message.
     by_index: BTreeMap<u32, PublicKey>,
@@ -59,6 +61,24 @@ struct Session {
     learned_endpoint: SocketAddr,
     /// Packets that wait for the handshake.
     queue: VecDeque<Packet>,
+}
+
+impl Session {
+    /// Encrypts and sends the packets that waited for the handshake.
+    fn send_queued(&mut self, datagrams: &mut Datagrams) {
+        while let Some(packet) = self.queue.pop_front() {
+            if let Ok(datagram) = self.noise.encapsulate_with_session(packet) {
+                datagrams.push((self.learned_endpoint, datagram.into_bytes()));
+            }
+        }
+    }
+}
+
+/// A handshake or a keepalive that a session's timers have produced.
+struct DueMessage {
+    key: PublicKey,
+    learned_endpoint: SocketAddr,
+    message: WgKind,
 }
 
 impl Protocol {
@@ -90,16 +110,22 @@ impl Protocol {
         if self.peers == *peers {
             return;
         }
-        self.sessions.retain(|key, session| {
-            let (Some(old), Some(new)) = (self.peers.get(key), peers.get(key)) else {
-                return false;
-            };
-            if old.endpoint != new.endpoint {
+
+        self.sessions
+            .retain(|key, _| self.peers.contains_key(key) && peers.contains_key(key));
+
+        // A newly configured endpoint replaces the learned one.
+        for (key, session) in &mut self.sessions {
+            if let Some(old) = self.peers.get(key)
+                && let Some(new) = peers.get(key)
+                && old.endpoint != new.endpoint
+            {
                 session.learned_endpoint = new.endpoint;
             }
-            true
-        });
+        }
         self.peers.clone_from(peers);
+
+        // If two peers have the same endpoint, the live one comes last and wins.
         let (down, live): (Vec<&Peer>, _) = peers.values().partition(|peer| peer.is_down);
         self.by_endpoint = down
             .into_iter()
@@ -115,24 +141,25 @@ impl Protocol {
         else {
             return;
         };
-        let mut padded = Packet::copy_from(packet);
-        let padded_len = packet
-            .len()
-            .next_multiple_of(PADDING_BYTES)
-            .min(NETWORK_MTU.into());
-        padded.buf_mut().resize(padded_len.max(packet.len()), 0);
+
+        let padded = pad(packet);
         let has_room = self.queued < MAX_QUEUED;
         let Some(session) = self.session(key) else {
             return;
         };
+
         match session.noise.encapsulate_with_session(padded) {
             Ok(datagram) => datagrams.push((session.learned_endpoint, datagram.into_bytes())),
             Err(padded) => {
-                // Replacing the oldest packet leaves each peer at least one.
+                // At a limit, the packet replaces the oldest one. Each peer can always queue one.
                 let is_full = !has_room || session.queue.len() >= MAX_QUEUED_PER_PEER;
-                let has_replaced = is_full && session.queue.pop_front().is_some();
                 session.queue.push_back(padded);
-                self.queued += usize::from(!has_replaced);
+                if is_full && session.queue.len() > 1 {
+                    session.queue.pop_front();
+                } else {
+                    self.queued += 1;
+                }
+
                 self.initiate(key, datagrams);
             }
         }
@@ -148,6 +175,7 @@ impl Protocol {
     ) -> Option<Packet> {
         let message = self.admit(from, datagram, datagrams)?;
         let key = self.identify(from, &message, datagrams)?;
+
         // The timestamps that reveal a replayed initiation end with the session, and a cookie reply
         // does not prove its sender. Neither may change the endpoint.
         let proves_endpoint = matches!(message, WgKind::Data(_) | WgKind::HandshakeResp(_));
@@ -155,16 +183,19 @@ impl Protocol {
         let result = session.noise.handle_incoming_packet(message);
         if proves_endpoint && !matches!(result, TunnResult::Err(_)) {
             session.learned_endpoint = from;
-            while let Some(packet) = session.queue.pop_front() {
-                let datagram = session.noise.encapsulate_with_session(packet).ok();
-                datagrams.extend(datagram.map(|datagram| (from, datagram.into_bytes())));
-            }
+            session.send_queued(datagrams);
         }
+
         match result {
             TunnResult::WriteToTunnel(mut packet) => {
                 let header = Ipv4Header::parse(&packet)?;
+                if self.owner(header.source) != Some(key) {
+                    return None;
+                }
+
+                // Remove the padding.
                 packet.truncate(header.total_len);
-                (self.owner(header.source) == Some(key)).then_some(packet)
+                Some(packet)
             }
             TunnResult::WriteToNetwork(reply) => {
                 self.send(key, from, reply, datagrams);
@@ -186,17 +217,16 @@ impl Protocol {
         if !matches!(datagram, [1 | 2, ..]) {
             return packet.try_into_wg().ok();
         }
-        match self.limiter.check(
-            from,
-            self.by_endpoint.contains_key(&from),
-            packet,
-            Instant::now(),
-        ) {
-            Verdict::Accept(message) => return Some(message),
-            Verdict::Challenge(reply) => datagrams.push((from, reply.into())),
-            Verdict::Drop => {}
+
+        let is_known = self.by_endpoint.contains_key(&from);
+        match self.limiter.check(from, is_known, packet, Instant::now()) {
+            Verdict::Accept(message) => Some(message),
+            Verdict::Challenge(reply) => {
+                datagrams.push((from, reply.into()));
+                None
+            }
+            Verdict::Drop => None,
         }
-        None
     }
 
     /// Returns the key that a message claims to be from.
@@ -216,15 +246,19 @@ impl Protocol {
             WgKind::CookieReply(reply) => reply.receiver_idx,
             WgKind::Data(data) => data.header.receiver_idx,
         };
+
         let key = self.by_index.get(&index.get()).copied();
+        if key.is_some() {
+            return key;
+        }
+
         // The peer may be using a session of an earlier process. It would notice only after 15 s.
-        if key.is_none()
-            && let Some(&peer) = self.by_endpoint.get(&from)
+        if let Some(&peer) = self.by_endpoint.get(&from)
             && !self.sessions.contains_key(&peer)
         {
             self.initiate(peer, datagrams);
         }
-        key
+        None
     }
 
     /// Returns true if [`Self::run_timers`] must be called periodically.
@@ -235,26 +269,30 @@ impl Protocol {
     /// Sends the handshakes and keepalives that are due, and ends expired sessions.
     pub fn run_timers(&mut self, datagrams: &mut Datagrams) {
         let mut due = Vec::new();
-        self.sessions.retain(|key, session| {
-            let result = session.noise.update_timers();
-            result
-                .map(|message| {
-                    due.extend(message.map(|message| (*key, session.learned_endpoint, message)))
-                })
-                .is_ok()
-        });
-        for (key, learned, message) in due {
-            // The learned endpoint may be obsolete, so a handshake also tries the configured one.
-            if let WgKind::HandshakeInit(initiation) = &message
-                && let Some(peer) = self.peers.get(&key).filter(|peer| peer.endpoint != learned)
-            {
-                datagrams.push((peer.endpoint, Packet::copy_from(&**initiation).into_bytes()));
+        let mut expired = Vec::new();
+        for (&key, session) in &mut self.sessions {
+            match session.noise.update_timers() {
+                Ok(Some(message)) => due.push(DueMessage {
+                    key,
+                    learned_endpoint: session.learned_endpoint,
+                    message,
+                }),
+                Ok(None) => {}
+                Err(_) => expired.push(key),
             }
-            self.send(key, learned, message, datagrams);
+        }
+
+        for key in expired {
+            self.sessions.remove(&key);
+        }
+        for message in due {
+            self.send_due(message, datagrams);
         }
         if self.keepalive_s.is_some() {
             self.connect_to_live_peers(datagrams);
         }
+
+        // Correct the bookkeeping for the sessions and handshakes that have ended.
         self.by_index
             .retain(|index, _| self.index_table.in_use(*index));
         self.queued = self
@@ -264,24 +302,37 @@ impl Protocol {
             .sum();
     }
 
+    fn send_due(&mut self, due: DueMessage, datagrams: &mut Datagrams) {
+        // The learned endpoint may be obsolete, so a handshake also tries the configured one.
+        if let WgKind::HandshakeInit(initiation) = &due.message
+            && let Some(peer) = self.peers.get(&due.key)
+            && peer.endpoint != due.learned_endpoint
+        {
+            datagrams.push((peer.endpoint, Packet::copy_from(&**initiation).into_bytes()));
+        }
+
+        self.send(due.key, due.learned_endpoint, due.message, datagrams);
+    }
+
     /// Starts handshakes with a bounded number of the live peers that have no session.
     pub fn connect_to_live_peers(&mut self, datagrams: &mut Datagrams) {
-        let unconnected = self
+        let unconnected: Vec<PublicKey> = self
             .peers
             .iter()
-            .filter(|(key, peer)| !peer.is_down && !self.sessions.contains_key(*key));
-        for key in unconnected
+            .filter(|(key, peer)| !peer.is_down && !self.sessions.contains_key(*key))
             .map(|(key, _)| *key)
             .take(MAX_HANDSHAKE_BURST)
-            .collect::<Vec<_>>()
-        {
+            .collect();
+
+        for key in unconnected {
             self.initiate(key, datagrams);
         }
     }
 
     /// Starts a handshake with every peer that has a session.
     pub fn renew_sessions(&mut self, datagrams: &mut Datagrams) {
-        for key in self.sessions.keys().copied().collect::<Vec<_>>() {
+        let connected: Vec<PublicKey> = self.sessions.keys().copied().collect();
+        for key in connected {
             self.initiate(key, datagrams);
         }
     }
@@ -304,33 +355,38 @@ impl Protocol {
             WgKind::HandshakeResp(response) => Some(response.sender_idx.get()),
             WgKind::CookieReply(_) | WgKind::Data(_) => None,
         };
-        self.by_index.extend(index.map(|index| (index, key)));
+        if let Some(index) = index {
+            self.by_index.insert(index, key);
+        }
+
         datagrams.push((to, message.into()));
     }
 
     /// Returns the session with a peer, and creates it if needed. Returns `None` for other keys.
     fn session(&mut self, key: PublicKey) -> Option<&mut Session> {
         let peer = self.peers.get(&key)?;
-        Some(self.sessions.entry(key).or_insert_with(|| {
-            let (indexes, limiter) = (self.index_table.clone(), self.limiter.for_session());
+        let session = self.sessions.entry(key).or_insert_with(|| {
+            let preshared_key = None;
             let mut noise = Tunn::new(
                 self.private_key.clone(),
                 key.into(),
-                None,
+                preshared_key,
                 self.keepalive_s,
-                indexes,
-                limiter,
+                self.index_table.clone(),
+                self.limiter.for_session(),
             );
             noise.dangerously_set_timer_params(TimerParams {
                 rekey_timeout: HANDSHAKE_RETRY,
                 ..Default::default()
             });
+
             Box::new(Session {
                 noise,
                 learned_endpoint: peer.endpoint,
                 queue: VecDeque::new(),
             })
-        }))
+        });
+        Some(session)
     }
 
     /// Returns the peer with the longest prefix that contains `address`.
@@ -338,6 +394,18 @@ impl Protocol {
         std::iter::successors(Some(Ipv4Net::from(address)), Ipv4Net::supernet)
             .find_map(|prefix| self.allowed_ips.get(&prefix).copied())
     }
+}
+
+/// Copies `packet`, and pads it to a multiple of [`PADDING_BYTES`], but not beyond the MTU.
+fn pad(packet: &[u8]) -> Packet {
+    let padded_len = packet
+        .len()
+        .next_multiple_of(PADDING_BYTES)
+        .min(NETWORK_MTU.into());
+
+    let mut padded = Packet::copy_from(packet);
+    padded.buf_mut().resize(padded_len.max(packet.len()), 0);
+    padded
 }
 
 /// The fields of an IPv4 header that cryptokey routing needs.
@@ -351,15 +419,16 @@ impl Ipv4Header {
     /// Returns `None` unless `packet` starts with a complete IPv4 packet.
     fn parse(packet: &[u8]) -> Option<Self> {
         let header: &[u8; IPV4_HEADER_BYTES] = packet.first_chunk()?;
+        let version = header[0] >> 4;
         let total_len = usize::from(u16::from_be_bytes([header[2], header[3]]));
-        let address =
-            |at: usize| Ipv4Addr::new(header[at], header[at + 1], header[at + 2], header[at + 3]);
-        let is_valid =
-            header[0] >> 4 == 4 && (IPV4_HEADER_BYTES..=packet.len()).contains(&total_len);
-        is_valid.then(|| Self {
+        if version != 4 || !(IPV4_HEADER_BYTES..=packet.len()).contains(&total_len) {
+            return None;
+        }
+
+        Some(Self {
             total_len,
-            source: address(12),
-            destination: address(16),
+            source: Ipv4Addr::new(header[12], header[13], header[14], header[15]),
+            destination: Ipv4Addr::new(header[16], header[17], header[18], header[19]),
         })
     }
 }

@@ -33,6 +33,7 @@ impl Socket {
             socket.set_only_v6(false)?;
         }
         socket.bind(&address.into())?;
+
         // Exceeding the system's limit is not permitted in a user namespace.
         if sockopt::set_socket_recv_buffer_size_force(&socket, QUEUE_BYTES).is_err() {
             socket.set_recv_buffer_size(QUEUE_BYTES)?;
@@ -40,6 +41,7 @@ impl Socket {
         if sockopt::set_socket_send_buffer_size_force(&socket, QUEUE_BYTES).is_err() {
             socket.set_send_buffer_size(QUEUE_BYTES)?;
         }
+
         let socket = UdpSocket::from(socket);
         let state = UdpSocketState::new((&socket).into())?;
         Ok(Self {
@@ -66,47 +68,57 @@ impl Socket {
 
     /// Sends `datagrams` in as few calls as possible, and drops those that the kernel rejects.
     pub fn send(&self, mut datagrams: &[(SocketAddr, Packet)]) {
-        while let [(destination, first), ..] = datagrams {
-            let batch;
-            (batch, datagrams) =
-                datagrams.split_at(self.batch_len(*destination, first.len(), datagrams));
-            // The port sharing rules recognize a batch by its size.
-            if batch.len() > 1
-                && batch
-                    .iter()
-                    .map(|(_, datagram)| datagram.len())
-                    .sum::<usize>()
-                    > MAX_DATAGRAM_BYTES
-            {
-                let parts: Vec<&[u8]> = batch.iter().map(|(_, datagram)| &**datagram).collect();
-                if self.transmit(*destination, &parts.concat(), Some(first.len())) {
-                    continue;
-                }
+        while !datagrams.is_empty() {
+            let (batch, rest) = datagrams.split_at(self.batch_len(datagrams));
+            self.send_batch(batch);
+            datagrams = rest;
+        }
+    }
+
+    /// Sends a batch in one call if possible, and otherwise one datagram at a time.
+    fn send_batch(&self, batch: &[(SocketAddr, Packet)]) {
+        // The port sharing rules recognize a batch by its size, so a small one is not combined.
+        let total_bytes: usize = batch.iter().map(|(_, datagram)| datagram.len()).sum();
+        if let [(destination, first), _, ..] = batch
+            && total_bytes > MAX_DATAGRAM_BYTES
+        {
+            let parts: Vec<&[u8]> = batch.iter().map(|(_, datagram)| &**datagram).collect();
+            let is_sent = self.transmit(*destination, &parts.concat(), Some(first.len()));
+            if is_sent {
+                return;
             }
-            // Older kernels reject a batch if the network card has no checksum offload.
-            for (_, datagram) in batch {
-                self.transmit(*destination, datagram, None);
-            }
+        }
+
+        // This is also the fallback for older kernels, which reject a batch if the network card has
+        // no checksum offload.
+        for (destination, datagram) in batch {
+            self.transmit(*destination, datagram, None);
         }
     }
 
     /// Returns how many of the first datagrams form a batch. They have the same destination and
-    /// size, except that the last one may be smaller.
-    fn batch_len(
-        &self,
-        destination: SocketAddr,
-        size: usize,
-        datagrams: &[(SocketAddr, Packet)],
-    ) -> usize {
+    /// size, except that the last one may be smaller. `datagrams` must not be empty.
+    fn batch_len(&self, datagrams: &[(SocketAddr, Packet)]) -> usize {
+        let (destination, first) = &datagrams[0];
+        let size = first.len();
         let limit = self.max_segments.min(MAX_BATCH_BYTES / size.max(1));
-        let mut previous_size = size;
-        let batch = datagrams.iter().take(limit).take_while(|(to, datagram)| {
-            let follows_full_size = std::mem::replace(&mut previous_size, datagram.len()) == size;
-            *to == destination && follows_full_size && datagram.len() <= size
-        });
-        batch.count().max(1)
+
+        let mut count = 0;
+        for (to, datagram) in datagrams.iter().take(limit) {
+            if to != destination || datagram.len() > size {
+                break;
+            }
+
+            count += 1;
+            if datagram.len() < size {
+                break;
+            }
+        }
+
+        count.max(1)
     }
 
+    /// Makes one send call. Returns false if it failed.
     fn transmit(
         &self,
         destination: SocketAddr,
@@ -120,10 +132,12 @@ impl Socket {
             segment_size,
             src_ip: None,
         };
+
         let result = self.state.try_send((&self.socket).into(), &transmit);
-        result
-            .inspect_err(|error| tracing::trace!(%error, %destination, "cannot send to a peer"))
-            .is_ok()
+        if let Err(error) = &result {
+            tracing::trace!(%error, %destination, "cannot send to a peer");
+        }
+        result.is_ok()
     }
 }
 
